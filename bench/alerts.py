@@ -11,7 +11,7 @@ from agent.alerts.group.match_groups import MatchGroups
 from agent.alerts.records.alert_record import KnownAlerts, new_alert_id
 from agent.alerts.records.moment import Now
 from agent.alerts.track.timers import AlertTimers, Rule
-from agent.core.api.nodes import NodeInfo
+from agent.core.api.lists import Row
 from agent.spec.alert_rules import AlertRule
 from agent.views.node_row import NodeRow
 from bench.figures import Figure
@@ -64,7 +64,7 @@ class Play:
     def now(self) -> Now:
         return Now(self.now_s, round(self.now_s * 1000))
 
-    def _put(self, document: NodeInfo) -> None:
+    def _put(self, document: Row) -> None:
         self.sight.put(NodeRow(document, self.now_s), self.groups, self.now)
 
     def tick(self) -> None:

@@ -72,7 +72,7 @@ async def _read(fleet: Fleet, agent: Agent, megabytes: int, runs: int) -> list[F
     }
     figures = []
     async with attached(fleet, agent) as (client, _):
-        node = (await client.nodes())[0]["id"]
+        node = (await client.nodes())[0].id
         for what, query in wanted.items():
             took, spent = [], []
             for _ in range(runs):

@@ -16,7 +16,7 @@ from typing import Any
 
 import psutil
 
-from agent.core.api.nodes import NodeInfo
+from agent.core.api.lists import Row
 from bench.figures import Figure
 from bench.fleet import Hangar, wait_until_calm
 from tui.client.client import Client
@@ -52,13 +52,13 @@ class Seen:
 
     def __init__(self, client: Client) -> None:
         self.client = client
-        self.rows: dict[str, NodeInfo] = {}
+        self.rows: dict[str, Row] = {}
         self.publishers: dict[str, Any] = {}
         self.news = asyncio.Event()
 
     async def follow(self) -> None:
         async for frame in self.client.watch(None, events=0):
-            self.rows.update({row["id"]: row for row in frame["rows"]})
+            self.rows.update({str(row["id"]): row for row in frame["rows"]})
             for node in frame["gone"]:
                 self.rows.pop(node, None)
             for mesh in frame.get("meshes", ()):

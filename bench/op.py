@@ -70,7 +70,7 @@ async def _ops(
     fleet: Fleet, near: Agent, far: Agent, runs: int, new_runs: int
 ) -> tuple[list[float], list[float], list[float]]:
     async with attached(fleet, near) as (client, sender):
-        ids = {row["name"]: row["id"] for row in await client.nodes()}
+        ids = {row.name: row.id for row in await client.nodes()}
         await _act(sender, 0, ids[far.name])
         local = [await _act(sender, run, ids[near.name]) for run in range(runs)]
         direct = [await _act(sender, run, ids[far.name]) for run in range(runs)]

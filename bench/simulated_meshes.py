@@ -20,11 +20,12 @@ from typing import Any
 import msgspec
 
 from agent.core.api.lists import ListResponse
-from agent.core.api.nodes import Hello, NodeInfo
+from agent.core.api.nodes import Hello
 from agent.core.api.watch import WatchFrame
 from agent.core.lists import LISTS
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing
+from agent.core.lists.nodes import decode_node
 from agent.mesh.network.call_params import ROWS_A_FRAME
 from agent.process.event_log import wall_ms
 from agent.process.home import Home, make_identity
@@ -100,12 +101,12 @@ class SimulatedMesh:
 
         self._directory.append(self._directory_row())
         agent = KnownHost(mesh=self._name, name=self._me["name"], id=self._me["id"], pub=self._key.pub)
-        KnownHosts(home).update(agent, self._hosts)
+        KnownHosts(home).update(agent, [decode_node(row) for row in self._hosts])
         return await Listener.start(self._socket, host_key=self._key, authorise=authorise, methods=methods)
 
     # --- rows
 
-    def _host_row(self, number: int) -> NodeInfo:
+    def _host_row(self, number: int) -> Row:
         return {
             **self._recording.frame["rows"][0],
             "id": self._rng.randbytes(8).hex(),
@@ -159,7 +160,7 @@ class SimulatedMesh:
             )
         return lists
 
-    def _changed_rows(self, frame_number: int) -> list[NodeInfo]:
+    def _changed_rows(self, frame_number: int) -> list[Row]:
         # An agent requests the metrics of all its hosts in one batch.
         is_batch_due = frame_number % round(FRESH_S * FRAMES_PER_S) == 0
         rows = list(self._hosts) if is_batch_due else [self._rng.choice(self._hosts)]

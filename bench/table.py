@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from agent.core.api.nodes import NodeInfo
+from agent.core.api.lists import Row
 from agent.core.api.watch import WatchFrame
 from bench.figures import Figure
 from bench.fleet import Hangar
@@ -19,7 +19,7 @@ SIZE = (160, 45)
 STATES = ("alive",) * 40 + ("degraded", "draining", "dead", "updating")
 
 
-def rows(count: int) -> list[NodeInfo]:
+def rows(count: int) -> list[Row]:
     """Returns rows as an agent sends them, the same in every run."""
     dice = random.Random(7)
     kinds = ("gateway", "broker", "compute")
@@ -55,7 +55,7 @@ def rows(count: int) -> list[NodeInfo]:
     ]
 
 
-def _frame(nodes: list[NodeInfo], full: bool = False) -> WatchFrame:
+def _frame(nodes: list[Row], full: bool = False) -> WatchFrame:
     return WatchFrame(full=full, at_ms=round(time.time() * 1000), rows=nodes, gone=[], events=[], counters={})
 
 

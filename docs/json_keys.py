@@ -1,12 +1,15 @@
-"""Describes the keys of every `--json` answer. The reference is generated from this table, and a test compares it with
-real answers. The keys of lists come from their declarations.
+"""Describes the keys of each command's `--json` output, for the reference.
 
-Keys of an inner object are written with a dot. An object without listed keys is described by its own text.
+A test compares this table with real output. The keys of lists and nodes come from their declarations. The keys of a nested
+object are written with a dot, or are named in the object's description.
 """
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Iterator
+from typing import Annotated, NamedTuple, get_args, get_origin
+
+import msgspec
 
 from agent.core.host_metrics import HOST_METRICS
 from agent.core.lists import LISTS
@@ -14,6 +17,7 @@ from agent.core.lists.alerts import ALERTS
 from agent.core.lists.config import CONFIG, JSON_KEYS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import ListSpec
+from agent.core.lists.nodes import ListedNode
 from agent.core.lists.services import SERVICES
 
 MANY = "an array of objects"
@@ -43,6 +47,29 @@ def _of_list(spec: ListSpec) -> Answer:
     return Answer(commands, MANY, keys)
 
 
+def _documented_keys(row_type: type[msgspec.Struct], prefix: str = "") -> Iterator[tuple[str, str]]:
+    """Yields (key, description) for each field with a `Doc`. A nested struct without a `Doc` yields its own fields."""
+    for field in msgspec.structs.fields(row_type):
+        key = prefix + field.encode_name
+        if get_origin(field.type) is Annotated:
+            _, doc = get_args(field.type)
+            yield key, doc.about
+            continue
+        for nested in (field.type, *get_args(field.type)):
+            if hasattr(nested, "__struct_fields__"):
+                yield from _documented_keys(nested, f"{key}.")
+
+
+def _node_keys() -> dict[str, str]:
+    keys = {}
+    for key, description in _documented_keys(ListedNode):
+        if key == "vitals_age_ms":  # Its description refers to the metrics above it.
+            for metric in HOST_METRICS:
+                keys[metric.key] = metric.about + UNITS.get(metric.unit, "")
+        keys[key] = description
+    return keys
+
+
 OP = {
     "op_id": "id of the command, also in the audit log; null: nothing was sent",
     "target": "name of the target node",
@@ -62,80 +89,7 @@ OP = {
 CONFIRM_ID = "with `--confirm`: the id for `qd confirm`; null: nothing is pending"
 
 ANSWERS: dict[str, Answer] = {
-    "nodes": Answer(
-        "`qd nodes`, `qd view fleet`",
-        MANY,
-        {
-            "id": "16 hex digits, derived from the node's key",
-            "name": "its name",
-            "mesh": "its mesh",
-            "kind": "`gateway`, `broker`, `compute`, `registry`, `console`, or a custom kind",
-            "state": (
-                "`joining`, `alive`, `degraded`, `updating`, `draining`, `leaving`, `dead`; null: its "
-                "mesh can't be reached"
-            ),
-            "since_ms": "time in this state",
-            "reason": "why it is in this state, or which services of its host have failed",
-            "causes": (
-                "machine-readable reasons: an array of `code` (`daemon_down`, `daemon_unhealthy`, `disk`, `memory`, `cpu`, "
-                "`clock`, `service`, `file_system`, `stopping`, `drained` …) and `detail`, such as the daemon's name; "
-                "null: an older version, or its tags leave no room"
-            ),
-            "source": (
-                "how the responding node knows: `self`, `gossip`, `directory` (of another mesh), `spawned`"
-            ),
-            "evidence": "how it was lost: `kind` (`exited`, `silent`, `left`), `by` (the nodes that noticed it), `text`",
-            "cpu": "CPU use of its host, 0 to 1",
-            "mem": "memory use of its host, 0 to 1",
-            "disk": "use of the fullest local file system of its host, by space or inodes, 0 to 1",
-            "disk_mount": "the folder of that file system; null: `disk` is that of the node's state, as up to 0.3.0",
-            **{each.key: each.about + ", 0 to 1" * (each.unit == "share") for each in HOST_METRICS},
-            "vitals_age_ms": "age of these metrics",
-            "capacity.cpu": "cores for daemons",
-            "capacity.memory": "bytes of memory for daemons",
-            "daemons.running": "number of running daemons",
-            "daemons.total": "total number of its daemons",
-            "failures": "number of recent failures, and of currently failed services",
-            "addr": "its address, `HOST:PORT`",
-            "host": "hostname of its machine; null: an older version doesn't report it",
-            "os": "operating system of its machine",
-            "uptime_ms": "time since that machine started",
-            "patches": "number of pending upgrades of its host; null: not known, and `qd patches` shows why",
-            "security_patches": "number of these upgrades that are security fixes",
-            "reboot_needed": "true if its host needs a reboot; null: not known",
-            "away": "with `--all`: true if the node is away, until it is back or `qd forget` removes it",
-            "workstation": "true for an operator's own machine, which filters exclude; null: an older version",
-            "level": "feature level of its version: 3 for 0.3.0, 4 for 0.4.0; null: the responding agent doesn't know",
-            "max_role": "the highest role that any key has there; null: the responding agent doesn't know",
-            "restriction": "`console` for the node of an open console, which runs no programs and shows no logs; else null",
-            "tags": "its labels, by name",
-            "rtt_ms": "round-trip time from the responding node",
-            "behind_nat": "true if it is behind a NAT router; null: the responding agent doesn't know",
-            "udp": "true if UDP works between it and the responding node",
-            "last_seen_ms": "time since the responding node heard of it",
-            "period_ms": "how often `cpu`, `mem` and `disk` are updated; they are outdated after three periods",
-            "suspect": "true if it doesn't respond, and other nodes are checking",
-            "incarnation": "a counter that increases with every start",
-            "cordoned": "true if it gets no new work",
-            "planned": (
-                "the command that took it out of service: `op` (`cordon`, `drain`, `maintenance`), `by`, `at_ms`, "
-                "`age_ms`, `reason`, `ends_in_ms` (time until its planned end); null: none did"
-            ),
-            "orders": "commands queued until it is back, as in `qd orders`: an array of `id`, `op`, `by`, `until_ms`",
-            "overdue": "true if it is out of service beyond the planned end",
-            "maintenance": (
-                "`active`, `entering_maintenance`, `maintenance`, `drain_failed`, "
-                "`exiting_maintenance`, `recovery`"
-            ),
-            "maintenance_until_ms": "time until the deadline of its maintenance",
-            "deadline_ms": "time until the deadline of a drain, maintenance or update",
-            "build": "the running build, 12 hex digits",
-            "fresh": "false: another build is installed on its host (`STALE`); null: not known",
-            "wire": "version of the protocol between nodes",
-            "incompatible": "true if it runs an incompatible version of the protocol",
-            "expired": "true if its whole mesh can't be reached",
-        },
-    ),
+    "nodes": Answer("`qd nodes`, `qd view fleet`", MANY, _node_keys()),
     "node": Answer(
         "`qd node NODE`",
         ONE,

@@ -21,7 +21,9 @@ async def misspelt_fields(link: Link, client: Client) -> None:
     print(hello["nme"])  # type: ignore[typeddict-item]
     print(hello.get("nme"))  # type: ignore[typeddict-item]
     async for response in link.stream(NODES, NodesRequest()):
-        print(response["rows"][0]["daemons"]["runing"])  # type: ignore[typeddict-item]
+        print(response["away"]["cont"])  # type: ignore[typeddict-item]
+    for node in await client.nodes():
+        print(node.daemons.runing)  # type: ignore[attr-defined]
     for disk in (await client.fetch(DISKS)).typed_rows():
         print(disk.mont)  # type: ignore[attr-defined]
 

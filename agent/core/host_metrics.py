@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from math import log2
-from typing import Literal, NamedTuple, cast
+from typing import Literal, NamedTuple
 
-from agent.core.api.nodes import HostMetrics
 from discovery.member import Vitals
 
 Unit = Literal["load", "share", "celsius", "bytes_s"]
@@ -89,7 +88,7 @@ def metrics_of(vitals: Vitals) -> list[int | None]:
     return [getattr(vitals, field) for field in FIELDS]
 
 
-def metric_keys(values: Sequence[float | None] = ()) -> HostMetrics:
+def metric_keys(values: Sequence[float | None] = ()) -> dict[str, object]:
     """Returns the keys of JSON for figures as nodes send them. An object of which nothing is known is null."""
     row: dict[str, object] = _NOTHING_KNOWN.copy()
     objects: dict[str, dict[str, float | None]] = {}
@@ -99,7 +98,7 @@ def metric_keys(values: Sequence[float | None] = ()) -> HostMetrics:
             objects.setdefault(outer, {})[inner] = figure
         if figure is not None:
             row[outer] = objects[outer] if inner else figure
-    return cast(HostMetrics, row)  # The keys come from `HOST_METRICS`.
+    return row
 
 
 def shown_disk(vitals: Vitals) -> int | None:

@@ -18,10 +18,10 @@ from agent.alerts.wiring.alert_methods import alert_row
 from agent.checks.check_manager import CheckManager
 from agent.context.node_context import NodeContext
 from agent.core.api.lists import Query
-from agent.core.api.nodes import NodeInfo
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import Row
+from agent.core.lists.nodes import ListedNode, decode_node
 from agent.core.lists.problem import Problem
 from agent.mesh.federation.fanout import Fanout
 from agent.metrics.check_samples import check_samples
@@ -37,7 +37,6 @@ from agent.rpc.load_history import LoadHistory
 from agent.rpc.local_node import LocalNode
 from agent.rpc.missing_daemons import MissingDaemons
 from agent.rpc.node_table import NodeTable
-from agent.views.node_kinds import is_host
 from discovery.identity import id_text
 from discovery.member import Addr, addr_text
 
@@ -157,7 +156,7 @@ class Exporter:
             await self._server.close()
 
     async def _node_page(self, accepted: str) -> tuple[str, bytes]:
-        own_rows = [row for row in self._node_rows() if row["id"] == id_text(self._context.id)]
+        own_rows = [row for row in self._node_rows() if row.id == id_text(self._context.id)]
         firing: dict[str | None, int] = {self._context.name: self._firing()[self._context.name]}
         found = build_samples(self._context.mesh, own_rows, self._local_node.daemons(), (), firing)
         found += check_samples(self._context.mesh, await self._checks.rows(), self._context.name)
@@ -183,7 +182,7 @@ class Exporter:
     async def _status_page(self, accepted: str) -> tuple[str, bytes]:
         from agent.metrics.status_page import CONTENT_TYPE, Snapshot, render_status
 
-        ids = [row["id"] for row in self._node_rows() if is_host(row)]
+        ids = [row.id for row in self._node_rows() if row.is_host]
         _, checks, problems, days = await asyncio.gather(
             self._table.refresh_vitals(), self._checks.rows(), self._mesh_problems(), self._last_days.of(ids)
         )
@@ -191,7 +190,7 @@ class Exporter:
             self._context.mesh,
             self._context.name,
             wall_ms(),
-            hosts=list(filter(is_host, self._node_rows())),
+            hosts=[row for row in self._node_rows() if row.is_host],
             days=days,
             checks=checks,
             problems=problems,
@@ -222,12 +221,12 @@ class Exporter:
             alert.node for alert in ALERTS.typed_rows(self._alert_rows()) if alert.state == "firing"
         )
 
-    def _node_rows(self) -> list[NodeInfo]:
+    def _node_rows(self) -> list[ListedNode]:
         """Rows of all nodes in this mesh, absent ones included."""
         return [
-            r
-            for r in self._table.rows(away=True)
-            if r["mesh"] == self._context.mesh and r["source"] != "spawned"
+            decode_node(row, clean_text=False)
+            for row in self._table.rows(away=True)
+            if row["mesh"] == self._context.mesh and row["source"] != "spawned"
         ]
 
     async def _daemons_of_others(self) -> tuple[list[Row], set[str]]:

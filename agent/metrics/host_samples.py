@@ -10,10 +10,10 @@ from math import inf
 
 from msgspec.structs import replace
 
-from agent.core.api.nodes import NodeInfo
 from agent.core.lists.disks import DISKS, OK, ListedDisk
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Query
+from agent.core.lists.nodes import ListedNode
 from agent.core.lists.patches import PATCHES, ListedPatches
 from agent.metrics.samples import NODE_LABELS, Sample, SampleSet, label_value, node_labels, seconds
 from agent.rpc.lists import Lists
@@ -50,7 +50,7 @@ class HostSamples:
         self._patches: list[ListedPatches] = []
         self._read_s = -inf
 
-    async def read(self, query: Query, nodes: Sequence[NodeInfo]) -> list[Sample]:
+    async def read(self, query: Query, nodes: Sequence[ListedNode]) -> list[Sample]:
         if time.monotonic() > self._read_s + KEPT_S:
             # A brief query returns the known patches, without starting the package manager.
             disks, patches = await asyncio.gather(
@@ -72,10 +72,10 @@ class HostSamples:
 
 
 def host_samples(
-    nodes: Iterable[NodeInfo], disks: Iterable[ListedDisk], patches: Iterable[ListedPatches]
+    nodes: Iterable[ListedNode], disks: Iterable[ListedDisk], patches: Iterable[ListedPatches]
 ) -> list[Sample]:
     """Returns the metrics of these rows. An unknown or outdated value has no series."""
-    labels: dict[str | None, tuple[str, ...]] = {row["id"]: node_labels(row) for row in nodes}
+    labels: dict[str | None, tuple[str, ...]] = {row.id: node_labels(row) for row in nodes}
     samples = SampleSet()
     for disk in disks:
         if disk.node_id in labels and not disk.ago_ms:

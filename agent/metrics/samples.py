@@ -7,11 +7,11 @@ mesh.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Mapping
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
-from agent.core.api.nodes import NodeInfo
-from agent.core.host_metrics import HOST_METRICS
+from agent.core.host_metrics import HOST_METRICS, HostMetric
 from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.nodes import ListedNode
 from discovery.lifecycle import State
 
 PREFIX = "quarterdeck_"
@@ -43,54 +43,51 @@ class Sample(NamedTuple):
     """True if the value only grows, until the service or its agent starts again. The name then gets the suffix `_total`."""
 
 
-def _in_maintenance(row: NodeInfo) -> bool:
-    return row.get("state") == State.DRAINING.word or row.get("maintenance") not in (
-        None,
-        "active",
-        "recovery",
-    )
+def _in_maintenance(row: ListedNode) -> bool:
+    return row.state == State.DRAINING.word or row.maintenance not in (None, "active", "recovery")
 
 
 def seconds(duration_ms: float | None) -> float | None:
     return None if duration_ms is None else duration_ms / 1000
 
 
-def _is_stale(row: NodeInfo) -> bool | None:
-    return None if row.get("fresh") is None else not row["fresh"]
+def _is_stale(row: ListedNode) -> bool | None:
+    return None if row.fresh is None else not row.fresh
 
 
-def _is_degraded(row: NodeInfo) -> bool:
-    return row.get("state") == State.DEGRADED.word
+def _is_degraded(row: ListedNode) -> bool:
+    return row.state == State.DEGRADED.word
 
 
-def _daemon_count(key: Literal["total", "running"]) -> Callable[[NodeInfo], float | None]:
-    return lambda row: counts.get(key) if (counts := row.get("daemons")) else None
+def _metric_reader(metric: HostMetric) -> Callable[[ListedNode], object]:
+    return lambda row: metric.of(row.data)
 
 
-_NODE_METRICS: tuple[tuple[str, str, Callable[[NodeInfo], object]], ...] = (
+_NODE_METRICS: tuple[tuple[str, str, Callable[[ListedNode], object]], ...] = (
     ("node_up", "1 if the node is present, 0 after it left or died.", lambda r: not _is_gone(r)),
     ("node_degraded", "1 if the node reports a problem with itself.", _is_degraded),
     ("node_maintenance", "1 if an operator has taken the node out of service.", _in_maintenance),
     ("node_stale", "1 if the node runs another version than the installed one.", _is_stale),
-    ("node_cpu_ratio", "CPU usage of the host, 0 to 1.", lambda row: row.get("cpu")),
-    ("node_memory_ratio", "Memory usage of the host, 0 to 1.", lambda row: row.get("mem")),
-    ("node_disk_ratio", "Usage of the fullest local file system of the host, 0 to 1.", lambda row: row.get("disk")),
-    *((f"node_{each.metric}", f"{each.about[0].upper()}{each.about[1:]}.", each.of) for each in HOST_METRICS),
-    ("node_daemons", "Daemons assigned to the node.", _daemon_count("total")),
-    ("node_daemons_running", "Daemons that run on the node.", _daemon_count("running")),
+    ("node_cpu_ratio", "CPU usage of the host, 0 to 1.", lambda row: row.cpu),
+    ("node_memory_ratio", "Memory usage of the host, 0 to 1.", lambda row: row.mem),
+    ("node_disk_ratio", "Usage of the fullest local file system of the host, 0 to 1.", lambda row: row.disk),
+    *((f"node_{each.metric}", f"{each.about[0].upper()}{each.about[1:]}.", _metric_reader(each))
+        for each in HOST_METRICS),
+    ("node_daemons", "Daemons assigned to the node.", lambda row: row.daemons.total),
+    ("node_daemons_running", "Daemons that run on the node.", lambda row: row.daemons.running),
     ("node_rtt_seconds", "Round-trip time to the node, from the node that is scraped.",
-        lambda row: seconds(row.get("rtt_ms"))),
-    ("node_host_uptime_seconds", "Uptime of the host.", lambda row: seconds(row.get("uptime_ms"))),
+        lambda row: seconds(row.rtt_ms)),
+    ("node_host_uptime_seconds", "Uptime of the host.", lambda row: seconds(row.uptime_ms)),
 )  # fmt: skip
 
 
-def _is_gone(row: NodeInfo) -> bool:
-    return row.get("state") in GONE_STATES
+def _is_gone(row: ListedNode) -> bool:
+    return row.state in GONE_STATES
 
 
 def build_samples(
     mesh: str,
-    nodes: Iterable[NodeInfo],
+    nodes: Iterable[ListedNode],
     daemons: Iterable[Mapping[str, object]],
     missing_daemons: Iterable[Mapping[str, object]] = (),
     firing: Mapping[str | None, int] = NO_ALERTS,
@@ -108,11 +105,11 @@ def build_samples(
     listed = DAEMONS.typed_rows(daemons)
     cut = {daemon.node_id for daemon in listed[SERVICES_MAX:]}
     for row in sorted(nodes, key=_is_gone):
-        label_values = labels[row.get("id")] = node_labels(row)
+        label_values = labels[row.id] = node_labels(row)
         for name, text, value_of in _NODE_METRICS:
             samples.add(name, text, NODE_LABELS, label_values, value_of(row))
         samples.add("alerts_firing", _FIRING, NODE_LABELS, label_values, firing.get(label_values[1], 0))
-        is_unknown = label_values[1] in unlisted or row.get("id") in cut
+        is_unknown = label_values[1] in unlisted or row.id in cut
         samples.add("node_services_unknown", _UNKNOWN, NODE_LABELS, label_values, is_unknown)
     if None in firing:
         samples.add("alerts_firing", _FIRING, NODE_LABELS, (mesh, "", "", ""), firing[None])
@@ -152,8 +149,8 @@ class SampleSet(dict[str, Sample]):
             sample.values.setdefault(label_values, float(value))
 
 
-def node_labels(row: NodeInfo) -> tuple[str, ...]:
-    return tuple(map(label_value, (row.get("mesh"), row.get("name"), row.get("host"), row.get("kind"))))
+def node_labels(row: ListedNode) -> tuple[str, ...]:
+    return tuple(map(label_value, (row.mesh, row.name, row.host, row.kind)))
 
 
 def label_value(value: object) -> str:

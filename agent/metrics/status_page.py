@@ -12,11 +12,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from agent.core.api.lists import Row
-from agent.core.api.nodes import NodeInfo
 from agent.core.formatting import age, finite_number, load_share, rtt, zoned_date
 from agent.core.lists.alerts import ListedAlert
 from agent.core.lists.checks import CHECKS, UP, ListedCheck, check_problems
 from agent.core.lists.decode_row import decode_row
+from agent.core.lists.nodes import ListedNode
 from agent.core.lists.problem import CUT_OFF, DEAD, Problem, Rank, worst
 from agent.core.safe_text import clean
 from agent.metrics.last_days import Day
@@ -77,7 +77,7 @@ class Snapshot(NamedTuple):
     mesh: str
     node: str
     at_ms: int
-    hosts: Sequence[NodeInfo]
+    hosts: Sequence[ListedNode]
     """Rows as in `qd nodes`, without consoles and workstations."""
     checks: Sequence[ListedCheck]
     alerts: Sequence[Row]
@@ -114,7 +114,7 @@ def render_status(seen: Snapshot) -> str:
             for each in found
             if name != CHECKS.name or each.subject not in check_names
         ],
-        "host": [_host_card(row)._replace(day=seen.days.get(row.get("id", ""))) for row in seen.hosts],
+        "host": [_host_card(row)._replace(day=seen.days.get(row.id)) for row in seen.hosts],
         "check": [_check_card(check, seen.at_ms) for check in seen.checks],
     }
     tone, summary = _summary(sections)
@@ -175,25 +175,19 @@ def _alert_card(row: _ShownAlert, check_names: set[str]) -> _Card:
     return _Card(BAD if state == "firing" else WARN, name, state, _since(row.since_ms))
 
 
-def _host_card(row: NodeInfo) -> _Card:
-    state = "suspect" if row.get("suspect") else str(row.get("state"))
-    tone = WARN if row.get("suspect") or row.get("overdue") else _HOST_TONES.get(state, QUIET)
-    if state == State.DEGRADED.word and only_busy(causes_of(row)) and not row.get("overdue"):
+def _host_card(row: ListedNode) -> _Card:
+    state = "suspect" if row.suspect else str(row.state)
+    tone = WARN if row.suspect or row.overdue else _HOST_TONES.get(state, QUIET)
+    if state == State.DEGRADED.word and only_busy(causes_of(row.data)) and not row.overdue:
         tone = QUIET
         state = "degraded by load"
-    shares = {"CPU": row.get("cpu"), "memory": row.get("mem"), "disk": row.get("disk")}
-    facts = [
-        f"{label} {load_share(label, finite_number(share))}"
-        for label, share in shares.items()
-        if share is not None
-    ]
+    shares = {"CPU": row.cpu, "memory": row.mem, "disk": row.disk}
+    facts = [f"{label} {load_share(label, share)}" for label, share in shares.items() if share is not None]
     if facts:
-        facts.append(f"{age(finite_number(row.get('vitals_age_ms')))} ago")
-    elif row.get("last_seen_ms") is not None:
-        facts.append(f"last seen {age(finite_number(row['last_seen_ms']))} ago")
-    return _Card(
-        tone, row.get("name"), state, facts if tone == GOOD else [*_since(row.get("since_ms")), *facts]
-    )
+        facts.append(f"{age(row.vitals_age_ms)} ago")
+    elif row.last_seen_ms is not None:
+        facts.append(f"last seen {age(row.last_seen_ms)} ago")
+    return _Card(tone, row.name, state, facts if tone == GOOD else [*_since(row.since_ms), *facts])
 
 
 def _check_card(check: ListedCheck, now_ms: int) -> _Card:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import cast
 
 import msgspec
 
 from agent.context.node_context import NodeContext
-from agent.core.api.doctor import DoctorCheck, DoctorResponse, HostRuntime
+from agent.core.api.doctor import DoctorCheck, DoctorResponse, HostRuntime, PythonInfo
 from agent.core.api.node_page import NODE, NodeRequest
 from agent.core.lists import LISTS
 from agent.core.lists.daemons import ListedDaemon
@@ -98,7 +99,7 @@ class DoctorMethods:
         for member, page in pages.given:
             node = page.get("node")
             hosts[member.record.name] = {
-                "python": node.get("python") if isinstance(node, dict) else None,
+                "python": cast(PythonInfo | None, node.get("python")) if isinstance(node, dict) else None,
                 "self_test": page.get("self_test"),
             }
             if "self_test" not in page:

@@ -1,6 +1,7 @@
 """Rows for members: one node's view of its mesh as `qd nodes`, the console and `watch` show it.
 
-Ages are computed when a row is made, by this host's monotonic clock. Unknown values are None.
+`ListedNode` declares the keys; their order here is the order of `--json`. Ages are computed when a row is built, by this
+host's monotonic clock. Unknown values are None.
 """
 
 from __future__ import annotations
@@ -10,17 +11,8 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from agent.chain.admin.admin_state import AdminState, Planned
-from agent.core.api.nodes import (
-    Capacity,
-    DaemonCounts,
-    DeathEvidence,
-    MachineInfo,
-    NodeDetails,
-    NodeInfo,
-    PendingOrder,
-    PlannedOutage,
-    StateCause,
-)
+from agent.chain.admin.orders import Order
+from agent.core.api.lists import Row
 from agent.core.host_metrics import metric_keys, metrics_of, shown_disk
 from agent.mesh.inventory.inventory_entry import (
     Entry,
@@ -71,25 +63,19 @@ class MemberRows(msgspec.Struct):
     planned: Mapping[int, Mapping[str, Planned]] = msgspec.field(default_factory=dict)
     """Cordons, drains and maintenances that operators have begun, for members of this mesh."""
 
-    orders: Mapping[int, list[PendingOrder]] = msgspec.field(default_factory=dict)
-    """Commands that wait for members of this mesh, until these are back."""
+    orders: Mapping[int, Mapping[str, Order]] = msgspec.field(default_factory=dict)
+    """Commands that are queued for offline members of this mesh, by node id and op id."""
 
     def keep_admin_state(self, state: AdminState) -> None:
         """Takes from the admin chain who has begun what on which node, and which commands wait for nodes."""
         self.planned = {int(node, 16): each.planned for node, each in state.nodes.items() if each.planned}
-        orders: dict[int, list[PendingOrder]] = {}
+        orders: dict[int, dict[str, Order]] = {}
         for op_id, order in state.orders.items():
             if order.ended is None:
-                row: PendingOrder = {
-                    "id": op_id,
-                    "op": order.args.op,
-                    "by": order.by,
-                    "until_ms": order.until_ms,
-                }
-                orders.setdefault(int(order.args.node, 16), []).append(row)
+                orders.setdefault(int(order.args.node, 16), {})[op_id] = order
         self.orders = orders
 
-    def row(self, member: Member, now: float, *, others: int, history: bool = False) -> NodeInfo:
+    def row(self, member: Member, now: float, *, others: int, history: bool = False) -> Row:
         """Returns the row of one node. `others` is the number of other present members, from which the probe period
         follows."""
         mine = member.id == self.me
@@ -110,7 +96,8 @@ class MemberRows(msgspec.Struct):
         if record.deadline_ms is not None and not gone:
             deadline_ms = round(record.deadline_ms - (now - member.received) * 1000)
         planned = self._planned(record, state)
-        row: NodeInfo = {
+        ends_in_ms = planned["ends_in_ms"] if planned else None
+        row: Row = {
             "id": id_text(record.id),
             "name": record.name,
             "mesh": record.mesh,
@@ -132,8 +119,8 @@ class MemberRows(msgspec.Struct):
             "maintenance_until_ms": deadline_ms if record.maintenance == "entering_maintenance" else None,
             "cordoned": record.has_cordon,
             "planned": planned,
-            "orders": [order for order in self.orders.get(record.id, ()) if order["until_ms"] > wall_ms()],
-            "overdue": planned is not None and (planned["ends_in_ms"] or 1) <= 0,
+            "orders": _pending_orders(self.orders[record.id]) if record.id in self.orders else [],
+            "overdue": isinstance(ends_in_ms, int) and ends_in_ms < 0,
             "daemons": _daemons(vitals),
             "failures": vitals.failures if vitals else None,
             **_patches(vitals),
@@ -164,7 +151,7 @@ class MemberRows(msgspec.Struct):
             row["history"] = [None if sample == PAST_UNKNOWN else 5 * sample for sample in past]
         return row
 
-    def _planned(self, record: Record, state: State) -> PlannedOutage | None:
+    def _planned(self, record: Record, state: State) -> Row | None:
         """Returns who has put the node out of service, when and why; None if it isn't, or if nobody did that by a
         command."""
         in_effect = {
@@ -200,7 +187,7 @@ class MemberRows(msgspec.Struct):
             return ""
         return f"UDP is blocked between it and {self.resolve(self.me)}"
 
-    def remote_row(self, member: RemoteNode, now: float, *, silent_s: float | None) -> NodeInfo:
+    def remote_row(self, member: RemoteNode, now: float, *, silent_s: float | None) -> Row:
         """Returns the row of a node of another mesh, from its publisher. `silent_s` is given for an expired mesh:
         seconds without news from it. Its nodes are then out of sight, which is no death."""
         row = self.row(member, now, others=0)
@@ -232,33 +219,33 @@ class MemberRows(msgspec.Struct):
             "daemons": _daemons(None),
         }
 
-    def _remote_evidence(self, member: RemoteNode, now: float) -> DeathEvidence:
+    def _remote_evidence(self, member: RemoteNode, now: float) -> Row:
         """Returns the evidence for a death in another mesh, with the witnesses that its publisher names."""
         assert member.evidence is not None
         return _evidence(member, list(member.by_names), now)
 
-    def evidence(self, member: Member, now: float) -> DeathEvidence | None:
+    def evidence(self, member: Member, now: float) -> Row | None:
         """Returns the evidence that a node is dead, or None while it is not."""
         if member.evidence is None or member.state is not State.DEAD:
             return None
         return _evidence(member, [self.resolve(node) for node in member.evidence_by], now)
 
-    def missing_row(self, entry: Entry, now: float, wall_ms: int) -> NodeInfo:
+    def missing_row(self, entry: Entry, now: float, wall_ms: int) -> Row:
         """Returns the row of a missing node, as it was last known."""
         member = away_member(entry, now, wall_ms)
         gone = entry.known.gone
         row = self.row(member, now, others=0)
-        evidence: DeathEvidence | None = None
+        evidence: Row | None = None
         if gone is not None:
             evidence = {"kind": gone.evidence.value, "by": list(gone.by), "text": evidence_text(entry)}
         return {**row, "away": True, "evidence": evidence, "reason": None, "fresh": None}
 
-    def remote_missing_row(self, member: RemoteNode, now: float) -> NodeInfo:
+    def remote_missing_row(self, member: RemoteNode, now: float) -> Row:
         """Returns the row of a missing node of another mesh, from its publisher."""
         row = self.remote_row(member, now, silent_s=None)
         how = member.evidence or Evidence.LEFT
         by = list(member.by_names)
-        evidence: DeathEvidence = {
+        evidence: Row = {
             "kind": how.value,
             "by": by,
             "text": departure_text(how, by, dead=member.state is State.DEAD),
@@ -271,7 +258,7 @@ def stamp(member: Member) -> tuple[object, ...]:
     return member.change_key, member.vitals, member.vitals_at, int(member.last_seen)
 
 
-def spawned_row(node: str, name: str, mesh: str, kind: str, addr: str | None, age_s: float) -> NodeInfo:
+def spawned_row(node: str, name: str, mesh: str, kind: str, addr: str | None, age_s: float) -> Row:
     """Returns the row of a node that this home has started and that gossip doesn't know yet. Only facts about its
     process are known."""
     return {
@@ -315,7 +302,7 @@ def spawned_row(node: str, name: str, mesh: str, kind: str, addr: str | None, ag
     }
 
 
-def _evidence(member: Member, by: list[str], now: float) -> DeathEvidence:
+def _evidence(member: Member, by: list[str], now: float) -> Row:
     assert member.evidence is not None
     text = EVIDENCE_TEXT[member.evidence]
     if member.evidence is Evidence.EXITED:
@@ -325,7 +312,16 @@ def _evidence(member: Member, by: list[str], now: float) -> DeathEvidence:
     return {"kind": member.evidence.value, "by": by, "text": text}
 
 
-def _causes(record: Record, *, gone: bool) -> list[StateCause] | None:
+def _pending_orders(orders: Mapping[str, Order]) -> list[Row]:
+    """Returns a row for each queued command that hasn't expired."""
+    return [
+        {"id": op_id, "op": order.args.op, "by": order.by, "until_ms": order.until_ms}
+        for op_id, order in orders.items()
+        if order.until_ms > wall_ms()
+    ]
+
+
+def _causes(record: Record, *, gone: bool) -> list[Row] | None:
     """Returns the causes of a node's state; None if its version doesn't send them."""
     if record.causes is None:
         return None
@@ -342,14 +338,14 @@ def _share(permille: int | None) -> float | None:
     return None if permille is None else permille / 1000
 
 
-def _machine(machine: HostFacts | None) -> MachineInfo:
+def _machine(machine: HostFacts | None) -> Row:
     """Returns the host facts of a row. They are None for nodes whose build doesn't send them."""
     if machine is None:
         return {"host": None, "os": None, "uptime_ms": None}
     return {"host": machine.host or None, "os": machine.os or None, "uptime_ms": machine.up_ms}
 
 
-def _capacity(record: Record) -> Capacity | None:
+def _capacity(record: Record) -> Row | None:
     """Returns the cores and the bytes of memory that a node has for daemons."""
     if record.millicores is None and record.memory_mib is None:
         return None
@@ -359,7 +355,7 @@ def _capacity(record: Record) -> Capacity | None:
     }
 
 
-def _patches(vitals: Vitals | None) -> NodeDetails:
+def _patches(vitals: Vitals | None) -> Row:
     counts = vitals and vitals.patches
     return {
         "patches": counts.pending if counts else None,
@@ -368,7 +364,7 @@ def _patches(vitals: Vitals | None) -> NodeDetails:
     }
 
 
-def _daemons(vitals: Vitals | None) -> DaemonCounts:
+def _daemons(vitals: Vitals | None) -> Row:
     if vitals is None:
         return {"running": None, "total": None}
     return {"running": vitals.daemons_running, "total": vitals.daemons_total}

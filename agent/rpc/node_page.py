@@ -15,8 +15,8 @@ import msgspec
 from agent.chain.journal.postmortem import PostmortemPage
 from agent.context.node_context import NodeContext
 from agent.core.api.engine_snapshot import RecentFailure, ReplicaStatus
+from agent.core.api.lists import Row
 from agent.core.api.node_page import LastSeen, NodePage
-from agent.core.api.nodes import NodeInfo
 from agent.core.lists.failures import FAILURES
 from agent.core.rights import OBSERVE
 from agent.core.self_test_result import last_self_test
@@ -91,7 +91,7 @@ class NodePages:
         snapshot = self._local_node.document() if is_self else None
         if isinstance(member, RemoteNode):
             # A node that is known only from its run file has no row yet.
-            row = self._table.remote_row(member.id, now) or cast(NodeInfo, {})
+            row = self._table.remote_row(member.id, now) or cast(Row, {})
         else:
             row = self._table.row(member, now, history=True)
         python = msgspec.to_builtins(running_python()) if is_self else None

@@ -11,7 +11,7 @@ import asyncio
 import time
 from collections.abc import Iterator
 
-from agent.core.api.nodes import NodeInfo
+from agent.core.api.lists import Row
 from agent.mesh.federation.federation import Federation
 from agent.mesh.inventory.inventory import Inventory
 from agent.process.event_log import wall_ms
@@ -58,9 +58,7 @@ class NodeTable:
             if not self._swim.pending_loads:
                 return
 
-    def row(
-        self, member: Member, now: float, *, others: int | None = None, history: bool = False
-    ) -> NodeInfo:
+    def row(self, member: Member, now: float, *, others: int | None = None, history: bool = False) -> Row:
         """Returns the row of one member. `others` is the number of other present members, if the caller knows it."""
         if others is None:
             others = len(self._swim.present)
@@ -72,19 +70,19 @@ class NodeTable:
         others = (m for m in self._swim.members.values() if m.present or not forgotten(m.record))
         return [self._swim.local, *others]
 
-    def rows(self, *, away: bool = False) -> list[NodeInfo]:
+    def rows(self, *, away: bool = False) -> list[Row]:
         """Returns all rows: this node first, then the others by name, then nodes that gossip doesn't know yet. With
         `away` also those of missing nodes, which are marked."""
         return list(self.iter_rows(away=away))
 
-    def iter_rows(self, *, away: bool = False) -> Iterator[NodeInfo]:
+    def iter_rows(self, *, away: bool = False) -> Iterator[Row]:
         """Yields the same rows as `rows`. Each is built when it is read, because the rows of a large mesh take a
         while."""
         me, *members = self.members()
         members.sort(key=lambda m: m.record.name)
         others = len(self._swim.present)
         missing = self.missing_rows() if away else {}
-        known = set[str]()
+        known = set[object]()
         for member in (me, *members):
             row = self._member_rows.row(member, time.monotonic(), others=others)
             row["away"] = row["id"] in missing
@@ -98,7 +96,7 @@ class NodeTable:
             yield from self.remote_missing_rows().values()
         yield from spawned
 
-    def missing_rows(self) -> dict[str, NodeInfo]:
+    def missing_rows(self) -> dict[str, Row]:
         """Returns the rows of missing nodes by id, those that went missing last first. Some of them may still be in
         view as dead."""
         now = time.monotonic()
@@ -108,18 +106,18 @@ class NodeTable:
             for entry in self._inventory.away()
         }
 
-    def remote_missing_rows(self) -> dict[str, NodeInfo]:
+    def remote_missing_rows(self) -> dict[str, Row]:
         """Returns the rows of missing nodes of other meshes, by id."""
         now = time.monotonic()
         found = self._federation.missing_nodes.all().items()
         return {id_text(node): self._member_rows.remote_missing_row(member, now) for node, member in found}
 
-    def _remote_rows(self) -> Iterator[NodeInfo]:
+    def _remote_rows(self) -> Iterator[Row]:
         """Returns the rows of nodes of other meshes, by mesh and name."""
         found = sorted(self._federation.remote_nodes(), key=lambda f: (f[0].mesh, f[1].record.name))
         return (self._remote_row(listing, member, time.monotonic()) for listing, member in found)
 
-    def remote_row(self, node_id: int, now: float) -> NodeInfo | None:
+    def remote_row(self, node_id: int, now: float) -> Row | None:
         """Returns the row of one node of another mesh, or None if it isn't in view."""
         member = self._federation.directory.find(node_id)
         listing = self._federation.directory.meshes.get(member.record.mesh) if member is not None else None
@@ -127,12 +125,12 @@ class NodeTable:
             return None
         return self._remote_row(listing, member, now)
 
-    def _remote_row(self, listing: MeshEntry, member: RemoteNode, now: float) -> NodeInfo:
+    def _remote_row(self, listing: MeshEntry, member: RemoteNode, now: float) -> Row:
         return self._member_rows.remote_row(
             member, now, silent_s=listing.silent_s(now) if listing.expired else None
         )
 
-    def spawned_rows(self) -> list[NodeInfo]:
+    def spawned_rows(self) -> list[Row]:
         """Returns the rows of running processes that this home has started and that gossip doesn't know yet."""
         from agent.process.home.spawn import SpawnRegistry
 

@@ -8,14 +8,15 @@ import contextlib
 import time
 from collections.abc import AsyncGenerator
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from agent.context.node_context import NodeContext
 from agent.core.api.events import EVENTS, FOLLOW, EventsRequest, EventsResponse
+from agent.core.api.lists import Row
 from agent.core.api.logs import DAEMON_LOG, DaemonLogRequest, LogMessage
 from agent.core.api.meshes import MeshesResponse
 from agent.core.api.node_page import NODE, LastRequest, NodePage, NodeRequest
-from agent.core.api.nodes import NodeInfo, NodesRequest, NodesResponse, ResolvedNode, ResolveRequest
+from agent.core.api.nodes import NodesRequest, NodesResponse, ResolvedNode, ResolveRequest
 from agent.host.log_query import LogQuery, messages
 from agent.mesh.federation.federation import Federation
 from agent.mesh.network.call_params import (
@@ -86,7 +87,9 @@ class ReadMethods:
         rows_of_mesh = (row for row in all_rows if mesh in (None, row["mesh"]))
         missing_rows = (*self._table.missing_rows().values(), *self._table.remote_missing_rows().values())
         missing = [row for row in missing_rows if mesh in (None, row["mesh"])]
-        names = [(row["name"], row["since_ms"]) for row in islice(missing, NAMES_SHOWN)]
+        names = [
+            (str(row["name"]), cast(float | None, row["since_ms"])) for row in islice(missing, NAMES_SHOWN)
+        ]
         first: NodesResponse = {
             "rows": list(islice(rows_of_mesh, ROWS_A_FRAME)),
             "answered_by": self._context.name,
@@ -113,7 +116,7 @@ class ReadMethods:
                 report, _ = await self._forwarder.call(target, NODE, forwarded, PAGE_TIMEOUT_S)
                 if not isinstance(report.get("node"), dict):
                     return page
-                row: NodeInfo = {**page["node"], "python": report["node"].get("python")}
+                row: Row = {**page["node"], "python": report["node"].get("python")}
                 page = {**report, "node": row, "why": report.get("why") or page["why"]}
                 page["told_by"] = target.record.name
                 if target.record.mesh == me.mesh:

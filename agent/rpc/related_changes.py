@@ -96,7 +96,8 @@ class RelatedChanges:
         if node == id_text(self._context.id):
             return await self._own()
         if row and row.get("state") == State.DEAD.word and row.get("mesh") == self._context.mesh:
-            began_ms = wall_ms() - (row.get("since_ms") or 0)
+            since_ms = row.get("since_ms")
+            began_ms = wall_ms() - (since_ms if isinstance(since_ms, int) else 0)
         if began_ms is None or not isinstance(node, str):
             page_changes = page.get("changes")
             return page_changes if isinstance(page_changes, list) else None

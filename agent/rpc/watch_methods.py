@@ -13,7 +13,7 @@ from itertools import islice
 import msgspec
 
 from agent.context.node_context import NodeContext
-from agent.core.api.nodes import NodeInfo
+from agent.core.api.lists import Row
 from agent.core.api.watch import WatchFrame, WatchRequest
 from agent.mesh.federation.federation import Federation
 from agent.mesh.inventory.inventory import Inventory
@@ -141,7 +141,7 @@ class WatchMethods:
             "more": bool(watcher.changed),
             "at_ms": wall_ms(),
             "rows": rows + (table.spawned_rows() if full else []),
-            "gone": [id_text(g) for g in (gone | remote_gone) - {int(row["id"], 16) for row in rows}],
+            "gone": [id_text(g) for g in (gone | remote_gone) - {int(str(row["id"]), 16) for row in rows}],
             "events": events,
             "counters": new_counters,
         }
@@ -200,13 +200,13 @@ class WatchMethods:
             watcher.changed.update(dict.fromkeys(self._changed_members))
         self._changed_members.clear()
 
-    def _own_rows(self, watcher: _Watcher, now: float) -> tuple[list[NodeInfo], set[int]]:
+    def _own_rows(self, watcher: _Watcher, now: float) -> tuple[list[Row], set[int]]:
         """Returns changed rows of this mesh, as many as fit into a frame, and the ids of departed members."""
         swim = self._swim
         changed = watcher.changed
         sent = watcher.sent
         others = len(swim.present)
-        rows: list[NodeInfo] = []
+        rows: list[Row] = []
         gone: set[int] = set()
         for node in list(islice(changed, ROWS_A_FRAME)):
             del changed[node]
@@ -228,7 +228,7 @@ class WatchMethods:
             return None
         return member
 
-    def _add_missing_rows(self, watcher: _Watcher, rows: list[NodeInfo]) -> set[int]:
+    def _add_missing_rows(self, watcher: _Watcher, rows: list[Row]) -> set[int]:
         """Adds the rows of nodes that went missing, as many as fit. Returns the ids of those that are back or
         forgotten. Does nothing while no node comes or goes."""
         if not watcher.with_missing:
@@ -264,7 +264,7 @@ class WatchMethods:
             del sent[node]
         return {node for node in gone if self._in_view(node) is None and meshes.directory.find(node) is None}
 
-    def _add_remote_rows(self, watcher: _Watcher, rows: list[NodeInfo], now: float) -> set[int]:
+    def _add_remote_rows(self, watcher: _Watcher, rows: list[Row], now: float) -> set[int]:
         """Adds changed rows of other meshes, as many as fit. Returns the ids of departed nodes."""
         gone: set[int] = set()
         for member_id in list(watcher.remotes):
@@ -299,7 +299,7 @@ class _Watcher(msgspec.Struct, eq=False):
     counters: dict[str, int] = msgspec.field(default_factory=dict)
     remotes: set[int] = msgspec.field(default_factory=set)
     """Nodes of other meshes whose rows have changed since."""
-    sent_remotes: dict[int, str | None] = msgspec.field(default_factory=dict)
+    sent_remotes: dict[int, object] = msgspec.field(default_factory=dict)
     """Nodes of other meshes that it has sent, with their state."""
     meshes_version: int = -1
     meshes_sent_at: float = 0.0

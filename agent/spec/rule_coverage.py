@@ -13,10 +13,10 @@ from agent.views.registry import VIEWS, parse_locator
 from discovery.wording import counted, some_names
 
 if TYPE_CHECKING:
-    from agent.core.api.nodes import NodeInfo
+    from agent.core.api.lists import Row
 
 
-def coverage_lines(alerts: Iterable[AlertSpec], nodes: Sequence[NodeInfo]) -> Iterator[str]:
+def coverage_lines(alerts: Iterable[AlertSpec], nodes: Sequence[Row]) -> Iterator[str]:
     """Yields a line for the plan of `qd apply` about each rule on hosts or their rows. Warnings begin with `!`."""
     for name, locator in _conditions(alerts):
         view = VIEWS[locator.view or "fleet"]

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from agent.core import formatting
 from agent.core.formatting import finite_number
 from agent.core.lists.daemons import DAEMONS, PAUSED_REASON, WAITING_STATES, AnyService
+from agent.core.lists.nodes import Capacity
 from agent.core.lists.typed_row import typed_row
 from agent.core.quantities import cores_text, size_text
 from agent.views.polled_rows import PolledRows, ReportedRow
@@ -240,7 +241,15 @@ def resources_text(given: object) -> str:
     """Returns `0.5 cores, 512M memory` for `{"cpu": cores, "memory": bytes}`; empty if neither is known."""
     if not isinstance(given, Mapping):
         return ""
-    cpu, memory = finite_number(given.get("cpu")), finite_number(given.get("memory"))
+    return _amounts_text(finite_number(given.get("cpu")), finite_number(given.get("memory")))
+
+
+def capacity_text(capacity: Capacity | None) -> str:
+    """Formats a node's capacity like `resources_text`."""
+    return "" if capacity is None else _amounts_text(capacity.cpu, capacity.memory)
+
+
+def _amounts_text(cpu: float | None, memory: float | None) -> str:
     amounts = []
     if cpu is not None and 0 <= cpu < RESOURCE_MAX:
         amounts.append(f"{cores_text(round(cpu * 1000))} core{'s' * (cpu != 1)}")

@@ -16,7 +16,8 @@ from agent.views.meshes import Meshes, MeshRow
 from agent.views.node_row import NodeRow
 
 if TYPE_CHECKING:
-    from agent.core.api.nodes import AgentIdentity, NodeIdentity, NodeInfo
+    from agent.core.api.lists import Row
+    from agent.core.api.nodes import AgentIdentity, NodeIdentity
     from agent.core.api.watch import AckedAlert, ActiveSilence, WatchFrame
     from agent.core.lists.unconfirmed import ListedUnconfirmed
 
@@ -174,8 +175,8 @@ class Fleet:
             self.alert_gaps = {clean(mesh): AlertGap.read(gap) for mesh, gap in gaps.items()}
             self.acked = [acked_text(alert) for alert in _maps(frame.get("acked"))]
             self.silences = [silence_text(each) for each in _maps(frame.get("silences"))]
-        rows: list[NodeInfo] = []
-        away: list[NodeInfo] = []
+        rows: list[Row] = []
+        away: list[Row] = []
         for row in _maps(frame.get("rows")):
             if row.get("id"):
                 (away if row.get("away") is True else rows).append(row)
@@ -214,7 +215,7 @@ class Fleet:
                 self.counted_at = now
         return change
 
-    def _fold_away(self, change: FleetChange, rows: list[NodeInfo], gone: list[str], now: float) -> None:
+    def _fold_away(self, change: FleetChange, rows: list[Row], gone: list[str], now: float) -> None:
         """Updates the nodes that are gone but not forgotten."""
         fresh = {clean(row["id"]) for row in rows}
         left = self.away.keys() - fresh if change.full else {clean(node) for node in gone} & self.away.keys()
@@ -260,7 +261,7 @@ class Fleet:
         """Shows a node that this console has started, until its mesh reports it."""
         if clean(node["id"]) in self.rows:
             return FleetChange()
-        row: NodeInfo = {
+        row: Row = {
             "id": node["id"],
             "name": node["name"],
             "mesh": node["mesh"],
@@ -295,7 +296,7 @@ class Fleet:
         self._count(self.rows.pop(node), -1)
         return FleetChange(gone={node}, has_news=True)
 
-    def _put(self, data: NodeInfo, now: float) -> str:
+    def _put(self, data: Row, now: float) -> str:
         node = clean(data["id"])
         row = self.rows.get(node)
         if row is None:

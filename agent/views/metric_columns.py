@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from agent.core.formatting import finite_number, metric_text
+from agent.core.formatting import metric_text
 from agent.core.host_metrics import HOST_METRICS, HostMetric, Unit
 from agent.views.locator import Kind
 from agent.views.node_row import NodeRow
@@ -37,15 +37,13 @@ def _column(
 
 def _of(figure: HostMetric, title: str, priority: int, group: str = "") -> Column[NodeRow]:
     key = figure.key.removesuffix("_bytes_s")
-    column = _column(
-        key, title, priority, figure.unit, figure.about, lambda row, now: finite_number(figure.of(row.data))
-    )
+    column = _column(key, title, priority, figure.unit, figure.about, lambda row, now: row.metric(figure))
     return replace(column, group=group)
 
 
 def _pressure(row: NodeRow, now: float) -> float | None:
     return max(
-        (value for each in _PRESSURES if (value := finite_number(each.of(row.data))) is not None),
+        (value for each in _PRESSURES if (value := row.metric(each)) is not None),
         default=None,
     )
 

@@ -10,7 +10,7 @@ from agent.core.safe_text import clean
 from discovery.lifecycle import BUSY_CODES, Cause, CauseCode
 
 if TYPE_CHECKING:
-    from agent.core.api.nodes import NodeInfo
+    from agent.core.api.lists import Row
 
 DAEMON_CODES = frozenset({CauseCode.DAEMON_DOWN, CauseCode.DAEMON_UNHEALTHY})
 MARK_CODES = frozenset({CauseCode.CLOCK, CauseCode.SERVICE, CauseCode.FILE_SYSTEM, CauseCode.HARDWARE})
@@ -27,7 +27,7 @@ _PLAIN_WORDS = (
 )
 
 
-def causes_of(row: NodeInfo) -> tuple[Cause, ...]:
+def causes_of(row: Row) -> tuple[Cause, ...]:
     """Returns the causes in the row of a node. Codes of later versions are kept as they are."""
     given = row.get("causes")
     if isinstance(given, list):
@@ -36,7 +36,7 @@ def causes_of(row: NodeInfo) -> tuple[Cause, ...]:
     return causes_in_reason(row.get("reason"))
 
 
-def causes_in_reason(reason: str | None) -> tuple[Cause, ...]:
+def causes_in_reason(reason: object) -> tuple[Cause, ...]:
     """Parses the causes from the text of a reason, for events and rows that have no `causes`."""
     phrases = clean(reason).replace("; ", ", ").split(", ") if reason else ()
     return tuple(map(_released_cause, phrases))

@@ -10,25 +10,27 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Literal
 
 from agent.core.formatting import age, countdown, finite_number, minute
-from agent.core.lists.typed_row import typed_row
+from agent.core.lists.nodes import DeathEvidence, ListedNode, decode_node, is_host_row
 from agent.core.safe_text import clean
 from agent.views.glyphs import PROBLEM, RANK, UNICODE, UNSEEN
 from agent.views.node_causes import ailments, causes_of, only_busy
-from agent.views.node_fields import Evidence, NodeFields
-from agent.views.node_kinds import is_host
 from discovery.lifecycle import CauseCode
 
 if TYPE_CHECKING:
-    from agent.core.api.nodes import NodeInfo
+    from agent.core.api.lists import Row
+    from agent.core.host_metrics import HostMetric
 
-NumberKey = Literal["cpu", "mem", "disk", "patches", "security_patches", "wire", "incarnation"]
-"""Keys of `NodeInfo` that columns read as numbers."""
+NumberKey = Literal[
+    "cpu", "mem", "disk", "patches", "security_patches", "failures", "wire", "incarnation", "level",
+    "net_in_bytes_s", "net_out_bytes_s",
+]  # fmt: skip
+"""Keys of a node's row that `NodeRow.figure` accepts."""
 TextKey = Literal[
     "mesh", "kind", "state", "build", "addr", "host", "os", "source", "max_role", "disk_mount", "access"
 ]
-"""Keys that they read as text."""
+"""Keys that `NodeRow.text` accepts."""
 FlagKey = Literal["suspect", "cordoned", "overdue", "workstation", "behind_nat"]
-"""Keys that they read as booleans."""
+"""Keys that `NodeRow.flag` accepts."""
 HISTORY_SAMPLES = 60
 STALE_PERIODS = 3
 DEFAULT_PERIOD_MS = 5_000.0
@@ -55,8 +57,12 @@ _SELDOM_NEW = (
 
 
 class NodeRow:
-    """Shows one node. `data` is the row as received. What orders and counts the rows is read at once, `fields` at first use:
-    most rows of a large fleet are never drawn."""
+    """A node in a table, with its CPU history and the time at which its row arrived.
+
+    `data` is the row as received, and `fields` decodes it on first use, because most rows of a large fleet are never drawn.
+    Code that visits every row, to sort, filter or count, uses the attributes or `figure`, `metric`, `text` and `flag`, which
+    validate only one value.
+    """
 
     __slots__ = (
         "_fields",
@@ -85,7 +91,7 @@ class NodeRow:
         "version",
     )
 
-    def __init__(self, data: NodeInfo, now: float) -> None:
+    def __init__(self, data: Row, now: float) -> None:
         self.id = clean(data.get("id"))
         self.version = 0
         self.history: list[int | None] = []
@@ -101,10 +107,10 @@ class NodeRow:
         if not isinstance(given, list):
             self._sample(now)
 
-    def _read(self, data: NodeInfo, now: float) -> None:
+    def _read(self, data: Row, now: float) -> None:
         self.data = data
         self.received = now
-        self._fields: NodeFields | None = None
+        self._fields: ListedNode | None = None
         self._search: str | None = None
         self.version += 1
         fixed_values = tuple(map(data.get, _SELDOM_NEW))
@@ -116,12 +122,12 @@ class NodeRow:
             self.history = [v if type(v) is int else _sample_of(v) for v in given[-HISTORY_SAMPLES:]]
             self.sampled = now
 
-    def _read_seldom_changed(self, data: NodeInfo) -> None:
+    def _read_seldom_changed(self, data: Row) -> None:
         """Reads fields that seldom change: most rows of a frame only have newer figures."""
         self.name = clean(data.get("name")) or self.id
         self.mesh = clean(data.get("mesh"))
         self.kind = clean(data.get("kind"))
-        self.is_host = is_host(data)
+        self.is_host = is_host_row(data)
         self.expired = data.get("expired") is True
         self.away = data.get("away") is True
         """True if the node is gone but not forgotten. It then has only this row."""
@@ -149,7 +155,7 @@ class NodeRow:
         elif self.away:
             self.rank = RANK["alive"] - 0.5 if self.state == "leaving" else RANK["dead"] + 0.5
 
-    def update(self, data: NodeInfo, now: float) -> None:
+    def update(self, data: Row, now: float) -> None:
         """Takes a newer row of the same node, and adds a sample to its history."""
         self._read(data, now)
         if not isinstance(data.get("history"), list):
@@ -166,17 +172,21 @@ class NodeRow:
         self.sampled = now
 
     @property
-    def fields(self) -> NodeFields:
+    def fields(self) -> ListedNode:
         if self._fields is None:
-            self._fields = typed_row(NodeFields, self.data)
+            self._fields = decode_node(self.data)
         return self._fields
 
     def figure(self, key: NumberKey) -> float | None:
         """Returns the number that a column or filter names; None if it is unknown or invalid."""
         return finite_number(self.data.get(key))
 
+    def metric(self, metric: HostMetric) -> float | None:
+        """Returns the value of one of `HOST_METRICS`; None if it is unknown or invalid."""
+        return finite_number(metric.of(self.data))
+
     def text(self, key: TextKey) -> str:
-        """Returns such a field as clean text; empty if it is unknown."""
+        """Returns a field as text that is safe to print; empty if it is unknown."""
         return clean(self.data.get(key))
 
     def flag(self, key: FlagKey) -> bool:
@@ -312,11 +322,9 @@ class NodeRow:
     def daemons(self) -> tuple[int, int] | None:
         """Number of running daemons and of all; None if unknown."""
         counts = self.fields.daemons
-        return (
-            None
-            if counts is None or counts.running is None or counts.total is None
-            else (counts.running, counts.total)
-        )
+        if counts.running is None or counts.total is None:
+            return None
+        return counts.running, counts.total
 
     @property
     def host_ids(self) -> tuple[str, ...]:
@@ -327,9 +335,9 @@ class NodeRow:
         return self.fields.tags
 
     @property
-    def evidence(self) -> Evidence:
+    def evidence(self) -> DeathEvidence:
         """Evidence of a dead node's end; empty if there is none."""
-        return self.fields.evidence or Evidence()
+        return self.fields.evidence or DeathEvidence()
 
     @property
     def reason(self) -> str:
@@ -417,6 +425,6 @@ def node_marks(
     return found
 
 
-def node_rows(documents: Iterable[NodeInfo], now: float = 0.0) -> list[NodeRow]:
+def node_rows(documents: Iterable[Row], now: float = 0.0) -> list[NodeRow]:
     """Returns rows from documents that are read once, such as those of `qd nodes`."""
     return [NodeRow(data, now) for data in documents if isinstance(data, Mapping) and data.get("id")]

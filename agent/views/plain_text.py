@@ -13,12 +13,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from agent.core.formatting import UNKNOWN
-from agent.core.safe_text import clean
 from agent.views.glyphs import STATES, UNICODE, UNSEEN
 from discovery.wording import counted
 
 if TYPE_CHECKING:
-    from agent.core.api.nodes import NodeInfo
+    from agent.core.lists.nodes import ListedNode
 
 COLUMN_WORDS = {
     "mem": "memory",
@@ -92,11 +91,11 @@ def _spoken(char: str) -> bool:
     return unicodedata.category(char)[0] in "LN" or (char.isascii() and char.isprintable())
 
 
-def describe_meshes(rows: Iterable[NodeInfo]) -> list[str]:
+def describe_meshes(rows: Iterable[ListedNode]) -> list[str]:
     """Returns a line for each mesh: its number of nodes, and their states."""
     meshes: dict[str, list[str]] = {}
     for row in rows:
-        meshes.setdefault(clean(row.get("mesh")), []).append(clean(row.get("state")) or UNSEEN)
+        meshes.setdefault(row.mesh, []).append(row.state or UNSEEN)
     lines = []
     for mesh, states in sorted(meshes.items()):
         counts = Counter(states)

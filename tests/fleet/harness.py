@@ -309,7 +309,7 @@ class Fleet:
         agent = self.agents.get(via) if isinstance(via, str) else via
         if agent is None:
             return {row["name"]: row for row in self.qd_json("nodes", "--via", via)}
-        return {row["name"]: row for row in self.ask(agent, lambda client: client.nodes())}
+        return {row.name: row.data for row in self.ask(agent, lambda client: client.nodes())}
 
     def meshes(self, via: Agent) -> dict[str, dict[str, Any]]:
         """Returns the meshes in one node's view, by name."""

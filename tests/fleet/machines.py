@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from agent.core.api.nodes import HELLO
+from agent.core.lists.nodes import decode_node
 from agent.mesh.admission.bootstrap import add_operator, create_mesh, join_mesh
 from agent.process.home import Home, make_identity, read_identity
 from agent.process.home.own_keys import key_fingerprint, public_file
@@ -25,7 +26,7 @@ from discovery.rpc import Empty
 from tests.fleet.harness import BIN, Agent, Fleet
 from tests.free_port import free_port
 from tests.waiting import wait_until
-from tui.keys.known_hosts import KnownHost, KnownHosts, is_up
+from tui.keys.known_hosts import KnownHost, KnownHosts
 from tui.ops.mesh_keys import bundle_of_home
 
 MESH = "alpha"
@@ -175,7 +176,7 @@ def expiring() -> str:
 def members(agent: Agent) -> set[str]:
     """Returns the names of the running nodes in an agent's view of its mesh."""
     rows = agent.fleet.ask(agent, lambda client: client.nodes(agent.mesh))
-    return {row["name"] for row in rows if is_up(row)}
+    return {row.name for row in rows if row.is_up}
 
 
 def wait_for_members(*agents: Agent) -> None:
@@ -194,7 +195,7 @@ def wait_for_host_cards(agent: Agent) -> None:
     """Waits until an agent has the host card of every running node. A card names the operator key that its host stores."""
 
     def has_all_cards() -> bool:
-        return all(row["host"] for row in agent.fleet.rows(agent).values() if is_up(row))
+        return all(row["host"] for row in agent.fleet.rows(agent).values() if decode_node(row).is_up)
 
     wait_until(has_all_cards, f"{agent.name} has all host cards")
 

@@ -115,7 +115,7 @@ def wait_for_states(
 
 def node_row(fleet: Fleet, node: str, via: str) -> dict[str, Any]:
     rows = fleet.ask(fleet.agents[via], lambda client: client.nodes())
-    return next(r for r in rows if r["name"] == node)
+    return next(r.data for r in rows if r.name == node)
 
 
 def run_op(fleet: Fleet, via: str, *words: str) -> dict[str, Any]:

@@ -218,7 +218,7 @@ def test_deploy_keeps_a_new_host_that_the_answering_one_has_not_met_yet(site: Si
 
     async def known_to_mesh() -> set[str]:
         try:
-            return {row["name"] for row in await membership.rows()}
+            return {row.name for row in await membership.rows()}
         finally:
             await membership.close()
 

@@ -139,7 +139,7 @@ def test_question_is_asked_again_when_its_link_is_lost(
 def test_host_whose_link_is_lost_right_after_the_login_is_passed_over(
     mesh: Fleet, laptop: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    home, all_nodes, asked = Home.open(laptop.home), any_host.all_nodes, []
+    home, all_nodes, asked = Home.open(laptop.home), any_host.list_all_nodes, []
 
     async def lost_at_first(client: Client, of: str) -> object:
         asked.append(client.name)
@@ -151,7 +151,7 @@ def test_host_whose_link_is_lost_right_after_the_login_is_passed_over(
         async with await attach(home) as client:
             assert not client.closed
 
-    monkeypatch.setattr(any_host, "all_nodes", lost_at_first)
+    monkeypatch.setattr(any_host, "list_all_nodes", lost_at_first)
     for name in "ab":
         KnownHosts(home).add(known(mesh, name))
     asyncio.run(connect())

@@ -87,7 +87,7 @@ def test_host_refuses_what_is_above_its_max_role(mesh: Fleet, line: str, via: st
 
 def test_spec_leaves_limited_hosts_out_and_misses_nothing_there(mesh: Fleet) -> None:
     rows = mesh.ask(mesh.agents["operate"], lambda client: client.nodes())
-    assert {row["name"]: (row["max_role"], row["cordoned"]) for row in rows} == {
+    assert {row.name: (row.max_role, row.cordoned) for row in rows} == {
         name: (name, False) for name in mesh.agents
     }
     daemons = mesh.qd_json("daemons", "--all", "--via", "admin")

@@ -17,6 +17,7 @@ from agent.core.api.operations import CHALLENGE
 from agent.core.api.specs import SPEC
 from agent.core.api.watch import WATCH
 from agent.core.lists import LISTS
+from agent.core.lists.nodes import ListedNode
 from discovery.errors import Refused
 from discovery.rpc import StreamMethod
 from tests.fleet.test_upgrade import released_agent
@@ -49,7 +50,7 @@ async def first_responses(client, method, request):
 
 async def check_responses(client):
     requests = [(method, {}) for method in (HELLO, NODES, MESHES, WATCH, EVENTS, AUDIT, DOCTOR, SPEC)]
-    requests += [(NODE, {"id": node["id"]}) for node in await client.nodes()]
+    requests += [(NODE, {"id": node.id}) for node in await client.nodes()]
     requests += [
         (RESOLVE, {"name": "a"}),
         (CHALLENGE, {"target": client.id}),
@@ -60,6 +61,10 @@ async def check_responses(client):
         for response in await first_responses(client, method, request):
             try:
                 msgspec.convert(response, method.response)
+                if method in (NODES, WATCH):
+                    msgspec.convert(response["rows"], list[ListedNode])
+                elif method is NODE:
+                    msgspec.convert(response["node"], ListedNode)
             except msgspec.ValidationError as error:
                 errors.append(f"{method.name}: {error}")
     assert errors == []

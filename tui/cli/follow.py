@@ -22,7 +22,7 @@ from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
     from agent.core.api.events import Event
-    from agent.core.api.nodes import NodeInfo
+    from agent.core.api.lists import Row
     from agent.core.api.watch import WatchFrame
     from tui.client.client import Client
 
@@ -52,7 +52,7 @@ async def watch_nodes(scope: Scope, selection: RowSelection) -> None:
     `gone` true, when it leaves."""
     from tui.cli.text_table import first_lines, nodes_table
 
-    rows: dict[str, NodeInfo] = {}
+    rows: dict[str, Row] = {}
     unprinted = set[str]()
     """Rows from the last agent that the current one hasn't sent yet."""
     redraw = is_terminal(sys.stdout)

@@ -17,7 +17,7 @@ from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
-    from agent.core.api.nodes import NodeInfo
+    from agent.core.api.lists import Row
     from tui.ops.sender import TargetResolver
 
 
@@ -46,7 +46,7 @@ async def warn_of_unknown_exclusions(resolver: TargetResolver, verb: str, locato
                 )
 
 
-def confirm_added_hosts(scope: Scope, verb: str, locator: Locator, rows: Sequence[NodeInfo]) -> None:
+def confirm_added_hosts(scope: Scope, verb: str, locator: Locator, rows: Sequence[Row]) -> None:
     """Raises unless a person confirms the hosts that a filter selects now, but didn't select in version 0.5.0.
 
     A script in which `node=web-*` matched nothing must not start to reboot hosts after an upgrade.

@@ -82,7 +82,7 @@ async def collect(
         names = found.missing.names if asks_again else []
         rows = await client.nodes() if names else []
         asked = await client.mesh_names()
-    forwarded = {row["name"]: row["id"] for row in rows if row["name"] in names and row["mesh"] not in asked}
+    forwarded = {row.name: row.id for row in rows if row.name in names and row.mesh not in asked}
     if forwarded:
         with contextlib.suppress(Refused):  # such as a node that has left since: it stays missing
             more = await _ask_each(scope, list(forwarded.values()), ask)

@@ -6,7 +6,6 @@ import contextlib
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from agent.views.node_kinds import is_host
 from discovery.errors import Refused, Unreachable
 from discovery.wording import some_names
 from tui.cli.mesh_choice import say_omitted
@@ -14,7 +13,7 @@ from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.core.api.meshes import MeshInfo
-    from agent.core.api.nodes import NodeInfo
+    from agent.core.lists.nodes import ListedNode
     from tui.client.client import Client
 
 
@@ -70,7 +69,7 @@ async def attach_to_keeper(scope: Scope) -> Client:
     """Returns a client of a host that can store a file: the node that answers if it is one, or was named with --via; else
     another node of its mesh."""
     from tui.client import attach
-    from tui.client.all_nodes import all_nodes
+    from tui.client.all_nodes import list_all_nodes
     from tui.client.mesh_dialer import MeshDialer
 
     client = await attach_in_mesh(scope)
@@ -80,9 +79,9 @@ async def attach_to_keeper(scope: Scope) -> Client:
         unless_returned.push_async_callback(client.close)
         if client.read_only_reason:
             raise Unreachable(client.read_only_reason)
-        hosts = list(filter(is_host, (await all_nodes(client, client.mesh))["rows"]))
+        hosts = [row for row in await list_all_nodes(client, client.mesh) if row.is_host]
         keepers = [row for row in hosts if _takes_files(row)]
-        is_one = any(row["id"] == client.id for row in keepers or hosts)
+        is_one = any(row.id == client.id for row in keepers or hosts)
         if is_one or not hosts:
             unless_returned.pop_all()
             return client
@@ -91,13 +90,13 @@ async def attach_to_keeper(scope: Scope) -> Client:
     return await MeshDialer(scope.home, scope.operator_key).connect_to_one_of(client.mesh, keepers)
 
 
-def _takes_files(row: NodeInfo) -> bool:
-    in_service = row["state"] in ("alive", "degraded") and row.get("maintenance") in (
+def _takes_files(row: ListedNode) -> bool:
+    in_service = row.state in ("alive", "degraded") and row.maintenance in (
         None,
         "active",
         "recovery",
     )
-    return in_service and row.get("max_role") in (None, "admin")
+    return in_service and row.max_role in (None, "admin")
 
 
 async def known_meshes(client: Client, mesh: str | None) -> list[MeshInfo]:
@@ -125,20 +124,19 @@ async def tell_hidden(client: Client, mesh: str | None) -> None:
             )
 
 
-def _is_silent(row: NodeInfo) -> bool:
-    evidence = row.get("evidence")
-    return evidence is not None and evidence.get("kind") == "silent"
+def _is_silent(row: ListedNode) -> bool:
+    return row.evidence is not None and row.evidence.kind == "silent"
 
 
 async def tell_split(scope: Scope, client: Client, mesh: str) -> None:
     """Names on stderr the hosts that may run beyond a split of the mesh, and may have got a newer spec there: those that
     are silent, and those that this machine knows and the agent has never met."""
-    from tui.client.all_nodes import all_nodes
+    from tui.client.all_nodes import list_all_nodes
     from tui.keys.known_hosts import KnownHosts
 
-    rows = list(filter(is_host, (await all_nodes(client, mesh))["rows"]))
-    names = {str(row["name"]) for row in rows if _is_silent(row)}
-    names |= {host.name for host in KnownHosts(scope.home).of(mesh)} - {row["name"] for row in rows}
+    rows = [row for row in await list_all_nodes(client, mesh) if row.is_host]
+    names = {row.name for row in rows if _is_silent(row)}
+    names |= {host.name for host in KnownHosts(scope.home).of(mesh)} - {row.name for row in rows}
     if names:
         print_notice(
             f"{client.name} can't reach {some_names(sorted(names))}: if the mesh is split, a newer spec may be "

@@ -37,7 +37,7 @@ async def prepare_for(
     meshes = [MeshRow(row, 0.0) for client in clients for row in await client.meshes()]
     receiver = next((target for target in targets if target.is_agent), next(iter(targets), None))
     view = FleetView(
-        {row["id"]: NodeRow(row, 0.0) for row in nodes},
+        {row.id: NodeRow(row.data, 0.0) for row in nodes},
         meshes,
         receiver_id=receiver.client.id if receiver else "",
     )

@@ -11,20 +11,22 @@ from typing import TYPE_CHECKING
 
 import click
 
+from agent.core.lists.nodes import decode_node
 from agent.core.restrictions import Effect, allows
 from agent.spec.selector import ALL_HOSTS
 from discovery.errors import QuarterdeckError, Refused
 from discovery.wording import some_names
 from tui.cli.mesh_client import default_mesh
 from tui.cli.send_op import Missed
-from tui.client.all_nodes import all_nodes
+from tui.client.all_nodes import list_all_nodes
 from tui.exit_codes import UNREACHABLE, USAGE, Fail, error_line, status_of, text_of
 from tui.ops.op_result import blank_result
 from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
-    from agent.core.api.nodes import NodeInfo
+    from agent.core.lists.nodes import ListedNode
     from agent.views.locator import Locator
+    from agent.views.node_row import NodeRow
     from tui.client.client import Client
     from tui.ops.sender import Target, TargetResolver
 
@@ -133,7 +135,7 @@ async def select_targets(
 
         skipped_offline = describe_offline(target.name for target in candidates.offline)
     by_id = {target.id: target for target in (*candidates.targets, *named)}
-    seen = [target.row for target in by_id.values() if target.row is not None]
+    seen = [target.row.data for target in by_id.values() if target.row is not None]
     kept = list(by_id.values())
     if terms or selects_all:
         kept = [by_id[row.id] for row in VIEWS["fleet"].select_rows(seen, locator)]
@@ -154,7 +156,7 @@ async def select_targets(
         print_notice(f"{verb}: {skipped_offline}")
     if terms and confirm_with is not None:
         await warn_of_unknown_exclusions(resolver, verb, locator)
-        confirm_added_hosts(confirm_with, verb, locator, [target.row for target in kept if target.row])
+        confirm_added_hosts(confirm_with, verb, locator, [target.row.data for target in kept if target.row])
     if candidates.elsewhere:
         print_notice(candidates.elsewhere)
     return Selection(kept, missed, None if is_named else locator)
@@ -184,8 +186,8 @@ async def select_for_reading(
 
 async def means_all_hosts(resolver: TargetResolver, verb: str, mesh: str | None, *, acts: bool) -> bool:
     """Returns False if a host is named `all`. Raises if a command that `acts` could mean a host whose name begins so."""
-    rows = (await all_nodes(await resolver.of(mesh), mesh))["rows"]
-    similar = sorted(row["name"] for row in rows if row["name"].startswith(ALL_HOSTS))
+    rows = await list_all_nodes(await resolver.of(mesh), mesh)
+    similar = sorted(row.name for row in rows if row.name.startswith(ALL_HOSTS))
     if ALL_HOSTS in similar:
         logger.debug("`all` is the name of a host")
         return False
@@ -234,7 +236,6 @@ async def _find_candidates(
     hosts_only: bool,
     in_all_meshes: bool,
 ) -> _Candidates:
-    from agent.views.registry import VIEWS
     from tui.ops.sender import target_of
 
     client = await resolver.of(locator.mesh)
@@ -246,21 +247,21 @@ async def _find_candidates(
     else:
         meshes = [await default_mesh(client, verb)]
     response = await client.nodes_answer(named_mesh)
-    rows = [row for row in response["rows"] if row.get("mesh") in meshes and row.get("state")]
+    rows = [row for row in map(decode_node, response["rows"]) if row.mesh in meshes and row.state]
     able = _filtered(resolver, rows, locator, hosts_only)
 
     offline = []
     away = response.get("away")
     if hosts_only and away and away["count"]:
         offline_rows = await _offline_rows(client, meshes, rows)
-        matching = VIEWS["fleet"].select_rows(_filtered(resolver, offline_rows, locator, hosts_only), locator)
+        matching = _matching(_filtered(resolver, offline_rows, locator, hosts_only), locator)
         matching_ids = {node.id for node in matching}
-        offline = [target_of(row, client) for row in offline_rows if row["id"] in matching_ids]
+        offline = [target_of(row, client) for row in offline_rows if row.id in matching_ids]
     elsewhere = ""
     if named_mesh is None:
         elsewhere = await matches_elsewhere(resolver, meshes, locator, hosts_only, named_ids)
-    able_ids = {row["id"] for row in able}
-    left_out = _left_out([row for row in rows if row["id"] not in able_ids], locator)
+    able_ids = {row.id for row in able}
+    left_out = _left_out([row for row in rows if row.id not in able_ids], locator)
     return _Candidates([target_of(row, client) for row in able], offline, left_out, elsewhere)
 
 
@@ -268,7 +269,7 @@ def without_refusing(targets: Sequence[Target], effect: Effect | None) -> list[T
     """Returns the targets whose restriction allows the effect."""
     kept = []
     for target in targets:
-        if target.row is None or allows(target.row.get("restriction"), effect):
+        if target.row is None or allows(target.row.restriction, effect):
             kept.append(target)
         else:
             logger.debug("skipping %s: its restriction refuses this command", target.name)
@@ -285,8 +286,8 @@ def _name(target: Target) -> tuple[str, str]:
 
 
 def _filtered(
-    resolver: TargetResolver, rows: Sequence[NodeInfo], locator: Locator, acts: bool
-) -> list[NodeInfo]:
+    resolver: TargetResolver, rows: Sequence[ListedNode], locator: Locator, acts: bool
+) -> list[ListedNode]:
     """Returns the rows that a filter may select: a command that acts leaves out workstations, and also consoles, unless
     the filter says which kinds it means."""
     from tui.client.workstations import Workstations
@@ -297,26 +298,33 @@ def _filtered(
     found = [row for row in rows if not workstations.has(row)]
     if any(term.column == "kind" for term in locator.terms):
         return found
-    return [row for row in found if row.get("kind") != CONSOLE]
+    return [row for row in found if row.kind != CONSOLE]
 
 
-def _left_out(rows: Sequence[NodeInfo], locator: Locator) -> str:
-    """Says which of these nodes, which filters leave out, match the filter; empty if none does."""
+def _matching(nodes: Sequence[ListedNode], locator: Locator) -> list[NodeRow]:
     from agent.views.registry import VIEWS
 
-    names = sorted(node.name for node in VIEWS["fleet"].select_rows(rows, locator))
+    return VIEWS["fleet"].select_rows((node.data for node in nodes), locator)
+
+
+def _left_out(rows: Sequence[ListedNode], locator: Locator) -> str:
+    """Says which of these nodes, which filters leave out, match the filter; empty if none does."""
+
+    names = sorted(node.name for node in _matching(rows, locator))
     if not names:
         return ""
     some = ", ".join(names[:NAMED_IN_A_MESH]) + " …" * (len(names) > NAMED_IN_A_MESH)
     return f"filters exclude consoles and workstations; select {some} by name"
 
 
-async def _offline_rows(client: Client, meshes: Sequence[str], members: Sequence[NodeInfo]) -> list[NodeInfo]:
+async def _offline_rows(
+    client: Client, meshes: Sequence[str], members: Sequence[ListedNode]
+) -> list[ListedNode]:
     """Returns the offline nodes of `meshes` that are no longer in the member list, so that no filter selects them."""
-    member_ids = {row["id"] for row in members}
-    response = await all_nodes(client, meshes[0] if len(meshes) == 1 else None)
-    offline = [row for row in response["rows"] if row["away"] and row["mesh"] in meshes]
-    return [row for row in offline if row["id"] not in member_ids]
+    member_ids = {row.id for row in members}
+    rows = await list_all_nodes(client, meshes[0] if len(meshes) == 1 else None)
+    offline = [row for row in rows if row.away and row.mesh in meshes]
+    return [row for row in offline if row.id not in member_ids]
 
 
 async def matches_elsewhere(
@@ -327,12 +335,11 @@ async def matches_elsewhere(
     named_ids: Collection[str] = (),
 ) -> str:
     """Says which nodes of other meshes match the filter: a person who sees several meshes expects them, too."""
-    from agent.views.registry import VIEWS
 
     listed = await resolver.rows(await resolver.first())
-    rows = [row for row in listed if row.get("mesh") not in meshes and row.get("state")]
+    rows = [row for row in listed if row.mesh not in meshes and row.state]
     found: dict[str, list[str]] = {}
-    for node in VIEWS["fleet"].select_rows(_filtered(resolver, rows, locator, acts), locator):
+    for node in _matching(_filtered(resolver, rows, locator, acts), locator):
         if node.id not in named_ids:
             found.setdefault(node.mesh, []).append(node.name)
     if not found:

@@ -21,8 +21,9 @@ from tui.cli.common import is_terminal
 
 if TYPE_CHECKING:
     from agent.core.api.events import Event
+    from agent.core.api.lists import Row
     from agent.core.api.meshes import MeshInfo
-    from agent.core.api.nodes import NodeInfo
+    from agent.core.lists.nodes import ListedNode
     from agent.views.node_row import NodeRow
     from agent.views.table import Column
     from agent.views.view_spec import T, ViewSpec
@@ -71,7 +72,7 @@ def _line(cells: Sequence[str], widths: Sequence[int], rights: Sequence[bool], c
     return "  ".join(padded).rstrip()
 
 
-def nodes_table(rows: Sequence[NodeInfo], me: str | None = None, every: bool = True) -> str:
+def nodes_table(rows: Sequence[Row], me: str | None = None, every: bool = True) -> str:
     """Formats `qd nodes`: trouble first in each mesh, and the evidence of a death on the line below. Without `every`, a
     terminal gets consoles and workstations only where their mesh has no host."""
     from agent.views.node_row import NodeRow as Whole
@@ -82,7 +83,7 @@ def nodes_table(rows: Sequence[NodeInfo], me: str | None = None, every: bool = T
     if not every and is_terminal(sys.stdout):
         with_hosts = {whole.mesh for whole in wholes if whole.is_host}
         wholes = [whole for whole in wholes if whole.is_host or whole.mesh not in with_hosts]
-    ordered, columns = [whole.data for whole in wholes], _node_columns(wholes)
+    columns = _node_columns(wholes)
     text = table(
         list(columns),
         zip(*columns.values(), strict=True),
@@ -90,8 +91,8 @@ def nodes_table(rows: Sequence[NodeInfo], me: str | None = None, every: bool = T
     )
     head, *body = text.split("\n")
     lines = [head]
-    for row, line in zip(ordered, body, strict=True):
-        lines.append(line + ("  you" if me and row.get("id") == me else ""))
+    for row, line in zip(wholes, body, strict=True):
+        lines.append(line + ("  you" if me and row.id == me else ""))
         if note := row_note(row):
             lines.append(f"    {note}")
     return "\n".join(lines)
@@ -107,19 +108,19 @@ def _node_columns(rows: list[NodeRow]) -> dict[str, list[str]]:
     def cells(column: Column[NodeRow]) -> list[str]:
         return [column.cell(row, CellContext(), 0)[0][0] for row in rows]
 
-    data = [row.data for row in rows]
+    nodes = [row.fields for row in rows]
     found = {
-        "NODE": [clean(row.get("name")) for row in data],
+        "NODE": [node.name for node in nodes],
         "STATE": [state_words(row.state, row.word) for row in rows],
-        "FOR>": [age(finite_number(row.get("since_ms"))) for row in data],
-        "KIND": [clean(row.get("kind")) for row in data],
-        "CPU>": [share(finite_number(row.get("cpu"))) for row in data],
-        "MEM>": [share(finite_number(row.get("mem"))) for row in data],
-        "DISK>": [fill(finite_number(row.get("disk"))) for row in data],
-        "RTT>": [rtt(finite_number(row.get("rtt_ms"))) for row in data],
-        "ADDR": [clean(row.get("addr")) or UNKNOWN for row in data],
-        "BUILD": [build_words(row) for row in data],
-        "SEEN>": [age(finite_number(row.get("last_seen_ms"))) for row in data],
+        "FOR>": [age(node.since_ms) for node in nodes],
+        "KIND": [node.kind for node in nodes],
+        "CPU>": [share(node.cpu) for node in nodes],
+        "MEM>": [share(node.mem) for node in nodes],
+        "DISK>": [fill(node.disk) for node in nodes],
+        "RTT>": [rtt(node.rtt_ms) for node in nodes],
+        "ADDR": [node.addr or UNKNOWN for node in nodes],
+        "BUILD": [build_words(node) for node in nodes],
+        "SEEN>": [age(node.last_seen_ms) for node in nodes],
     }
     up = {"UP>": [age(row.fields.uptime_ms if row.present else None) for row in rows]}
     if not is_terminal(sys.stdout):
@@ -157,58 +158,50 @@ def first_lines(text: str, lines: int) -> str:
     return "\n".join([*found[:kept], f"… {len(found) - kept} more lines; `qd view` filters them"])
 
 
-def row_note(row: NodeInfo) -> str:
-    """Returns what the columns don't show: the evidence of a death, a reason, a deadline, a suspicion."""
-    evidence, for_people = row.get("evidence"), is_terminal(sys.stdout)
+def row_note(row: NodeRow) -> str:
+    """Returns the details that no column shows, such as the evidence of a death, a reason or a deadline."""
+    node = row.fields
+    on_terminal = is_terminal(sys.stdout)
     notes = []
-    if isinstance(evidence, Mapping) and for_people:
-        notes.append(plain_reason(_whole(row).reason))
-    elif isinstance(evidence, Mapping):
-        notes.append(clean(evidence.get("text")) or clean(evidence.get("kind")))
-    elif row.get("suspect"):
+    if node.evidence is not None:
+        notes.append(plain_reason(row.reason) if on_terminal else node.evidence.text or node.evidence.kind)
+    elif node.suspect:
         notes.append("does not respond; other nodes are checking")
-    if row.get("source") == "spawned":
+    if node.source == "spawned":
         notes.append("started here; no response yet")
-    if (reason := clean(row.get("reason"))) and not _whole(row).has_cause(CauseCode.DRAINED):
-        notes.append(plain_reason(reason) if for_people else reason)
-    if row.get("cordoned") and row.get("state") != "draining":
-        notes.append(f"cordoned {_planned(row)}".rstrip())
-    if row.get("workstation"):
+    if node.reason and not row.has_cause(CauseCode.DRAINED):
+        notes.append(plain_reason(node.reason) if on_terminal else node.reason)
+    if node.cordoned and node.state != "draining":
+        notes.append(f"cordoned {row.planned_text(row.received)}".rstrip())
+    if node.workstation:
         notes.append("workstation")
-    if row.get("max_role") not in (None, "admin"):
-        notes.append(f"max_role {clean(row['max_role'])}")
-    if row.get("behind_nat"):
+    if node.max_role not in (None, "admin"):
+        notes.append(f"max_role {node.max_role}")
+    if node.behind_nat:
         notes.append("behind NAT")
     notes += _maintenance_notes(row)
-    if row.get("orders"):
-        notes.append(_whole(row).orders_text)
-    if row.get("incompatible"):
+    if node.orders:
+        notes.append(row.orders_text)
+    if node.incompatible:
         notes.append("runs an incompatible version: upgrade the older side")
     return "; ".join(notes)
 
 
-def _whole(row: NodeInfo) -> NodeRow:
-    from agent.views.node_row import NodeRow
-
-    return NodeRow(row, 0.0)
-
-
-def _planned(row: NodeInfo) -> str:
-    return _whole(row).planned_text(0.0)
-
-
-def _maintenance_notes(row: NodeInfo) -> list[str]:
-    """Returns the state of a maintenance and the time left to its deadline; of a drain only the time."""
-    if row.get("maintenance") in (None, "active") and row.get("state") != "draining":
+def _maintenance_notes(row: NodeRow) -> list[str]:
+    """Describes a maintenance or drain: its state, who started it, and the time left until its deadline."""
+    is_draining = row.state == "draining"
+    if not row.maintenance and not is_draining:
         return []
-    stands = _whole(row)
-    word = stands.maintenance.replace("_", " ")
-    # The reason of a draining node begins with its state of maintenance.
-    notes = [word] if word and not (stands.state == "draining" and stands.reason) else []
-    notes += filter(None, [_planned(row)])
-    left = stands.left_ms(0.0)
-    if left is not None and (word or stands.state == "draining"):
-        notes.append(f"{countdown(left)} left" if left > 0 else f"past its deadline by {age(-left)}")
+
+    notes = []
+    # The reason of a draining node already begins with its maintenance state.
+    if row.maintenance and not (is_draining and row.reason):
+        notes.append(row.maintenance.replace("_", " "))
+    if row.fields.planned is not None:
+        notes.append(row.planned_text(row.received))
+    left_ms = row.left_ms(row.received)
+    if left_ms is not None:
+        notes.append(f"{countdown(left_ms)} left" if left_ms > 0 else f"past its deadline by {age(-left_ms)}")
     return notes
 
 
@@ -223,12 +216,12 @@ def state_words(state: str, word: str | None = None) -> str:
     return f"{UNICODE.state(state)} {word or state}" if state else UNKNOWN
 
 
-def build_words(row: NodeInfo) -> str:
+def build_words(node: ListedNode) -> str:
     """Returns the short build, and STALE if the node's disk holds other code."""
-    build = clean(row.get("build"))[:12]
+    build = (node.build or "")[:12]
     if not build:
         return UNKNOWN
-    return f"{build} STALE" if row.get("fresh") is False else build
+    return f"{build} STALE" if node.fresh is False else build
 
 
 def printed_time(at_ms: float | None) -> str:

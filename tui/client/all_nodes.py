@@ -7,16 +7,10 @@ import contextlib
 from collections.abc import AsyncGenerator
 from typing import TYPE_CHECKING
 
-from agent.core.api.nodes import (
-    NODES,
-    RESOLVE,
-    NodeInfo,
-    NodesRequest,
-    NodesResponse,
-    ResolvedNode,
-    ResolveRequest,
-)
+from agent.core.api.lists import Row
+from agent.core.api.nodes import NODES, RESOLVE, NodesRequest, NodesResponse, ResolvedNode, ResolveRequest
 from agent.core.api.watch import WATCH, WatchFrame, WatchRequest
+from agent.core.lists.nodes import ListedNode, decode_node
 from discovery.errors import Refused, Unreachable
 from discovery.levels import too_old
 
@@ -36,6 +30,12 @@ async def all_nodes(client: Client, mesh: str | None = None, *, away: bool = Tru
     """
     parts = await client.parts(NODES, NodesRequest(mesh=mesh, all=away))
     return {**parts[-1], "rows": [complete_row(row) for part in parts for row in part.get("rows") or []]}
+
+
+async def list_all_nodes(client: Client, mesh: str | None = None) -> list[ListedNode]:
+    """Returns the decoded rows of `all_nodes`, including missing (offline) nodes."""
+    response = await all_nodes(client, mesh)
+    return [decode_node(row) for row in response["rows"]]
 
 
 async def watch(client: Client, mesh: str | None, events: int = EVENTS) -> AsyncGenerator[WatchFrame, None]:
@@ -65,7 +65,7 @@ async def resolve_missing(client: Client, text: str) -> ResolvedNode:
     return found
 
 
-def complete_row(row: NodeInfo) -> NodeInfo:
+def complete_row(row: Row) -> Row:
     """Returns a node row with defaults for the keys that older agents don't send."""
     if "away" not in row:
         # In the rows of such an old agent, `host` was not the hostname.
@@ -81,6 +81,6 @@ def complete_row(row: NodeInfo) -> NodeInfo:
     }
 
 
-def has_left(row: NodeInfo) -> bool:
+def has_left(row: Row) -> bool:
     """Returns True if a node is offline without being considered dead. Tables show such nodes only with `--all`."""
     return row.get("away") is True and row.get("state") != "dead"

@@ -32,7 +32,7 @@ from discovery.links.dialer import connect_tcp
 from discovery.member import Addr, addr_text
 from discovery.rpc import Empty
 from discovery.wording import some_names, with_advice
-from tui.client.all_nodes import all_nodes
+from tui.client.all_nodes import list_all_nodes
 from tui.client.client import Client
 from tui.client.reconnect import optional_request
 from tui.keys.known_hosts import KnownHost, KnownHosts
@@ -358,7 +358,7 @@ async def _store_known_hosts(home: Home, client: HostClient) -> None:
     try:
         with optional_request(), contextlib.suppress(TimeoutError):
             async with asyncio.timeout(NODE_LIST_TIMEOUT_S):
-                KnownHosts(home).update(answering, (await all_nodes(client, client.mesh))["rows"])
+                KnownHosts(home).update(answering, await list_all_nodes(client, client.mesh))
     except BaseException:
         client.link.abort()
         raise

@@ -233,20 +233,20 @@ async def _via_elsewhere(home: Home, via: str, operator_key: Path | None, print_
     async with await _attach(home, None, None, operator_key, None, print_line) as default_client:
         found = await default_client.resolve(via)
         rows = await default_client.nodes()
-    row = next((r for r in rows if r.get("id") == found.get("id")), None)
-    if row is None or not row.get("addr"):
+    row = next((r for r in rows if r.id == found.get("id")), None)
+    if row is None or not row.addr:
         raise Unreachable(f"{via}: its address is not known")
-    known = KnownHosts(home).with_id(str(row["id"]))
+    known = KnownHosts(home).with_id(row.id)
     if known is not None and not local_agents(home):
         from tui.client.any_host import attach_any
 
         advice = BEHIND_NAT if known.behind_nat else ""
         return await attach_any(home, [known], operator_key, advice=advice)
-    client = await attach_outside(home, parse_address(home, str(row["addr"])), operator_key, print_line)
+    client = await attach_outside(home, parse_address(home, row.addr), operator_key, print_line)
     host_key = client.link.login.pub
-    if host_key is None or id_text(node_id(host_key)) != row["id"]:
+    if host_key is None or id_text(node_id(host_key)) != row.id:
         await client.close()
-        raise Unreachable(f"{via}: another node responds at its address {row['addr']}")
+        raise Unreachable(f"{via}: another node responds at its address {row.addr}")
     return client
 
 

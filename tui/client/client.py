@@ -20,7 +20,6 @@ from agent.core.api.nodes import (
     NODES,
     RESOLVE,
     Hello,
-    NodeInfo,
     NodesRequest,
     NodesResponse,
     ResolvedNode,
@@ -31,6 +30,7 @@ from agent.core.api.watch import WATCH, WatchFrame, WatchRequest
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.list_spec import ListSpec, R, Row
 from agent.core.lists.listing import Listing, Note, Query
+from agent.core.lists.nodes import ListedNode, decode_node
 from agent.core.lists.services import SERVICES
 from agent.core.unanswered import Unanswered
 from agent.mesh.network.link_silence import wait_until_silent
@@ -170,8 +170,9 @@ class Client:
         parts = await self.parts(NODES, NodesRequest(mesh=mesh))
         return {**parts[-1], "rows": [row for part in parts for row in _rows(part.get("rows"))]}
 
-    async def nodes(self, mesh: str | None = None) -> list[NodeInfo]:
-        return _rows((await self.nodes_answer(mesh)).get("rows"))
+    async def nodes(self, mesh: str | None = None) -> list[ListedNode]:
+        response = await self.nodes_answer(mesh)
+        return [decode_node(row) for row in response["rows"]]
 
     async def node(self, node: str) -> NodePage:
         """Returns all details that the agent has about the node whose id is `node`."""

@@ -18,7 +18,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from agent.core.api.nodes import MachineInfo
 from agent.core.api.operations import TargetRequest
 from agent.core.api.sshd import CONNECT, SSHD
 from agent.core.settings.option_parsers import host_port
@@ -33,7 +32,7 @@ from tui.client.ssh_failure import changed_key_text, never_changed_key
 from tui.keys.known_hosts import KnownHosts, SshLogin
 
 if TYPE_CHECKING:
-    from agent.core.api.nodes import NodeInfo
+    from agent.core.lists.nodes import ListedNode
     from discovery.links import Tunnel
     from tui.client.client import Client
 
@@ -54,14 +53,6 @@ IDENTITY_OPTIONS = ("identityfile", "identitiesonly", "identityagent", "certific
 """Options of ssh that decide with which key it logs in."""
 SIGNATURES = {"ssh-rsa": "rsa-sha2-512,rsa-sha2-256"}
 """Maps a host key type to its signature algorithms, for the types where the names differ."""
-
-
-class SshNode(MachineInfo):
-    """The part of a node's row that is needed to find its sshd."""
-
-    id: str
-    name: str
-    addr: str | None
 
 
 @dataclass(frozen=True)
@@ -161,7 +152,9 @@ class HostKeyFile:
         )
 
 
-async def find_route(client: Client, row: SshNode, home: Home, operator_key: Path | None = None) -> SshRoute:
+async def find_route(
+    client: Client, row: ListedNode, home: Home, operator_key: Path | None = None
+) -> SshRoute:
     """Returns the ssh route to a node's host: direct if its sshd is reachable, otherwise through the mesh.
 
     Raises Refused if the operator's role forbids a shell, or with the code `no_sshd`, `old_build` or `visitor`.
@@ -169,15 +162,15 @@ async def find_route(client: Client, row: SshNode, home: Home, operator_key: Pat
     """
     if attach.given_client is not None:
         raise Refused("visitor", "not available over ssh; connect to that host with your own ssh")
-    known = KnownHosts(home).with_id(str(row["id"]))
+    known = KnownHosts(home).with_id(row.id)
     login = known.login if known else None
     try:
         return replace(await _route(client, row, home, operator_key, login), login=login)
     except (Unreachable, Refused) as error:
         if login is None or _forbids_shell(error):
             raise
-        logger.debug("shell on %s: falling back to the login of `qd deploy`: %s", row["name"], error)
-        return route_of_deploy(str(row["name"]), login)
+        logger.debug("shell on %s: falling back to the login of `qd deploy`: %s", row.name, error)
+        return route_of_deploy(row.name, login)
 
 
 def route_of_deploy(name: str, login: SshLogin) -> SshRoute:
@@ -193,10 +186,10 @@ def _forbids_shell(error: QuarterdeckError) -> bool:
 
 
 async def _route(
-    client: Client, row: SshNode, home: Home, operator_key: Path | None, login: SshLogin | None
+    client: Client, row: ListedNode, home: Home, operator_key: Path | None, login: SshLogin | None
 ) -> SshRoute:
-    node = str(row["id"])
-    name = str(row["name"])
+    node = row.id
+    name = row.name
     pin = HostKeyFile(home, node)
     agent_error: QuarterdeckError | None = None
     try:
@@ -221,10 +214,10 @@ async def _route(
 
 
 async def _direct_route(
-    row: SshNode, addr: Addr, key: str, pin: HostKeyFile, login: SshLogin | None
+    row: ListedNode, addr: Addr, key: str, pin: HostKeyFile, login: SshLogin | None
 ) -> SshRoute:
     """Returns the route to the sshd at `addr`, which has presented the host key `key`."""
-    name = str(row["name"])
+    name = row.name
     options = (
         f"HostName={escape_percent(addr[0])}",
         f"Port={addr[1]}",
@@ -235,7 +228,7 @@ async def _direct_route(
     if pin.key:
         return SshRoute(name, "direct", (*options, *pin.options))
     # The agent has never reported a key, so the operator's own known_hosts decides.
-    names = [name, str(row.get("host") or name)]
+    names = [name, row.host or name]
     if login is not None:
         names.insert(0, login.host)
     settings = await asyncio.to_thread(ssh_settings, names[0])
@@ -272,7 +265,7 @@ async def _sshd_key(client: Client, node: str) -> tuple[str, int]:
     return key, port
 
 
-async def _probe_sshd(row: SshNode, pin: HostKeyFile) -> tuple[Addr, str] | None:
+async def _probe_sshd(row: ListedNode, pin: HostKeyFile) -> tuple[Addr, str] | None:
     """Connects directly to a node's sshd, and returns its address and host key.
 
     Returns None if nothing responds, or if the key differs from the pinned key. Without a pinned key any key passes,
@@ -281,7 +274,7 @@ async def _probe_sshd(row: SshNode, pin: HostKeyFile) -> tuple[Addr, str] | None
     from discovery.links.host_key import host_key_at
 
     try:
-        addr = (host_port(str(row.get("addr") or ""))[0], pin.port)
+        addr = (host_port(row.addr or "")[0], pin.port)
         if pin.is_recently_verified:
             return addr, pin.key
         key = await host_key_at(addr, DIRECT_TIMEOUT_S)
@@ -373,12 +366,12 @@ def through_mesh(node: str, agent: Sequence[str], home: Home, operator_key: Path
 
 
 async def shell_command(
-    home: Home, operator_key: Path | None, client: Client, row: NodeInfo, argv: Sequence[str] = ()
+    home: Home, operator_key: Path | None, client: Client, row: ListedNode, argv: Sequence[str] = ()
 ) -> list[str]:
     """Returns the ssh command line that runs `argv`, or a shell, on a node's host. Raises Refused or Unreachable if
     there is no route."""
     try:
-        client = await client.closest_to(str(row.get("mesh")))
+        client = await client.closest_to(row.mesh)
     except QuarterdeckError:
         client = client.for_mesh(None)  # the ssh login of the deploy may still work
     route = await find_route(client, row, home, operator_key)

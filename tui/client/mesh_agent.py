@@ -10,12 +10,12 @@ import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from agent.core.api.nodes import Hello, NodeInfo
+from agent.core.api.nodes import Hello
+from agent.core.lists.nodes import ListedNode
 from agent.core.rights import ADMIN
 from agent.process.home import Home, RunEntry
 from agent.process.home.hanging import Hanging, hanging_text, is_hanging, is_stopped
 from agent.process.home.host_home import GROUP, SOCKETS, deployed_home, service_command
-from agent.views.node_kinds import is_host
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.levels import LEVEL, level_of
 from tui.client.client import Client, PrintLine
@@ -23,7 +23,6 @@ from tui.client.connect import BUSY_TIMEOUT_S, LOCAL_TIMEOUT_S, attach_entry
 from tui.client.mesh_config import local_agents, meshes_with_hosts
 from tui.client.mesh_requests import cancel_all
 from tui.keys.known_agents import KnownAgents
-from tui.keys.known_hosts import is_up
 
 logger = logging.getLogger(__name__)
 
@@ -151,7 +150,7 @@ async def _attach_newer_host(home: Home, client: Client, operator_key: Path | No
     from tui.client.any_host import attach_any
     from tui.client.nearby_agents import hosts_of
 
-    ids = {row["id"] for row in await client.nodes(client.mesh) if _may_be_newer(row, client.hello)}
+    ids = {row.id for row in await client.nodes(client.mesh) if _may_be_newer(row, client.hello)}
     entries = [entry for entry in home.running() if entry.id in ids]
     if entries:
         return await attach_entry(home, entries[0], operator_key)
@@ -161,15 +160,15 @@ async def _attach_newer_host(home: Home, client: Client, operator_key: Path | No
     return None
 
 
-def _may_be_newer(row: NodeInfo, hello: Hello) -> bool:
+def _may_be_newer(row: ListedNode, hello: Hello) -> bool:
     """Returns True if `row` is a running host that accepts admin commands, and may run a newer version than the agent
     that sent `hello`."""
-    if not (is_host(row) and is_up(row)):
+    if not (row.is_host and row.is_up):
         return False
-    if "level" not in row:
+    if "level" not in row.data:
         # An agent before 0.4.0 shows no versions, and it shows a host with a `max_role` as cordoned.
-        return row.get("build") != hello.get("build") and not row.get("cordoned")
-    return level_of(row) > level_of(hello) and row.get("max_role") in (None, ADMIN)
+        return row.build != hello.get("build") and not row.cordoned
+    return level_of(row.data) > level_of(hello) and row.max_role in (None, ADMIN)
 
 
 async def reaches_a_host(client: Client) -> bool:
@@ -178,7 +177,7 @@ async def reaches_a_host(client: Client) -> bool:
     The member list isn't proof enough: it also has hosts that were just lost, and hosts whose packets pass in only
     one direction.
     """
-    hosts = [str(row["id"]) for row in await client.nodes(client.mesh) if is_host(row) and is_up(row)]
+    hosts = [row.id for row in await client.nodes(client.mesh) if row.is_host and row.is_up]
     return client.id in hosts or await any_node_responds(client, hosts, PROBE_TIMEOUT_S)
 
 
@@ -199,7 +198,7 @@ async def any_node_responds(client: Client, nodes: Sequence[str], timeout_s: flo
 
 async def sees_a_host(client: Client) -> bool:
     """Returns True if the agent's member list has a running host, which may be the agent itself."""
-    return any(is_host(row) and is_up(row) for row in await client.nodes(client.mesh))
+    return any(row.is_host and row.is_up for row in await client.nodes(client.mesh))
 
 
 async def first_local_agent(

@@ -7,16 +7,13 @@ import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from agent.core.api.meshes import PublisherInfo
-from agent.core.api.nodes import (
-    NodeInfo,
-)
+from agent.core.lists.nodes import ListedNode, decode_node
 from agent.process.home import Home
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from tui.client.client import Client, PrintLine
 from tui.client.mesh_agent import attach_agent, first_local_agent
 from tui.client.mesh_config import MeshConfig, local_agents, meshes_with_hosts, read_mesh_config
-from tui.keys.known_hosts import KnownHost, KnownHosts, is_up
+from tui.keys.known_hosts import KnownHost, KnownHosts
 
 logger = logging.getLogger(__name__)
 
@@ -67,9 +64,9 @@ class MeshDialer:
             raise Unreachable(f"mesh {mesh}: none of its agents on this machine responds")
         return client
 
-    async def connect_to_one_of(self, mesh: str, rows: Sequence[NodeInfo]) -> Client:
+    async def connect_to_one_of(self, mesh: str, rows: Sequence[ListedNode]) -> Client:
         """Connects to any of the nodes that `rows` describes, preferring local agents, then known hosts."""
-        ids = {row.get("id") for row in rows}
+        ids = {row.id for row in rows}
         entries = [entry for entry in self._home.running() if entry.id in ids]
         if entries:
             error = f"mesh {mesh}: none of its agents on this machine responds"
@@ -89,12 +86,12 @@ class MeshDialer:
                 names.update(directory)
                 if mesh not in directory or directory[mesh].get("expired"):
                     continue
-                running = [row for row in await client.nodes(mesh) if is_up(row)]
+                running = [row for row in await client.nodes(mesh) if row.is_up]
             except QuarterdeckError as error:
                 logger.debug("mesh %s: no directory from %s: %s", mesh, client.name, error)
                 continue
             publisher = directory[mesh].get("publisher")
-            publishers = [publisher] if publisher else []
+            publishers = [decode_node(dict(publisher))] if publisher else []
             return await self._connect_to_hosts(
                 mesh, _hosts_of_rows(mesh, [*publishers, *running]), open_clients
             )
@@ -123,7 +120,7 @@ class MeshDialer:
         )
 
 
-def _hosts_of_rows(mesh: str, rows: Sequence[NodeInfo | PublisherInfo]) -> list[KnownHost]:
+def _hosts_of_rows(mesh: str, rows: Sequence[ListedNode]) -> list[KnownHost]:
     from tui.client.mesh_relay import host_of_row
 
     hosts = (host_of_row(mesh, row) for row in rows)

@@ -10,7 +10,7 @@ from tui.client.mesh_connections import is_denied
 from tui.model.fleet.merged_rows import MeshFailure
 
 if TYPE_CHECKING:
-    from agent.core.api.nodes import NodeInfo
+    from agent.core.api.lists import Row
     from tui.client.mesh_dialer import MeshDialer
 
 
@@ -21,7 +21,7 @@ def describe_failure(dialer: MeshDialer, mesh: str, error: QuarterdeckError | No
         return MeshFailure("connecting", "")
     from agent.rpc.member_rows import spawned_row  # slow to import, and needed only now
 
-    rows: list[NodeInfo] = []
+    rows: list[Row] = []
     for host in dialer.known_hosts(mesh):
         addr = None if host.addr is None else addr_text(host.addr)
         blank = spawned_row(host.id, host.name, mesh, host.kind, addr, 0.0)

@@ -14,11 +14,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from agent.core.api.meshes import PublisherInfo
-from agent.core.api.nodes import (
-    NodeInfo,
-)
 from agent.core.api.relay import RELAY, RelayRequest
+from agent.core.lists.nodes import ListedNode, decode_node
 from agent.core.settings.option_parsers import host_port
 from agent.process.home import Home
 from discovery.errors import QuarterdeckError, Unreachable
@@ -103,13 +100,13 @@ async def find_publisher(client: Client, mesh: str) -> KnownHost | None:
     for row in await client.meshes():
         if row.get("mesh") == mesh and not row.get("expired"):
             publisher = row.get("publisher")
-            return host_of_row(mesh, publisher) if publisher else None
+            return host_of_row(mesh, decode_node(dict(publisher))) if publisher else None
     return None
 
 
-def host_of_row(mesh: str, row: NodeInfo | PublisherInfo) -> KnownHost | None:
+def host_of_row(mesh: str, row: ListedNode) -> KnownHost | None:
     """Converts a node row to a KnownHost. Returns None if the row has no usable address."""
     with contextlib.suppress(ValueError):
-        addr = host_port(str(row.get("addr") or ""))
-        return KnownHost(mesh=mesh, name=str(row.get("name")), id=str(row.get("id")), addr=addr)
+        addr = host_port(row.addr or "")
+        return KnownHost(mesh=mesh, name=row.name, id=row.id, addr=addr)
     return None

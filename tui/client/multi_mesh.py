@@ -15,12 +15,11 @@ from typing import TYPE_CHECKING, TypeVar, cast
 from msgspec.structs import replace
 
 from agent.core.api.events import FOLLOW, Event, EventsRequest
+from agent.core.api.lists import Row
 from agent.core.api.meshes import MeshInfo
 from agent.core.api.nodes import (
     NODES,
     RESOLVE,
-    NodeIdentity,
-    NodeInfo,
     NodesRequest,
     NodesResponse,
     ResolvedNode,
@@ -247,7 +246,7 @@ class MultiMeshClient(Client):
             advice = f"for {name} of mesh {alternatives[0]}, add --mesh {alternatives[0]}"
         raise Unreachable(f"{name}: its mesh {intended_mesh} is unreachable; {advice}")
 
-    def note_rows(self, rows: Sequence[NodeIdentity]) -> None:
+    def note_rows(self, rows: Sequence[Mapping[str, object]]) -> None:
         """Records the mesh of each node in `rows`, so that later requests about the node can be routed."""
         for row in rows:
             self.mesh_of[str(row.get("id"))] = str(row.get("mesh"))
@@ -323,7 +322,7 @@ class MultiMeshClient(Client):
     async def _nodes_of_all(self, request: NodesRequest) -> NodesResponse:
         """Requests the node list of every followed mesh, and merges the responses into one."""
         responses = await self._ask_followed(lambda client: client.parts(NODES, request))
-        rows: dict[str, list[NodeInfo]] = {}
+        rows: dict[str, list[Row]] = {}
         for mesh, parts in responses.results.items():
             rows[mesh] = [row for part in parts for row in mappings(part.get("rows"))]
         failures = self._failures(responses) if request.get("all") else {}

@@ -121,7 +121,7 @@ async def retry_during_node_update(client: Client, request: Callable[[], Awaitab
             return await request()
         except Unreachable:
             waited_s = time.monotonic() - began
-            states = {row.get("state") for row in await client.nodes(client.mesh)}
+            states = {row.state for row in await client.nodes(client.mesh)}
             timeout_s = RECONNECT_TIMEOUT_S if states & RESTARTING_STATES else AFTER_UPDATE_GRACE_S
             if waited_s >= timeout_s:
                 raise

@@ -90,7 +90,7 @@ class RecordedLink:
             case NODE.name:
                 return self._node_details(NODE.decode_request(params)["id"])
             case LAST.name:
-                names = {row.get("name"): row.get("id") for row in incident.nodes}
+                names = {row.name: row.id for row in incident.nodes}
                 return self._node_details(str(names.get(LAST.decode_request(params)["name"])))
             case MESHES.name:
                 return MeshesResponse(meshes=incident.frame.get("meshes") or [])
@@ -116,7 +116,9 @@ class RecordedLink:
                 async for frame in self._frames():
                     yield frame
             case NODES.name:
-                yield NodesResponse(rows=self._incident.nodes, meshes=[], answered_by=self._name)
+                yield NodesResponse(
+                    rows=[node.data for node in self._incident.nodes], meshes=[], answered_by=self._name
+                )
             case EVENTS.name:
                 for chunk in chunked(self._select_events(EVENTS.decode_request(params)), ROWS_PER_CHUNK):
                     yield EventsResponse(events=chunk)
@@ -178,16 +180,16 @@ class RecordedLink:
         return page
 
     def _resolve(self, text: str) -> ResolvedNode:
-        rows = [row for row in self._incident.nodes if text in (row.get("name"), row.get("id"))]
+        rows = [row for row in self._incident.nodes if text in (row.name, row.id)]
         if not rows:
             raise Refused("unknown", f"{text}: no such node in this file")
         row = rows[0]
         return ResolvedNode(
-            id=row.get("id", ""),
-            name=row.get("name", ""),
-            mesh=row.get("mesh", ""),
-            kind=row.get("kind", ""),
-            state=row.get("state") or "",
+            id=row.id,
+            name=row.name,
+            mesh=row.mesh,
+            kind=row.kind,
+            state=row.state or "",
         )
 
     def _loads(self, request: PastRequest) -> PastFrame:

@@ -14,7 +14,8 @@ from discovery.errors import QuarterdeckError, Refused, Unreachable
 from tui.client.all_nodes import watch
 
 if TYPE_CHECKING:
-    from agent.core.api.nodes import Hello, NodeInfo
+    from agent.core.api.lists import Row
+    from agent.core.api.nodes import Hello
     from agent.core.api.watch import WatchFrame
     from tui.client.client import Client
 
@@ -43,7 +44,7 @@ def mark_connected_host(frame: WatchFrame, client: Client) -> WatchFrame:
     if getattr(client, "own_id", "") is not None:
         return frame
     connection = "connected by ssh" if client.through.startswith("ssh") else "connected"
-    rows: list[NodeInfo] = []
+    rows: list[Row] = []
     for row in frame.get("rows") or ():
         if row.get("id") == client.id:
             row = {**row, "connection": connection}

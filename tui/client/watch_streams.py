@@ -6,13 +6,10 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from agent.core.api.meshes import MeshInfo
-from agent.core.api.nodes import (
-    NodeIdentity,
-)
 from agent.core.api.watch import WATCH, WatchFrame, WatchRequest
 from discovery.errors import LinkClosed, QuarterdeckError, Unreachable
 from tui.client.all_nodes import FIRST_FRAME_TIMEOUT_S
@@ -51,7 +48,7 @@ class WatchedMeshes(Protocol):
     directory: dict[str, MeshInfo] | None
 
     def choose_primary(self) -> None: ...
-    def note_rows(self, rows: Sequence[NodeIdentity]) -> None: ...
+    def note_rows(self, rows: Sequence[Mapping[str, object]]) -> None: ...
 
 
 class WatchStreams:

@@ -6,7 +6,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from agent.core.api.nodes import NodeInfo
+    from agent.core.lists.nodes import ListedNode
     from agent.process.home import Home
 
 
@@ -19,7 +19,7 @@ class Workstations:
 
         self._in_background = set() if home is None else {one.id for one in SpawnRegistry(home).entries()}
 
-    def has(self, row: NodeInfo) -> bool:
+    def has(self, row: ListedNode) -> bool:
         """Returns True if the row of `qd nodes` is that of a workstation."""
-        reported = row.get("workstation")
-        return reported is True or (reported is None and row.get("id") in self._in_background)
+        reported = row.workstation
+        return reported is True or (reported is None and row.id in self._in_background)

@@ -92,7 +92,7 @@ class ConsoleContext:
     def workstation_filter(self) -> Callable[[NodeRow], bool]:
         """Returns a predicate that is true for the rows of operators' workstations."""
         workstations = Workstations(getattr(self.options.spawner, "home", None))
-        return lambda row: workstations.has(row.data)
+        return lambda row: workstations.has(row.fields)
 
     def show_status(self, text: str, role: str = "text", duration_s: float = STATUS_DURATION_S) -> None:
         self.post(ShowStatus(text, role, duration_s))

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from agent.core.api.nodes import NodeInfo
+    from agent.core.lists.nodes import ListedNode
     from agent.process.home import Home
     from tui.client.client import Client
     from tui.client.spawner import Spawner
@@ -53,7 +53,7 @@ class ConsoleOptions:
     """Folder for exports; None is the current one."""
     spawner: Spawner | None = None
     """Starts nodes; None without a home."""
-    shell_command: Callable[[Client, NodeInfo, Sequence[str]], Awaitable[list[str]]] | None = None
+    shell_command: Callable[[Client, ListedNode, Sequence[str]], Awaitable[list[str]]] | None = None
     """Returns the command line of a shell on the host of a row; None where a shell is impossible."""
     rights: Ask | None = None
     """Returns the roles of the operator's key; None if they are unavailable."""

@@ -105,7 +105,7 @@ class SpecEditor:
 
         ctx = self.ctx
         client = ctx.session.client
-        rows = [row.data for row in ctx.fleet.rows.values()]
+        rows = [row.fields for row in ctx.fleet.rows.values()]
         if client is None:
             raise Unreachable("no agent connected: the spec can't be read now")
         return await find_target(await client.closest_to(mesh), rows, mesh)

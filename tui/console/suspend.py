@@ -102,7 +102,7 @@ class Suspend:
         ctx = self.ctx
         assert ctx.options.shell_command is not None
         try:
-            command = await ctx.options.shell_command(ctx.session.connected, row.data, argv)
+            command = await ctx.options.shell_command(ctx.session.connected, row.fields, argv)
         except QuarterdeckError as error:
             return f"{row.name}: {clean(str(error))}", "error"
         except Exception as error:  # a bug here must not close the console

@@ -456,7 +456,7 @@ class Fleet:
             if node.client is None or node.client.closed:
                 assert node.entry is not None
                 node.client = await attach_entry(self.home, node.entry, timeout_s=BUSY_TIMEOUT_S)
-            states = {row.get("id"): row.get("state") for row in await node.client.nodes(node.mesh)}
+            states = {row.id: row.state for row in await node.client.nodes(node.mesh)}
         except QuarterdeckError:
             return others
         return [n for n in others if states.get(n.id) not in SETTLED]

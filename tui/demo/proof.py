@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Literal
 
 from agent.core.api.meshes import MeshInfo, PublisherInfo
-from agent.core.api.nodes import NodeInfo
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.listing import Query
+from agent.core.lists.nodes import ListedNode
 from agent.process.home import make_identity
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.lease_claim import TIERS
@@ -121,7 +121,7 @@ class Proof:
 
             async def same(viewer: FleetNode = viewer, wanted: set[str] = wanted) -> bool:
                 rows = await (await self._client(viewer)).nodes()
-                return {str(r["id"]) for r in rows if r.get("state") in SETTLED} == wanted
+                return {r.id for r in rows if r.state in SETTLED} == wanted
 
             await wait_until(same, ACROSS_TIMEOUT_S, f"{viewer.name} to show all {len(wanted)} nodes")
         return f"{len(viewers)} views of {len(self._fleet.plan)} meshes"
@@ -194,7 +194,7 @@ class Proof:
         """Drains, updates and resumes one node, and checks the states that it went through."""
         target = self._victim()
         pid, addr = target.pid, target.entry.addr if target.entry else None
-        before = (await self._witnessed_row(target)).get("incarnation")
+        before = (await self._witnessed_row(target)).incarnation
         await self._op("drain", target)
         await self._all_see(target, {"draining"}, SOON_S)
         await self._op("update", target)
@@ -205,8 +205,8 @@ class Proof:
         if target.pid != pid or not target.running():
             raise Broken(f"{target.name} is not the same process")
         row = await self._witnessed_row(target)
-        if row.get("addr") != addr:
-            raise Broken(f"{target.name} moved from {addr} to {row.get('addr')}")
+        if row.addr != addr:
+            raise Broken(f"{target.name} moved from {addr} to {row.addr}")
         words = await self._trail(target)
         if not _holds(words, ["draining", "updating", "joining", "draining"]) or words[-1] not in SETTLED:
             raise Broken(f"its state history is {' → '.join(words)}")
@@ -235,7 +235,7 @@ class Proof:
 
         async def in_maintenance() -> bool:
             row = await self._row(witness, target)
-            return row is not None and row["maintenance"] == "maintenance"
+            return row is not None and row.maintenance == "maintenance"
 
         await wait_until(running, SOON_S, f"the daemon to run on {target.name}")
         first = await runs()
@@ -332,7 +332,7 @@ class Proof:
 
     # --- what others see
 
-    async def _rows(self, node: FleetNode) -> list[NodeInfo]:
+    async def _rows(self, node: FleetNode) -> list[ListedNode]:
         client = await self._client(node)
         return await client.nodes(node.mesh)
 
@@ -353,7 +353,7 @@ class Proof:
             raise Broken(f"{mesh} went blank in a view while its lease moved")
         return row["publisher"]
 
-    async def _witnessed_row(self, target: FleetNode) -> NodeInfo:
+    async def _witnessed_row(self, target: FleetNode) -> ListedNode:
         """Returns the row of `target` from another node of its mesh. Raises Broken if that node has none."""
         witness = self._witnesses(target)[0]
         row = await self._row(witness, target)
@@ -363,10 +363,10 @@ class Proof:
 
     async def _in_view(self, viewer: FleetNode, target: FleetNode) -> bool:
         rows = await (await self._client(viewer)).nodes()
-        return any(row.get("id") == target.id for row in rows)
+        return any(row.id == target.id for row in rows)
 
-    async def _row(self, witness: FleetNode, target: FleetNode) -> NodeInfo | None:
-        return next((r for r in await self._rows(witness) if r.get("id") == target.id), None)
+    async def _row(self, witness: FleetNode, target: FleetNode) -> ListedNode | None:
+        return next((r for r in await self._rows(witness) if r.id == target.id), None)
 
     async def _left(self, witness: FleetNode, target: FleetNode) -> bool:
         """Returns True if the node is out of view and the witness's own events give `left` as evidence."""
@@ -381,9 +381,9 @@ class Proof:
     def _dead_as(self, kind: str) -> Callable[[FleetNode, FleetNode], Awaitable[bool]]:
         async def seen(witness: FleetNode, target: FleetNode) -> bool:
             row = await self._row(witness, target)
-            if row is None or row["state"] != "dead":
+            if row is None or row.state != "dead":
                 return False
-            seen_as = row["evidence"]["kind"] if row["evidence"] else None
+            seen_as = row.evidence.kind if row.evidence else None
             if seen_as != kind:
                 raise Broken(f"{witness.name} reports {target.name} dead as {seen_as}, not {kind}")
             return True
@@ -393,7 +393,7 @@ class Proof:
     async def _all_see(self, target: FleetNode, states: frozenset[str] | set[str], timeout_s: float) -> None:
         async def seen(witness: FleetNode, of: FleetNode) -> bool:
             row = await self._row(witness, of)
-            return row is not None and row["state"] in states
+            return row is not None and row.state in states
 
         await self._until_all(target, seen, timeout_s, " or ".join(sorted(states)))
 
@@ -415,7 +415,7 @@ class Proof:
         """Returns True if a witness sees `target` settled or draining in a new incarnation, and the target itself
         answers."""
         row = await self._row(self._witnesses(target)[0], target)
-        if row is None or row.get("incarnation") == before or row.get("state") not in SETTLED | {"draining"}:
+        if row is None or row.incarnation == before or row.state not in SETTLED | {"draining"}:
             return False
         return bool(await self._rows(target))
 

@@ -51,7 +51,7 @@ async def _start_daemon(home: Home, host: FleetNode) -> None:
 
 async def _read_log_in_console(client: Client, host: FleetNode) -> None:
     async def has_log_line() -> bool:
-        if all(row["id"] != host.id for row in await client.nodes()):
+        if all(row.id != host.id for row in await client.nodes()):
             return False
         async with contextlib.aclosing(client.daemon_log(host.id, DAEMON, limit=10)) as log:
             return LOG_LINE in [item.get("line") async for item in log]

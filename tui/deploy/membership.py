@@ -14,20 +14,19 @@ import msgspec
 
 from agent.core.api.greet import GREET, SEEDS_MAX, GreetRequest
 from agent.core.api.node_page import NodePage
-from agent.core.api.nodes import NodeInfo
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.listing import Query
+from agent.core.lists.nodes import ListedNode
 from agent.core.lists.operators import OPERATORS, ListedOperator
 from agent.core.settings.option_parsers import host_port
 from agent.mesh.admission.bootstrap import create_mesh, read_seeds
 from agent.mesh.admission.genesis_file import check_first_keys, trusted_first_keys
 from agent.process.home import write_private
-from agent.views.node_kinds import is_host
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.levels import MESH_WATCH, supports
 from discovery.member import Addr, addr_text
-from tui.client.all_nodes import all_nodes, resolve_missing
+from tui.client.all_nodes import list_all_nodes, resolve_missing
 from tui.client.any_host import NoHostAnswers, attach_any
 from tui.client.client import Client
 from tui.client.connect import attach_entry
@@ -39,7 +38,7 @@ from tui.deploy.inspected_host import InspectedHost
 from tui.deploy.mesh_survey import MeshSurvey, survey_mesh
 from tui.deploy.replica_handover import chains_lost, replica_targets, replicas_moved
 from tui.keys.known_agents import KnownAgents
-from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin, is_up
+from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin
 from tui.ops.mesh_keys import bundle_of_agent, bundle_of_home, update_own_keys
 from tui.ops.op_result import TAKEN, OpResult
 from tui.ops.scope import Scope, print_notice
@@ -220,10 +219,10 @@ class MeshMembership:
         seeds = list(dict.fromkeys([*read_seeds(home, self.mesh)[: SEEDS_MAX // 2], *bundle.seeds]))
         return msgspec.json.encode(msgspec.structs.replace(bundle, seeds=seeds[:SEEDS_MAX]))
 
-    async def rows(self) -> list[NodeInfo]:
+    async def rows(self) -> list[ListedNode]:
         """Returns all nodes that the mesh knows, missing ones included."""
         client = await self.find()
-        return [] if client is None else list((await all_nodes(client, self.mesh))["rows"])
+        return [] if client is None else await list_all_nodes(client, self.mesh)
 
     def stored_hosts(self) -> list[KnownHost]:
         """Returns the mesh's hosts from the list that is stored on the operator's machine."""
@@ -232,7 +231,7 @@ class MeshMembership:
     async def has_host(self, name: str) -> bool:
         """Returns True if the mesh has a node of that name, or this machine has deployed one."""
         return any(host.name == name for host in self.stored_hosts()) or any(
-            row["name"] == name for row in await self.rows()
+            row.name == name for row in await self.rows()
         )
 
     async def behind_nat(self) -> list[str]:
@@ -240,7 +239,7 @@ class MeshMembership:
         rows = []
         with contextlib.suppress(QuarterdeckError):
             rows = [] if self._client is None else await self._client.nodes(self.mesh)
-        names = sorted(str(row["name"]) for row in rows if is_host(row) and row.get("behind_nat"))
+        names = sorted(row.name for row in rows if row.is_host and row.behind_nat)
         for host in self.stored_hosts():
             if host.name in names and not host.behind_nat:
                 KnownHosts(self._scope.home).add(msgspec.structs.replace(host, behind_nat=True))
@@ -294,7 +293,7 @@ class MeshMembership:
                     greeted = True
                     targets = self._others(node) if client.id == node.id else [node]
                     await _greet(client, "addrs", targets)
-                if waited_s >= CALLS_BACK_AFTER_S and not greeted_from_node and not (row and is_up(row)):
+                if waited_s >= CALLS_BACK_AFTER_S and not greeted_from_node and not (row and row.is_up):
                     greeted_from_node = True
                     logger.debug("%s: not seen yet; asking the node to contact the other hosts", node.name)
                     async with await self._attach([node]) as node_client:
@@ -302,10 +301,10 @@ class MeshMembership:
             await asyncio.sleep(POLL_INTERVAL_S)
         return False
 
-    async def _is_confirmed(self, node: KnownHost, client: Client, rows: Sequence[NodeInfo]) -> bool:
+    async def _is_confirmed(self, node: KnownHost, client: Client, rows: Sequence[ListedNode]) -> bool:
         """Returns True if `rows`, the member list from `client`, is sufficient evidence that `node` has joined."""
         own_row = _find_row(rows, node.id)
-        has_peers = any(row is not own_row and is_up(row) for row in rows)
+        has_peers = any(row is not own_row and row.is_up for row in rows)
         if client.id != node.id or has_peers:
             return True
         # The node sees only itself, which is enough only if no other host is reachable.
@@ -341,7 +340,7 @@ class MeshMembership:
 
         await asyncio.gather(*map(introduce, known))
 
-    async def row(self, node: str) -> NodeInfo | None:
+    async def row(self, node: str) -> ListedNode | None:
         client = await self.find()
         rows = [] if client is None else await client.nodes(self.mesh)
         return _find_row(rows, node)
@@ -400,7 +399,7 @@ class MeshMembership:
         client = await self.client()
         rows = await client.nodes(self.mesh)
         chains = (await client.fetch(CHAINS, Query(mesh=self.mesh))).rows
-        name = next((str(row["name"]) for row in rows if row["id"] == node), "")
+        name = next((row.name for row in rows if row.id == node), "")
         return replicas_moved(name, chains, replica_targets(rows, leaving))
 
     async def forget(self, node: str) -> str:
@@ -465,11 +464,11 @@ class MeshMembership:
 
     async def _forget_mesh(self, name: str) -> None:
         client = await self.client()
-        live_hosts = [row for row in await client.nodes(self.mesh) if is_host(row) and is_up(row)]
+        live_hosts = [row for row in await client.nodes(self.mesh) if row.is_host and row.is_up]
         if supports(client.hello, MESH_WATCH):
             target = client.id
         else:
-            target = next((str(row["id"]) for row in live_hosts if supports(row, MESH_WATCH)), "")
+            target = next((row.id for row in live_hosts if supports(row.data, MESH_WATCH)), "")
         if not target:
             return  # Versions before 0.6.0 watch no mesh.
         result = await self._act(client, "forget_mesh", target, {"name": name})
@@ -483,7 +482,7 @@ class MeshMembership:
 
     async def others_stay(self, leaving: Collection[str]) -> bool:
         """Returns True if the mesh has any host, up or down, besides the node ids in `leaving`."""
-        ids = {str(row["id"]) for row in await self.rows() if is_host(row)}
+        ids = {row.id for row in await self.rows() if row.is_host}
         if not ids:  # No agent has listed a host, so fall back to the local host list.
             ids = {host.id for host in self._hosts()}
         self._is_ending = ids.issubset(leaving)
@@ -555,15 +554,15 @@ class MeshMembership:
         write_private(self._scope.home.mesh_seeds_file(self.mesh), text.encode())
 
 
-def _find_row(rows: Iterable[NodeInfo], node_id: str) -> NodeInfo | None:
-    return next((row for row in rows if row["id"] == node_id), None)
+def _find_row(rows: Iterable[ListedNode], node_id: str) -> ListedNode | None:
+    return next((row for row in rows if row.id == node_id), None)
 
 
-def _is_ready(row: NodeInfo | None, daemons: int) -> bool:
+def _is_ready(row: ListedNode | None, daemons: int) -> bool:
     """Returns True if a node is up with at least `daemons` running daemons. A draining node needs no daemons."""
-    if not row or row["state"] not in UP:
+    if not row or row.state not in UP:
         return False
-    return running_daemons(row) >= daemons or row["state"] == "draining"
+    return running_daemons(row) >= daemons or row.state == "draining"
 
 
 def _has_active_daemons(page: NodePage) -> bool:
@@ -575,10 +574,9 @@ def _failure_reason(result: OpResult) -> str:
     return str(result["reason"] or result["result"])
 
 
-def running_daemons(row: NodeInfo) -> int:
+def running_daemons(row: ListedNode) -> int:
     """Returns the number of daemons that run on a node."""
-    counts = row.get("daemons")
-    return int(counts.get("running") or 0) if counts else 0
+    return row.daemons.running or 0
 
 
 async def _greet(client: Client, key: Literal["addrs", "backbone"], hosts: Iterable[KnownHost]) -> None:

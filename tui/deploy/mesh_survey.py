@@ -8,18 +8,17 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 
 from agent.core.api.admission import KEYS
-from agent.core.api.nodes import NodeInfo
 from agent.core.lists.listing import Query
+from agent.core.lists.nodes import ListedNode
 from agent.core.lists.operators import OPERATORS
-from agent.views.node_kinds import is_host
 from discovery.errors import QuarterdeckError, Refused
 from discovery.levels import LOCK_OUTS, supports
 from discovery.rpc import Empty
-from tui.client.all_nodes import all_nodes
+from tui.client.all_nodes import list_all_nodes
 from tui.client.client import Client
 from tui.deploy.inspected_host import InspectedHost
 from tui.deploy.partitions import Partition, current_partition
-from tui.keys.known_hosts import KnownHost, as_in_row, is_up
+from tui.keys.known_hosts import KnownHost, as_in_row
 from tui.ops.op_result import TAKEN
 
 logger = logging.getLogger(__name__)
@@ -92,11 +91,13 @@ async def survey_mesh(first: Client, known: Sequence[KnownHost], attach: Attach)
     async with AsyncExitStack() as stack:
         client = first
         while True:
-            rows = (await all_nodes(client, client.mesh))["rows"]
-            for row in filter(is_host, rows):
-                listed = KnownHost(mesh=client.mesh, name=str(row["name"]), id="")
-                hosts.setdefault(row["id"], as_in_row(listed, row))
-            upgraded = [hosts[row["id"]] for row in rows if _reports_lock_outs(row)]
+            rows = await list_all_nodes(client, client.mesh)
+            for row in rows:
+                if not row.is_host:
+                    continue
+                listed = KnownHost(mesh=client.mesh, name=row.name, id="")
+                hosts.setdefault(row.id, as_in_row(listed, row))
+            upgraded = [hosts[row.id] for row in rows if _reports_lock_outs(row)]
             if upgraded and not supports(client.hello, LOCK_OUTS):
                 client = await _attach_or_keep(client, upgraded, attach, stack)
             partitions.append(await _read_partition(client, rows))
@@ -122,8 +123,8 @@ async def survey_mesh(first: Client, known: Sequence[KnownHost], attach: Attach)
     return MeshSurvey(current, frozenset(outdated), list(hosts.values()), was_refused)
 
 
-def _reports_lock_outs(row: NodeInfo) -> bool:
-    return is_host(row) and is_up(row) and supports(row, LOCK_OUTS)
+def _reports_lock_outs(row: ListedNode) -> bool:
+    return row.is_host and row.is_up and supports(row.data, LOCK_OUTS)
 
 
 async def _attach_or_keep(
@@ -137,13 +138,13 @@ async def _attach_or_keep(
         return client
 
 
-async def _read_partition(client: Client, rows: Sequence[NodeInfo]) -> Partition:
+async def _read_partition(client: Client, rows: Sequence[ListedNode]) -> Partition:
     listing = await client.fetch(OPERATORS, Query(mesh=client.mesh, all=True))
     keys = await client.ask(KEYS, Empty())
     return Partition(
         name=client.name,
         id=client.id,
-        members={client.id, *(row["id"] for row in rows if is_up(row))},
+        members={client.id, *(row.id for row in rows if row.is_up)},
         generation=keys["generation"],
         keys=listing.typed_rows(),
         own_keys=listing.more.get("own_keys", {}),

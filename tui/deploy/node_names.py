@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from agent.core.api.nodes import NodeInfo
-from agent.views.node_kinds import is_host
+from agent.core.lists.nodes import ListedNode
 from discovery.identity import NODE_NAME
 from tui.keys.known_hosts import KnownHost
 
@@ -31,18 +30,18 @@ class KnownNode:
     """True if the entry comes from the operator's local host list, because no reachable agent lists the node."""
 
 
-def known_nodes(rows: Iterable[NodeInfo]) -> list[KnownNode]:
+def known_nodes(rows: Iterable[ListedNode]) -> list[KnownNode]:
     """Returns the nodes in the rows of `qd nodes --all`."""
     return [
         KnownNode(
-            row["id"],
-            row["name"],
-            (row["away"] or row["state"] in ("dead", "leaving")) and is_host(row),
-            row["host"],
-            str(row["addr"] or "").rpartition(":")[0].strip("[]"),
-            row["kind"],
-            row["tags"],
-            row["max_role"],
+            row.id,
+            row.name,
+            (row.away or row.state in ("dead", "leaving")) and row.is_host,
+            row.host,
+            (row.addr or "").rpartition(":")[0].strip("[]"),
+            row.kind,
+            row.tags,
+            row.max_role,
         )
         for row in rows
     ]

@@ -27,7 +27,7 @@ from tui.deploy.node_settings import forget_former, obstacle
 from tui.deploy.planned_host import PlannedHost
 from tui.deploy.ssh_login import HostError
 from tui.exit_codes import USAGE, Fail
-from tui.keys.known_hosts import KnownHosts, is_up
+from tui.keys.known_hosts import KnownHosts
 from tui.ops.scope import Scope, print_notice
 
 logger = logging.getLogger(__name__)
@@ -243,9 +243,9 @@ async def _refuse_clone(plan: PlannedHost, membership: MeshMembership) -> None:
     if host.original is None:
         return
     original = await membership.row(host.original)
-    if original and is_up(original):
+    if original and original.is_up:
         raise HostError(
-            f"is a copy of {original['name']}, which runs at {original['addr']} with the same key; give it a new key there "
+            f"is a copy of {original.name}, which runs at {original.addr} with the same key; give it a new key there "
             f"with `qd rekey {plan.settings.name}`, or remove it with `qd undeploy {host.task.to}`"
         )
 
@@ -263,7 +263,7 @@ async def _wait_until_in_mesh(
         return running
     # The wait timed out: either daemons are missing, or the node is unreachable.
     seen = await membership.row(known.id) if daemons else None
-    if seen is not None and seen["state"] in UP and running_daemons(seen) < daemons:
+    if seen is not None and seen.state in UP and running_daemons(seen) < daemons:
         raise HostError(
             f"its agent runs, but only {running_daemons(seen)} of its {daemons} daemons came back; "
             f"see `qd node {known.name}`"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 
-from agent.core.api.nodes import NodeInfo
+from agent.core.lists.nodes import ListedNode
 from agent.process.system.interpreter import AgentPython
 from agent.programs.copies.member_fitness import CONSOLE
 from discovery.wording import some_names
@@ -15,9 +15,9 @@ NAMED = 10
 """Maximum number of hostnames listed in one warning."""
 
 
-def is_deploy_target(row: NodeInfo, here: str) -> bool:
+def is_deploy_target(row: ListedNode, here: str) -> bool:
     """Returns True for a node on a server other than this machine, whose hostname is `here`."""
-    return row["kind"] != CONSOLE and not row.get("workstation") and row.get("host") not in (None, here)
+    return row.kind != CONSOLE and not row.workstation and row.host not in (None, here)
 
 
 def python_problems(pythons: Mapping[str, AgentPython], builds: Sequence[Build]) -> list[str]:

@@ -4,32 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from agent.core.api.nodes import NodeInfo
 from agent.core.lists.list_spec import Row
+from agent.core.lists.nodes import ListedNode
 from agent.programs.copies.member_fitness import CONSOLE
 from agent.views.chains import ChainRow
 
 
-def replica_targets(rows: Iterable[NodeInfo], leaving: Collection[str]) -> set[str]:
+def replica_targets(rows: Iterable[ListedNode], leaving: Collection[str]) -> set[str]:
     """Returns the names of the nodes that can accept replicas, excluding the node ids in `leaving`."""
     return {
-        row["name"]
+        row.name
         for row in rows
-        if row["id"] not in leaving
-        and row["state"] in ("alive", "degraded")
-        and row["kind"] != CONSOLE
-        and not row["cordoned"]
-        and row.get("max_role") in (None, "admin")
-        and row["maintenance"] == "active"
+        if row.id not in leaving
+        and row.state in ("alive", "degraded")
+        and row.kind != CONSOLE
+        and not row.cordoned
+        and row.max_role in (None, "admin")
+        and row.maintenance == "active"
     }
 
 
-def chains_lost(rows: Iterable[NodeInfo], chains: Iterable[Row], leaving: Collection[str]) -> list[str]:
+def chains_lost(rows: Iterable[ListedNode], chains: Iterable[Row], leaving: Collection[str]) -> list[str]:
     """Returns the names of the chains (replicated logs) that would be lost by removing the node ids in `leaving`."""
     rows = list(rows)
     if replica_targets(rows, leaving):
         return []
-    leaving_names = {row["name"] for row in rows if row["id"] in leaving}
+    leaving_names = {row.name for row in rows if row.id in leaving}
     parsed = (ChainRow(data, 0.0) for data in chains)
     return [
         chain.name

@@ -17,12 +17,11 @@ from msgspec.structs import replace
 
 from agent.core.settings.option_parsers import host_port
 from agent.process.home import Home, write_private
-from agent.views.node_kinds import is_host
 from discovery.errors import LocalError
 from discovery.member import Addr
 
 if TYPE_CHECKING:
-    from agent.core.api.nodes import NodeInfo
+    from agent.core.lists.nodes import ListedNode
 
 WITHOUT_LOGIN_MAX = 64
 """Hosts of one mesh that are kept although this machine didn't deploy them."""
@@ -157,7 +156,7 @@ class KnownHosts:
         with contextlib.suppress(OSError):
             self._change(lambda hosts: list(map(change, hosts)))
 
-    def update(self, answering: KnownHost, rows: Sequence[NodeInfo]) -> None:
+    def update(self, answering: KnownHost, rows: Sequence[ListedNode]) -> None:
         """Stores what `updated` returns. A file that can't be written stays as it is."""
         with contextlib.suppress(OSError):
             self._change(lambda hosts: updated(hosts, answering, rows))
@@ -175,19 +174,16 @@ class KnownHosts:
             os.close(folder)
 
 
-def is_up(row: NodeInfo) -> bool:
-    """Returns True for the row of a node that runs."""
-    return row.get("state") not in (None, "dead", "leaving")
-
-
-def updated(hosts: Iterable[KnownHost], answering: KnownHost, rows: Sequence[NodeInfo]) -> list[KnownHost]:
+def updated(hosts: Iterable[KnownHost], answering: KnownHost, rows: Sequence[ListedNode]) -> list[KnownHost]:
     """Returns the hosts after a node has answered with these rows of its mesh, which include the nodes that are away.
 
     A node that knows no other host may never have met its mesh, so it takes no host off the list.
     """
     mesh, hosts = answering.mesh, list(hosts)
     before = {host.name: host for host in hosts if host.mesh == mesh}
-    by_name = {str(row.get("name")): row for row in sorted(filter(is_host, rows), key=is_up)}
+    # If two nodes have the same name, the running one wins.
+    running_last = sorted(rows, key=lambda row: row.is_up)
+    by_name = {row.name: row for row in running_last if row.is_host}
     found = dict(before)
     if answering.name in by_name:
         old = before.get(answering.name, answering)
@@ -206,21 +202,20 @@ def updated(hosts: Iterable[KnownHost], answering: KnownHost, rows: Sequence[Nod
     return sorted([*kept, *(host for host in hosts if host.mesh != mesh)], key=lambda host: host.mesh)
 
 
-def as_in_row(host: KnownHost, row: NodeInfo) -> KnownHost:
+def as_in_row(host: KnownHost, row: ListedNode) -> KnownHost:
     """Returns a host with the id, address and settings in the row of its node."""
-    node, addr = str(row.get("id")), host.addr
-    if host.id not in ("", node) and not is_up(row):
+    node = row.id
+    addr = host.addr
+    if host.id not in ("", node) and not row.is_up:
         return host  # the row is of the node that had this name before
     with contextlib.suppress(ValueError):
-        addr = host_port(str(row.get("addr") or ""))
-    if is_up(row) or not host.id:
-        host = replace(with_settings(host, row), behind_nat=row.get("behind_nat") is True)
+        addr = host_port(row.addr or "")
+    if row.is_up or not host.id:
+        host = replace(with_settings(host, row), behind_nat=row.behind_nat is True)
     return replace(host, id=node, pub=host.pub if host.id == node else None, addr=addr, listed=True)
 
 
-def with_settings(host: KnownHost, row: NodeInfo) -> KnownHost:
+def with_settings(host: KnownHost, row: ListedNode) -> KnownHost:
     """Returns a host with the kind, tags and `max_role` in the row of its node."""
-    tags = row.get("tags")
-    pairs = sorted((str(key), str(value)) for key, value in tags.items()) if isinstance(tags, Mapping) else ()
-    kind, max_role = str(row.get("kind") or host.kind), str(row.get("max_role") or "admin")
-    return replace(host, kind=kind, tags=tuple(pairs), max_role=max_role)
+    tags = tuple(sorted(row.tags.items()))
+    return replace(host, kind=row.kind or host.kind, tags=tags, max_role=row.max_role or "admin")

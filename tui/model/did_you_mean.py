@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from difflib import get_close_matches
 from typing import Any
 
-from agent.core.api.nodes import NodeInfo
+from agent.core.lists.nodes import ListedNode
 from agent.views.glyphs import STATES
 from agent.views.locator import Locator, Term, split_values
 from agent.views.registry import VIEWS, AnyView
@@ -26,14 +26,14 @@ def suggest(word: str, known: Iterable[str]) -> str | None:
     return words[near[0]] if near else None
 
 
-def suggest_node(word: str, rows: Iterable[NodeInfo]) -> str:
+def suggest_node(word: str, rows: Iterable[ListedNode]) -> str:
     """Returns what helps if no node has the name `word`, such as `did you mean web-1?`. Empty if nothing is known."""
     plain = word.rpartition("@")[2]
     names: dict[str, str] = {}
     for row in rows:
-        name = str(row.get("name") or "")
-        addr = str(row.get("addr") or "").rpartition(":")[0].strip("[]")
-        names |= {str(key).lower(): name for key in (row.get("host"), addr, name) if key}
+        name = row.name
+        addr = (row.addr or "").rpartition(":")[0].strip("[]")
+        names |= {key.lower(): name for key in (row.host, addr, name) if key}
     if found := names.get(plain.lower()):
         return f"did you mean {found}?"
     if "," in word:

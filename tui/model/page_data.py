@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import cast
 
 from agent.core.api.history import LoadSeries
+from agent.core.api.lists import Row
 from agent.core.api.node_page import NodePage
-from agent.core.api.nodes import NodeInfo
 from agent.core.formatting import mappings
 from agent.core.lists.list_spec import ListSpec
 
@@ -40,7 +40,7 @@ def rows_of(lists: PageLists, spec: ListSpec) -> Sequence[Mapping[str, object]]:
     return mappings(lists.get(spec.name))
 
 
-def blank_page(node: NodeInfo) -> PageData:
+def blank_page(node: Row) -> PageData:
     """Returns the page of a node whose details haven't arrived."""
     return PageData(
         node=node,

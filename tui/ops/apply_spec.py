@@ -22,7 +22,7 @@ from tui.ops.condition import Condition, with_condition
 from tui.ops.op_result import TAKEN, OpResult, blank_result, outcome_of
 
 if TYPE_CHECKING:
-    from agent.core.api.nodes import NodeInfo
+    from agent.core.lists.nodes import ListedNode
     from agent.spec.diff import SpecDiff
     from agent.spec.placement import Candidate
     from agent.spec.spec_file import FleetSpec
@@ -40,7 +40,7 @@ class SpecTarget:
     client: Client
     mesh: str
     target: str
-    rows: Sequence[NodeInfo]
+    rows: Sequence[ListedNode]
     """Rows of that mesh."""
 
     async def request_spec(self, timeout_s: float) -> SpecResponse:
@@ -112,18 +112,16 @@ def _dead_alerts(spec: FleetSpec, known: Container[str | None] = ()) -> Iterator
             yield f"alert {alert.name}: {why}"
 
 
-async def find_target(client: Client, rows: Sequence[NodeInfo], mesh: str) -> SpecTarget:
+async def find_target(client: Client, rows: Sequence[ListedNode], mesh: str) -> SpecTarget:
     """Returns a node of `mesh`: the attached one, else the mesh's publisher, else the first one that is up. `rows` are
     all nodes in view."""
-    rows = [row for row in rows if row.get("mesh") == mesh]
+    rows = [row for row in rows if row.mesh == mesh]
     if client.mesh == mesh:
         return SpecTarget(client, mesh, client.id, rows)
     up = [
         row
         for row in rows
-        if row.get("state") in ("alive", "degraded")
-        and row.get("source") != "spawned"
-        and not row.get("expired")
+        if row.state in ("alive", "degraded") and row.source != "spawned" and not row.expired
     ]
     if not up:
         raise Unreachable(f"mesh {mesh}: {client.name} sees no running node of it; specify one with --via")
@@ -131,12 +129,12 @@ async def find_target(client: Client, rows: Sequence[NodeInfo], mesh: str) -> Sp
     publisher_ids = [publisher.get("id") for publisher in publishers if publisher]
     up.sort(
         key=lambda row: (
-            row.get("id") not in publisher_ids,
-            row.get("kind") != "gateway",
-            str(row.get("name")),
+            row.id not in publisher_ids,
+            row.kind != "gateway",
+            row.name,
         )
     )
-    return SpecTarget(client, mesh, str(up[0].get("id")), rows)
+    return SpecTarget(client, mesh, up[0].id, rows)
 
 
 async def read_current(goal: SpecTarget, timeout_s: float) -> CurrentSpec:
@@ -190,7 +188,7 @@ def _names_by_node(received: Mapping[str, Sequence[str]] | None) -> dict[str, li
     return {str(node): [str(name) for name in names] for node, names in (received or {}).items()}
 
 
-def diff_with_current(now: CurrentSpec, spec: FleetSpec, rows: Sequence[NodeInfo]) -> SpecDiff | None:
+def diff_with_current(now: CurrentSpec, spec: FleetSpec, rows: Sequence[ListedNode]) -> SpecDiff | None:
     """Returns what the file changes for the nodes in view; None if the spec in force isn't known."""
     from agent.spec.diff import diff_specs
     from agent.spec.patch_entries import preview
@@ -202,31 +200,33 @@ def diff_with_current(now: CurrentSpec, spec: FleetSpec, rows: Sequence[NodeInfo
     return msgspec.structs.replace(diff_specs(now.spec, spec, view, now.stopped), windows=windows)
 
 
-def _candidate(row: NodeInfo, now: CurrentSpec) -> Candidate | None:
+def _candidate(row: ListedNode, now: CurrentSpec) -> Candidate | None:
     from agent.spec.placement import Candidate, may_run
     from agent.spec.resources import Capacity
 
     try:
-        number = int(str(row.get("id")), 16)
+        number = int(row.id, 16)
     except ValueError:
         return None
-    capacity = row.get("capacity")
-    cpu = capacity.get("cpu") if capacity else None
-    memory = capacity.get("memory") if capacity else None
-    eligible = may_run(str(row.get("state")), str(row.get("maintenance") or "active"))
-    eligible = eligible and row.get("max_role") in (None, "admin")
+    capacity = row.capacity
+    cpu = capacity.cpu if capacity else None
+    memory = capacity.memory if capacity else None
+    eligible = may_run(str(row.state), row.maintenance or "active")
+    eligible = eligible and row.max_role in (None, "admin")
     return Candidate(
         id=number,
-        name=str(row.get("name")),
-        kind=str(row.get("kind")),
-        tags=dict(row.get("tags") or {}),
-        eligible=eligible and row.get("source") != "spawned" and not row.get("expired"),
-        cordoned=bool(row.get("cordoned")),
-        workstation=row.get("workstation") is True,
-        keeps=frozenset(now.keeps.get(str(row.get("id")), ())),
-        runs=frozenset(now.running.get(str(row.get("id")), ())),
-        by_rank=not supports(row, STAYING_DAEMONS),
-        capacity=Capacity(None if cpu is None else round(cpu * 1000), memory),
+        name=row.name,
+        kind=row.kind,
+        tags=dict(row.tags),
+        eligible=eligible and row.source != "spawned" and not row.expired,
+        cordoned=bool(row.cordoned),
+        workstation=row.workstation is True,
+        keeps=frozenset(now.keeps.get(row.id, ())),
+        runs=frozenset(now.running.get(row.id, ())),
+        by_rank=not supports(row.data, STAYING_DAEMONS),
+        capacity=Capacity(
+            None if cpu is None else round(cpu * 1000), None if memory is None else round(memory)
+        ),
     )
 
 
@@ -287,7 +287,7 @@ def _coverage(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec) -> Iterator[s
     from agent.spec.selector import read_selector, space_warning
     from agent.spec.silence_rules import plan_line
 
-    yield from coverage_lines(spec.alert, goal.rows)
+    yield from coverage_lines(spec.alert, [row.data for row in goal.rows])
     nodes = list(filter(None, (_candidate(row, now) for row in goal.rows)))
     for window in spec.silence:
         yield plan_line(window, nodes, now.now_ms())
@@ -314,7 +314,7 @@ async def _security_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec
     except QuarterdeckError:
         return []  # `qd patches` says it later
     ids = {row.node_id for row in rows if row.marks_security is False}
-    nodes = [node for row in goal.rows if row.get("id") in ids and (node := _candidate(row, now))]
+    nodes = [node for row in goal.rows if row.id in ids and (node := _candidate(row, now))]
     return [
         f"patch {entry.name}: `security = true` installs nothing on {names}, where no source marks security fixes"
         for entry in entries
@@ -405,11 +405,11 @@ def _why_too_old(goal: SpecTarget, text: str) -> str:
     """Returns why the target node can't read a valid spec, or an empty string. It takes a new key for a typo itself."""
     from agent.spec.compat import needed_levels
 
-    node = next((row for row in goal.rows if row["id"] == goal.target), None)
+    node = next((row for row in goal.rows if row.id == goal.target), None)
     if node is None:
         return ""
-    key = next((key for level, key in needed_levels(text) if not supports(node, level)), None)
-    return too_old(node["name"], to=f"read {key}") if key else ""
+    key = next((key for level, key in needed_levels(text) if not supports(node.data, level)), None)
+    return too_old(node.name, to=f"read {key}") if key else ""
 
 
 async def send_spec(

@@ -97,8 +97,8 @@ async def _exec_once(
     outcome: ExecResult = {"result": "unreachable", "reason": None, "code": None, "op_id": None}
     try:
         if target.state in ("dead", "leaving"):
-            evidence = target.row.get("evidence") if target.row else None
-            text = evidence.get("text") if isinstance(evidence, dict) else None
+            evidence = target.row.evidence if target.row else None
+            text = evidence.text if evidence else None
             raise Unreachable(f"it is {target.state}{f' ({text})' if text else ''}")
         async with contextlib.AsyncExitStack() as stack:
             async with turns:

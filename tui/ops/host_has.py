@@ -8,13 +8,11 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from agent.core.ops.message import VERBS
-from agent.views.node_kinds import is_host
 from discovery.errors import Unreachable
 from discovery.wording import some_names
-from tui.client.all_nodes import all_nodes
+from tui.client.all_nodes import list_all_nodes
 from tui.client.client import Client
 from tui.client.mesh_agent import any_node_responds
-from tui.keys.known_hosts import is_up
 from tui.ops.op_result import OpResult
 
 ANSWER_S = 8.0
@@ -35,15 +33,15 @@ async def check_hosts(client: object, verb: str, target: str) -> OwnMachine | No
         return None
     if client.read_only_reason and verb != "forget":
         raise Unreachable(f"nothing was sent: {client.read_only_reason}")
-    rows = (await all_nodes(client, client.mesh))["rows"]
-    hosts = list(filter(is_host, rows))
-    if all(row.get("id") != target or is_host(row) for row in rows):
+    rows = await list_all_nodes(client, client.mesh)
+    hosts = [row for row in rows if row.is_host]
+    if all(row.id != target or row.is_host for row in rows):
         return None
-    running = [str(row["id"]) for row in hosts if is_up(row)]
+    running = [row.id for row in hosts if row.is_up]
     if not hosts or (verb == "forget" and not running):
         return OwnMachine(client.name, has_hosts=False)
     if not await any_node_responds(client, running, ANSWER_S):
-        names = some_names(sorted(str(row["name"]) for row in hosts))
+        names = some_names(sorted(row.name for row in hosts))
         raise Unreachable(
             f"nothing was sent: {client.name} is not a host, and can't reach {names}; `qd doctor` says why"
         )

@@ -10,8 +10,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from agent.core.api.admission import KEYS
-from agent.core.api.nodes import HELLO, NodeInfo
+from agent.core.api.nodes import HELLO
 from agent.core.lists.listing import Query
+from agent.core.lists.nodes import ListedNode
 from agent.core.lists.operators import OPERATORS, ListedOperator
 from agent.core.ops.message import RETIRE_MIN_MS
 from agent.core.ops.operators_file import portable_line
@@ -20,18 +21,16 @@ from agent.mesh.admission.bootstrap import key_comment
 from agent.mesh.admission.key_replacement import replace_operator_key
 from agent.process.home import Home, make_identity, read_identity
 from agent.process.home.own_keys import key_fingerprint, public_file
-from agent.views.node_kinds import is_host
 from discovery.errors import Refused, Unreachable
 from discovery.levels import LOCK_OUTS, supports
 from discovery.rpc import Empty
 from discovery.sshkey import blob_of
-from tui.client.all_nodes import all_nodes
+from tui.client.all_nodes import list_all_nodes
 from tui.client.any_host import attach_any
 from tui.client.client import Client
 from tui.client.mesh_dialer import MeshDialer
 from tui.client.nearby_agents import hosts_of
 from tui.exit_codes import TIMED_OUT, Fail
-from tui.keys.known_hosts import is_up
 from tui.keys.signers import KeySigner, choose_signer
 from tui.ops.mesh_keys import POLL_EVERY_S, take_new_key
 from tui.ops.op_result import TAKEN, OpResult
@@ -58,7 +57,7 @@ class LockOutSession:
     def __init__(self, scope: Scope, stolen_names: Collection[str] = ()) -> None:
         self.scope = scope
         self._stolen_names = stolen_names
-        self._hosts: Sequence[NodeInfo] = ()
+        self._hosts: Sequence[ListedNode] = ()
         self._client: Client | None = None
         self._signer: KeySigner | None = None
 
@@ -117,34 +116,34 @@ class LockOutSession:
         require_mesh(client, scope.mesh, "--stolen")
         dialer = MeshDialer(scope.home, scope.operator_key)
         if self._hosts:
-            is_chosen = client.id in {host["id"] for host in self._hosts}
+            is_chosen = client.id in {host.id for host in self._hosts}
             return None if is_chosen else await dialer.connect_to_one_of(mesh, self._hosts)
         is_stolen = self._is_stolen(client.name, client.id)
         if not is_stolen and supports(client.hello, LOCK_OUTS):
             return None
-        running = [row for row in await client.nodes(mesh) if is_host(row) and is_up(row)]
-        others = [row for row in running if not self._is_stolen(str(row["name"]), row["id"])]
-        upgraded = [row for row in others if supports(row, LOCK_OUTS)]
+        running = [row for row in await client.nodes(mesh) if row.is_host and row.is_up]
+        others = [row for row in running if not self._is_stolen(row.name, row.id)]
+        upgraded = [row for row in others if supports(row.data, LOCK_OUTS)]
         candidates = upgraded or (others if is_stolen else [])
         return await dialer.connect_to_one_of(mesh, candidates) if candidates else None
 
     def _is_stolen(self, name: str, node_id: str) -> bool:
         return name in self._stolen_names or node_id in self._stolen_names
 
-    async def use_one_of(self, hosts: Sequence[NodeInfo]) -> None:
+    async def use_one_of(self, hosts: Sequence[ListedNode]) -> None:
         """Sends all further requests to one of these hosts."""
         self._hosts = hosts
-        if (await self.client()).id not in {host["id"] for host in hosts}:
+        if (await self.client()).id not in {host.id for host in hosts}:
             await self.aclose()
 
     async def view(self) -> MeshView:
         client = await self.client()
         nodes, listing = await asyncio.gather(
-            all_nodes(client, client.mesh), client.fetch(OPERATORS, Query(mesh=client.mesh, all=True))
+            list_all_nodes(client, client.mesh), client.fetch(OPERATORS, Query(mesh=client.mesh, all=True))
         )
         more = listing.more
         return MeshView(
-            nodes["rows"],
+            nodes,
             listing.typed_rows(),
             more.get("own_keys", {}),
             more.get("forgotten", {}),
@@ -270,7 +269,7 @@ class LockOutSession:
 
     async def _running_nodes(self) -> set[str]:
         client = await self.client()
-        return {row["id"] for row in await client.nodes(client.mesh) if is_up(row)}
+        return {row.id for row in await client.nodes(client.mesh) if row.is_up}
 
     async def _wait_until_retired(self, generation: int) -> None:
         deadline = time.monotonic() + self.scope.timeout_s

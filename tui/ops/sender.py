@@ -17,8 +17,9 @@ from typing import Protocol
 
 import msgspec
 
-from agent.core.api.nodes import NodeInfo, ResolvedNode
+from agent.core.api.nodes import ResolvedNode
 from agent.core.api.operations import Challenge, OpResponse
+from agent.core.lists.nodes import ListedNode
 from agent.core.ops.message import RETRY_CODES, VERBS
 from agent.process.home import Home
 from discovery.error_log import log_and_continue
@@ -64,7 +65,7 @@ Stage = Callable[[str], None]
 class OpClient(Asked, Challenger, Protocol):
     """The methods of a client that sending an op needs."""
 
-    async def nodes(self) -> list[NodeInfo]: ...
+    async def nodes(self) -> list[ListedNode]: ...
 
     async def op(
         self,
@@ -150,8 +151,8 @@ class OpSender:
             rows = await self._client.nodes()
         except QuarterdeckError:
             return True
-        mesh = next((row.get("mesh") for row in rows if row.get("id") == target_id), None)
-        return any(not supports(row, PLANNED_ENDS) for row in rows if mesh in (None, row.get("mesh")))
+        mesh = next((row.mesh for row in rows if row.id == target_id), None)
+        return any(not supports(row.data, PLANNED_ENDS) for row in rows if mesh in (None, row.mesh))
 
     async def attempt(
         self,
@@ -223,7 +224,7 @@ class Target:
     name: str
     mesh: str
     state: str
-    row: NodeInfo | None
+    row: ListedNode | None
     client: Client
 
     @property
@@ -260,7 +261,7 @@ class TargetResolver:
         self._operator_key = operator_key
         self._tell = tell
         self._clients: list[Client] = []
-        self._rows: dict[int, list[NodeInfo]] = {}
+        self._rows: dict[int, list[ListedNode]] = {}
         self._successors: dict[int, Client] = {}
         """Clients that replace a closed one, by its id."""
         self._reattaching = asyncio.Lock()
@@ -286,7 +287,7 @@ class TargetResolver:
         client = await self.first()
         return client if mesh is None else await client.closest_to(mesh)
 
-    async def rows(self, client: Client) -> list[NodeInfo]:
+    async def rows(self, client: Client) -> list[ListedNode]:
         """Returns the rows that this client's agent sees, asked for once."""
         if id(client) not in self._rows:
             await self._look(client)
@@ -332,7 +333,7 @@ class TargetResolver:
             await asyncio.sleep(POLL_EVERY_S)
             with contextlib.suppress(QuarterdeckError):
                 client = await self.reach(target)
-                row = next((row for row in await client.nodes() if row.get("id") == target.id), None)
+                row = next((row for row in await client.nodes() if row.id == target.id), None)
                 target = target if row is None else target_of(row, client)
         return target
 
@@ -373,7 +374,7 @@ class TargetResolver:
     def _seen(self, client: Client, text: str) -> Target | None:
         """Returns the node with exactly that name or id among the rows. Prefixes are left to the agent, which also
         knows the nodes that have left."""
-        exact = [row for row in self._rows.get(id(client), ()) if text in (row.get("name"), row.get("id"))]
+        exact = [row for row in self._rows.get(id(client), ()) if text in (row.name, row.id)]
         return target_of(exact[0], client) if len(exact) == 1 else None
 
     async def _of_this_home(self, first: Client, text: str) -> Target | None:
@@ -391,14 +392,12 @@ class TargetResolver:
         if self._mesh not in (None, found.get("mesh")):
             raise Refused("unknown", f"{text}: no such node in mesh {self._mesh}")
         rows = await client.nodes()
-        others = sorted(
-            {str(r.get("mesh")) for r in rows if r.get("name") == text} - {str(found.get("mesh"))}
-        )
+        others = sorted({r.mesh for r in rows if r.name == text} - {str(found.get("mesh"))})
         if others and self._mesh is None:
             self._tell(
                 f"{text}: using the node of mesh {found.get('mesh')}; for {', '.join(others)} add --mesh"
             )
-        row = next((r for r in rows if r.get("id") == found.get("id")), None)
+        row = next((r for r in rows if r.id == found.get("id")), None)
         return target_of(row, client) if row else unlisted_target(found, client)
 
     async def _elsewhere(self, text: str) -> Target | None:
@@ -431,12 +430,9 @@ class TargetResolver:
             return []
 
 
-def target_of(row: NodeInfo, client: Client) -> Target:
+def target_of(row: ListedNode, client: Client) -> Target:
     """Returns the target for a row that this client's agent shows."""
-    mesh = str(row.get("mesh"))
-    return Target(
-        str(row["id"]), str(row.get("name")), mesh, str(row.get("state")), row, client.for_mesh(mesh)
-    )
+    return Target(row.id, row.name, row.mesh, str(row.state), row, client.for_mesh(row.mesh))
 
 
 def unlisted_target(node: ResolvedNode, client: Client) -> Target:
@@ -464,8 +460,8 @@ async def wait_for(
     is none, the target itself, and its run file tells whether it is gone.
     """
     until = time.monotonic() + timeout_s
-    before = target.row.get("incarnation") if target.row and restarted else None
-    stood = target.row.get("maintenance") if target.row else None
+    before = target.row.incarnation if target.row and restarted else None
+    stood = target.row.maintenance if target.row else None
     client: Client | None = None if target.is_agent else target.client
     own: Client | None = None
     failure: str | None = None
@@ -480,12 +476,12 @@ async def wait_for(
                     if wanted == "gone" and not _runs(home, target.id):
                         return True
                 else:
-                    row = next((r for r in await client.nodes() if r.get("id") == target.id), None)
+                    row = next((r for r in await client.nodes() if r.id == target.id), None)
                     if _reached(row, wanted, before):
                         return True
-                    stands = row.get("maintenance") if row else stood
+                    stands = row.maintenance if row else stood
                     if wanted == "maintenance" and stands == "drain_failed" != stood:
-                        failure = str(row.get("reason") or "its deadline passed") if row else ""
+                        failure = (row.reason or "its deadline passed") if row else ""
                     stood = stands
             except QuarterdeckError:
                 client = None
@@ -505,9 +501,7 @@ async def wait_for_node(client: Client, text: str, wanted: str, timeout_s: float
     until = time.monotonic() + timeout_s
     while True:
         with contextlib.suppress(Refused):
-            row = next(
-                (row for row in await client.nodes() if text in (row.get("name"), row.get("id"))), None
-            )
+            row = next((row for row in await client.nodes() if text in (row.name, row.id)), None)
             if _reached(row, wanted, None):
                 return True
         if time.monotonic() >= until:
@@ -515,14 +509,15 @@ async def wait_for_node(client: Client, text: str, wanted: str, timeout_s: float
         await asyncio.sleep(POLL_EVERY_S)
 
 
-def _reached(row: NodeInfo | None, wanted: str, before: int | None) -> bool:
+def _reached(row: ListedNode | None, wanted: str, before: int | None) -> bool:
     if row is None:
         return wanted == "gone"
     from agent.views.node_row import NodeRow as Shown
 
-    state, stand = row.get("state"), row.get("maintenance")
-    stands = wanted in (state, stand, Shown(row, 0.0).word) or (wanted == "alive" and state == "degraded")
-    return stands and (before is None or row.get("incarnation") != before)
+    stands = wanted in (row.state, row.maintenance, Shown(row.data, 0.0).word) or (
+        wanted == "alive" and row.state == "degraded"
+    )
+    return stands and (before is None or row.incarnation != before)
 
 
 async def _witness(home: Home, target: Target, operator_key: Path | None) -> Client | None:

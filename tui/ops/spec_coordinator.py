@@ -11,13 +11,12 @@ import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from agent.views.node_kinds import is_host
 from discovery.errors import QuarterdeckError
 from discovery.levels import SPEC_0_6, supports
 from tui.ops.apply_spec import ApplyResult, CurrentSpec, SpecTarget, send_spec
 
 if TYPE_CHECKING:
-    from agent.core.api.nodes import NodeInfo
+    from agent.core.lists.nodes import ListedNode
     from tui.keys.signers import Signer
     from tui.ops.condition import Condition
 
@@ -54,27 +53,27 @@ async def send_in_order(
 
 async def _find_coordinator(target: SpecTarget, current: CurrentSpec) -> SpecTarget:
     """Returns the responsive host with the lowest id, or `target` if there is none."""
-    hosts = sorted(filter(_is_eligible, target.rows), key=lambda row: row["id"])
+    hosts = sorted(filter(_is_eligible, target.rows), key=lambda row: row.id)
     for host in hosts[:HOSTS_TRIED]:
-        if host["id"] == target.target:
+        if host.id == target.target:
             break
-        candidate = replace(target, target=host["id"])
+        candidate = replace(target, target=host.id)
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 responder = await _catch_up(candidate, target, current)
         except (QuarterdeckError, TimeoutError) as error:
-            logger.debug("%s can't commit the spec: %r", host["name"], error)
+            logger.debug("%s can't commit the spec: %r", host.name, error)
             continue
-        if responder == host["name"]:
+        if responder == host.name:
             logger.debug("%s commits the spec", responder)
             return candidate
         break  # before 0.6.0, an agent answers for itself instead of forwarding the request
     return target
 
 
-def _is_eligible(row: NodeInfo) -> bool:
-    is_running = row.get("state") in ("alive", "degraded")
-    return is_running and is_host(row) and row.get("max_role") in (None, "admin") and supports(row, SPEC_0_6)
+def _is_eligible(row: ListedNode) -> bool:
+    is_running = row.state in ("alive", "degraded")
+    return is_running and row.is_host and row.max_role in (None, "admin") and supports(row.data, SPEC_0_6)
 
 
 async def _catch_up(candidate: SpecTarget, target: SpecTarget, current: CurrentSpec) -> str | None:

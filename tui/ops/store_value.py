@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agent.core.api.nodes import NodeInfo
+from agent.core.lists.nodes import ListedNode
 from agent.core.ops.secret_args import UNREACHED
 from agent.secrets.envelope import digest_of, seal
 from agent.secrets.secret_store import may_hold_secrets
@@ -21,16 +21,16 @@ async def holders(client: Client) -> list[Target]:
     """Returns the running nodes of the client's mesh that may hold values: the answering one first, workstations last.
     Refused `max_role` if there is none."""
 
-    def may(row: NodeInfo) -> bool:
-        running = row.get("state") not in ("dead", "leaving", "updating") and not row.get("away")
-        return running and may_hold_secrets(str(row.get("kind")), row.get("max_role") or "admin")
+    def may(row: ListedNode) -> bool:
+        running = row.state not in ("dead", "leaving", "updating") and not row.away
+        return running and may_hold_secrets(row.kind, row.max_role or "admin")
 
-    def rank(row: NodeInfo) -> tuple[object, ...]:
+    def rank(row: ListedNode) -> tuple[object, ...]:
         return (
-            bool(row.get("workstation")),
-            row.get("id") != client.id,
-            row.get("state") != "alive",
-            row.get("name"),
+            bool(row.workstation),
+            row.id != client.id,
+            row.state != "alive",
+            row.name,
         )
 
     if rows := sorted(filter(may, await client.nodes(client.mesh)), key=rank):

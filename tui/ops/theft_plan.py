@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from agent.core.api.nodes import NodeInfo
+from agent.core.lists.nodes import ListedNode
 from agent.core.lists.operators import ListedOperator, roster_lines
 from agent.mesh.access.key_policy import has_admin
-from agent.views.node_kinds import is_host
 from discovery.levels import LOCK_OUTS, supports
-from tui.keys.known_hosts import is_up
 from tui.ops.revocation import granted_keys
 
 
@@ -30,7 +28,7 @@ class Theft:
 class MeshView:
     """What one host reports about its mesh."""
 
-    nodes: Sequence[NodeInfo]
+    nodes: Sequence[ListedNode]
     """All nodes, including those that are offline."""
     keys: Sequence[ListedOperator]
     """The rows of `qd operators --all`."""
@@ -48,25 +46,25 @@ class TheftPlan:
     """True if this machine first needs a new admin key."""
     revoke: list[ListedOperator]
     """The keys to revoke, the stolen ones first."""
-    hosts: list[NodeInfo]
+    hosts: list[ListedNode]
     """The hosts that get the new mesh key."""
-    offline: list[NodeInfo]
-    exposed: list[NodeInfo]
+    offline: list[ListedNode]
+    exposed: list[ListedNode]
     """Hosts that store a stolen key. The thief may have their other keys too, so they don't get the new mesh key."""
-    visitors: list[NodeInfo]
+    visitors: list[ListedNode]
     """Consoles and workstations, which have to join again."""
-    at_risk: list[NodeInfo] = field(default_factory=list)
+    at_risk: list[ListedNode] = field(default_factory=list)
     """The `hosts` that store a stolen key. They stay only if no other host is running."""
 
     @property
-    def older(self) -> list[NodeInfo]:
+    def older(self) -> list[ListedNode]:
         """The remaining hosts that can't enforce a lock-out."""
-        return [host for host in self.hosts if not supports(host, LOCK_OUTS)]
+        return [host for host in self.hosts if not supports(host.data, LOCK_OUTS)]
 
     @property
-    def coordinators(self) -> list[NodeInfo]:
+    def coordinators(self) -> list[ListedNode]:
         """The remaining hosts that can run the lock-out."""
-        return [host for host in self.hosts if supports(host, LOCK_OUTS)]
+        return [host for host in self.hosts if supports(host.data, LOCK_OUTS)]
 
 
 def plan_theft(
@@ -82,22 +80,22 @@ def plan_theft(
     remaining = roster_lines(key for key in view.keys if key.fingerprint not in revoked)
     needs_new_key = not theft.keys.isdisjoint(signer) or not has_admin(remaining, now_ms)
     plan = TheftPlan(needs_new_key, revoke, [], [], [], [])
-    for node in sorted(view.nodes, key=lambda node: str(node["name"])):
-        if node["id"] in theft.hosts or node["id"] in view.locked_out:
+    for node in sorted(view.nodes, key=lambda node: node.name):
+        if node.id in theft.hosts or node.id in view.locked_out:
             continue
-        is_local = node["id"] in local_nodes
-        if not is_host(node):
+        is_local = node.id in local_nodes
+        if not node.is_host:
             if not is_local:
                 plan.visitors.append(node)
-        elif view.own_keys.get(node["id"]) in theft.keys and not is_local:
+        elif view.own_keys.get(node.id) in theft.keys and not is_local:
             plan.exposed.append(node)
-        elif is_up(node):
+        elif node.is_up:
             plan.hosts.append(node)
         else:
             plan.offline.append(node)
     if not plan.hosts:
         # Some host has to keep the mesh running, and a new mesh key is still better than none.
-        for node in [node for node in plan.exposed if is_up(node)]:
+        for node in [node for node in plan.exposed if node.is_up]:
             plan.exposed.remove(node)
             plan.hosts.append(node)
             plan.at_risk.append(node)

@@ -29,7 +29,7 @@ async def note_ways_in(home: Home, target: Target) -> Fields:
     if not supports(challenge, NEW_CONNECTIONS):
         return {}
     addrs = [] if known is None else known.addrs
-    addr = target.row.get("addr") if target.row else None
+    addr = target.row.addr if target.row else None
     with contextlib.suppress(ValueError):
         addrs.append(host_port(str(addr)))
     return {

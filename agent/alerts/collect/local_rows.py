@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from agent.core.api.nodes import NodeInfo
+from agent.core.api.lists import Row
 from agent.core.planned_work import is_planned
 from agent.jobs.job_state import Turns
 from agent.mesh.inventory.inventory import Inventory
@@ -56,7 +56,7 @@ class LocalRows:
         """Returns True if all present members run a version that announces changes to its problems by gossip."""
         return all(supports(member.record, ANNOUNCING) for member in self._swim.present.values())
 
-    def changes(self, *, every_row: bool = False, metrics: bool = False) -> tuple[list[NodeInfo], set[str]]:
+    def changes(self, *, every_row: bool = False, metrics: bool = False) -> tuple[list[Row], set[str]]:
         """Returns the node rows that changed since the last call, and the ids of nodes that have disappeared.
 
         `every_row` includes unchanged rows. `metrics` includes all members, because new metrics don't count as a change,
@@ -82,7 +82,7 @@ class LocalRows:
         self.planned -= self._overdue_exits()
         return list(rows.values()), {id_text(node) for node in gone - rows.keys()}
 
-    def _member_changes(self, nodes: set[int], now: float) -> tuple[dict[int, NodeInfo], set[int]]:
+    def _member_changes(self, nodes: set[int], now: float) -> tuple[dict[int, Row], set[int]]:
         """Returns the rows of the given nodes that are gossip members, and the ids of the remaining nodes."""
         swim = self._swim
         rows = {}
@@ -102,7 +102,7 @@ class LocalRows:
         return rows, gone
 
     def _add_inventory_changes(
-        self, rows: dict[int, NodeInfo], gone: set[int], now: float, *, every_row: bool
+        self, rows: dict[int, Row], gone: set[int], now: float, *, every_row: bool
     ) -> None:
         """Updates `rows` and `gone` for the absent hosts that gossip has dropped and only the inventory remembers."""
         entries = {entry.id: entry for entry in self._inventory.away()}
@@ -118,7 +118,7 @@ class LocalRows:
         gone.update(self._away.keys() - entries.keys() - self._swim.members.keys())
         self._away = {node: entry.row_stamp for node, entry in entries.items()}
 
-    def _note_planned(self, record: Record, state: State, row: NodeInfo) -> None:
+    def _note_planned(self, record: Record, state: State, row: Row) -> None:
         node_id = id_text(record.id)
         if is_planned(record, state, overdue=row.get("overdue") is True):
             self.planned.add(node_id)

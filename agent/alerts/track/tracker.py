@@ -39,7 +39,7 @@ from agent.alerts.track.spec_changes import SpecChanges
 from agent.alerts.track.timers import FIRING_MAX, FLAPS, AlertTimers, PendingMatch, Rule, described_by
 from agent.alerts.track.worsening import Worsening
 from agent.chain.admin.admin_state import AdminState
-from agent.core.api.nodes import NodeInfo
+from agent.core.api.lists import Row
 from agent.core.lists import LISTS
 from agent.core.lists.problem import CUT_OFF, DAEMON, DEAD, MESH_LOST, PAUSED, Problem, host_down_key
 from agent.spec.alert_rules import AlertRule, for_ms
@@ -194,7 +194,7 @@ class AlertTracker:
         """Returns True if metric conditions are due for evaluation, so `put_fleet` needs all present nodes' rows."""
         return bool(self.views["fleet"].rechecked) and now.s - self._metrics_read_s >= METRICS_EVERY_S
 
-    def put_fleet(self, rows: Iterable[NodeInfo], gone: Iterable[str], planned: set[str], now: Now) -> bool:
+    def put_fleet(self, rows: Iterable[Row], gone: Iterable[str], planned: set[str], now: Now) -> bool:
         """Evaluates changed node rows. Returns True if nodes have reconnected that may have sent notifications
         meanwhile.
 
@@ -222,14 +222,14 @@ class AlertTracker:
         has_partition_healed = was_cut_off and not self.partition.is_cut_off
         return has_returned or has_partition_healed
 
-    def _store_node_rows(self, rows: Iterable[NodeInfo], now: Now) -> tuple[list[NodeRow], bool, bool]:
+    def _store_node_rows(self, rows: Iterable[Row], now: Now) -> tuple[list[NodeRow], bool, bool]:
         """Stores node rows. Returns the rows, whether any node has just died, and whether an unreachable node is back."""
         stored_rows = []
         has_died = False
         has_returned = False
         for data in rows:
             row = NodeRow(data, now.s)
-            previous_row = self._fleet.get(data["id"])
+            previous_row = self._fleet.get(row.id)
             if previous_row is not None:
                 has_died |= row.state == "dead" and previous_row.state != "dead"
                 has_returned |= row.present and is_silent(previous_row)

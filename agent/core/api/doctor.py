@@ -3,9 +3,14 @@
 from typing import NotRequired, TypedDict
 
 from agent.core.api.node_page import SelfTestInfo
-from agent.core.api.nodes import PythonInfo
 from agent.core.unanswered import UnansweredFields
 from discovery.rpc import Empty, Method
+
+
+class PythonInfo(TypedDict):
+    version: str
+    path: str
+    bundled: bool
 
 
 class DoctorCheck(TypedDict):

@@ -12,7 +12,7 @@ from agent.core.api.engine_snapshot import (
     RecentFailure,
     ReplicaStatus,
 )
-from agent.core.api.nodes import NodeInfo
+from agent.core.api.lists import Row
 from agent.process.event import Event
 from discovery.rpc import Method
 
@@ -83,7 +83,7 @@ class LastSeen(TypedDict, total=False):
 class NodePage(TypedDict):
     """Everything known about a node. Values that only the node itself knows are None if it didn't respond."""
 
-    node: NodeInfo
+    node: Row
     daemons: ListRows | None
     """Rows of the list `daemons`."""
     replicas: list[ReplicaStatus] | None

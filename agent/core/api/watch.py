@@ -2,8 +2,9 @@
 
 from typing import NotRequired, TypedDict
 
+from agent.core.api.lists import Row
 from agent.core.api.meshes import MeshInfo
-from agent.core.api.nodes import AgentIdentity, NodeInfo
+from agent.core.api.nodes import AgentIdentity
 from agent.process.event import Event
 from discovery.rpc import StreamMethod
 
@@ -47,7 +48,7 @@ class WatchFrame(TypedDict):
     more: NotRequired[bool]
     """True if further changed rows didn't fit into this frame."""
     at_ms: int
-    rows: list[NodeInfo]
+    rows: list[Row]
     gone: list[str]
     """Ids of the nodes whose rows are removed."""
     events: list[Event]

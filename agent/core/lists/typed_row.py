@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 from collections.abc import Mapping
 from typing import TypeVar
@@ -13,15 +12,23 @@ from agent.core.lists.decode_row import decode_row
 from agent.core.safe_text import clean
 
 S = TypeVar("S", bound=msgspec.Struct)
+# Searching bytes for an integer is faster than for a one-byte string.
+_BACKSLASH = 0x5C
+_DEL = 0x7F
 
 
 def typed_row(kind: type[S], row: Mapping[str, object]) -> S:
-    """Returns a row with clean texts and finite numbers. A field that is missing or invalid has its default, or is empty
-    if it has none: one bad field must not hide the others."""
-    with contextlib.suppress(msgspec.MsgspecError, TypeError, ValueError, OverflowError):
-        text = msgspec.json.encode(row)  # which has no infinite numbers, and escapes control characters
-        if text.isascii() and b"\\" not in text and b"\x7f" not in text:
+    """Returns a row as a struct, with text that is safe to print and finite numbers.
+
+    A missing or invalid field has its default, or is empty if it has no default: one bad field must not hide the others.
+    """
+    # Fast path for valid ASCII rows. JSON has no infinite numbers, and escapes all control characters except DEL.
+    try:
+        text = msgspec.json.encode(row)
+        if text.isascii() and _BACKSLASH not in text and _DEL not in text:
             return msgspec.json.decode(text, type=kind)
+    except (msgspec.MsgspecError, TypeError, ValueError, OverflowError):
+        pass
     return decode_row(kind, {clean(key): _safe(value) for key, value in row.items()})
 
 

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from agent.core.lists.checks import ListedCheck
 from agent.core.lists.daemons import AnyService
+from agent.core.lists.nodes import ListedNode, decode_node
 from agent.core.lists.typed_row import typed_row
 from agent.core.safe_text import clean
-from agent.views.node_fields import NodeFields
 
 JUNK = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text() | st.binary(),
@@ -31,6 +31,13 @@ def test_invalid_field_is_unknown_and_hides_no_other():
     assert typed_row(AnyService, row) == AnyService(name="web[2J", restarts=3, reason="caf\\xe9")
 
 
+def test_decoded_node_is_clean_and_keeps_the_received_row():
+    row = {"later": 1, "name": "web\x1b[2J", "cpu": math.inf, "mem": 0.5, "daemons": 7, "data": "unknown key"}
+    node = decode_node(row)
+    assert node == ListedNode(name="web[2J", mem=0.5, data=row)
+    assert node.data is row
+
+
 def is_safe(value):
     if isinstance(value, dict):
         return all(map(is_safe, (*value, *value.values())))
@@ -43,7 +50,7 @@ def is_safe(value):
     )
 
 
-@given(st.data(), st.sampled_from([AnyService, ListedCheck, NodeFields]))
+@given(st.data(), st.sampled_from([AnyService, ListedCheck, ListedNode]))
 def test_any_row_gives_clean_texts_and_finite_figures(data, kind):
     row = data.draw(st.dictionaries(st.sampled_from(kind.__struct_fields__), JUNK))
     assert is_safe(msgspec.to_builtins(typed_row(kind, row)))

@@ -9,14 +9,17 @@ import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_open
 from prometheus_client.parser import text_string_to_metric_families as parse_plain
 
+from agent.core.lists.nodes import ListedNode, decode_node
 from agent.metrics.exporter import preferred_format, render_page
 from agent.metrics.samples import build_samples
 from tests.needs import needs
 
 
-def node(name: str, state: str = "alive", **more: Any) -> dict[str, Any]:
+def node(name: str, state: str = "alive", **more: Any) -> ListedNode:
     known = {"id": name, "name": name, "mesh": "alpha", "host": "vm", "kind": "compute", "state": state}
-    return {**known, "cpu": 0.5, "mem": None, "daemons": {"running": 1, "total": 2}, **more}
+    return decode_node(
+        {**known, "cpu": 0.5, "mem": None, "daemons": {"running": 1, "total": 2}, **more}, clean_text=False
+    )
 
 
 def samples_of(*args: Any, **more: Any) -> dict[str, dict[tuple[str, ...], float]]:
@@ -65,7 +68,7 @@ def test_firing_alerts_are_counted_by_node_and_separately_without_node() -> None
 )
 def test_pages_have_prometheus_and_openmetrics_format(accepted: str) -> None:
     odd = node('a"\\\n', host="ü", daemons=None)
-    daemons = [{"node_id": odd["id"], "name": "web", "state": "running", "restarts": 2}]
+    daemons = [{"node_id": odd.id, "name": "web", "state": "running", "restarts": 2}]
     kind, page = render_page(
         build_samples("alpha", [odd, node("b")], daemons, [{"name": "x", "wanted": 1}]), accepted
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from agent.core.lists.disks import ListedDisk
+from agent.core.lists.nodes import decode_node
 from agent.core.lists.patches import ListedPatches
 from agent.metrics.host_samples import host_samples
 
@@ -17,7 +18,7 @@ def test_only_known_and_current_values_have_a_series() -> None:
     ]
     patches = [ListedPatches(node_id="1", pending=4, packages=[], kept_back=[])]
     labels = ("alpha", "db", "db", "compute")
-    assert {sample.name: sample.values for sample in host_samples([node], disks, patches)} == {
+    assert {sample.name: sample.values for sample in host_samples([decode_node(node)], disks, patches)} == {
         "quarterdeck_filesystem_ok": {(*labels, "/srv", "ext4"): 0},
         "quarterdeck_filesystem_used_ratio": {(*labels, "/srv", "ext4"): 0.97},
         "quarterdeck_patches_pending": {labels: 4},

@@ -12,6 +12,7 @@ import pytest
 
 from agent.core.lists.checks import HostResult, ListedCheck
 from agent.core.lists.disks import DISKS
+from agent.core.lists.nodes import ListedNode, decode_node
 from agent.metrics.last_days import Day
 from agent.metrics.status_page import Snapshot, render_status
 from tests.needs import needs
@@ -29,8 +30,9 @@ def check(name: str, state: str, **more: object) -> ListedCheck:
     )
 
 
-def host(name: str, state: str, **more: object) -> dict[str, object]:
-    return {"name": name, "state": state, "since_ms": 120_000, "reason": "PRIVATE", "addr": "PRIVATE", **more}
+def host(name: str, state: str, **more: object) -> ListedNode:
+    row = {"name": name, "state": state, "since_ms": 120_000, "reason": "PRIVATE", "addr": "PRIVATE", **more}
+    return decode_node(row, clean_text=False)
 
 
 SEEN = Snapshot(

@@ -9,6 +9,7 @@ import pytest
 
 from agent.chain.admin.admin_state import AdminState, Desired, Planned
 from agent.chain.admin.orders import Order
+from agent.core.lists.nodes import ListedNode
 from agent.core.ops.order_args import OrderArgs
 from agent.mesh.inventory.inventory_entry import DepartedNode, Entry, KnownNode
 from agent.process.event_log import wall_ms
@@ -19,6 +20,7 @@ from discovery.directory import RemoteNode
 from discovery.identity import Identity, id_text, verify
 from discovery.lifecycle import Evidence, State
 from discovery.member import RECORD_CONTEXT, Member, Record, SignedRecord, Vitals, open_record, seal_record
+from docs.json_keys import keys_of
 
 KEY = Identity.from_seed(b"\1" * 32)
 OTHER = Identity.from_seed(b"\2" * 32)
@@ -40,6 +42,15 @@ def member(key: Identity = KEY, *, now: float = 100.0, **changes: object) -> Mem
 
 def view() -> MemberRows:
     return MemberRows(OTHER.id, lambda node: {KEY.id: "n1", OTHER.id: "me"}.get(node, "?"))
+
+
+def test_rows_have_exactly_the_declared_keys_and_types() -> None:
+    declared = {key.partition(".")[0] for key in keys_of("nodes")}
+    row = view().row(member(millicores=500), 103.0, others=4)
+    spawned = spawned_row("01", "n1", "alpha", "compute", None, 1.0)
+    assert row.keys() == declared
+    assert spawned.keys() <= declared
+    msgspec.convert([row, spawned], list[ListedNode])
 
 
 def test_row_has_all_keys_and_none_for_unknown_values() -> None:

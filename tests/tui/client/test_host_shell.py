@@ -12,6 +12,7 @@ from typing import Any
 import click
 import pytest
 
+from agent.core.lists.nodes import decode_node
 from agent.process.home import Home
 from discovery.errors import LocalError, Refused, Unreachable
 from discovery.rpc import Method
@@ -63,7 +64,9 @@ def home(tmp_path: Path) -> Home:
 
 def route_to_host(home: Home, reported: Any) -> SshRoute:
     client: Any = FakeAgent(reported)
-    return asyncio.run(find_route(client, {"id": NODE, "name": "web", "addr": "127.0.0.1:7420"}, home))
+    return asyncio.run(
+        find_route(client, decode_node({"id": NODE, "name": "web", "addr": "127.0.0.1:7420"}), home)
+    )
 
 
 def test_host_with_its_own_sshd_at_its_address_is_reached_directly(home: Home, sshd: Sshd) -> None:

@@ -129,7 +129,7 @@ def test_changed_file_has_no_signer(home: Home, tmp_path: Path) -> None:
     data = gzip.decompress(written(home, file := tmp_path / "a.incident"))
     file.write_bytes(gzip.compress(data.replace(b"web-1", b"web-7")))
     found = incident_file.read(file)
-    assert found.signer is None and found.incident.nodes[0]["name"] == "web-7"
+    assert found.signer is None and found.incident.nodes[0].name == "web-7"
 
 
 @pytest.mark.parametrize(

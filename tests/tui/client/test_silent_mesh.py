@@ -74,7 +74,7 @@ def test_search_names_a_frozen_mesh_without_waiting_for_its_hosts(home):
 def test_slow_site_behind_a_cut_link_keeps_the_states_of_its_hosts(home):
     async def states():
         async with await attach(home) as client:
-            return {row["name"]: row["state"] for row in await client.nodes()}
+            return {row.name: row.state for row in await client.nodes()}
 
     with witness(home, age_s=60), CannedAgent(home, "far", mesh="beta", listed=False) as far:
         far.stall_hello_s = 6

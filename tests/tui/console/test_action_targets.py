@@ -85,7 +85,7 @@ def test_shell_in_merged_logs_enters_a_container_only_on_its_own_host() -> None:
     requests = []
 
     async def shell_command(client: Any, row: Any, argv: Sequence[str]) -> list[str]:
-        requests.append((row["name"], list(argv)))
+        requests.append((row.name, list(argv)))
         raise Unreachable("no ssh in this test")
 
     async def main() -> None:

@@ -198,7 +198,7 @@ def test_shell_opens_in_a_container_and_otherwise_on_the_host(service: str, argv
     requests = []
 
     async def shell_command(client: Any, row: Any, argv: Sequence[str]) -> list[str]:
-        requests.append((row["name"], list(argv)))
+        requests.append((row.name, list(argv)))
         raise Unreachable("no ssh in this test")
 
     async def main() -> None:

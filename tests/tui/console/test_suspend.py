@@ -30,7 +30,7 @@ SHELL = """stty -echo raw; echo "SHELL $0 $*"; dd bs=1 count=3 2>/dev/null | od 
 """A program in place of ssh: it reads three bytes as they are typed, and leaves the terminal in a bad state."""
 WITH_SHELL = f"""
 async def shell(client, row, words):
-    return ["sh", "-c", {SHELL!r}, row["name"], *words]
+    return ["sh", "-c", {SHELL!r}, row.name, *words]
 object.__setattr__(app.options, "shell_command", shell)
 """
 
@@ -134,7 +134,7 @@ def test_node_of_another_host_that_is_gone_is_started_there_or_its_command_shown
     ran: list[tuple[str, ...]] = []
 
     async def shell(_client: Any, of: Any, words: tuple[str, ...]) -> Any:
-        ran.append((of["name"], *words))
+        ran.append((of.name, *words))
         raise Unreachable("its host is down")
 
     gone = row("db-1", 7, state="dead", host="db-1.lan", away=True)
@@ -155,7 +155,7 @@ def test_marked_nodes_that_are_gone_start_together_wherever_they_are() -> None:
     ran: list[str] = []
 
     async def shell(_client: Any, of: Any, words: tuple[str, ...]) -> Any:
-        ran.append(of["name"])
+        ran.append(of.name)
         raise Unreachable("its host is down")
 
     gone = [row(f"db-{n}", n, state="dead", away=n > 1) for n in (1, 2, 3)]

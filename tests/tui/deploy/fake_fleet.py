@@ -18,6 +18,7 @@ from agent.chain.admin.admin_state import parse_grant
 from agent.core.api.admission import KEYS
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Listing
+from agent.core.lists.nodes import ListedNode, decode_node
 from agent.core.lists.operators import OPERATORS
 from agent.mesh.admission.bootstrap import make_join_bundle
 from agent.mesh.admission.genesis_file import first_operators
@@ -146,7 +147,10 @@ class FakeClient(contextlib.AbstractAsyncContextManager["FakeClient"]):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def nodes(self, mesh: str) -> list[dict[str, Any]]:
+    async def nodes(self, mesh: str) -> list[ListedNode]:
+        return [decode_node(row) for row in self._node_rows()]
+
+    def _node_rows(self) -> list[dict[str, Any]]:
         assert not self.closed
         fleet = self.fleet
         if self.name in fleet.isolated:
@@ -163,7 +167,7 @@ class FakeClient(contextlib.AbstractAsyncContextManager["FakeClient"]):
         stolen = self.fleet.admin_chains[self.name].stolen
         cut_off = [host for host in self._running(same_key=False) if host.id not in stolen]
         away = [self.fleet.row(host) | {"away": True, "state": "dead"} for host in cut_off]
-        return [{"rows": await self.nodes(params["mesh"]) + away + self.fleet.away_rows}]
+        return [{"rows": self._node_rows() + away + self.fleet.away_rows}]
 
     async def fetch(self, spec: ListSpec, *_: object) -> Listing:
         if spec is not OPERATORS:

@@ -25,6 +25,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from agent.context.node_folder import REFUSED_COPY
+from agent.core.lists.nodes import decode_node
 from agent.process.home import Home
 from agent.process.systemd_unit import UnitPaths, unit_text
 from discovery.errors import LocalError
@@ -278,10 +279,12 @@ def test_copies_held_only_by_leaving_hosts_are_lost_without_a_successor() -> Non
         chain_row("both", "web-1", "mine-3"),
         chain_row("admin", "web-1", kind="chain"),
     ]
-    assert chains_lost(rows, chains, {"1" * 16, "2" * 16}) == ["fleet.toml"]
-    assert chains_lost(rows, chains, {"1" * 16}) == [], "web-2 takes it"
+    assert chains_lost([decode_node(row) for row in rows], chains, {"1" * 16, "2" * 16}) == ["fleet.toml"]
+    assert chains_lost([decode_node(row) for row in rows], chains, {"1" * 16}) == [], "web-2 takes it"
     rows[1] = node("web-2", cordoned=True)
-    assert chains_lost(rows, chains, {"1" * 16}) == ["fleet.toml"], "web-2 takes nothing new"
+    assert chains_lost([decode_node(row) for row in rows], chains, {"1" * 16}) == ["fleet.toml"], (
+        "web-2 takes nothing new"
+    )
 
 
 def test_host_may_go_once_as_many_have_its_copies_as_the_mesh_has_room_for() -> None:
@@ -426,7 +429,7 @@ def test_refused_copy_is_started_only_if_no_other_runs_with_its_key(state: str, 
     host: Any = inspected("clone", {}, version="1-a", record={"row": {"id": "1"}}, blank=False, copy=True)
     host.order = AsyncMock(return_value={"id": "1", "addr": "127.0.0.1:7420", "build": "a"})
     membership: Any = AsyncMock(mesh="lab")
-    membership.row.return_value = {"name": "web", "addr": "127.0.0.2:7420", "state": state}
+    membership.row.return_value = decode_node({"name": "web", "addr": "127.0.0.2:7420", "state": state})
     asyncio.run(host.task.guarded(_run(planned(host), membership)))
     assert host.order.called is starts
     assert starts or "is a copy of web, which runs at 127.0.0.2:7420" in host.task.row["reason"]

@@ -17,6 +17,7 @@ from agent.core.api.admission import JoinBundle
 from agent.core.api.greet import GREET
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.listing import Listing, Query
+from agent.core.lists.nodes import ListedNode, decode_node
 from agent.core.lists.operators import ListedOperator
 from agent.core.ops.operators_file import portable_line
 from agent.mesh.admission.bootstrap import read_seeds
@@ -71,8 +72,8 @@ class Agent:
         self.greetings: list[Any] = []
         self.act = AsyncMock(return_value=result("done"))
 
-    async def nodes(self, mesh: str) -> list[dict[str, Any]]:
-        return self.rows
+    async def nodes(self, mesh: str) -> list[ListedNode]:
+        return [decode_node(row) for row in self.rows]
 
     async def parts(self, *_: object) -> list[dict[str, Any]]:
         return [{"rows": self.rows}]

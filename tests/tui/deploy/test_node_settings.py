@@ -10,6 +10,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from agent.core.lists.nodes import decode_node
 from tests.tui.deploy.test_deploy import inspected
 from tui.deploy.inspected_host import InspectedHost
 from tui.deploy.node_settings import NamedHost, Settings, choose_settings, forget_former
@@ -43,7 +44,7 @@ def named(
     nodes: list[dict[str, object]], *hosts: InspectedHost, stored: Sequence[KnownHost] = (), **typed: object
 ) -> list[NamedHost]:
     membership: Any = AsyncMock(mesh="lab", stored_hosts=lambda: stored)
-    membership.rows.return_value = nodes
+    membership.rows.return_value = [decode_node(row) for row in nodes]
     given = {
         "name": None,
         "kind": None,
@@ -103,7 +104,9 @@ def test_host_gets_its_settings_from_this_machine_while_no_host_that_knew_it_ans
         mesh="lab", name="db", id="id-1", login=SshLogin(to="ops@10.0.0.1", user="ops", python="")
     )
     last_seen = node("db", 1, "alive", kind="gateway", tags={"zone": "home"}, max_role="observe")
-    db, other = named(answering, host(1), host(2), stored=updated([deployed], deployed, [last_seen]))
+    db, other = named(
+        answering, host(1), host(2), stored=updated([deployed], deployed, [decode_node(last_seen)])
+    )
     assert other.settings.name == "pi"
     assert db.settings == Settings("lab", "db", "gateway", {"zone": "home"}, "observe")
 

@@ -11,6 +11,7 @@ from unittest.mock import AsyncMock, Mock, call
 
 import pytest
 
+from agent.core.lists.nodes import decode_node
 from agent.mesh.admission.bootstrap import read_seeds
 from discovery.errors import LocalError, Refused, Unreachable
 from tests.tui.deploy.fake_fleet import FakeFleet, results
@@ -317,7 +318,12 @@ def test_rollout_stops_at_an_up_to_date_host_that_fails_its_self_test(fleet: Fak
 
 
 @pytest.mark.parametrize(
-    "row", [{"state": "draining"}, {"max_role": "operate"}, {"state": "degraded", "daemons": {"running": 3}}]
+    "row",
+    [
+        {"state": "draining"},
+        {"max_role": "operate"},
+        {"state": "degraded", "daemons": {"running": 3}},
+    ],
 )
 def test_drained_limited_or_degraded_host_passes(fleet: FakeFleet, row: dict[str, Any]) -> None:
     fleet.start("web-1", NEW)
@@ -451,8 +457,8 @@ def test_timeout_after_an_upgrade_names_its_cause(
     membership = AsyncMock(failure=failure)
     membership.wait_until_seen.return_value = False
     membership.row.side_effect = [
-        {"state": "alive", "daemons": {"running": 2}},
-        {"state": state, "daemons": {"running": daemons}},
+        decode_node({"state": "alive", "daemons": {"running": 2}}),
+        decode_node({"state": state, "daemons": {"running": daemons}}),
     ]
     with pytest.raises(HostError, match=message):
         asyncio.run(procedure._run(plan, membership))

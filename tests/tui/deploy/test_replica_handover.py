@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from agent.core.lists.nodes import decode_node
 from tests.tui.deploy.test_deploy import chain_row, node
 from tui.deploy.replica_handover import chains_lost, replica_targets, replicas_moved
 
@@ -26,12 +27,14 @@ from tui.deploy.replica_handover import chains_lost, replica_targets, replicas_m
     ],
 )
 def test_only_active_unrestricted_hosts_accept_replicas(fields: dict[str, Any], accepts: bool) -> None:
-    assert replica_targets([node("web-1", **fields)], {"leaving"}) == ({"web-1"} if accepts else set())
+    assert replica_targets([decode_node(node("web-1", **fields))], {"leaving"}) == (
+        {"web-1"} if accepts else set()
+    )
 
 
 def test_chain_without_holders_is_not_lost_by_the_removal() -> None:
     chains = [chain_row("gone"), chain_row("held", "web-1")]
-    assert chains_lost(iter([node("web-1")]), chains, {"1" * 16}) == ["held"]
+    assert chains_lost(iter([decode_node(node("web-1"))]), chains, {"1" * 16}) == ["held"]
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from agent.core.lists.nodes import ListedNode, decode_node
 from agent.process.home import Home
 from discovery.errors import LocalError
 from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin, updated
@@ -18,8 +19,8 @@ def host(name: str, **more: Any) -> KnownHost:
     return KnownHost(**{"mesh": "lab", "name": name, "id": f"id-{name}", "addr": ("10.0.0.1", 7420), **more})
 
 
-def row(name: str, **more: Any) -> dict[str, Any]:
-    return {"name": name, "id": f"id-{name}", "state": "alive", "addr": "10.0.0.1:7420", **more}
+def row(name: str, **more: Any) -> ListedNode:
+    return decode_node({"name": name, "id": f"id-{name}", "state": "alive", "addr": "10.0.0.1:7420", **more})
 
 
 def test_host_that_answers_comes_first_and_adds_the_hosts_that_it_knows() -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from agent.core.lists.nodes import ListedNode, decode_node
 from agent.core.ops.message import decode_op, signed_ms
 from agent.process.home import Home
 from discovery import sshsig
@@ -37,8 +38,8 @@ class FakeClient:
         self.version: dict[str, object] = {"level": LEVEL}
         self.rows: list[dict[str, Any]] = []
 
-    async def nodes(self) -> list[dict[str, Any]]:
-        return self.rows
+    async def nodes(self) -> list[ListedNode]:
+        return [decode_node(row) for row in self.rows]
 
     async def challenge(self, target: str) -> dict[str, Any]:
         if self.challenge_error is not None:
@@ -262,8 +263,10 @@ def test_wait_for_the_agent_that_answers_ends_without_an_agent_in_this_home(tmp_
 
 def test_wait_for_alive_ends_with_a_degraded_node_of_the_new_process_too() -> None:
     row = {"state": "degraded", "maintenance": "active", "incarnation": 2}
-    assert _reached(row, "alive", 1) and not _reached(row, "alive", 2)
-    assert not _reached({**row, "state": "draining"}, "alive", None) and _reached(None, "gone", None)
+    assert _reached(decode_node(row), "alive", 1) and not _reached(decode_node(row), "alive", 2)
+    assert not _reached(decode_node({**row, "state": "draining"}), "alive", None) and _reached(
+        None, "gone", None
+    )
 
 
 @pytest.mark.parametrize(

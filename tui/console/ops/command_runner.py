@@ -70,7 +70,7 @@ class CommandRunner:
                 return {"result": "not sent", "reason": "read-only mode was switched on", "code": None}
             host.start(self.ctx.now())
             self.ctx.request_repaint()
-            target = Target(node.id, node.name, node.mesh, node.state, node.data, client)
+            target = Target(node.id, node.name, node.mesh, node.state, node.fields, client)
             on_output = partial(self._record_output, host)
             return await exec_on("run", target, signer, fields, on_output, self._start_slots, self._reconnect)
         except QuarterdeckError as error:

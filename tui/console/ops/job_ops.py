@@ -41,7 +41,7 @@ def confirm_new_job(
     names = {row.id: row.name for row in hosts}
 
     def send(prepared: Prepared, _deadline_ms: float | None, _reason: str) -> None:
-        members = [row.data for row in ctx.fleet.rows.values() if row.mesh == mesh]
+        members = [row.fields for row in ctx.fleet.rows.values() if row.mesh == mesh]
         args = job_fields(prepared.fields, options, prepared.batches, members, ctx.wall_ms())
         planned = [names[host] for batch in prepared.batches for host in batch]
         name = f"{action} {some_names(planned, 2)}"

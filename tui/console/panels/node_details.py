@@ -101,8 +101,8 @@ def _sections(details: NodeDetails) -> dict[str, list[Span]]:
         sections["Route"] = [(f"{card.mesh.path_text()} to its mesh's lease holder", "text")]
     if row.runs_old_code:
         sections["Build"] = [("STALE: update restarts it with the installed version", "warn")]
-    elif older_version(row.data):
-        sections["Build"] = [(f"version {older_version(row.data)}: `qd deploy` upgrades it", "warn")]
+    elif older_version(row.fields.level):
+        sections["Build"] = [(f"version {older_version(row.fields.level)}: `qd deploy` upgrades it", "warn")]
     elif row.present and row.fields.build:
         freshness = "fresh" if row.fields.fresh else "freshness unknown"
         sections["Build"] = [(f"{row.fields.build}, {freshness}", "text")]

@@ -318,7 +318,12 @@ class FleetView(TableBased[NodeRow]):
         for node in self.table.order[top : top + self.grid.size.height]:
             row = self.table.items[node]
             fields = row.fields
-            optional = (row.maintenance, fields.patches, fields.reboot_needed, older_version(row.data))
+            optional = (
+                row.maintenance,
+                fields.patches,
+                fields.reboot_needed,
+                older_version(row.fields.level),
+            )
             needs.add(tuple(map(bool, optional)))
             needs.update(node_marks(row, holders=self.ctx.fleet.publishers))
         if needs != self._column_needs:

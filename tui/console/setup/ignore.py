@@ -57,6 +57,6 @@ def _refusal(flow: SetupFlow, rows: Sequence[DiskRow | DaemonRow]) -> str:
         return "each mesh has its own spec; mark rows of one mesh"
     for row in rows:
         host = flow.ctx.fleet.rows.get(row.node_id)
-        if host is not None and host.data.get("max_role") not in (None, "admin"):
+        if host is not None and host.fields.max_role not in (None, "admin"):
             return f"{host.name} has a max_role below admin and ignores `[[host]]`; edit its config.toml"
     return ""

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from agent.core import formatting
-from agent.core.formatting import finite_number
 from agent.views.graph import round_top
 from agent.views.node_row import NodeRow
 from agent.views.spans import Line
@@ -52,8 +51,8 @@ def current_values(row: NodeRow, *, is_live: bool) -> HostCharts:
     """Returns only the titles. Values that aren't current are omitted."""
     if not is_live:
         return HostCharts()
-    received = finite_number(row.data.get("net_in_bytes_s"))
-    sent = finite_number(row.data.get("net_out_bytes_s"))
+    received = row.figure("net_in_bytes_s")
+    sent = row.figure("net_out_bytes_s")
     network = MetricChart()
     if received is not None and sent is not None:
         note = f"↓ {formatting.rate(received)}  ↑ {formatting.rate(sent)}"
@@ -66,7 +65,7 @@ def current_values(row: NodeRow, *, is_live: bool) -> HostCharts:
 
 
 def _memory_note(row: NodeRow) -> str:
-    total = finite_number((row.fields.capacity or {}).get("memory"))
+    total = row.fields.capacity.memory if row.fields.capacity else None
     used = row.figure("mem")
     if not total or used is None:
         return ""

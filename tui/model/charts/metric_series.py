@@ -60,7 +60,7 @@ class LiveSamples:
         """Adds the row's metrics, unless they are the same measurement as last time."""
         if not row.present or row.is_stale(now):
             return
-        age_ms = (now - row.received) * 1000 + (finite_number(row.data.get("vitals_age_ms")) or 0.0)
+        age_ms = (now - row.received) * 1000 + (row.fields.vitals_age_ms or 0.0)
         at_ms = round(wall_ms - age_ms)
         max_gap_ms = STALE_PERIODS * max(row.period_ms, LIVE_INTERVAL_MS)
         series = self._hosts.pop(row.id, None)
@@ -71,7 +71,7 @@ class LiveSamples:
         if len(self._hosts) > LIVE_HOSTS_MAX:
             del self._hosts[next(iter(self._hosts))]
         for metric, samples in series.items():
-            value = finite_number(row.data.get(metric))
+            value = row.figure(metric)
             if value is not None:
                 _append(samples, Sample(at_ms, value, max_gap_ms))
 

@@ -114,7 +114,7 @@ def host_search_text(row: NodeRow) -> str:
 def host_facts(rows: list[NodeRow], me: str, publishers: Collection[str]) -> frozenset[str]:
     """Returns the optional columns that have content. Marks such as STALE displace the meters; `publisher` doesn't."""
     facts = fleet_facts(rows, me, publishers)
-    if any(row.is_host and older_version(row.data) for row in rows):
+    if any(row.is_host and older_version(row.figure("level")) for row in rows):
         facts |= {"builds", "older"}
     return facts if any(map(node_marks, rows)) else facts - {"marks"}
 
@@ -247,7 +247,7 @@ def _services(failing_services: FailingServices, row: NodeRow, context: CellCont
 
 
 def _build(row: NodeRow, context: CellContext, cells: int) -> Line:
-    version = older_version(row.data)
+    version = older_version(row.figure("level"))
     if version:
         return [(f"{version}, older", "warn")]
     return [(elide(row.fields.build or formatting.UNKNOWN, cells, context.glyphs.ellipsis), "soft")]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from agent.core.formatting import age
 from agent.core.safe_text import elide, shorten_reason
-from agent.views.daemons import resources_text
+from agent.views.daemons import capacity_text
 from agent.views.fleet import Fleet
 from agent.views.fleet_columns import node_detail
 from agent.views.glyphs import Glyphs
@@ -37,7 +37,7 @@ def host_summary(
 
     marks = node_marks(row, fleet.my_id, fleet.publishers, glyphs.lease)
     pieces += [[(word, role), (f" {advice}", "text")] for word, role, advice in marks if role == "hot"]
-    version = older_version(row.data)
+    version = older_version(row.fields.level)
     if version:
         pieces.append([(f"version {version}, older than this console", "warn")])
     other_marks = [word for word, role, _ in marks if role != "hot" and word not in reason]
@@ -49,8 +49,8 @@ def host_summary(
 def _facts(row: NodeRow) -> list[str | None]:
     fields = row.fields
     build = f"build {fields.build[:6]}" if fields.build else ""
-    if build and fields.fresh and row.present and not older_version(row.data):
+    if build and fields.fresh and row.present and not older_version(row.fields.level):
         build += ", up to date"
     hostname = "" if row.host == row.name else row.host
     tags = " ".join(f"{key}={value}" for key, value in sorted(row.tags.items()))
-    return [fields.os, *resources_text(fields.capacity).split(", "), fields.addr, hostname, build, tags]
+    return [fields.os, *capacity_text(fields.capacity).split(", "), fields.addr, hostname, build, tags]

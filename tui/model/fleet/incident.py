@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, TypedDict
 import msgspec
 
 from agent.core import formatting
-from agent.core.api.nodes import NodeInfo
 from agent.core.formatting import finite_number, mappings
 from agent.core.lists.changes import CHANGES, ListedChange
 from agent.core.lists.list_spec import Row
+from agent.core.lists.nodes import ListedNode, decode_node
 from agent.core.safe_text import clean
 from agent.process.event import blank_event
 from agent.process.masking import Source, mask
@@ -86,9 +86,9 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
         ]
 
     @property
-    def nodes(self) -> list[NodeInfo]:
-        """Returns the rows of its nodes."""
-        return mappings(self.frame.get("rows"))
+    def nodes(self) -> list[ListedNode]:
+        """Decodes the rows of the recorded nodes."""
+        return [decode_node(row) for row in mappings(self.frame.get("rows"))]
 
 
 class Record(TypedDict):
@@ -107,9 +107,9 @@ def reported_logs(pages: Mapping[str, NodePage], known: Collection[tuple[str, st
         last = page.get("last_seen")
         if not isinstance(last, Mapping):
             continue
-        row = page.get("node")
-        node = clean(row.get("name")) if row else ""
-        mesh = clean(row.get("mesh")) if row else ""
+        row = decode_node(page.get("node") or {})
+        node = row.name
+        mesh = row.mesh
         for line in mappings(last.get("lines")):
             name = _log_name(clean(line.get("source")))
             if (node_id, name) in known:
@@ -217,7 +217,7 @@ def _op_ids(rows: Iterable[Event | AuditRecord]) -> set[str]:
 
 def console_events(incident: Incident) -> list[Event]:
     """Returns the events for the console, with changes and errors in logs among them."""
-    ids = {clean(row.get("name")): clean(row.get("id")) for row in incident.nodes}
+    ids = {row.name: row.id for row in incident.nodes}
 
     def new_event(at_ms: int, kind: str, node: str | None, mesh: str | None, text: str) -> Event:
         name = clean(node)
@@ -252,7 +252,7 @@ def console_events(incident: Incident) -> list[Event]:
 def summary(incident: Incident) -> list[str]:
     """Returns what is in the file, in lines for the person who passes it on."""
     span = f"{formatting.date(incident.from_ms)} to {formatting.clock(incident.to_ms)}"
-    meshes = sorted({clean(row.get("mesh")) for row in incident.nodes} - {""})
+    meshes = sorted({row.mesh for row in incident.nodes} - {""})
     lines = [f"{span}: {_count(incident.nodes, 'node')} of {', '.join(meshes) or 'no mesh'}"]
     log_lines = sum(len(log.lines) for log in incident.logs)
     loads = sum(len(samples_of(row)) for row in incident.loads)

@@ -12,12 +12,10 @@ from itertools import islice
 from typing import TypeVar
 
 from agent.core.api.events import Event
+from agent.core.api.lists import Row
 from agent.core.api.meshes import MeshInfo
-from agent.core.api.nodes import (
-    NodeInfo,
-)
 from agent.core.api.watch import AckedAlert, ActiveSilence, WatchFrame
-from agent.views.node_kinds import is_host
+from agent.core.lists.nodes import is_host_row
 from tui.model.fleet.merged_rows import MeshFailure, is_own_event, merge_mesh_rows
 
 MESHES_INTERVAL_S = 1.0
@@ -33,7 +31,7 @@ class _Stream:
 
     summary: WatchFrame
     """The latest value of each key since the last full frame, without rows and events."""
-    rows: dict[str, NodeInfo] = field(default_factory=dict)
+    rows: dict[str, Row] = field(default_factory=dict)
     row_times: dict[str, float] = field(default_factory=dict)
     """When each row arrived."""
     counters: dict[str, int] = field(default_factory=dict)
@@ -43,7 +41,7 @@ class _Stream:
     has_new_meshes: bool = False
     received_at: float = 0.0
 
-    def row(self, node: str, now: float) -> NodeInfo | None:
+    def row(self, node: str, now: float) -> Row | None:
         row = self.rows.get(node)
         return None if row is None else _aged(row, now - self.row_times[node])
 
@@ -55,7 +53,7 @@ class FrameMerger:
         self._streams: dict[str, _Stream] = {}
         self._failures: dict[str, MeshFailure] = {}
         self._failed_at: dict[str, float] = {}
-        self._lost_rows: dict[str, NodeInfo] = {}
+        self._lost_rows: dict[str, Row] = {}
         """Rows of the hosts of failed meshes, by id."""
         self._changed: dict[str, str] = {}
         """Nodes for the next frame: id → mesh."""
@@ -122,7 +120,7 @@ class FrameMerger:
         stream = self._streams.get(mesh)
         if stream is not None:
             silent_ms = round((now - stream.received_at) * 1000)
-            hosts = [row for row in stream.rows.values() if row.get("mesh") == mesh and is_host(row)]
+            hosts = [row for row in stream.rows.values() if row.get("mesh") == mesh and is_host_row(row)]
             hosts = [{**row, "since_ms": silent_ms, "last_seen_ms": silent_ms} for row in hosts]
             failure = replace(failure, hosts=hosts or failure.hosts)
         elif before is not None and before.hosts:
@@ -135,8 +133,8 @@ class FrameMerger:
         self._failures[mesh] = failure
         self._failed_at[mesh] = now
         for row in failure.host_rows():
-            self._lost_rows[row["id"]] = row
-            self._changed[row["id"]] = mesh
+            self._lost_rows[str(row["id"])] = row
+            self._changed[str(row["id"])] = mesh
 
     def remove(self, mesh: str) -> None:
         """Drops all that came from `mesh`. What other meshes report about its nodes is sent again."""
@@ -144,8 +142,8 @@ class FrameMerger:
         self._failed_at.pop(mesh, None)
         failure = self._failures.pop(mesh, None)
         for row in failure.hosts if failure is not None else ():
-            self._lost_rows.pop(row["id"], None)
-            self._changed[row["id"]] = mesh
+            self._lost_rows.pop(str(row["id"]), None)
+            self._changed[str(row["id"])] = mesh
         for source, stream in self._streams.items():
             for node, row in stream.rows.items():
                 if mesh in (source, row.get("mesh")):
@@ -194,7 +192,7 @@ class FrameMerger:
         if me["id"] in primary.rows:
             self._changed[me["id"]] = me["mesh"]
 
-    def _best_row(self, node: str, mesh: str, now: float) -> NodeInfo | None:
+    def _best_row(self, node: str, mesh: str, now: float) -> Row | None:
         if mesh in self._streams:
             return self._streams[mesh].row(node, now)
         for stream in self._streams.values():
@@ -209,14 +207,14 @@ class FrameMerger:
         shown = {mesh: [row for row in rows if not self._is_premature(row)] for mesh, rows in reports.items()}
         return merge_mesh_rows(shown, self._failures)
 
-    def _is_premature(self, row: MeshInfo | NodeInfo) -> bool:
+    def _is_premature(self, row: MeshInfo | Row) -> bool:
         """Returns True if another mesh reports the loss of a mesh to which this machine is still connecting. Only the
         link between those two meshes may be cut."""
         failure = self._failures.get(str(row.get("mesh")))
         return bool(row.get("expired")) and failure is not None and failure.access == "connecting"
 
 
-def _aged(row: NodeInfo, passed_s: float) -> NodeInfo:
+def _aged(row: Row, passed_s: float) -> Row:
     """Returns a stored row as of now. The receiver counts its ages and deadlines from the moment at which it arrives."""
     if passed_s < AGING_MIN_S:
         return row

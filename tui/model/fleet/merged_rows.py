@@ -10,10 +10,8 @@ from dataclasses import dataclass
 from typing import Literal
 
 from agent.core.api.events import Event
+from agent.core.api.lists import Row
 from agent.core.api.meshes import MeshInfo
-from agent.core.api.nodes import (
-    NodeInfo,
-)
 from agent.core.host_metrics import metric_keys
 from discovery.lifecycle import State
 
@@ -24,14 +22,14 @@ class MeshFailure:
 
     access: Literal["connecting", "unreachable", "refused"]
     reason: str
-    hosts: Sequence[NodeInfo] = ()
+    hosts: Sequence[Row] = ()
     """The last known rows of its hosts."""
 
-    def host_rows(self) -> list[NodeInfo]:
+    def host_rows(self) -> list[Row]:
         """Returns the rows of its hosts, with unknown state and metrics."""
         return [self._with_unknown_state(row) for row in self.hosts]
 
-    def _with_unknown_state(self, row: NodeInfo) -> NodeInfo:
+    def _with_unknown_state(self, row: Row) -> Row:
         return {
             **row,
             "state": None,
@@ -53,11 +51,9 @@ class MeshFailure:
         }
 
 
-def merge_node_rows(
-    reports: Mapping[str, Sequence[NodeInfo]], failures: Mapping[str, MeshFailure]
-) -> list[NodeInfo]:
+def merge_node_rows(reports: Mapping[str, Sequence[Row]], failures: Mapping[str, MeshFailure]) -> list[Row]:
     """Returns each node once. `reports` has the rows from each mesh that answered."""
-    merged: dict[object, NodeInfo] = {}
+    merged: dict[object, Row] = {}
     for source, rows in reports.items():
         for row in rows:
             if row.get("mesh") == source or row.get("mesh") not in reports:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from agent.core.formatting import finite_number
 from tui.model.charts.history_charts import (
     FIGURE_BY_KEY,
     FULLEST_DISK,
@@ -54,8 +53,4 @@ def _current_value(host: HostState, metric: HistoryMetric) -> float | None:
     row = host.row
     if not row.present or row.is_stale(host.now) or host.is_stale:
         return None
-    return (
-        row.figure("disk")
-        if metric == FULLEST_DISK
-        else finite_number(FIGURE_BY_KEY[metric.key].of(row.data))
-    )
+    return row.figure("disk") if metric == FULLEST_DISK else row.metric(FIGURE_BY_KEY[metric.key])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from agent.core import formatting
 from agent.core.api.node_page import NodePage
-from agent.core.formatting import finite_number, mappings, metric_text
+from agent.core.formatting import mappings, metric_text
 from agent.core.host_metrics import HOST_METRICS
 from agent.core.lists.changes import RelatedChange
 from agent.core.lists.decode_row import decode_row
@@ -74,7 +74,7 @@ def figure_facts(row: NodeRow) -> list[tuple[str, str]]:
     known = {
         each.key: metric_text(value, each.unit)
         for each in HOST_METRICS
-        if (value := finite_number(each.of(row.data))) is not None
+        if (value := row.metric(each)) is not None
     }
     facts = (
         (label, ", ".join(form.format(known[key]) for key, form in forms.items() if key in known))

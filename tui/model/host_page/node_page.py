@@ -12,7 +12,7 @@ from agent.core.formatting import finite_number, mappings
 from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.problem import Problem, Rank, worst
 from agent.core.safe_text import clean, pad, shorten, shorten_reason, wrap
-from agent.views.daemons import resources_text
+from agent.views.daemons import capacity_text
 from agent.views.event_columns import event_sign
 from agent.views.events import EventRow
 from agent.views.fleet import Fleet
@@ -125,7 +125,7 @@ def host_facts(row: NodeRow, now: float, cells: int) -> list[Line]:
     is_late = row.is_stale(now) and not row.away
     late = f", older than 3 periods of {formatting.age(row.period_ms)}" if is_late else ""
     heard = f"{formatting.age(age)} ago{late}" if age is not None else ""
-    lines = [*_where(row, now, cells), *fact("capacity", resources_text(row.fields.capacity), cells)]
+    lines = [*_where(row, now, cells), *fact("capacity", capacity_text(row.fields.capacity), cells)]
     if row.maintenance:
         lines += fact("maintenance", row.maintenance.replace("_", " "), cells)
     return lines + fact("last report", heard, cells, "hot" if is_late else "text")

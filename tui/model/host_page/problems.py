@@ -17,7 +17,7 @@ from agent.core.lists.problem import Problem, Rank, worst
 from agent.core.lists.unwatched import UNWATCHED
 from agent.core.safe_text import clean, wrap
 from agent.host.changes.hint import likely_cause
-from agent.views.daemons import resources_text
+from agent.views.daemons import capacity_text
 from agent.views.fleet_columns import node_detail
 from agent.views.node_causes import DAEMON_CODES
 from agent.views.node_row import node_marks
@@ -59,7 +59,7 @@ def _data_age(host: HostState) -> Line:
 def _facts(host: HostState) -> Iterator[str | None]:
     row = host.row
     yield row.fields.os
-    yield from resources_text(row.fields.capacity).split(", ")
+    yield from capacity_text(row.fields.capacity).split(", ")
     if row.present and row.fields.uptime_ms is not None:
         yield f"up {formatting.age(row.fields.uptime_ms + (host.now - row.received) * 1000)}"
     yield (row.fields.addr or "").rpartition(":")[0]

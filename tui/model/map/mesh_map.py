@@ -69,7 +69,7 @@ class MapMesh:
     def footer(self, width: int, glyphs: Glyphs) -> Line:
         """Returns the freshness of the builds, and the node that measured the round-trip times."""
         pieces = [self._freshness(glyphs)]
-        origin = next((row for row in self.all_rows if row.data.get("source") == "self"), None)
+        origin = next((row for row in self.all_rows if row.text("source") == "self"), None)
         if origin is not None and len(self.all_rows) > 1:
             pieces.append([(f"round trips from {origin.name}", "soft")])
         return fit_pieces(filter(None, pieces), width, (f" {glyphs.separator} ", "soft"))
@@ -80,7 +80,7 @@ class MapMesh:
         fresh = reports.count(True)
         if stale:
             return [(counted(stale, "STALE build"), "warn")]
-        older = [row for row in self.all_rows if row.present and older_version(row.data)]
+        older = [row for row in self.all_rows if row.present and older_version(row.figure("level"))]
         if older:
             return [(f"{counted(len(older), 'node')} with an older version", "warn")]
         if not fresh:

@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from agent.core import formatting
+from agent.core.api.lists import Row
 from agent.core.api.meshes import MeshInfo
-from agent.core.api.nodes import NodeInfo
 from agent.core.ops.message import VERBS, role_suffices
 from agent.core.rights import max_role_for
 from agent.core.safe_text import clean
@@ -68,7 +68,7 @@ class Forecast:
 
 
 def forecast(
-    rows: Iterable[NodeRow | NodeInfo],
+    rows: Iterable[NodeRow | Row],
     ids: Collection[str],
     verb: str,
     *,

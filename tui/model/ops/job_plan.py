@@ -8,9 +8,9 @@ from typing import Any
 
 import msgspec
 
-from agent.core.api.nodes import NodeInfo
 from agent.core.formatting import finite_number
 from agent.core.lists.jobs import JobHost, ListedJob, is_busy, stage_text
+from agent.core.lists.nodes import ListedNode
 from agent.core.safe_text import clean
 from discovery.wording import counted
 
@@ -35,7 +35,7 @@ def job_fields(
     fields: Mapping[str, object],
     options: Rolling,
     batches: Sequence[Sequence[str]],
-    nodes: Iterable[NodeInfo],
+    nodes: Iterable[ListedNode],
     wall_ms: float,
 ) -> dict[str, object]:
     """Returns the arguments of the op that starts a job. `fields`: its command, or `patch`. `nodes`: those of its mesh."""
@@ -43,20 +43,16 @@ def job_fields(
     return {
         **fields,
         "batches": batches,
-        "others": [row["id"] for row in nodes if _counts(row) and row["id"] not in hosts],
+        "others": [row.id for row in nodes if _counts(row) and row.id not in hosts],
         "drain": options.drain,
         "reboot": options.reboot,
         "until_ms": int(wall_ms) + JOB_MS,
     }
 
 
-def _counts(row: NodeInfo) -> bool:
+def _counts(row: ListedNode) -> bool:
     """Returns True for a running node that is expected to stay: no console, and no workstation."""
-    return (
-        row.get("state") not in ("dead", "leaving", None)
-        and row.get("kind") != "console"
-        and not row.get("workstation")
-    )
+    return row.state not in ("dead", "leaving", None) and row.kind != "console" and not row.workstation
 
 
 def plan_text(

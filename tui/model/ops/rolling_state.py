@@ -10,8 +10,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from agent.core.api.node_page import NodePage
-from agent.core.formatting import finite_number, mappings
+from agent.core.formatting import mappings
 from agent.core.lists.daemons import DAEMONS, ListedDaemon
+from agent.core.lists.nodes import ListedNode, decode_node
 from agent.core.ops.message import VERBS
 from agent.core.safe_text import clean
 from agent.views.node_causes import causes_of
@@ -37,38 +38,27 @@ class NodeHealthBefore:
     """Running daemons, each with its process id."""
 
 
-@dataclass(frozen=True)
-class _NodeState:
-    """The values of a node's row that decide its health. The defaults mean unknown."""
-
-    state: str = ""
-    incarnation: int | None = None
-    problems: frozenset[Cause] = frozenset()
-    reason: str = ""
-    since_ms: float = 0.0
-
-
 def health_before(name: str, page: NodePage) -> NodeHealthBefore:
     """Returns the health from the node's page, before the op is sent."""
     pids = {name: daemon.pid for name, daemon in _daemons(page).items() if daemon.state == "running"}
-    node = _node_state(page)
-    return NodeHealthBefore(name, node.state, node.incarnation, node.problems, pids)
+    node = _node(page)
+    return NodeHealthBefore(name, node.state or "", node.incarnation, _problems(node), pids)
 
 
 def health_problem(verb: str, before: NodeHealthBefore, page: NodePage, sent_ms: float) -> str | None:
     """Returns what isn't well yet, `sent_ms` after the node took the op; None if all is."""
-    node = _node_state(page)
+    node = _node(page)
     state = node.state or "unreachable"
     if verb == "update" and before.incarnation is not None and node.incarnation in (None, before.incarnation):
         return "is not back yet" if state in ("updating", "joining") else f"is {state}, and has not restarted"
     if before.name not in (clean(page.get("told_by")), clean(page.get("answered_by"))):
         return f"is {state}, and does not respond"
     if state == "degraded":
-        if node.problems - before.problems:
-            return f"is degraded: {node.reason}"
+        if _problems(node) - before.problems:
+            return f"is degraded: {node.reason or ''}"
     elif state != "alive" and not (state == before.state == "draining"):
         return f"is {state}"
-    return _idle(verb, before, page, sent_ms, node.since_ms)
+    return _idle(verb, before, page, sent_ms, node.since_ms or 0.0)
 
 
 def _idle(verb: str, before: NodeHealthBefore, page: NodePage, sent_ms: float, since_ms: float) -> str | None:
@@ -110,17 +100,13 @@ def _daemons(page: NodePage) -> dict[str, ListedDaemon]:
     return {clean(daemon.name): daemon for daemon in daemons}
 
 
-def _node_state(page: NodePage) -> _NodeState:
+def _node(page: NodePage) -> ListedNode:
     row = page.get("node")
-    if not isinstance(row, Mapping):
-        return _NodeState()
-    state = clean(row.get("state"))
-    incarnation = row.get("incarnation")
-    causes = causes_of(row) if state == "degraded" else ()
-    return _NodeState(
-        state=state,
-        incarnation=incarnation if isinstance(incarnation, int) else None,
-        problems=frozenset(cause for cause in causes if cause.code != CauseCode.CLOCK),
-        reason=clean(row.get("reason")),
-        since_ms=finite_number(row.get("since_ms")) or 0.0,
-    )
+    return decode_node(row if isinstance(row, dict) else {})
+
+
+def _problems(node: ListedNode) -> frozenset[Cause]:
+    """Returns the causes of a degraded node, except for a wrong clock."""
+    if node.state != "degraded":
+        return frozenset()
+    return frozenset(cause for cause in causes_of(node.data) if cause.code != CauseCode.CLOCK)

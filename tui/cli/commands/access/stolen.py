@@ -9,10 +9,10 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import TypedDict
 
-from agent.core.api.nodes import NodeInfo
 from agent.core.formatting import date
 from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.listing import Query
+from agent.core.lists.nodes import ListedNode
 from agent.core.lists.operators import OPERATORS, ListedOperator
 from agent.core.lists.secrets import SECRETS
 from agent.core.lists.specs import SPECS
@@ -22,7 +22,6 @@ from agent.mesh.admission.rekey import local_nodes, replace_node_key
 from agent.process.event_log import wall_ms
 from agent.process.home import Home
 from agent.process.home.own_keys import back_up, key_fingerprint
-from agent.views.node_kinds import is_host
 from discovery import levels
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from tui.cli.common import print_json, print_text
@@ -109,7 +108,7 @@ def _in_mesh_of(scope: Scope, names: Collection[str]) -> Scope:
 def _find_hosts(view: MeshView, text: str) -> list[tuple[str, str]]:
     """Returns the id and name of the node with exactly this name or id. A lock-out is permanent, so prefixes and
     filters aren't accepted."""
-    listed = [(node["id"], str(node["name"])) for node in view.nodes]
+    listed = [(node.id, node.name) for node in view.nodes]
     matches = [node for node in listed if text in node]
     if len(matches) > 1:
         ids = ", ".join(node_id for node_id, _ in matches)
@@ -281,12 +280,12 @@ async def _run_steps(session: LockOutSession, theft: Theft, plan: TheftPlan, rep
         return
     own_consoles = _own_consoles(home, report["mesh"], await session.view()) if is_folder_stolen else {}
     remaining = await session.replace_mesh_key(
-        [host["id"] for host in plan.hosts], {*theft.hosts, *own_consoles}
+        [host.id for host in plan.hosts], {*theft.hosts, *own_consoles}
     )
-    failed = [host for host in plan.hosts if host["id"] not in remaining]
+    failed = [host for host in plan.hosts if host.id not in remaining]
     plan.offline.extend(failed)
     report["left_out"] += _names(failed)
-    report["hosts"] = _names(host for host in plan.hosts if host["id"] in remaining)
+    report["hosts"] = _names(host for host in plan.hosts if host.id in remaining)
     if theft.hosts:
         _progress(scope, f"locked out {', '.join(report['stolen'])}")
     _progress(scope, f"gave a new mesh key to {', '.join(report['hosts'])}")
@@ -327,7 +326,7 @@ async def _replace_signer(session: LockOutSession, theft: Theft) -> str:
 
 def _own_consoles(home: Home, mesh: str, view: MeshView) -> dict[str, str]:
     """Returns the folder names of this machine's nodes that aren't hosts, by node id. The thief has their node keys."""
-    hosts = {node["id"] for node in view.nodes if is_host(node)}
+    hosts = {node.id for node in view.nodes if node.is_host}
     return {node_id: name for node_id, name in local_nodes(home, mesh).items() if node_id not in hosts}
 
 
@@ -354,7 +353,7 @@ async def _add_next_steps(
         )
     if _held_stolen_key(home, theft):
         own_nodes = _running_here(home)
-        for name in _names(host for host in plan.hosts if host["id"] in own_nodes):
+        for name in _names(host for host in plan.hosts if host.id in own_nodes):
             steps.append(
                 f"{name} runs on this machine and keeps its node key; if the thief also has {home.state}, run "
                 f"`qd forget {name} --stolen`"
@@ -416,8 +415,8 @@ async def _other_mesh_steps(scope: Scope, theft: Theft) -> list[str]:
     ]
 
 
-def _names(nodes: Iterable[NodeInfo]) -> list[str]:
-    return [str(node["name"]) for node in nodes]
+def _names(nodes: Iterable[ListedNode]) -> list[str]:
+    return [node.name for node in nodes]
 
 
 def _progress(scope: Scope, line: str) -> None:

@@ -370,7 +370,7 @@ async def _check_spelling(scope: Scope, client: Client, mesh: str, locator: Loca
     from agent.views.host_terms import comma_warning, host_filter, reinterpreted_terms
     from agent.views.registry import VIEWS
     from tui.cli.host_filters import confirm_added_hosts
-    from tui.client.all_nodes import all_nodes
+    from tui.client.all_nodes import list_all_nodes
 
     warning = comma_warning(locator)
     if warning:
@@ -378,9 +378,9 @@ async def _check_spelling(scope: Scope, client: Client, mesh: str, locator: Loca
     schema = VIEWS[locator.view or "fleet"].schema
     if not reinterpreted_terms(locator, schema):
         return
-    rows = (await all_nodes(client, mesh))["rows"]
-    confirm_added_hosts(scope, "silence", host_filter(locator, schema), rows)
-    old = [row["name"] for row in rows if not row.get("away") and not supports(row, HOST_FILTERS)]
+    rows = await list_all_nodes(client, mesh)
+    confirm_added_hosts(scope, "silence", host_filter(locator, schema), [row.data for row in rows])
+    old = [row.name for row in rows if not row.away and not supports(row.data, HOST_FILTERS)]
     if old:
         print_notice(
             f"silence: may mute less than intended: {too_old(*old, to='read this filter in the same way')}"
@@ -389,13 +389,13 @@ async def _check_spelling(scope: Scope, client: Client, mesh: str, locator: Loca
 
 async def _mesh_of_host(scope: Scope, client: Client, name: str) -> str | None:
     """Returns the mesh that has a host with exactly this name, preferring the default mesh; None if none has."""
-    from tui.client.all_nodes import all_nodes
+    from tui.client.all_nodes import list_all_nodes
 
     choices = mesh_choices(scope)
     if not choices:
         return None
     client.check_name(name)
-    meshes = sorted({str(row["mesh"]) for row in (await all_nodes(client))["rows"] if row["name"] == name})
+    meshes = sorted({row.mesh for row in await list_all_nodes(client) if row.name == name})
     if len(meshes) <= 1:
         return next(iter(meshes), None)
     if client.mesh not in meshes:
@@ -450,10 +450,10 @@ async def _selection(scope: Scope, client: Client, mesh: str, text: str, locator
 async def _covered(client: Client, mesh: str, locator: Locator) -> str:
     """Names the nodes that a locator matches now, as a short filter can match more than expected."""
     from agent.views.registry import VIEWS
-    from tui.client.all_nodes import all_nodes
+    from tui.client.all_nodes import list_all_nodes
 
-    rows = (await all_nodes(client, mesh))["rows"]
-    names = [row.name for row in VIEWS["fleet"].select_rows(rows, locator)]
+    rows = await list_all_nodes(client, mesh)
+    names = [row.name for row in VIEWS["fleet"].select_rows((node.data for node in rows), locator)]
     return some_names(names)
 
 
@@ -464,11 +464,7 @@ async def _node_of(client: Client, mesh: str) -> Target:
     client = await client.closest_to(mesh)
     if mesh == client.mesh:
         return Target.agent(client)
-    up = [
-        r
-        for r in await client.nodes(mesh)
-        if r.get("state") in ("alive", "degraded") and not r.get("expired")
-    ]
+    up = [r for r in await client.nodes(mesh) if r.state in ("alive", "degraded") and not r.expired]
     if not up:
         raise Refused("unknown_mesh", f"mesh {mesh}: {client.name} sees no running node in that mesh")
-    return target_of(min(up, key=lambda row: (row.get("kind") != "gateway", str(row.get("name")))), client)
+    return target_of(min(up, key=lambda row: (row.kind != "gateway", row.name)), client)

@@ -162,9 +162,9 @@ async def _read_targets(client: Client) -> MeshTargets:
 
     addresses = {}
     for node in await client.nodes(client.mesh):
-        address = urlsplit(f"//{node['addr'] or ''}").hostname
-        if address and node["kind"] != "console":
-            addresses[node["name"].lower()] = address
+        address = urlsplit(f"//{node.addr or ''}").hostname
+        if address and node.kind != "console":
+            addresses[node.name.lower()] = address
     services = (
         await client.fetch(SERVICES, Query(mesh=client.mesh, all=True, usage=False, units=()))
     ).typed_rows()

@@ -28,7 +28,7 @@ from tui.ops.op_result import OpResult
 from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
-    from agent.core.api.nodes import NodeInfo
+    from agent.core.lists.nodes import ListedNode
     from agent.process.home import Home
     from tui.client.client import Client
     from tui.client.session import Connect
@@ -229,7 +229,7 @@ async def _connect_across(scope: Scope, connect: Connect) -> Client:
     return client
 
 
-async def _shell_command(scope: Scope, client: Client, row: NodeInfo, argv: Sequence[str]) -> list[str]:
+async def _shell_command(scope: Scope, client: Client, row: ListedNode, argv: Sequence[str]) -> list[str]:
     from tui.client.host_shell import shell_command  # the first paint must not wait for the SSH library
 
     return await shell_command(scope.home, scope.operator_key, client, row, argv)

@@ -19,7 +19,7 @@ from tui.exit_codes import FAILED, OK, STALE, USAGE, Fail
 from tui.ops.scope import print_notice
 
 if TYPE_CHECKING:
-    from agent.core.api.nodes import NodeInfo
+    from agent.core.lists.nodes import ListedNode
     from tui.client.client import Client
     from tui.console.options import ConsoleOptions
     from tui.demo.demo_fleet import Fleet
@@ -273,9 +273,9 @@ async def _console(fleet: Fleet, ended: Ending, for_s: float | None, tour: Tour)
             return await attach_entry(fleet.home, node.entry)
         return await attach(fleet.home)
 
-    async def shell_command(client: Client, row: NodeInfo, argv: Sequence[str]) -> list[str]:
-        slot = slot_in_home(fleet.home, row["mesh"], row["kind"], row["id"])
-        return shell_argv(fleet.home.node_dir(row["mesh"], slot.node if slot else row["name"]), argv)
+    async def shell_command(client: Client, row: ListedNode, argv: Sequence[str]) -> list[str]:
+        slot = slot_in_home(fleet.home, row.mesh, row.kind, row.id)
+        return shell_argv(fleet.home.node_dir(row.mesh, slot.node if slot else row.name), argv)
 
     def customize(options: ConsoleOptions) -> ConsoleOptions:
         spawner = Spawner(fleet.home, ends_with_caller=True)

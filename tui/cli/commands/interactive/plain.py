@@ -216,5 +216,5 @@ async def _print_state(scope: Scope) -> None:
     wrong = list(map(sentence, without_lasting_notes(status.troubles)))
     if firing := status.fleet.firing:
         wrong.insert(0, f"{counted(firing, 'alert')} firing; type alerts to see them")
-    meshes = describe_meshes(row.data for row in status.fleet.rows.values())
+    meshes = describe_meshes(row.fields for row in status.fleet.rows.values())
     print_text("\n".join([*meshes, *(wrong or ["nothing is wrong"])]))

@@ -49,7 +49,7 @@ async def _audit(scope: Scope, selection: RowSelection, place: Path | None) -> N
     async with await scope.attach() as client:
         require_mesh(client, scope.mesh, "audit")
         rows, gaps = await read_audit(scope, client, with_bytes=place is not None)
-        names = {node["id"]: node["name"] for node in await client.nodes()} if selection.is_filtered else {}
+        names = {node.id: node.name for node in await client.nodes()} if selection.is_filtered else {}
     for line in gaps.missing.lines():
         print_notice(f"{line}; what was run, copied or refused there may be missing")
     say_missing(Listing(notes=gaps.notes))

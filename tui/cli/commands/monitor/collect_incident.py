@@ -17,6 +17,7 @@ from agent.core.lists.daemons import DAEMONS, AnyService
 from agent.core.lists.decode_row import decode_row
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
+from agent.core.lists.nodes import decode_node
 from agent.core.lists.processes import PROCESSES
 from agent.host.log_query import LogQuery
 from agent.process.masking import Source, mask
@@ -36,9 +37,9 @@ if TYPE_CHECKING:
     from agent.core.api.lists import ListResponse
     from agent.core.api.logs import SentLine
     from agent.core.api.node_page import NodePage
-    from agent.core.api.nodes import NodeInfo
     from agent.core.api.past import PastRow
     from agent.core.api.watch import WatchFrame
+    from agent.core.lists.nodes import ListedNode
     from tui.client.client import Client
     from tui.client.multi_mesh import MultiMeshClient
 
@@ -87,7 +88,7 @@ class IncidentCollector:
             self._or_missing("events", fleet_events(client)),
             self._commands(),
             self._loads(now_ms),
-            self._pages(rows),
+            self._pages(map(decode_node, rows)),
             self._logs([*lists["daemons"], *lists["services"]], remove),
         )
         incident = Incident(
@@ -177,27 +178,25 @@ class IncidentCollector:
                 known["samples"] = [*known["samples"], *(row.get("samples") or ())]
         return list(found.values())
 
-    async def _pages(self, rows: Iterable[NodeInfo]) -> dict[str, NodePage]:
+    async def _pages(self, rows: Iterable[ListedNode]) -> dict[str, NodePage]:
         """Returns the page of each node, those in trouble first."""
         hosts = sorted(
-            (row for row in rows if row.get("kind") != "console"),
-            key=lambda row: (row.get("state") == "alive", row["name"]),
+            (row for row in rows if row.kind != "console"),
+            key=lambda row: (row.state == "alive", row.name),
         )
 
-        async def page(row: NodeInfo) -> NodePage | None:
+        async def page(row: ListedNode) -> NodePage | None:
             async with self._slots:
                 try:
                     return await (
-                        self._client.last(row["name"], row["mesh"])
-                        if row.get("away")
-                        else self._client.node(row["id"])
+                        self._client.last(row.name, row.mesh) if row.away else self._client.node(row.id)
                     )
                 except QuarterdeckError:
                     return None
 
         pages = await asyncio.gather(*map(page, hosts[:PAGES_MAX]))
-        found = {row["id"]: page for row, page in zip(hosts, pages, strict=False) if page is not None}
-        if lacking := [row["name"] for row in hosts if row["id"] not in found]:
+        found = {row.id: page for row, page in zip(hosts, pages, strict=False) if page is not None}
+        if lacking := [row.name for row in hosts if row.id not in found]:
             self._missing[f"missing: the details of {name_list(lacking, NAMES_MAX)}"] = None
         return found
 

@@ -107,7 +107,7 @@ def open_(scope: Scope, file: Path) -> int:
     for line in found.missing:
         print_notice(line)
     if scope.json:
-        names = sorted({str(row.get("name")) for row in found.nodes})
+        names = sorted({row.name for row in found.nodes})
         print_json(
             {
                 "from_ms": found.from_ms,

@@ -367,7 +367,7 @@ async def _programs(resolver: TargetResolver, scope: Scope, words: str, name: st
     else:
         client = await resolver.first()
         rows = await client.nodes(scope.mesh)
-        targets = [await resolver.near(target_of(row, client)) for row in rows if row.get("state")]
+        targets = [await resolver.near(target_of(row, client)) for row in rows if row.state]
         targets = without_refusing(targets, Effect.SHOW_LOGS)
     by_id = {target.id: target for target in targets}
     found = []

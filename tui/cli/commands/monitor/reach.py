@@ -89,7 +89,7 @@ async def _reach(scope: Scope, endpoint: str, words: Sequence[str]) -> int:
             targets = [
                 t
                 for t in targets
-                if t.state not in GONE_STATES and (t.row is None or t.row.get("kind") != "console")
+                if t.state not in GONE_STATES and (t.row is None or t.row.kind != "console")
             ]
         rows = await _check_from(resolver, targets, endpoint)
     rows += [

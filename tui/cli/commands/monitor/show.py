@@ -14,6 +14,7 @@ from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
+from agent.core.lists.nodes import decode_node, is_host_row
 from agent.core.lists.patches import PATCHES
 from discovery.errors import Refused
 from discovery.wording import some_names
@@ -32,7 +33,8 @@ from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.core.api.events import Event
-    from agent.core.api.nodes import AwaySummary, NodeInfo, ResolvedNode
+    from agent.core.api.nodes import AwaySummary, ResolvedNode
+    from agent.core.lists.nodes import ListedNode
     from agent.views.locator import Locator
     from agent.views.registry import AnyView
     from tui.client.client import Client
@@ -71,7 +73,6 @@ def nodes(scope: Scope, selection: RowSelection) -> None:
 
 @retry_on_lost_link
 async def _nodes(scope: Scope, selection: RowSelection) -> None:
-    from agent.views.node_kinds import is_host
     from tui.cli.text_table import nodes_table
 
     async with await scope.attach() as client:
@@ -79,11 +80,11 @@ async def _nodes(scope: Scope, selection: RowSelection) -> None:
         rows = response["rows"]
         away = response.get("away")
         if not scope.json and not scope.options["all"]:
-            left = [row for row in rows if has_left(row) and is_host(row)]
+            left = [decode_node(row) for row in rows if has_left(row) and is_host_row(row)]
             rows = [row for row in rows if not has_left(row)]
             away = {
                 "count": len(left),
-                "named": [(row["name"], row["since_ms"]) for row in left[:NAMES_SHOWN]],
+                "named": [(row.name, row.since_ms) for row in left[:NAMES_SHOWN]],
             }
         if not rows:
             await tell_hidden(client, scope.mesh)
@@ -165,8 +166,9 @@ async def _node(scope: Scope, text: str) -> None:
             names = [name for name in WATCHED if LISTS[name].asks == "hosts"] + ["services", "checks"]
             if is_terminal(sys.stdout):
                 names.append(FAILURES.name)
-            found = await asyncio.gather(*(_rows_of(resolver, LISTS[name], page["node"]) for name in names))
-            lists = dict(zip(names, found, strict=True), patches=await _patches(resolver, page["node"]))
+            node = decode_node(page["node"])
+            found = await asyncio.gather(*(_rows_of(resolver, LISTS[name], node) for name in names))
+            lists = dict(zip(names, found, strict=True), patches=await _patches(resolver, node))
             print_text(
                 node_page(
                     with_lists(page, lists), with_agent=scope.options["all"] or not is_terminal(sys.stdout)
@@ -174,18 +176,18 @@ async def _node(scope: Scope, text: str) -> None:
             )
 
 
-async def _patches(resolver: TargetResolver, row: NodeInfo) -> list[Row]:
+async def _patches(resolver: TargetResolver, row: ListedNode) -> list[Row]:
     """Returns the row of `qd patches` for a node's page, if the node has read its packages."""
-    if row.get("reboot_needed") is not None:
+    if row.reboot_needed is not None:
         with optional_request():
-            return (await (await resolver.first()).fetch(PATCHES, Query(nodes=(row["id"],), brief=True))).rows
+            return (await (await resolver.first()).fetch(PATCHES, Query(nodes=(row.id,), brief=True))).rows
     return []
 
 
-async def _rows_of(resolver: TargetResolver, spec: ListSpec, node: NodeInfo) -> list[Row]:
+async def _rows_of(resolver: TargetResolver, spec: ListSpec, node: ListedNode) -> list[Row]:
     """Returns the rows of a list for a node's page; none if they can't be had."""
     with optional_request():
-        target = await resolver.near(await resolver.resolve(node["id"]))
+        target = await resolver.near(await resolver.resolve(node.id))
         query = Query(nodes=(target.id,))
         if spec is FAILURES:
             history = await fetch_failure_history(target.client, query)
@@ -374,7 +376,7 @@ async def _read_view(scope: Scope, client: Client, locator: Locator, mesh: str |
             found = await daemons_and_trouble(client, mesh, every=is_search or selects_containers(locator))
         case "audit":
             records, found = await read_audit(scope, client, mesh)
-            names = {row["id"]: row["name"] for row in await client.nodes()}
+            names = {row.id: row.name for row in await client.nodes()}
             found.rows = [dict(record) for record in with_names(records, names)]
         case other:
             raise LookupError(f"no source for the view {other}")

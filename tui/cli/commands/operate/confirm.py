@@ -20,7 +20,7 @@ from discovery.wording import some_names, span_text
 from tui.cli.common import must_confirm, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.send_op import print_failure
-from tui.client.all_nodes import all_nodes
+from tui.client.all_nodes import list_all_nodes
 from tui.exit_codes import FAILED, OK, UNREACHABLE, USAGE, Fail, error_line
 from tui.ops.op_result import exit_status
 from tui.ops.scope import Scope, print_notice
@@ -75,7 +75,9 @@ def command_words(ctx: click.Context, param: click.Parameter, value: str | None)
 def warn_of_old_hosts(condition: Condition | None, targets: Sequence[Target]) -> None:
     """Names the hosts on which `qd confirm` can't tell whether a change has locked them."""
     rows = (target.row for target in targets if condition is not None and target.row is not None)
-    if old := [row["name"] for row in rows if supports(row, UNDOING) and not supports(row, NEW_CONNECTIONS)]:
+    if old := [
+        row.name for row in rows if supports(row.data, UNDOING) and not supports(row.data, NEW_CONNECTIONS)
+    ]:
         print_notice(f"{some_names(old)}: older version, so test a new login manually before you confirm")
 
 
@@ -128,12 +130,12 @@ async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
         # A host that was away before a change was made doesn't have it.
         ages = [change.age_ms or 0 for change in found.typed_rows() if not ids or change.id in ids]
         missing.silent |= {
-            row["name"]
-            for row in (await all_nodes(client))["rows"]
-            if row["mesh"] in meshes
-            and row["state"] in ("dead", "leaving")
-            and row["kind"] != "console"
-            and (row["since_ms"] or 0) < max(ages, default=DEADLINE_MAX_MS)
+            row.name
+            for row in await list_all_nodes(client)
+            if row.mesh in meshes
+            and row.state in ("dead", "leaving")
+            and row.kind != "console"
+            and (row.since_ms or 0) < max(ages, default=DEADLINE_MAX_MS)
         }
         for line in missing.without(missing.old).lines():  # first: a change that is not found may wait there
             print_notice(f"{line}; pending changes there will be rolled back")

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agent.core.lists.nodes import decode_node
 from agent.core.ops.job_args import SETTLE_MAX_MS
 from agent.core.quantities import duration_ms
 from agent.core.restrictions import Effect
@@ -188,15 +189,10 @@ async def _print_plan(scope: Scope, plan: str, batches: list[list[Target]]) -> i
 async def _with_max_role(target: Target) -> Target:
     """Returns the target with `max_role` in its row. An agent of 0.3.0 shows a limited host only as cordoned."""
     row = target.row
-    if (
-        row is None
-        or row.get("max_role") is not None
-        or not row.get("cordoned")
-        or target.state in GONE_STATES
-    ):
+    if row is None or row.max_role is not None or not row.cordoned or target.state in GONE_STATES:
         return target
     challenge = await target.client.challenge(target.id)
-    return replace(target, row={**row, "max_role": challenge.get("max_role", ADMIN)})
+    return replace(target, row=decode_node({**row.data, "max_role": challenge.get("max_role", ADMIN)}))
 
 
 async def _follow(scope: Scope, follower: JobFollower, targets: Sequence[Target]) -> int:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from agent.core.lists.nodes import ListedNode, decode_node
 from discovery.errors import LocalError, Refused, Unreachable
 from tui.cli.common import cancel_tasks, complete_node_names, run_async, scoped
 from tui.cli.help_layout import QdCommand
@@ -18,7 +19,7 @@ from tui.ops.scope import Scope, print_notice
 if TYPE_CHECKING:
     from discovery.links import Tunnel
     from tui.client.client import Client
-    from tui.client.host_shell import SshNode, SshRoute
+    from tui.client.host_shell import SshRoute
     from tui.ops.sender import TargetResolver
 
 LINGER_S = 2.0
@@ -106,7 +107,7 @@ async def _find_destination(scope: Scope, text: str, container: str) -> tuple[Ss
             route = await find_route(client, row, scope.home, scope.operator_key)
             engine = None
             if container:
-                container, engine = await find_container(client, row["id"], row["name"], container)
+                container, engine = await find_container(client, row.id, row.name, container)
             return route, container, engine
     except Unreachable:
         named = [h for h in KnownHosts(scope.home).all() if h.name == text and scope.mesh in (None, h.mesh)]
@@ -115,25 +116,23 @@ async def _find_destination(scope: Scope, text: str, container: str) -> tuple[Ss
         return route_of_deploy(text, named[0].login), container, None
 
 
-async def _row(resolver: TargetResolver, text: str) -> tuple[Client, SshNode]:
+async def _row(resolver: TargetResolver, text: str) -> tuple[Client, ListedNode]:
     """Returns the row of the node, even of a missing one: its host may be up."""
-    from tui.client.all_nodes import all_nodes
+    from tui.client.all_nodes import list_all_nodes
 
     try:
         target = await resolver.near(await resolver.resolve(text))
         if target.row is None:
-            return target.client, {"id": target.id, "name": target.name, "addr": None}
+            return target.client, decode_node({"id": target.id, "name": target.name})
         return target.client, target.row
     except Refused as error:
         if error.code != "gone":
             raise
         client = await resolver.first()
-        found = [
-            row for row in (await all_nodes(client))["rows"] if text in (row["name"], row["id"], row["host"])
-        ]
+        found = [row for row in await list_all_nodes(client) if text in (row.name, row.id, row.host)]
         if len(found) != 1:
             raise
-        return client.for_mesh(found[0]["mesh"]), found[0]
+        return client.for_mesh(found[0].mesh), found[0]
 
 
 @click.command(cls=QdCommand)

@@ -19,7 +19,8 @@ import click
 import msgspec
 
 from agent.core.api.doctor import DOCTOR, HostRuntime
-from agent.core.api.nodes import HELLO, Hello, NodeInfo
+from agent.core.api.nodes import HELLO, Hello
+from agent.core.lists.nodes import ListedNode
 from agent.core.suggested_commands import with_mesh_option
 from agent.process.home import Home, RunEntry, read_identity
 from agent.process.home.host_home import LOST_KEYS, deployed_home, has_lost_keys
@@ -399,11 +400,11 @@ async def _ask(home: Home, entry: RunEntry) -> list[Check]:
 
 async def _cut_off_hosts(scope: Scope, client: Client) -> list[Check]:
     """Returns a check for each host that the others count as dead, but whose agent this machine reaches over ssh."""
-    from tui.client.all_nodes import all_nodes
+    from tui.client.all_nodes import list_all_nodes
     from tui.client.any_host import LOGINS_TRIED, agent_runs
     from tui.keys.known_hosts import KnownHosts
 
-    dead = {row["id"] for row in (await all_nodes(client, client.mesh))["rows"] if row["state"] == "dead"}
+    dead = {row.id for row in await list_all_nodes(client, client.mesh) if row.state == "dead"}
     hosts = [host for host in KnownHosts(scope.home).all() if host.id in dead and host.login and host.addr]
     runs = await asyncio.gather(*map(agent_runs, hosts[:LOGINS_TRIED]))
     text = (
@@ -420,7 +421,7 @@ async def _checks_of_agent(home: Home, client: Client, asked: float) -> list[Che
     """Returns the checks that a node reports, its response time and its clock. `asked` is the Unix time of the
     question."""
     from agent.core.unanswered import Unanswered
-    from tui.client.all_nodes import all_nodes
+    from tui.client.all_nodes import list_all_nodes
 
     took_s, name = time.time() - asked, client.name
     where = f"through {client.through}" if client.through else f"at {addr_text(client.link.addr)}"
@@ -437,7 +438,7 @@ async def _checks_of_agent(home: Home, client: Client, asked: float) -> list[Che
         missing = Unanswered.read(response) if "hosts" in response else Unanswered(old={name})
         checks += [_check("not checked", None, line, name) for line in missing.lines()]
         checks += await _of_hosts(
-            (await all_nodes(client, client.mesh))["rows"], response.get("hosts") or {}, missing.old
+            await list_all_nodes(client, client.mesh), response.get("hosts") or {}, missing.old
         )
     except QuarterdeckError as error:
         checks.append(_check("its own checks", None, f"not available: {error}", name))
@@ -448,10 +449,9 @@ async def _checks_of_agent(home: Home, client: Client, asked: float) -> list[Che
     return checks
 
 
-async def _of_hosts(rows: list[NodeInfo], hosts: Mapping[str, HostRuntime], old: set[str]) -> list[Check]:
+async def _of_hosts(rows: list[ListedNode], hosts: Mapping[str, HostRuntime], old: set[str]) -> list[Check]:
     """Returns the checks of a mesh's hosts, from their rows and what each has reported. `old` ones have no self-test."""
     from agent.process.system.interpreter import AgentPython
-    from agent.views.node_kinds import is_host
     from discovery.lifecycle import CauseCode
     from tui.deploy.python_builds import list_builds
     from tui.deploy.python_check import is_deploy_target, python_problems
@@ -463,20 +463,20 @@ async def _of_hosts(rows: list[NodeInfo], hosts: Mapping[str, HostRuntime], old:
     pythons = {}
     builds = []
     here = socket.gethostname()
-    for row in sorted(rows, key=lambda row: str(row["name"])):
-        name = row["name"]
-        if row["state"] == "dead":
-            expected = not is_host(row) or row.get("planned")
+    for row in sorted(rows, key=lambda row: row.name):
+        name = row.name
+        if row.state == "dead":
+            expected = not row.is_host or row.planned
             checks.append(
                 _check("state", None if expected else False, f"dead; `qd node {name}` shows why", name)
             )
-        elif row["state"] == "degraded":
+        elif row.state == "degraded":
             # This code stands for a state disk that can't be written, and for a Python that is gone.
-            broken = any(cause.get("code") == CauseCode.OTHER for cause in row.get("causes") or ())
-            text = f"degraded: {row.get('reason')}; `qd node {name}` shows more"
+            broken = any(cause.code == CauseCode.OTHER for cause in row.causes or ())
+            text = f"degraded: {row.reason}; `qd node {name}` shows more"
             checks.append(_check("state", False if broken else None, text, name))
-        version = older_version(row)
-        if version and is_host(row):
+        version = older_version(row.level)
+        if version and row.is_host:
             checks.append(
                 _check("version", None, f"{version}, older than this qd; `qd deploy` upgrades it", name)
             )
@@ -484,11 +484,9 @@ async def _of_hosts(rows: list[NodeInfo], hosts: Mapping[str, HostRuntime], old:
             continue
         if is_target := is_deploy_target(row, here):
             with contextlib.suppress(msgspec.ValidationError):
-                pythons[str(row["host"])] = msgspec.convert(host.get("python"), AgentPython)
+                pythons[str(row.host)] = msgspec.convert(host.get("python"), AgentPython)
         if name not in old and (is_target or host.get("self_test")):
-            checks.append(
-                _check(SELF_TEST, *self_test_verdict(host.get("self_test"), row.get("build")), name)
-            )
+            checks.append(_check(SELF_TEST, *self_test_verdict(host.get("self_test"), row.build), name))
     if (os.environ.get("QD_DEPLOY_PYTHON") or BUNDLED) == BUNDLED:  # else `qd deploy` brings none of these
         with contextlib.suppress(LocalError):  # `qd deploy` says more about a list that can't be read
             builds = await asyncio.to_thread(list_builds)

@@ -42,8 +42,8 @@ async def needless_nodes(home: Home, mesh: str | None) -> list[NeedlessNode]:
             continue
         with contextlib.suppress(QuarterdeckError):
             async with await attach_entry(home, entry) as client:
-                own = next((row for row in await client.nodes(entry.mesh) if row.get("id") == entry.id), None)
-                if own is not None and Workstations(home).has(own) and not own["daemons"]["running"]:
+                own = next((row for row in await client.nodes(entry.mesh) if row.id == entry.id), None)
+                if own is not None and Workstations(home).has(own) and not own.daemons.running:
                     chains = (ChainRow(row, 0.0) for row in (await client.fetch(CHAINS)).rows)
                     only = [c.name for c in chains if not c.is_system and [*c.holders] == [entry.name]]
                     found.append(NeedlessNode(entry, only))

@@ -23,7 +23,7 @@ from tui.cli.common import is_terminal, print_json, print_text, run_async, scope
 from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
-from tui.client.all_nodes import all_nodes
+from tui.client.all_nodes import list_all_nodes
 from tui.exit_codes import FAILED, OK, USAGE, Fail
 from tui.ops.apply_spec import (
     CurrentSpec,
@@ -49,7 +49,7 @@ RETRY_DELAY_MAX_S = 0.3
 
 
 async def _read_active(scope: Scope, client: Client) -> tuple[SpecTarget, CurrentSpec]:
-    rows = (await all_nodes(client, client.mesh))["rows"]
+    rows = await list_all_nodes(client, client.mesh)
     target = await find_target(client, rows, client.mesh)
     return target, await read_current(target, scope.timeout_s)
 
