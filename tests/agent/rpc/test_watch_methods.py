@@ -66,7 +66,7 @@ def test_watcher_gets_present_and_past_loads(tmp_path: Path) -> None:
             while len([row for row in known.values() if row["cpu"] is not None and row["history"]]) < 21:
                 frame = await anext(frames)
                 for row in frame["rows"]:
-                    known[row["id"]] = {"history": None, **known.get(row["id"], {}), **row}
+                    known[str(row["id"])] = {"history": None, **known.get(str(row["id"]), {}), **row}
             await frames.aclose()
 
     asyncio.run(run())
