@@ -32,8 +32,8 @@ from agent.process.home.heartbeat_spool import (
     SOCKET,
     SPOOL,
     SYSTEM_FOLDER,
-    Answer,
     Report,
+    ReportResponse,
     heartbeat_folder,
     socket_path,
 )
@@ -162,7 +162,7 @@ class HeartbeatInbox:
             report = _decode_report(data)
             refused = await self._take(report)
             await writes_done()  # the response says that the report is saved
-            response = Answer(refused.code, refused.sentence) if refused else Answer()
+            response = ReportResponse(refused.code, refused.sentence) if refused else ReportResponse()
             if report is not None:
                 await loop.sock_sendall(client, msgspec.json.encode(response))
 

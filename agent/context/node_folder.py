@@ -167,7 +167,7 @@ class NodeFolder:
         """Returns True if the next write may fail because the disk is full."""
         return not self._reserve.has_room(HEADROOM_BYTES) or await run_on_disk(is_full, self.path)
 
-    async def look_after_disk(self) -> None:
+    async def maintain_disk(self) -> None:
         """Diagnoses the disk if journal writes are failing, and refills the disk reserve if there is enough space."""
         self._last_disk_fault = await run_on_disk(self._disk_fault, 0) if self.journal.failing else ""
         if not self._reserve.is_complete():

@@ -191,7 +191,7 @@ def write_code_archive() -> None:
             importlib.import_module(library)
         except Exception:  # a damaged library can raise anything
             logger.debug("%s can't be imported", library, exc_info=True)
-    build_id.keep_code()
+    build_id.archive_running_code()
 
 
 def main() -> None:

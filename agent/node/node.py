@@ -83,7 +83,7 @@ class Node:
 
 
 async def _keep_code() -> None:
-    await run_on_disk(build_id.keep_code)
+    await run_on_disk(build_id.archive_running_code)
 
 
 async def say_goodbye(parts: Parts, end: ShutdownRequest) -> None:

@@ -137,7 +137,7 @@ async def _look_after_disk(parts: Parts) -> None:
     if await place.is_writable_again():
         parts.base.life.request_stop("update")
     elif not place.read_only:
-        await place.look_after_disk()
+        await place.maintain_disk()
 
 
 def status_line(parts: Parts) -> str:

@@ -85,7 +85,7 @@ def _startup_build() -> tuple[Stamp, str]:
     return stamp, build
 
 
-def keep_code() -> None:
+def archive_running_code() -> None:
     """Writes this build's modules to the code archive, unless they are there already.
 
     The archive keeps lazy imports working after an upgrade has replaced the files, and speeds up the next start.

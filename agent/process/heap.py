@@ -11,7 +11,7 @@ from pathlib import Path
 
 GROWTH_BYTES = 1 << 20
 """Memory growth that triggers a full garbage collection, which takes tens of milliseconds."""
-SEARCH_EVERY_S = 3600.0
+COLLECT_EVERY_S = 3600.0
 """Maximum time between full garbage collections. Even a little garbage pins many pages, as it is scattered."""
 _M_ARENA_MAX = -8
 _MADV_NOHUGEPAGE = 15
@@ -49,7 +49,7 @@ def trim() -> None:
     """
     global _baseline_bytes, _collected_at
     now = time.monotonic()
-    is_due = _anonymous_bytes() > _baseline_bytes + GROWTH_BYTES or now > _collected_at + SEARCH_EVERY_S
+    is_due = _anonymous_bytes() > _baseline_bytes + GROWTH_BYTES or now > _collected_at + COLLECT_EVERY_S
     if is_due:
         _collected_at = now
         gc.collect()

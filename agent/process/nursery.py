@@ -24,13 +24,13 @@ from typing import IO
 
 STATUS = struct.Struct("i")
 REQUEST_BYTES = 128 * 1024
-SHOWN_BYTES = 4096
+ARGV_PADDING_BYTES = 4096
 """Padding that reserves space for a child's command line, which must fit into the fork server's argv memory."""
 _STAT_ARG_START = 45
 _STAT_ARG_END = 46
 """Indexes of the argv memory's bounds among the fields of /proc/PID/stat that follow the process name."""
 AGENT = "agent.cli"
-LOADED = ("agent.node.command", "agent.node.node", "agent.views.glyphs", "agent.views.table")
+PRELOADED_MODULES = ("agent.node.command", "agent.node.node", "agent.views.glyphs", "agent.views.table")
 
 
 class ForkedProcess:
@@ -88,7 +88,7 @@ class Nursery:
         self._socket, server_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with server_socket:
             self._process = subprocess.Popen(
-                [*command, str(server_socket.fileno()), " " * SHOWN_BYTES],
+                [*command, str(server_socket.fileno()), " " * ARGV_PADDING_BYTES],
                 pass_fds=(server_socket.fileno(),),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
@@ -219,7 +219,7 @@ if __name__ == "__main__":
     show_command_line(sys.orig_argv[:-2])
     importlib.import_module("agent.process.code_archive").open_archive()
     *preload, descriptor, _padding = sys.argv[1:]
-    for name in (AGENT, *LOADED, *preload):
+    for name in (AGENT, *PRELOADED_MODULES, *preload):
         importlib.import_module(name)
     importlib.import_module("agent.process.build_id").running_build()
     serve(socket.socket(fileno=int(descriptor)), _run_agent)

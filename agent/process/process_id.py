@@ -34,7 +34,7 @@ _EXEC_TRIES = 40
 _EXEC_PAUSE_S = 0.0005
 _KERNEL_THREAD = 0x00200000
 
-TICKS_A_S = os.sysconf("SC_CLK_TCK")
+TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 class ProcessId(msgspec.Struct, frozen=True):
@@ -111,14 +111,14 @@ def identify(pid: int) -> ProcessId | None:
 
 def age_s(process: ProcessId) -> float:
     """Returns the seconds since a process started, unaffected by changes of the wall clock."""
-    return max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - process.start / TICKS_A_S)
+    return max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - process.start / TICKS_PER_S)
 
 
 def own_start() -> float:
     """Returns this process's start time in Unix seconds. It matches psutil's value, with which clients compare it."""
     boot = Path("/proc/stat").read_bytes().partition(b"\nbtime ")[2].split(None, 1)[0]
     stat = stat_of(os.getpid())
-    return time.time() if stat is None else int(boot) + stat.start / TICKS_A_S
+    return time.time() if stat is None else int(boot) + stat.start / TICKS_PER_S
 
 
 def pidfd_of(process: ProcessId) -> int | None:

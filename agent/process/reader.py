@@ -30,7 +30,7 @@ Response = TypeVar("Response")
 Cause = Literal["start", "timeout", "error", "killed", "answer"]
 RunResult = tuple[ProcessEnd, str]
 
-ANSWER_MAX_BYTES = 8 << 20
+RESPONSE_MAX_BYTES = 8 << 20
 SCOPE_WAIT_S = 3.0
 _REASON_MAX_CHARS = 200
 
@@ -69,7 +69,11 @@ class Reader(Generic[Request, Response]):
         argv.append("idle" if self.is_heavy else "")
         request_json = msgspec.json.encode(request)
         run = partial(
-            run_to_end, timeout_s=timeout_s, given=request_json, end_group=True, keep_bytes=ANSWER_MAX_BYTES
+            run_to_end,
+            timeout_s=timeout_s,
+            stdin_data=request_json,
+            end_group=True,
+            keep_bytes=RESPONSE_MAX_BYTES,
         )
         try:
             result = await _run_in_scope(run, [*scope, *argv]) if scope else None

@@ -147,12 +147,12 @@ async def run_to_end(
     program: Program,
     timeout_s: float,
     *,
-    given: bytes = b"",
+    stdin_data: bytes = b"",
     errors_only: bool = False,
     end_group: bool = False,
     keep_bytes: int = OUTPUT_MAX_BYTES,
 ) -> tuple[ProcessEnd, str]:
-    """Runs a program with `given` on stdin. Returns (exit status, the last `keep_bytes` of stdout and stderr).
+    """Runs a program with `stdin_data` on stdin. Returns (exit status, the last `keep_bytes` of stdout and stderr).
 
     `errors_only` discards stdout. A timeout kills the program and its descendants. A cancellation kills its process
     group, as does a normal exit with `end_group`. Raises TimeoutError or one of START_ERRORS.
@@ -165,7 +165,7 @@ async def run_to_end(
             parent_cleanup.callback(_close, loop, read_fd)
             child_fds.callback(os.close, stderr)
             os.set_blocking(read_fd, False)
-            stdin = _input_pipe(loop, given, parent_cleanup) if given else None
+            stdin = _input_pipe(loop, stdin_data, parent_cleanup) if stdin_data else None
             if stdin is not None:
                 child_fds.callback(os.close, stdin)
             stdout = None if errors_only else stderr

@@ -60,15 +60,15 @@ def unit_text(arguments: Sequence[str], paths: UnitPaths = SYSTEM) -> str:
     if any(c in "\"'\\" for c in program):  # systemd allows these in arguments only
         argv.insert(0, program.replace("$", "$$"))
         program = "/usr/bin/env"
-    command = " ".join(map(quoted, (program, *argv)))
-    text = _UNIT_TEMPLATE.format(home=quoted(f"QD_HOME={paths.home}"), command=command)
+    command = " ".join(map(quote_argument, (program, *argv)))
+    text = _UNIT_TEMPLATE.format(home=quote_argument(f"QD_HOME={paths.home}"), command=command)
     if not paths.user:
         return text
     lines = [line for line in text.splitlines() if not line.startswith(_SYSTEM_ONLY_PREFIXES)]
     return "\n".join(lines).replace("multi-user.target", "default.target") + "\n"
 
 
-def quoted(argument: str) -> str:
+def quote_argument(argument: str) -> str:
     """Escapes and quotes one argument for a systemd unit file."""
     argument = argument.replace("%", "%%").replace("\\", "\\\\")
     if argument and not any(c.isspace() or c in "\"';" for c in argument):

@@ -14,7 +14,7 @@ _BEGAN = time.monotonic()
 os.register_at_fork(after_in_child=lambda: globals().update(_BEGAN=time.monotonic()))
 _SOONEST = 0.9
 """Minimum time until the next tick, as a fraction of the interval. Work that ran late therefore skips a tick."""
-CALM_MULT = 3
+IDLE_MULTIPLIER = 3
 _is_idle = False
 
 
@@ -29,7 +29,7 @@ def is_node_idle() -> bool:
 
 def longer_when_idle(every_s: float) -> float:
     """Returns the interval for a fallback poll: `every_s`, or a multiple of it while the node is idle."""
-    return every_s * CALM_MULT if _is_idle else every_s
+    return every_s * IDLE_MULTIPLIER if _is_idle else every_s
 
 
 def due(now: float, every_s: float, soonest: float = _SOONEST) -> float:

@@ -15,7 +15,7 @@ import pytest
 from agent.core.api.operations import TargetRequest
 from agent.core.api.sshd import CONNECT, SSHD
 from agent.process.home import Home, RunEntry
-from agent.process.home.hanging import end_and_start
+from agent.process.home.hanging import kill_and_restart
 from discovery.errors import LocalError, Refused
 from tests.fleet.harness import Fleet
 from tests.fleet.test_ssh_console import ssh_command
@@ -273,7 +273,7 @@ def test_update_keeps_the_restriction(fleet: Fleet) -> None:
 
 def test_hung_node_is_not_restarted_without_its_console(desk: Desk) -> None:
     with pytest.raises(LocalError, match="close the console that started it"):
-        end_and_start(desk.entry(), desk.node.log)
+        kill_and_restart(desk.entry(), desk.node.log)
     assert desk.entry().alive()
 
 

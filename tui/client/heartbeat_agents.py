@@ -19,8 +19,8 @@ from agent.process.home.heartbeat_spool import (
     REPORT_MAX_BYTES,
     SPOOL,
     SYSTEM_FOLDER,
-    Answer,
     Report,
+    ReportResponse,
     heartbeat_folder,
     socket_path,
 )
@@ -166,13 +166,13 @@ def _spool(path: Path, data: bytes, *, durable: bool) -> None:
                 os.chown(each, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
-def _send(folder: Path, data: bytes, timeout_s: float) -> Answer | None:
+def _send(folder: Path, data: bytes, timeout_s: float) -> ReportResponse | None:
     try:
         with socket_path(folder) as path, socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(timeout_s)
             connection.connect(path)
             connection.sendall(data)
-            return msgspec.json.decode(connection.recv(REPORT_MAX_BYTES), type=Answer)
+            return msgspec.json.decode(connection.recv(REPORT_MAX_BYTES), type=ReportResponse)
     except (OSError, msgspec.MsgspecError):
         return None
 

@@ -212,9 +212,9 @@ async def restart_hanging(
     """Kills and restarts a hung node, waits until it responds, and returns its `name`, `id`, `mesh`, `kind`, `pid`,
     `addr` and `log`.
 
-    Raises SpawnFailed or Unreachable if the node doesn't come back, and passes on the errors of `end_and_start`.
+    Raises SpawnFailed or Unreachable if the node doesn't come back, and passes on the errors of `kill_and_restart`.
     """
-    from agent.process.home.hanging import end_and_start
+    from agent.process.home.hanging import kill_and_restart
     from agent.process.home.spawn import SpawnRegistry, last_log_line
     from tui.client.connect import attach_entry
 
@@ -226,7 +226,7 @@ async def restart_hanging(
     registered = next((node for node in registry.entries() if node.id == entry.id), None)
     logger.debug("node %s: restarting its hung process %d", entry.name, entry.pid)
     # `process` is None if a service manager restarts the node.
-    process = await asyncio.to_thread(end_and_start, entry, log, goodbye_pipe=ends_with_caller)
+    process = await asyncio.to_thread(kill_and_restart, entry, log, goodbye_pipe=ends_with_caller)
     if process is not None and ends_with_caller:
         threading.Thread(target=process.wait, daemon=True).start()  # keeps the pipe open, and reaps the node
     deadline = time.monotonic() + timeout_s

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from shlex import quote
 from typing import NamedTuple, NotRequired, TypedDict
 
-from agent.process.system.interpreter import BROUGHT_MARK
+from agent.process.system.interpreter import BUNDLED_MARKER
 from agent.process.systemd_unit import HOME
 from tui.deploy.host_facts import (
     MIN_PYTHON,
@@ -40,10 +40,10 @@ say() {{ printf '{MARK}%s=%s\\n' "$1" "$(printf %s "$2" | tr '\\n' ' ')"; }}
 """
 _INTACT = f"""\
 checksum() (
-  cd "$1" && find . -type f ! -name '*.pyc*' ! -path ./{BROUGHT_MARK} -exec cksum {{}} + | LC_ALL=C sort | cksum
+  cd "$1" && find . -type f ! -name '*.pyc*' ! -path ./{BUNDLED_MARKER} -exec cksum {{}} + | LC_ALL=C sort | cksum
 )
 intact() {{
-  if [ -s "$1/{BROUGHT_MARK}" ]; then [ "$(checksum "$1")" = "$(cat "$1/{BROUGHT_MARK}")" ]
+  if [ -s "$1/{BUNDLED_MARKER}" ]; then [ "$(checksum "$1")" = "$(cat "$1/{BUNDLED_MARKER}")" ]
   else [ "$("$1/bin/python3" -I -c 'import ctypes, sqlite3, ssl; print(1)')" = 1 ]; fi
 }} 2>/dev/null
 """
@@ -251,7 +251,7 @@ class Facts(TypedDict):
 
 def unpack_script(code: str, name: str, gzip: bool) -> str:
     """Returns the script that unpacks a Python from stdin into its folder below `code`, completely or not at all."""
-    values = {"code": code, "name": name, "whole": BROUGHT_MARK, "unpack": "gzip -dc" if gzip else "cat"}
+    values = {"code": code, "name": name, "whole": BUNDLED_MARKER, "unpack": "gzip -dc" if gzip else "cat"}
     return _SAY + _INTACT + "".join(f"{key}={quote(value)}\n" for key, value in values.items()) + _UNPACK
 
 

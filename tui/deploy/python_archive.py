@@ -17,7 +17,7 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
 from agent.process.home import Home
-from agent.process.system.interpreter import BROUGHT_MARK
+from agent.process.system.interpreter import BUNDLED_MARKER
 from discovery.errors import LocalError
 from tui.deploy.host_facts import MIN_PYTHON
 from tui.deploy.python_builds import Build, download, uv_setting
@@ -191,7 +191,7 @@ def _write_archive(path: Path, files: Files, stdlib: str) -> None:
             for name in sorted(_needed(files, stdlib)):
                 _add(packed, f"{TOP}/{name}", *files[name])
             # The marker comes last, so its presence on the host shows that the upload was complete.
-            _add(packed, f"{TOP}/{BROUGHT_MARK}", 0o644, b"")
+            _add(packed, f"{TOP}/{BUNDLED_MARKER}", 0o644, b"")
         temporary.replace(path)
     finally:
         temporary.unlink(missing_ok=True)

@@ -317,7 +317,7 @@ async def _process(argv: tuple[str, ...], given: bytes, timeout_s: float) -> tup
     """
     program = Program(argv)
     try:
-        end, errors = await run_to_end(program, timeout_s, given=given, errors_only=True)
+        end, errors = await run_to_end(program, timeout_s, stdin_data=given, errors_only=True)
     except TimeoutError as error:
         raise ReceiverProblem(f"{argv[0]}: took longer than {timeout_s:.0f} s") from error
     except START_ERRORS as error:

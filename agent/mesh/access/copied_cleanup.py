@@ -15,7 +15,7 @@ from agent.mesh.access.copied_lines import CopiedLines, KnownCopies, disable_cop
 from agent.mesh.access.key_policy import has_admin
 from agent.mesh.admission.genesis_file import first_operator_lines
 from agent.process.event_log import wall_ms
-from agent.process.home import Home, write_edited
+from agent.process.home import Home, write_editable_file
 from agent.process.home.own_keys import back_up
 from agent.process.system.disk_threads import run_on_disk
 from agent.process.system.small_files import locked_folder
@@ -109,5 +109,5 @@ def _rewrite(home: Home, own_key: str | None, known: KnownCopies) -> tuple[list[
         if new_text == text:
             return [], None
         backup = back_up(path)
-        write_edited(path, new_text.encode("utf-8", "surrogateescape"))
+        write_editable_file(path, new_text.encode("utf-8", "surrogateescape"))
     return found.copied, backup

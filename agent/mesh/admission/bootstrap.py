@@ -29,7 +29,7 @@ from agent.process.home import (
     make_secret,
     read_identity,
     read_secret,
-    write_edited,
+    write_editable_file,
     write_private,
 )
 from agent.process.host_text import host_text
@@ -113,7 +113,7 @@ def add_operator(home: Home, key_line: str, role: str, comment: str) -> bool:
     elif not text.endswith("\n"):
         text += "\n"
     text += f'environment="QD_ROLE={role}" {key_line} {comment}\n'
-    write_edited(path, text.encode("utf-8", errors="surrogateescape"))
+    write_editable_file(path, text.encode("utf-8", errors="surrogateescape"))
     return True
 
 

@@ -6,7 +6,7 @@ import logging
 from pathlib import Path
 
 from agent.core.ops.operators_file import parse_operators
-from agent.process.home import Home, write_edited, write_private
+from agent.process.home import Home, write_editable_file, write_private
 from agent.process.home.own_keys import back_up, key_fingerprint, public_file
 from agent.process.system.small_files import locked_folder
 from agent.process.system.textfiles import decode_text
@@ -45,7 +45,7 @@ def former_operator_keys(home: Home) -> dict[str, Path]:
 def _install(path: Path, key: Identity, comment: str) -> Path | None:
     backup = back_up(path) if path.exists() else None
     write_private(path, key.to_openssh())
-    write_edited(public_file(path), f"{key.pub_openssh(comment)}\n".encode())
+    write_editable_file(public_file(path), f"{key.pub_openssh(comment)}\n".encode())
     logger.debug("%s: replaced", path.name)
     return backup
 
@@ -60,4 +60,4 @@ def _replace_lines(path: Path, old_fingerprint: str | None, new_key_text: str) -
     for line in old_lines:
         rows[line.number - 1] = line.raw.removesuffix(line.text) + new_key_text
     if old_lines:
-        write_edited(path, "\n".join(rows).encode("utf-8", "surrogateescape"))
+        write_editable_file(path, "\n".join(rows).encode("utf-8", "surrogateescape"))

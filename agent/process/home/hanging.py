@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-ANSWER_LIMIT_S = 5.0
+BANNER_TIMEOUT_S = 5.0
 """Time within which an agent sends its SSH banner on a new connection, even on a busy host."""
-END_LIMIT_S = 5.0
+KILL_TIMEOUT_S = 5.0
 STOPPED = frozenset("Tt")
 """States of a process that was stopped by a signal or a debugger."""
 
@@ -37,7 +37,7 @@ class Hanging(Unreachable):
         self.entry = entry
 
 
-def is_hanging(entry: RunEntry, timeout_s: float = ANSWER_LIMIT_S) -> bool:
+def is_hanging(entry: RunEntry, timeout_s: float = BANNER_TIMEOUT_S) -> bool:
     """Returns True if the node's process exists, but is stopped or sends no SSH banner within `timeout_s`."""
     if is_stopped(entry) or not entry.alive():
         return entry.alive()
@@ -73,7 +73,7 @@ def hanging_text(entry: RunEntry) -> str:
     return f"{entry.name}: its process {entry.pid} is running but doesn't respond; {remedy}"
 
 
-def end_and_start(
+def kill_and_restart(
     entry: RunEntry, log: Path, *, goodbye_pipe: bool = False
 ) -> subprocess.Popen[bytes] | None:
     """Kills an unresponsive node, and starts it again with the same command line. Its daemons keep running.
@@ -98,7 +98,7 @@ def end_and_start(
             raise LocalError(f"{entry.name}: process {entry.pid} is no longer an agent; try again")
         is_managed = _is_managed(process, env)
         process.kill()
-        process.wait(END_LIMIT_S)
+        process.wait(KILL_TIMEOUT_S)
     except psutil.AccessDenied as error:
         raise LocalError(
             f"{entry.name}: process {entry.pid} belongs to another user; run `sudo kill -9 {entry.pid}`"

@@ -59,7 +59,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return f"{self.name}.{os.geteuid()}.{kind}"
 
 
-class Answer(msgspec.Struct, frozen=True):
+class ReportResponse(msgspec.Struct, frozen=True):
     """The agent's response to a report: an error code and message, which are empty if the report was accepted."""
 
     code: str = ""

@@ -26,7 +26,7 @@ from pathlib import Path
 
 import msgspec
 
-from agent.process.process_id import TICKS_A_S, boot_id, stat_of
+from agent.process.process_id import TICKS_PER_S, boot_id, stat_of
 from agent.process.system.file_access import move_into_place, resolve_guarded
 from agent.process.system.small_files import sync_folder, write_file
 from discovery.error_log import log_and_ignore
@@ -174,7 +174,7 @@ class Boot(msgspec.Struct, frozen=True):
     def of(cls, pid: int, start: float) -> Boot | None:
         """Returns the Boot for a process that started at the Unix time `start`, or None if the process is gone."""
         process_stat = stat_of(pid)
-        return None if process_stat is None else cls(boot_id(), start - process_stat.start / TICKS_A_S)
+        return None if process_stat is None else cls(boot_id(), start - process_stat.start / TICKS_PER_S)
 
 
 class RunEntry(msgspec.Struct, frozen=True):
@@ -216,7 +216,7 @@ class RunEntry(msgspec.Struct, frozen=True):
 
     def alive(self) -> bool:
         """Returns True if the node's process is still running. A zombie or a reused pid doesn't count."""
-        return still_runs(self.pid, self.start, self.boot)
+        return is_process_running(self.pid, self.start, self.boot)
 
     @property
     def host_port(self) -> tuple[str, int]:
@@ -224,7 +224,7 @@ class RunEntry(msgspec.Struct, frozen=True):
         return host.strip("[]"), int(port)
 
 
-def still_runs(pid: int, start: float, boot: Boot | None = None) -> bool:
+def is_process_running(pid: int, start: float, boot: Boot | None = None) -> bool:
     """Returns True if the process with this pid and start time (Unix seconds) exists and is not a zombie.
 
     With `boot`, the result is correct even if the wall clock has been changed since the start.
@@ -233,7 +233,7 @@ def still_runs(pid: int, start: float, boot: Boot | None = None) -> bool:
         stat_now = stat_of(pid) if boot.id == boot_id() else None
         if stat_now is None or stat_now.state == "Z":
             return False
-        return abs(start - boot.at - stat_now.start / TICKS_A_S) < START_SLACK_S
+        return abs(start - boot.at - stat_now.start / TICKS_PER_S) < START_SLACK_S
     import psutil  # imported lazily, because an agent doesn't need it
 
     try:
@@ -245,7 +245,7 @@ def still_runs(pid: int, start: float, boot: Boot | None = None) -> bool:
         return False
 
 
-def write_edited(path: Path, data: bytes) -> None:
+def write_editable_file(path: Path, data: bytes) -> None:
     """Atomically replaces a file that users also edit by hand.
 
     A trusted symlink is followed, and the mode, owner and ACL are preserved. A new file gets mode 0600.

@@ -25,7 +25,7 @@ from discovery.member import addr_text
 
 DEFAULT_PORT = 7420
 PROGRAMS = frozenset({"qd", "quarterdeck"})
-FIRST_FREE_PORT = 1024
+FIRST_UNPRIVILEGED_PORT = 1024
 OPERATOR_KEY = "quarterdeck/operator_ed25519"
 MAX_START_S = 30.0
 """Age up to which an agent without a run file counts as starting; an older one has lost its run file."""
@@ -102,7 +102,7 @@ def _is_starting(process: psutil.Process, argv: Sequence[str], home: Home) -> bo
         if time.time() - process.create_time() > MAX_START_S:
             return False
         env = process.environ()
-        root = option(argv, "home") or env.get("QD_HOME")
+        root = option_value(argv, "home") or env.get("QD_HOME")
         if root:
             return Path(process.cwd(), root, "config") == home.config
         return _xdg_config_home(env) / "quarterdeck" == home.config
@@ -134,7 +134,7 @@ def is_agent(argv: Sequence[str]) -> bool:
     return False
 
 
-def option(argv: Sequence[str], name: str) -> str | None:
+def option_value(argv: Sequence[str], name: str) -> str | None:
     """Returns the value of `--name` in a command line, or None."""
     for index, argument in enumerate(argv):
         if argument == f"--{name}":
@@ -154,9 +154,9 @@ def _describe(process: psutil.Process, argv: Sequence[str]) -> OtherAgent:
         env = process.environ()
     except (psutil.Error, OSError):
         env = {}
-    mesh = option(argv, "mesh") or env.get("QD_MESH")
-    root = option(argv, "home") or env.get("QD_HOME")
-    port = option(argv, "port") or env.get("QD_PORT")
+    mesh = option_value(argv, "mesh") or env.get("QD_MESH")
+    root = option_value(argv, "home") or env.get("QD_HOME")
+    port = option_value(argv, "port") or env.get("QD_PORT")
     options = _home_option(process, root) or _via_options(uid, port, env)
     return OtherAgent(process.pid, user, mesh, options)
 
@@ -196,7 +196,7 @@ def _via_options(uid: int, configured_port: str | None, env: dict[str, str]) -> 
 
 def agent_sockets(uid: int, sockets: Iterable[AgentSocket]) -> dict[int, str]:
     """Maps port to address for the ports on which a user listens with both TCP and UDP, as an agent does."""
-    user_sockets = [sock for sock in sockets if sock.uid == uid and sock.port >= FIRST_FREE_PORT]
+    user_sockets = [sock for sock in sockets if sock.uid == uid and sock.port >= FIRST_UNPRIVILEGED_PORT]
     udp_ports = {sock.port for sock in user_sockets if sock.protocol == "udp"}
     return {
         sock.port: sock.host for sock in user_sockets if sock.protocol == "tcp" and sock.port in udp_ports

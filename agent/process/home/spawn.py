@@ -19,7 +19,7 @@ from typing import IO, TYPE_CHECKING
 import msgspec
 
 import agent
-from agent.process.home import Boot, Home, RunEntry, make_identity, still_runs, write_private
+from agent.process.home import Boot, Home, RunEntry, is_process_running, make_identity, write_private
 from agent.process.home.last_options import LastOptions
 from agent.process.host_text import host_text
 from discovery.error_log import log_and_ignore
@@ -76,7 +76,7 @@ class SpawnedNode(msgspec.Struct, frozen=True):
 
     def alive(self) -> bool:
         """Returns True if the node's process is still running. A reused pid doesn't count."""
-        return still_runs(self.pid, self.start, self.boot)
+        return is_process_running(self.pid, self.start, self.boot)
 
 
 class SpawnRegistry:

@@ -53,6 +53,11 @@ def cause_line(lines: Iterable[tuple[float | None, Masked]]) -> Masked:
     if not candidates:
         return mask(Source.QUOTED_LOG, "")
 
+    return mask(Source.QUOTED_LOG, _best_line(candidates))
+
+
+def _best_line(candidates: list[tuple[float | None, str]]) -> str:
+    """Returns the text with the highest score among (time, text) pairs, preferring recent lines."""
     end_ms, final = candidates[-1]
     # A line without a timestamp counts as recent.
     recent = [text for at_ms, text in candidates if not (end_ms and at_ms) or end_ms - at_ms <= LAST_MS]
@@ -65,10 +70,10 @@ def cause_line(lines: Iterable[tuple[float | None, Masked]]) -> Masked:
     cause = cause.strip()
     final = final.strip()
     # The final line may repeat the error with more detail.
-    return mask(Source.QUOTED_LOG, final if cause in final else cause)
+    return final if cause in final else cause
 
 
-def names_a_fault(line: str) -> bool:
+def looks_like_error(line: str) -> bool:
     return _score(line) > 0
 
 

@@ -13,7 +13,7 @@ import msgspec
 
 from agent.process.host_text import host_text
 
-BROUGHT_MARK = "whole"
+BUNDLED_MARKER = "whole"
 """Name of the marker file that identifies a Python installed by `qd deploy`."""
 
 
@@ -29,7 +29,7 @@ class AgentPython(msgspec.Struct, frozen=True):
 def running_python() -> AgentPython:
     """Returns the Python of this process."""
     path = os.path.realpath(sys.executable)
-    is_bundled = (Path(path).parents[1] / BROUGHT_MARK).exists()
+    is_bundled = (Path(path).parents[1] / BUNDLED_MARKER).exists()
     return AgentPython(".".join(map(str, sys.version_info[:3])), path, is_bundled)
 
 

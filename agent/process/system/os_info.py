@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from agent.process.host_text import host_text
-from agent.process.process_id import TICKS_A_S, stat_of
+from agent.process.process_id import TICKS_PER_S, stat_of
 from agent.process.system.path_calls import call_on_path
 from discovery.error_log import log_and_ignore
 from discovery.host_facts import HOSTNAME_MAX, OS_MAX, HostFacts
@@ -58,7 +58,7 @@ def uptime_ms() -> int:
     up_s = time.clock_gettime(time.CLOCK_BOOTTIME)
     init_stat = stat_of(1)
     if init_stat is not None:
-        up_s = min(up_s, max(0.0, up_s - init_stat.start / TICKS_A_S))
+        up_s = min(up_s, max(0.0, up_s - init_stat.start / TICKS_PER_S))
     return round(up_s * 1000)
 
 

@@ -24,7 +24,7 @@ small.itself, watch = small, weakref.ref(small)
 del small
 heap.trim()
 assert watch() is not None
-heap.SEARCH_EVERY_S = 0
+heap.COLLECT_EVERY_S = 0
 heap.trim()
 assert watch() is None
 """

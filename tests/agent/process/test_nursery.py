@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from agent.process.home import Home
-from agent.process.home.other_agents import is_agent, option
+from agent.process.home.other_agents import is_agent, option_value
 from agent.process.home.spawn import agent_command, agent_environment, nursery
 from agent.process.nursery import ForkedProcess, Nursery
 from tests.waiting import wait_until
@@ -56,7 +56,7 @@ def test_forked_agent_shows_its_own_command_line_and_ends_with_its_pipe(
     wait_until(lambda: {entry.pid for entry in home.running()} >= {first.pid, second.pid}, "both run")
     for forked, name in ((first, "a"), (second, "b")):
         words = psutil.Process(forked.pid).cmdline()
-        assert is_agent(words) and option(words, "name") == name
+        assert is_agent(words) and option_value(words, "name") == name
     assert first.poll() is None
     with pytest.raises(subprocess.TimeoutExpired):
         first.wait(0.05)

@@ -34,7 +34,7 @@ def test_status_and_output_with_errors_are_returned_and_no_descriptor_stays() ->
 
 @pytest.mark.parametrize(("script", "errors"), [("echo out; wc -c >&2", "1000000"), ("true", "")])
 def test_input_larger_than_a_pipe_is_delivered_or_ignored(script: str, errors: str) -> None:
-    work = run_to_end(Program(["sh", "-c", script]), 60, given=bytes(1_000_000), errors_only=True)
+    work = run_to_end(Program(["sh", "-c", script]), 60, stdin_data=bytes(1_000_000), errors_only=True)
     end, output = asyncio.run(work)
     assert (end.status, output.strip()) == (0, errors)
 

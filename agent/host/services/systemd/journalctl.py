@@ -20,7 +20,7 @@ from agent.process.host_text import host_json, host_text
 from agent.process.host_time import host_time_ms
 from agent.process.masking import Masked, Source, mask
 from agent.process.run_program import open_output
-from agent.process.system.cause_line import LINES_READ, cause_line, names_a_fault
+from agent.process.system.cause_line import LINES_READ, cause_line, looks_like_error
 from agent.process.system.path_calls import call_on_path
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
@@ -336,7 +336,7 @@ def with_message(reason: str | None, message: str) -> str:
     if message and reason == START_FAILED:
         return message
     is_killed = (reason or "").startswith(("killed by", "crashed"))
-    is_unrelated = reason in ABRUPT_KILL_REASONS or (is_killed and not names_a_fault(message))
+    is_unrelated = reason in ABRUPT_KILL_REASONS or (is_killed and not looks_like_error(message))
     if is_unrelated:
         return reason or ""
     return ": ".join(filter(None, (reason, message)))

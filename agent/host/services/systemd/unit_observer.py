@@ -24,7 +24,7 @@ from agent.host.services.systemd.unit_ends import (
 )
 from agent.host.services.systemd.unit_lifetime import read_lifetime
 from agent.host.services.systemd.unit_rows import UnitDescriber
-from agent.process.system.cause_line import names_a_fault
+from agent.process.system.cause_line import looks_like_error
 from discovery.errors import Refused
 
 logger = logging.getLogger(__name__)
@@ -184,7 +184,7 @@ class UnitObserver:
             message = await messages.message_of(name, unit.changed_us, own=self._manager.bus.own)
         # The last line that a killed or vanished process logged is rarely the cause.
         has_exited = unit.code == CLD_EXITED
-        is_relevant = has_exited or names_a_fault(message)
+        is_relevant = has_exited or looks_like_error(message)
         return Observation("ended", run_ms, with_message(_end_text(unit), message if is_relevant else ""))
 
 

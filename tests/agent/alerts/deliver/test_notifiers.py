@@ -208,7 +208,7 @@ async def test_program_reads_the_fields_as_one_line_of_json(monkeypatch, status,
     monkeypatch.setattr(notifiers, "status_of", int)
     assert await attempt(Receiver("run", program=("page", "ann"))) == failure
     run.assert_awaited_once_with(
-        notifiers.Program(("page", "ann")), 60, given=b'{"id":"x"}\n', errors_only=True
+        notifiers.Program(("page", "ann")), 60, stdin_data=b'{"id":"x"}\n', errors_only=True
     )
 
 

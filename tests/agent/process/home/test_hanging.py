@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from agent.process.home import RunEntry
-from agent.process.home.hanging import end_and_start, hanging_text, is_hanging
+from agent.process.home.hanging import hanging_text, is_hanging, kill_and_restart
 from discovery.errors import LocalError
 
 pytestmark = pytest.mark.real_time
@@ -53,7 +53,7 @@ def test_stopped_process_hangs_and_is_not_ended_if_it_is_no_agent() -> None:
         try:
             assert is_hanging(of_sleep)
             with pytest.raises(LocalError, match="is no longer an agent"):
-                end_and_start(of_sleep, log=None)  # type: ignore[arg-type]
+                kill_and_restart(of_sleep, log=None)  # type: ignore[arg-type]
             assert stopped.poll() is None
         finally:
             stopped.kill()

@@ -16,7 +16,7 @@ from agent.process.home.other_agents import (
     AgentSocket,
     agent_sockets,
     is_agent,
-    option,
+    option_value,
     other_agents,
     starting_agent,
 )
@@ -41,7 +41,7 @@ def test_agent_is_known_by_its_command_line(line: str, expected: bool) -> None:
 
 def test_option_is_read_in_both_forms() -> None:
     words = ["qd-agent", "--mesh", "lab", "--home=/srv/qd", "--port"]
-    assert [option(words, name) for name in ("mesh", "home", "port", "kind")] == [
+    assert [option_value(words, name) for name in ("mesh", "home", "port", "kind")] == [
         "lab",
         "/srv/qd",
         None,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.process.home import write_edited, write_private
+from agent.process.home import write_editable_file, write_private
 from agent.process.system.file_access import ACL, FileAccess, access_of
 from tests.needs import need
 
@@ -90,10 +90,10 @@ def test_file_that_people_edit_stays_a_link_and_keeps_its_mode(tmp_path: Path) -
     folder, other = tmp_path / "config", tmp_path / "elsewhere"
     other.write_text("before")
     other.chmod(0o640)
-    write_edited(folder / "new", b"new")
+    write_editable_file(folder / "new", b"new")
     assert (folder / "new").stat().st_mode & 0o777 == 0o600
     (folder / "operators").symlink_to(other)
-    write_edited(folder / "operators", b"after")
+    write_editable_file(folder / "operators", b"after")
     assert (folder / "operators").is_symlink() and other.read_text() == "after"
     assert other.stat().st_mode & 0o777 == 0o640 and len(list(folder.iterdir())) == 2
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.process.system.interpreter import BROUGHT_MARK, replaced_python, running_python
+from agent.process.system.interpreter import BUNDLED_MARKER, replaced_python, running_python
 
 
 def test_agent_notices_when_its_python_is_replaced_or_gone(
@@ -36,5 +36,5 @@ def test_python_that_was_brought_is_known_by_its_mark(
     found = running_python()
     assert (found.path, found.bundled) == (str(program), False)
     assert found.version == ".".join(map(str, sys.version_info[:3]))
-    (tmp_path / BROUGHT_MARK).touch()
+    (tmp_path / BUNDLED_MARKER).touch()
     assert running_python().bundled

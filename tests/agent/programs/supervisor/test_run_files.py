@@ -335,7 +335,9 @@ def test_daemon_without_readable_run_file_is_stopped_and_reported(
 ) -> None:
     argument, path = f"100.{os.getpid()}4", tmp_path / "own" / "d" / "run.json"
     daemon = sh(script, env={"TIME": argument})
-    monkeypatch.setattr("agent.process.process_id._GROUP", 1 << 20)  # refused, as by Linux before 6.9
+    monkeypatch.setattr(
+        "agent.process.process_id._SIGNAL_PROCESS_GROUP", 1 << 20
+    )  # refused, as by Linux before 6.9
 
     async def play() -> None:
         async with (
