@@ -1,4 +1,4 @@
-"""Finds the mistakes in the URL of a contact that show without loading Apprise. No sentence quotes the URL. Pure."""
+"""Validates a contact's URL as far as possible without loading Apprise. Messages never quote the URL. Pure."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ INCIDENT_SERVICES = (
     *("pagerduty", "opsgenie", "jira", "splunk", "victorops", "pagertree", "goalert", "firehydrant", "ilert"),
     *("squadcast", "opsimate", "incidentio", "signl4", "spike"),
 )
-"""Beginnings of the schemes of services that open an incident for each message."""
+"""Scheme prefixes of the services that open an incident for each notification."""
 _COLON_IN_TOKEN = ("tgram",)
-"""Schemes whose URLs begin with a token that has a colon, and may name a `/@channel` behind it."""
+"""Schemes in which `a:b/@c` is a token and a channel, although it looks like a login."""
 
 
 def scheme_of(url: str) -> str:
-    """Returns the scheme in lower case; empty for text that is no URL."""
-    return found["scheme"].lower() if (found := _URL.fullmatch(url)) else ""
+    """Returns a URL's scheme in lower case, or an empty string if the text isn't a URL."""
+    parts = _URL.fullmatch(url)
+    return parts["scheme"].lower() if parts else ""
 
 
 def is_plain_json(url: str) -> bool:
@@ -29,22 +30,26 @@ def is_plain_json(url: str) -> bool:
 
 
 def url_problem(url: str, *, ping: bool = False) -> str:
-    """Returns `why; what to do` for a URL that can't work as it is written; else an empty text."""
-    if (found := _URL.fullmatch(url)) is None:
+    """Returns an error message with a suggested fix if the URL is invalid; otherwise an empty string."""
+    parts = _URL.fullmatch(url)
+    if parts is None:
         return "not a URL; write it as SERVICE://…, such as ntfys://ntfy.sh/TOPIC"
     if not url.isprintable():
         return "the URL contains a newline or another control character; specify one URL on one line"
-    scheme = found["scheme"].lower()
+    scheme = parts["scheme"].lower()
     if ping and scheme not in PING_SCHEMES:
         return (
             "--ping needs an http:// or https:// URL; leave it out for a service that receives notifications"
         )
-    if marks := _unescaped(scheme, found["authority"], found["rest"]):
-        escapes = " and ".join(f"{ESCAPES[mark]} for {'a space' if mark == ' ' else mark}" for mark in marks)
+    unescaped = _unescaped_login_characters(scheme, parts["authority"], parts["rest"])
+    if unescaped:
+        escapes = " and ".join(
+            f"{ESCAPES[char]} for {'a space' if char == ' ' else char}" for char in unescaped
+        )
         return f"the user or password in the URL has a character that must be escaped; write {escapes}"
     if (ping or is_plain_json(url)) and not _has_host(url):
         return f"its URL is invalid; write it as {scheme}://HOST:PORT/PATH"
-    if scheme == "tgram" and not _has_chat(found["rest"]):
+    if scheme == "tgram" and not _has_chat(parts["rest"]):
         return (
             "the Telegram URL has no chat id, so notifications go to whoever wrote to the bot last, or to nobody; "
             "write it as tgram://BOT_TOKEN/CHAT_ID"
@@ -53,24 +58,27 @@ def url_problem(url: str, *, ping: bool = False) -> str:
 
 
 def login_hint(url: str) -> str:
-    """Returns advice for a URL that didn't work, if its password may end early in a way that is valid all the same."""
-    found = _URL.fullmatch(url)
-    if found is None or ":" not in found["authority"] or "@" not in found["rest"].partition("?")[0]:
+    """Returns advice on escaping if a URL's password seems to contain a `/`; otherwise an empty string.
+
+    Such a URL can be syntactically valid, so the advice is meant for after a failed delivery.
+    """
+    parts = _URL.fullmatch(url)
+    if parts is None or ":" not in parts["authority"] or "@" not in parts["rest"].partition("?")[0]:
         return ""
-    return (
-        ""
-        if scheme_of(url) in _COLON_IN_TOKEN
-        else "check the URL: in a password, write %2F for / and %40 for @"
-    )
+    if scheme_of(url) in _COLON_IN_TOKEN:
+        return ""
+    return "check the URL: in a password, write %2F for / and %40 for @"
 
 
-def _unescaped(scheme: str, authority: str, rest: str) -> list[str]:
-    """Returns the characters that a user or password has, and that it may have only as escapes."""
-    login, at, host = authority.rpartition("@")
+def _unescaped_login_characters(scheme: str, authority: str, rest: str) -> list[str]:
+    """Returns the characters in a URL's user or password that need percent-encoding."""
+    login, at_sign, host = authority.rpartition("@")
     has_bad_port = ":" in _PORT.sub("", host).rpartition("]")[2]
-    if "@" in rest and scheme not in _COLON_IN_TOKEN and (has_bad_port or (not at and host.endswith(":"))):
+    host_looks_like_login = has_bad_port or (not at_sign and host.endswith(":"))
+    if "@" in rest and scheme not in _COLON_IN_TOKEN and host_looks_like_login:
+        # A `/`, `?` or `#` in the password has ended the authority early. The login continues up to the next `@`.
         login = authority + rest.partition("@")[0]
-    return [mark for mark in ESCAPES if mark in login]
+    return [char for char in ESCAPES if char in login]
 
 
 def _has_chat(rest: str) -> bool:

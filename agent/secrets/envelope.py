@@ -1,9 +1,10 @@
-"""Encrypts a value so that one node alone can read it, on its way and on that node's disk.
+"""Envelope encryption of a secret for one node, in transit and on that node's disk.
 
-Each value has a random key of its own (AES-256-GCM), and the same encrypted bytes on every node, so one signed hash names
-it everywhere. An envelope is these bytes behind that key, which is encrypted for one node's key in the way that age
-encrypts for an ssh-ed25519 key: X25519 with a one-time key, then HKDF. The mesh key has no part in it, so a rotation changes
-nothing, and a node that only passes an envelope on can't open it.
+Each value is encrypted with its own random data key (AES-256-GCM). The ciphertext is the same on every node, so one
+signed hash identifies it everywhere. An envelope is a header with the data key, followed by the ciphertext. The data
+key is wrapped for the node as the tool `age` does for ssh-ed25519 keys: X25519 with an ephemeral key, then HKDF.
+
+The mesh key isn't involved, so rotating it has no effect, and a relaying node can't decrypt an envelope.
 """
 
 from __future__ import annotations
@@ -20,49 +21,55 @@ from agent.core.ops.secret_args import VALUE_MAX_BYTES
 from discovery.errors import RemoteError
 from discovery.identity import Identity
 
-_KEY_BYTES, _TAG_BYTES = 32, 16
-_HEAD_BYTES = 2 * _KEY_BYTES + _TAG_BYTES
-"""The one-time public key, and the encrypted key of the value."""
+_KEY_BYTES = 32
+_TAG_BYTES = 16
+_HEADER_BYTES = 2 * _KEY_BYTES + _TAG_BYTES
+"""Size of an envelope's header: the ephemeral public key and the wrapped data key."""
 _NONCE = bytes(12)
-"""Constant, because no key encrypts twice."""
+"""A constant nonce is safe because each key is used for only one encryption."""
 _PRIME = 2**255 - 19
-ENVELOPE_MAX_BYTES = _HEAD_BYTES + VALUE_MAX_BYTES + _TAG_BYTES
+ENVELOPE_MAX_BYTES = _HEADER_BYTES + VALUE_MAX_BYTES + _TAG_BYTES
 
 
 def seal(value: bytes, node_pub: bytes) -> bytes:
-    """Returns an envelope with this value for the node with this ed25519 key. Its digest is another one each time."""
+    """Encrypts a value for the node with this ed25519 public key. Each call gives a different digest."""
     key = AESGCM.generate_key(8 * _KEY_BYTES)
-    return _head(key, node_pub) + AESGCM(key).encrypt(_NONCE, value, None)
+    return _wrap_data_key(key, node_pub) + AESGCM(key).encrypt(_NONCE, value, None)
 
 
 def unseal(envelope: bytes, identity: Identity) -> bytes:
-    """Returns the value. Raises RemoteError if the envelope is damaged, or for another node."""
-    return _decrypt(_key(envelope, identity), envelope[_HEAD_BYTES:])
+    """Decrypts an envelope. Raises RemoteError if it is damaged, or was encrypted for another node."""
+    return _decrypt(_unwrap_data_key(envelope, identity), envelope[_HEADER_BYTES:])
 
 
 def readdress(envelope: bytes, identity: Identity, node_pub: bytes) -> bytes:
-    """Returns an envelope with the same digest for another node. Raises as `unseal`."""
-    return _head(_key(envelope, identity), node_pub) + envelope[_HEAD_BYTES:]
+    """Rewraps this node's envelope for another node, keeping its digest. Raises RemoteError if it can't be opened."""
+    return _wrap_data_key(_unwrap_data_key(envelope, identity), node_pub) + envelope[_HEADER_BYTES:]
 
 
 def digest_of(envelope: bytes) -> str:
     """Returns the hash of the encrypted value."""
-    return hashlib.sha256(envelope[_HEAD_BYTES:]).hexdigest()
+    return hashlib.sha256(envelope[_HEADER_BYTES:]).hexdigest()
 
 
-def _head(key: bytes, node_pub: bytes) -> bytes:
-    once = X25519PrivateKey.generate()
-    once_pub = once.public_key().public_bytes_raw()
-    wrapping = _wrapping_key(once, _montgomery(node_pub), once_pub + node_pub)
-    return once_pub + AESGCM(wrapping).encrypt(_NONCE, key, None)
+def _wrap_data_key(key: bytes, node_pub: bytes) -> bytes:
+    ephemeral = X25519PrivateKey.generate()
+    ephemeral_pub = ephemeral.public_key().public_bytes_raw()
+    wrapping = _wrapping_key(ephemeral, _montgomery(node_pub), ephemeral_pub + node_pub)
+    return ephemeral_pub + AESGCM(wrapping).encrypt(_NONCE, key, None)
 
 
-def _key(envelope: bytes, identity: Identity) -> bytes:
+def _unwrap_data_key(envelope: bytes, identity: Identity) -> bytes:
     if len(envelope) > ENVELOPE_MAX_BYTES:
         raise RemoteError(f"the value has more than {VALUE_MAX_BYTES:,} bytes")
-    own = X25519PrivateKey.from_private_bytes(hashlib.sha512(identity.key.private_bytes_raw()).digest()[:32])
-    once_pub = envelope[:_KEY_BYTES]
-    return _decrypt(_wrapping_key(own, once_pub, once_pub + identity.pub), envelope[_KEY_BYTES:_HEAD_BYTES])
+    private_key = X25519PrivateKey.from_private_bytes(
+        hashlib.sha512(identity.key.private_bytes_raw()).digest()[:32]
+    )
+    ephemeral_pub = envelope[:_KEY_BYTES]
+    return _decrypt(
+        _wrapping_key(private_key, ephemeral_pub, ephemeral_pub + identity.pub),
+        envelope[_KEY_BYTES:_HEADER_BYTES],
+    )
 
 
 def _wrapping_key(private: X25519PrivateKey, public: bytes, salt: bytes) -> bytes:

@@ -1,8 +1,8 @@
-"""The values of secrets and contacts that one node holds: an envelope for each, in a file that is named by its digest."""
+"""Stores a node's secrets and contact URLs, each as an encrypted envelope in a file named after its digest."""
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -13,21 +13,24 @@ from agent.process.masking import remember_secret
 from agent.process.system.disk_threads import write_in_order, write_later
 from agent.process.system.small_files import write_file
 from agent.secrets.envelope import ENVELOPE_MAX_BYTES, digest_of, readdress, unseal
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, RemoteError
 from discovery.identity import Identity
 
-EARLY_S = 120.0
-"""Time for which a value is kept that came before the record which names it."""
-EARLY_MAX = SECRETS_MAX + CONTACTS_MAX
+logger = logging.getLogger(__name__)
+
+PENDING_RETENTION_S = 120.0
+"""Retention of a value that arrived before the admin chain record that refers to it."""
+PENDING_MAX = SECRETS_MAX + CONTACTS_MAX
 
 
 def may_hold_secrets(kind: str, max_role: str) -> bool:
-    """Returns True for a node that is given the values: no console, and no host that its `max_role` limits."""
+    """Returns True if a node may receive secrets. Consoles and hosts with a `max_role` below `admin` may not."""
     return kind != "console" and max_role == "admin"
 
 
 class SecretStore:
-    """Holds the values that the admin chain names, and deletes all others. A node that is no `holder` deletes all."""
+    """Stores the values that the admin chain refers to, and deletes all others. Stores nothing if `holder` is False."""
 
     def __init__(
         self, folder: Path, identity: Identity, *, holder: bool, now_s: Callable[[], float] = time.monotonic
@@ -38,49 +41,60 @@ class SecretStore:
         self._folder = folder
         self._identity = identity
         self._now_s = now_s
-        self._named: set[str] = set()
-        """Digests of the secrets and contacts in force."""
+        self._current_digests: set[str] = set()
+        """Digests of the mesh's current secrets and contacts."""
         self._envelopes: dict[str, bytes] = {}
-        self._early_until: dict[str, float] = {}
-        self._disk_differs = True
+        self._pending_until_s: dict[str, float] = {}
+        """The expiry time of each value that no record refers to yet, by digest."""
+        self._is_dirty = True
         self._loaded = False
 
     def follow(self, secrets: Mapping[str, Secret], contacts: Mapping[str, Contact]) -> bool:
-        """Takes the names in force, and deletes the values without one. Returns True if the names changed."""
+        """Sets the mesh's current secrets and contacts, and deletes obsolete values. Returns True if either has
+        changed.
+        """
         self.load()
         changed = (secrets, contacts) != (self.secrets, self.contacts)
         if changed:
-            self.secrets, self.contacts = secrets, contacts
-            self._named = {each.sha256 for each in (*secrets.values(), *contacts.values())}
-        self._early_until = {
+            self.secrets = secrets
+            self.contacts = contacts
+            self._current_digests = {each.sha256 for each in (*secrets.values(), *contacts.values())}
+        self._pending_until_s = {
             digest: until
-            for digest, until in self._early_until.items()
-            if digest not in self._named and until > self._now_s()
+            for digest, until in self._pending_until_s.items()
+            if digest not in self._current_digests and until > self._now_s()
         }
-        for digest in self._envelopes.keys() - self._named - self._early_until.keys():
+        for digest in self._envelopes.keys() - self._current_digests - self._pending_until_s.keys():
+            logger.debug("deleting a value that no secret or contact refers to")
             del self._envelopes[digest]
-            self._disk_differs = True
+            self._is_dirty = True
         self._save_later()  # after an error the next call tries again
         return changed
 
     def put(self, envelope: bytes) -> None:
-        """Keeps a value. Raises RemoteError if this node can't read it, and Refused `max_role` or `busy`. The value
-        is saved in the background, so that a host with a full or stuck disk can still send alerts."""
+        """Stores an encrypted value. Raises RemoteError if this node can't decrypt it, or Refused `max_role` or `busy`.
+
+        The file is written in the background, so that a host with a full or stuck disk can still send alerts.
+        """
         if not self.holder:
+            logger.debug("refusing a value: this node may not hold secrets")
             raise Refused("max_role", "this node doesn't receive secrets or contacts")
         self.load()
         remember_secret(unseal(envelope, self._identity))
-        if (digest := digest_of(envelope)) not in self._named:
-            if len(self._early_until) >= EARLY_MAX:
+        digest = digest_of(envelope)
+        if digest not in self._current_digests:
+            if len(self._pending_until_s) >= PENDING_MAX:
+                logger.debug("refusing a value: %s others are waiting for their records", PENDING_MAX)
                 raise Refused(
                     "busy", "too many values are waiting for their commands; try again in two minutes"
                 )
-            self._early_until[digest] = self._now_s() + EARLY_S
-        self._envelopes[digest], self._disk_differs = envelope, True
+            self._pending_until_s[digest] = self._now_s() + PENDING_RETENTION_S
+        self._envelopes[digest] = envelope
+        self._is_dirty = True
         self._save_later()
 
     async def wait_until_saved(self) -> None:
-        """Returns when all values are on disk. OSError; the values then are in memory alone."""
+        """Waits until all values are on disk. Raises OSError if writing fails; the values stay in memory."""
         await write_in_order(self._save)
 
     def has(self, stored: Secret) -> bool:
@@ -92,7 +106,7 @@ class SecretStore:
         return None if envelope is None else unseal(envelope, self._identity)
 
     def secret(self, name: str) -> bytes | None:
-        """Returns the value of the secret of that name; None if `why_missing` has a reason."""
+        """Returns a secret's value, or None if the secret doesn't exist or hasn't reached this node."""
         return self.value(self.secrets[name]) if name in self.secrets else None
 
     def why_missing(self, name: str) -> str:
@@ -105,7 +119,7 @@ class SecretStore:
 
     def lacking(self) -> set[str]:
         """Returns the digests of the values that this node should hold, and doesn't."""
-        return self._named - self._envelopes.keys() if self.holder else set()
+        return self._current_digests - self._envelopes.keys() if self.holder else set()
 
     def envelope_for(self, digest: str, node_pub: bytes) -> bytes | None:
         """Returns a value in an envelope for another node; None if this node doesn't hold it."""
@@ -113,11 +127,15 @@ class SecretStore:
         return None if envelope is None else readdress(envelope, self._identity, node_pub)
 
     def load(self) -> None:
-        """Reads the files once. Those that are damaged are deleted, and so fetched again."""
+        """Loads the stored values on the first call. Deletes damaged files, so that their values are fetched again."""
         if self._loaded:
             return
-        for path in self._files() if self.holder else ():
-            with contextlib.suppress(OSError, RemoteError), path.open("rb") as file:
+        paths = self._files() if self.holder else []
+        for path in paths:
+            with (
+                log_and_ignore(logger, "loading a stored secret", OSError, RemoteError),
+                path.open("rb") as file,
+            ):
                 envelope = file.read(ENVELOPE_MAX_BYTES + 1)
                 remember_secret(unseal(envelope, self._identity))
                 if digest_of(envelope) == path.name:
@@ -125,19 +143,19 @@ class SecretStore:
         self._loaded = True
         for path in self._files():
             if path.name not in self._envelopes:
-                with contextlib.suppress(OSError):
+                with log_and_ignore(logger, "deleting an unusable secret file", OSError):
                     path.unlink()
 
     def _files(self) -> list[Path]:
         return list(self._folder.iterdir()) if self._folder.is_dir() else []
 
     def _save_later(self) -> None:
-        if self._disk_differs:
+        if self._is_dirty:
             write_later(self._folder, self._save)
 
     def _save(self) -> None:
         """Makes the files match the values. Runs in the writer thread."""
-        self._disk_differs = False  # before the copy, so that a concurrent change isn't forgotten
+        self._is_dirty = False  # before the copy, so that a concurrent change isn't forgotten
         envelopes = self._envelopes.copy()
         try:
             files = {path.name for path in self._files()}
@@ -147,5 +165,5 @@ class SecretStore:
                 self._folder.mkdir(exist_ok=True, mode=0o700)
                 write_file(self._folder / digest, envelopes[digest], durable=True)
         except OSError:
-            self._disk_differs = True
+            self._is_dirty = True
             raise

@@ -25,6 +25,7 @@ SCHEMES = ("json", "xml", "form")
 VIEWS = ("fleet", "map", "meshes", *(name for name, spec in LISTS.items() if spec.for_alerts))
 """Views that alerts may use: their rows are states that last, or events that are reported once."""
 LATER_VIEWS = frozenset({"contacts", "operators", "orders", "processes", "secrets", "specs"})
+"""Views added after 0.3.0. In an older condition, such a name is a word to search for in the fleet."""
 CONTACT = re.compile(NAME_PATTERN)
 MAX_FOR_MS = 7 * 24 * 3600 * 1000
 MIN_AGAIN_MS = 1000
@@ -40,23 +41,23 @@ class ReceiverNeeds(NamedTuple):
 
     @property
     def text(self) -> str:
-        """The needs as text; equal for equal needs."""
+        """A string that identifies this set of capabilities, for use as a key."""
         return "\0".join((*self.contacts, "", self.program, str(self.apprise)))
 
 
 class Routing(msgspec.Struct, frozen=True):
-    """Chooses among the contacts in a rule's `to`, for each alert."""
+    """The routes that decide which of a rule's contacts receive each alert."""
 
     routes: dict[int, RouteSpec]
     """The routes that apply to the rule, by their position in the spec, from 1."""
     always: list[str]
     """Contacts that get every alert of the rule at once."""
     unrouted: list[str]
-    """The rule's `to` without routes. These contacts get an alert that would otherwise reach nobody."""
+    """The rule's `to` before routes were applied. These contacts are the fallback if no route notifies immediately."""
 
 
 class AlertRule(msgspec.Struct, frozen=True, kw_only=True, rename={"for_": "for"}):
-    """Holds an alert as it is in force: the keys of an `[[alert]]` or of a built-in one, with their defaults."""
+    """An active alert rule: an `[[alert]]` entry or a built-in alert, with its defaults applied."""
 
     name: str
     when: str
@@ -69,7 +70,7 @@ class AlertRule(msgspec.Struct, frozen=True, kw_only=True, rename={"for_": "for"
     has_own_to: bool = False
     """True if the spec sets `to`. Routes then don't apply to a built-in alert."""
     since_ms: int = 0
-    """Unix time before which events are no news, because nobody had asked to hear of them."""
+    """Unix time at which the rule took effect. Earlier events don't fire."""
     severity: str | None = None
     """The severity that the spec sets. Use `severity_of` for the effective value."""
     check_severities: dict[str, str] = {}
@@ -78,12 +79,12 @@ class AlertRule(msgspec.Struct, frozen=True, kw_only=True, rename={"for_": "for"
     """Set if routes affect the rule. `to` then has every contact that may get one of the rule's alerts."""
 
     def as_declared(self) -> AlertRule:
-        """Returns the rule without what routes and checks have added."""
+        """Returns a copy of the rule without routing and without the severities of checks."""
         to = self.to if self.routing is None else self.routing.unrouted
         return msgspec.structs.replace(self, to=to, routing=None, check_severities={})
 
     def spec_keys(self) -> dict[str, object]:
-        """Returns the keys that an `[[alert]]` with the same meaning has."""
+        """Returns the rule as the keys and values of an equivalent `[[alert]]` entry."""
         keys = {"name": self.name, "when": self.when, "for": self.for_}
         if self.severity is not None:
             keys["severity"] = self.severity
@@ -92,11 +93,11 @@ class AlertRule(msgspec.Struct, frozen=True, kw_only=True, rename={"for_": "for"
 
 def severity_of(rule: AlertRule, checks: Iterable[str] = ()) -> str:
     """Returns the severity of a rule's alert. Of several `checks` in one alert, the most severe counts."""
-    of_rule = rule.severity or (WARNING if rule.name in WARNING_BY_DEFAULT else None)
+    rule_severity = rule.severity or (WARNING if rule.name in WARNING_BY_DEFAULT else None)
     # A check's severity rates its failure. A certificate with two weeks left is no more urgent on a critical check.
-    if of_rule is not None and rule.name != "check failed":
-        return of_rule
-    default = of_rule or CRITICAL
+    if rule_severity is not None and rule.name != "check failed":
+        return rule_severity
+    default = rule_severity or CRITICAL
     severities = {rule.check_severities.get(check, default) for check in checks} or {default}
     return CRITICAL if CRITICAL in severities else WARNING
 
@@ -107,7 +108,7 @@ def is_url(to: str) -> bool:
 
 
 def needs_of(alert: AlertRule) -> ReceiverNeeds:
-    """Returns the capabilities that sending the alert takes."""
+    """Returns the contacts, program and Apprise support that a node needs to send a rule's notifications."""
     urls = [to for to in alert.to if is_url(to)]
     contacts = sorted({to for to in alert.to if not is_url(to)})
     return ReceiverNeeds(
@@ -128,85 +129,102 @@ def reminder_ms(alert: AlertRule) -> int | None:
 
 
 def check_alert(alert: AlertSpec, *, when: bool) -> None:
-    """Raises LocalError for an invalid alert. `when`: checks its locator, too, which imports the views."""
+    """Raises LocalError if an alert is invalid. Validates the condition only with `when`, as that imports the views."""
     name = alert.name
     if not name.strip() or not name.isprintable() or name != name.strip():
         raise LocalError(
             "alert: `name`: invalid name; use printable characters, without leading or trailing spaces"
         )
-    what = f"alert {name}"
-    for key, given in (("for", alert.for_), ("again", alert.again)):
-        if given is None:
-            continue
-        try:
-            ms = duration_ms(given)
-        except ValueError as error:
-            raise LocalError(f"{what}: `{key}`: {error}") from error
-        if key == "for" and ms > MAX_FOR_MS:
-            raise LocalError(f"{what}: `for`: longer than a week; use a shorter duration")
-        if key == "again" and ms < MIN_AGAIN_MS:
-            raise LocalError(f"{what}: `again`: less than a second; use a longer duration, or leave it out")
+    label = f"alert {name}"
+    _check_durations(label, alert)
     for to in alert.to or ():
         try:
             check_receiver(to)
         except LocalError as error:
-            raise LocalError(f"{what}: `to`: {error}") from error
-    if alert.run and (not alert.run[0] or ("/" in alert.run[0] and not alert.run[0].startswith("/"))):
-        raise LocalError(
-            f"{what}: `run`: {printable(alert.run[0])!r} is relative; use an absolute path, or only the program's name"
-        )
+            raise LocalError(f"{label}: `to`: {error}") from error
+    if alert.run:
+        _check_program(label, alert.run[0])
     if when and alert.when is not None:
-        _check_when(what, alert.when)
+        _check_when(label, alert.when)
+
+
+def _check_durations(label: str, alert: AlertSpec) -> None:
+    for key, value in (("for", alert.for_), ("again", alert.again)):
+        if value is None:
+            continue
+        try:
+            ms = duration_ms(value)
+        except ValueError as error:
+            raise LocalError(f"{label}: `{key}`: {error}") from error
+        if key == "for" and ms > MAX_FOR_MS:
+            raise LocalError(f"{label}: `for`: longer than a week; use a shorter duration")
+        if key == "again" and ms < MIN_AGAIN_MS:
+            raise LocalError(f"{label}: `again`: less than a second; use a longer duration, or leave it out")
+
+
+def _check_program(label: str, program: str) -> None:
+    is_relative_path = "/" in program and not program.startswith("/")
+    if not program or is_relative_path:
+        raise LocalError(
+            f"{label}: `run`: {printable(program)!r} is relative; use an absolute path, or only the program's name"
+        )
 
 
 def check_receiver(to: str) -> None:
     """Raises LocalError unless `to` is a contact's name, or a URL that a spec may contain."""
-    if not is_url(to):
-        if not CONTACT.fullmatch(to):
-            raise LocalError(
-                f"{printable(to)!r} is not a contact; use one from `qd contacts`, or write json://HOST/PATH"
-            )
-        return
+    if is_url(to):
+        _check_receiver_url(to)
+    elif not CONTACT.fullmatch(to):
+        raise LocalError(
+            f"{printable(to)!r} is not a contact; use one from `qd contacts`, or write json://HOST/PATH"
+        )
+
+
+def _check_receiver_url(url: str) -> None:
     advice = "store the URL with `qd contacts add NAME URL`, and write NAME here"
     try:
-        parts = urlsplit(to)
-        login = "@" in parts.netloc or parts.port == 0
+        parts = urlsplit(url)
+        has_login = "@" in parts.netloc or parts.port == 0
     except ValueError as error:
         raise LocalError(f"not a URL ({error}); write it as json://HOST:PORT/PATH") from error
     keys = {key.lower() for key, _ in parse_qsl(parts.query, keep_blank_values=True)}
-    if login or keys & {"user", "pass", "password", "token"} or any(key[:1] in (" ", "+") for key in keys):
+    # Apprise sends `+Name=value` as a header, which may hold a token. `parse_qsl` decodes the `+` to a space.
+    sets_header = any(key[:1] in (" ", "+") for key in keys)
+    if has_login or keys & {"user", "pass", "password", "token"} or sets_header:
         raise LocalError(f"the URL contains a login, and every member can read the spec; {advice}")
     if parts.scheme not in SCHEMES:
-        legal = ", ".join(f"{scheme}://" for scheme in SCHEMES)
-        raise LocalError(f"only {legal} URLs are allowed in a spec; {advice}")
-    if not parts.hostname or not to.isascii() or not to.isprintable() or " " in to:
+        allowed = ", ".join(f"{scheme}://" for scheme in SCHEMES)
+        raise LocalError(f"only {allowed} URLs are allowed in a spec; {advice}")
+    if not parts.hostname or not url.isascii() or not url.isprintable() or " " in url:
         raise LocalError("incomplete URL; write it as json://HOST:PORT/PATH")
 
 
-def _check_when(what: str, when: str) -> None:
+def _check_when(label: str, when: str) -> None:
     from agent.views.registry import LocatorError, parse_locator
 
     try:
         locator = parse_locator(when)
     except LocatorError as error:
         raise LocalError(
-            f"{what}: `when`: {error.text}, at character {error.pos + 1}; see `qd view --help`"
+            f"{label}: `when`: {error.text}, at character {error.pos + 1}; see `qd view --help`"
         ) from error
     if locator.view not in VIEWS:
-        raise LocalError(
-            f"{what}: `when`: alerts can't use the view {locator.view}; use {', '.join(VIEWS[:-1])} or {VIEWS[-1]}"
-            + f"; for nodes with this word write `fleet {locator.view}`" * (locator.view in LATER_VIEWS)
-        )
+        advice = f"use {', '.join(VIEWS[:-1])} or {VIEWS[-1]}"
+        if locator.view in LATER_VIEWS:
+            advice += f"; for nodes with this word write `fleet {locator.view}`"
+        raise LocalError(f"{label}: `when`: alerts can't use the view {locator.view}; {advice}")
 
 
 def with_view(text: str) -> str:
-    """Returns the locator of an alert in force or of a silence. There a first word of LATER_VIEWS is a word to find in the
-    fleet, as it was up to 0.3.0."""
+    """Prefixes a stored alert or silence condition with `fleet` if its first word is in LATER_VIEWS.
+
+    This preserves the meaning from version 0.3.0, where that word was a search term and not a view.
+    """
     return f"fleet {text}" if not LATER_VIEWS.isdisjoint(text.split()[:1]) else text
 
 
 def check_mesh(alerts: list[AlertSpec], mesh: str) -> None:
-    """Raises LocalError if an alert is about nodes of another mesh than its own."""
+    """Raises LocalError if an alert's condition selects nodes outside `mesh`."""
     from agent.views.registry import parse_locator
 
     for alert in alerts:
@@ -219,5 +237,5 @@ def check_mesh(alerts: list[AlertSpec], mesh: str) -> None:
             )
 
 
-def printable(text: str, most: int = 160) -> str:
-    return "".join(c if c.isprintable() else "?" for c in text)[:most]
+def printable(text: str, max_chars: int = 160) -> str:
+    return "".join(c if c.isprintable() else "?" for c in text)[:max_chars]

@@ -1,8 +1,9 @@
-"""Encoding of the daemons that stay on a node, for its member record: 4 bytes that identify the spec, then one bit each.
+"""Encodes the daemons assigned to a node as a bitmap, for the node's member record.
 
-The bits follow the sorted names of the spec's daemons. A node with other names in its spec can't decode them (None), and
-uses the daemons that it knew last. A second row of bits has the daemons that run on the node and could run elsewhere;
-version 0.2.0 ignores it.
+The value is a 4-byte hash of the spec's daemon names, followed by two rows with one bit per daemon, in name order.
+The first row marks the daemons that the node has reserved. The second marks running daemons that could run
+elsewhere; version 0.2.0 ignores it. A node whose spec has different names can't decode the value, and uses the last
+decoded assignment.
 """
 
 from __future__ import annotations
@@ -19,39 +20,46 @@ class AssignmentBits:
     """Encoder and decoder for the daemon names of one spec."""
 
     def __init__(self, names: Iterable[str]) -> None:
-        self._order = sorted(names)
-        self._spec_hash = sha256("\0".join(self._order).encode()).digest()[:HASH_BYTES]
-        rows_bytes = (2 * len(self._order) + 7) // 8
+        self._sorted_names = sorted(names)
+        self._spec_hash = sha256("\0".join(self._sorted_names).encode()).digest()[:HASH_BYTES]
+        rows_bytes = (2 * len(self._sorted_names) + 7) // 8
         self._has_second_row = HASH_BYTES + rows_bytes <= MAX_KEEPS_BYTES - NEWER_BYTES
 
-    def encode(self, kept: Collection[str], running: Collection[str] = ()) -> bytes:
-        """Encodes the `kept` and the `running` daemons; returns an empty value if there are none."""
-        bits = self._row(kept) | self._row(self.limit_running(running)) << len(self._order)
-        return self._spec_hash + bits.to_bytes((bits.bit_length() + 7) // 8, "little") if bits else b""
+    def encode(self, reserved: Collection[str], running: Collection[str] = ()) -> bytes:
+        """Encodes a node's reserved and running daemons. Returns empty bytes if there are none."""
+        running_row = self._encode_row(self.limit_running(running))
+        bits = self._encode_row(reserved) | (running_row << len(self._sorted_names))
+        if not bits:
+            return b""
+        return self._spec_hash + bits.to_bytes((bits.bit_length() + 7) // 8, "little")
 
     def limit_running(self, running: Collection[str]) -> Collection[str]:
-        """Returns the running daemons as other nodes decode them: none if the spec is too large for a second row."""
+        """Returns `running`, or nothing if the spec has too many daemons for the record to include the running ones."""
         return running if self._has_second_row else ()
 
-    def decode(self, keeps: bytes) -> frozenset[str] | None:
-        """Returns the kept daemons in the bytes of another node; None if that node has other daemon names."""
-        return self._decode_row(keeps, 0)
+    def decode(self, encoded: bytes) -> frozenset[str] | None:
+        """Decodes another node's reserved daemons. Returns None if that node's spec has different daemon names."""
+        return self._decode_row(encoded, 0)
 
-    def decode_running(self, keeps: bytes) -> frozenset[str] | None:
-        """Returns the running daemons in the bytes of another node; None if that node has other daemon names."""
-        return self._decode_row(keeps, len(self._order))
+    def decode_running(self, encoded: bytes) -> frozenset[str] | None:
+        """Decodes another node's running daemons. Returns None if that node's spec has different daemon names."""
+        return self._decode_row(encoded, len(self._sorted_names))
 
-    def _row(self, names: Collection[str]) -> int:
-        return sum(1 << place for place, name in enumerate(self._order) if name in names) if names else 0
+    def _encode_row(self, names: Collection[str]) -> int:
+        if not names:
+            return 0
+        return sum(1 << index for index, name in enumerate(self._sorted_names) if name in names)
 
-    def _decode_row(self, keeps: bytes, start: int) -> frozenset[str] | None:
-        if not keeps:
+    def _decode_row(self, encoded: bytes, start: int) -> frozenset[str] | None:
+        if not encoded:
             return frozenset()
-        if keeps[:HASH_BYTES] != self._spec_hash:
+        if encoded[:HASH_BYTES] != self._spec_hash:
             return None
-        bits = int.from_bytes(keeps[HASH_BYTES:], "little") >> start & (1 << len(self._order)) - 1
-        found = []
+        row_mask = (1 << len(self._sorted_names)) - 1
+        bits = (int.from_bytes(encoded[HASH_BYTES:], "little") >> start) & row_mask
+        names = []
         while bits:
-            found.append(self._order[(bits & -bits).bit_length() - 1])
-            bits &= bits - 1
-        return frozenset(found)
+            lowest_bit = bits & -bits
+            names.append(self._sorted_names[lowest_bit.bit_length() - 1])
+            bits ^= lowest_bit
+        return frozenset(names)

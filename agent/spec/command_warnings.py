@@ -1,4 +1,4 @@
-"""Warns of commands in a spec whose process isn't the service itself. Pure."""
+"""Warns about daemons whose command only starts a container, which the agent then can't supervise. Pure."""
 
 from __future__ import annotations
 
@@ -13,11 +13,16 @@ STARTS_CONTAINER = re.compile(
 
 
 def command_warnings(spec: FleetSpec) -> list[str]:
-    """Returns a line for each daemon that starts a container. The agent would stop and watch only the engine's client."""
-    return [
-        f"daemon {daemon.name}: `{found[1]} {found[2]}` is only a client, so the container may stay up while the daemon "
-        f'is shown as stopped; create the container once, and write `container = "NAME"` in place of `command`, or '
-        '`unit = "NAME.service"` for one that systemd runs'
-        for daemon in spec.daemon
-        if (found := STARTS_CONTAINER.search(" ".join(daemon.command)))
-    ]
+    """Returns a warning for each daemon that starts a container. The agent would supervise only the engine's client."""
+    warnings = []
+    for daemon in spec.daemon:
+        match = STARTS_CONTAINER.search(" ".join(daemon.command))
+        if match is None:
+            continue
+        engine, action = match.groups()
+        warnings.append(
+            f"daemon {daemon.name}: `{engine} {action}` is only a client, so the container may stay up while the daemon "
+            'is shown as stopped; create the container once, and write `container = "NAME"` in place of `command`, or '
+            '`unit = "NAME.service"` for one that systemd runs'
+        )
+    return warnings

@@ -24,7 +24,7 @@ _TIME = r"\s*((?:[01]?[0-9]|2[0-3]):[0-5][0-9]|24:00)\s*"
 
 
 class DailyHours(NamedTuple):
-    """`length` minutes from the local minute of the day `start` on."""
+    """A daily time range that begins `start` minutes after local midnight and lasts `length` minutes."""
 
     start: int
     length: int
@@ -44,12 +44,12 @@ class DailyHours(NamedTuple):
 
 
 def read_hours(text: str, timezone: str) -> DailyHours:
-    """Parses `HH:MM-HH:MM`, whose end is exclusive. Raises ValueError(`why; what to do`)."""
-    found = re.fullmatch(f"{_TIME}-{_TIME}", text)
-    if found is None:
+    """Parses `HH:MM-HH:MM`, whose end is exclusive. Raises ValueError if the range is invalid."""
+    match = re.fullmatch(f"{_TIME}-{_TIME}", text)
+    if match is None:
         raise ValueError(f'{text[:32]!r} is not a time range; write it as "08:00-22:00"')
-    start = _read_minute(found[1]) % DAY_MINUTES
-    end = _read_minute(found[2])
+    start = _read_minute(match[1]) % DAY_MINUTES
+    end = _read_minute(match[2])
     if start == end:
         raise ValueError("the range starts and ends at the same time; leave `hours` out for the whole day")
     if end < start:

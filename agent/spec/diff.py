@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from agent.core.quantities import size_text
-from agent.spec.placement import Candidate, Plan, Shortfall, is_bound_to_node, plan
+from agent.spec.placement import NO_NODE, Candidate, Plan, Shortfall, is_bound_to_node, plan
 from agent.spec.resources import needs_text
 from agent.spec.selector import read_selector
 from agent.spec.spec_file import (
@@ -58,7 +58,7 @@ class Change(msgspec.Struct, frozen=True):
 
 
 class EntryChange(msgspec.Struct, frozen=True):
-    """One entry of a table; `what` is added, removed, changed or unchanged."""
+    """The change to one spec entry. `what` is `added`, `removed`, `changed` or `unchanged`."""
 
     table: str
     name: str
@@ -67,35 +67,37 @@ class EntryChange(msgspec.Struct, frozen=True):
 
 
 class NodeChange(msgspec.Struct, frozen=True):
-    """Effect on the daemons of one node, by name. `restarts`: running before and after, but as another program. `adopts`:
-    units and containers, if the node has them; `leaves`: those that keep running but are no longer managed."""
+    """The effect of a new spec on one node, as lists of daemon names."""
 
     node: int
     name: str
     starts: tuple[str, ...] = ()
     stops: tuple[str, ...] = ()
     restarts: tuple[str, ...] = ()
+    """Daemons that stay on the node, but need a new process."""
     adopts: tuple[str, ...] = ()
+    """Units and containers that the agent starts to manage, if they exist on the node."""
     leaves: tuple[str, ...] = ()
+    """Units and containers that keep running, but are no longer managed."""
 
 
 class SpecDiff(msgspec.Struct, frozen=True):
-    """All differences of a new spec: entries in the order of TABLES and of their names, nodes by name."""
+    """The differences between two specs. Entries are sorted by table and name, and nodes by name."""
 
     entries: tuple[EntryChange, ...]
     nodes: tuple[NodeChange, ...]
     shortfalls: tuple[Shortfall, ...]
-    """Shortfalls of the new spec, even if the old one had them too."""
+    """The daemons that too few nodes can run under the new spec, even if that was already so."""
     placed: Mapping[str, tuple[str, ...]]
-    """Daemon → names of its nodes, by the new spec."""
+    """The names of each daemon's nodes under the new spec."""
     held: Mapping[str, Mapping[str, str]]
-    """Daemon → node name → why it is held there for lack of resources, by the new spec."""
+    """The lack of resources that keeps a daemon from starting under the new spec, by daemon and node name."""
     stopped: Mapping[str, Mapping[str, str]]
-    """Daemon of the new spec → node name → the operator who stopped it there; it stays stopped."""
+    """The operator who stopped a daemon that will stay stopped, by daemon and node name."""
     counted: Mapping[str, tuple[str, int]]
-    """Daemon → the adopted unit or container and its count, if either is new."""
+    """(unit or container name, count) for each added or changed daemon that adopts a service and sets `count`."""
     needs: Mapping[str, Resources]
-    """Daemon of the new spec → its resources, if it has any."""
+    """The resources that daemons of the new spec reserve, by daemon name."""
     windows: tuple[Preview, ...] = ()
     """The next window of each `[[patch]]` of the new spec."""
 
@@ -104,18 +106,14 @@ class SpecDiff(msgspec.Struct, frozen=True):
         return any(entry.what != "unchanged" for entry in self.entries)
 
     def document(self) -> dict[str, Any]:
-        """Returns the JSON form: `{"added", "removed", "changed", "unchanged"}` with entries as `{"table", "name"}` (changed
-        ones with `keys`: `[{"key", "old", "new"}]`), `nodes`: `[{"node", "id", "starts", "stops", "restarts", …}]`,
-        `shortfalls`: `[{"daemon", "wanted", "placed", "reason"}]`, `placed`: daemon → node names, `held`: daemon → node name
-        → reason, `stopped`: daemon → node name → operator,
-        `windows`: `[{"name", "hosts", "next_at_ms", "reboot", "text"}]`."""
-        found: dict[str, Any] = {what: [] for what in ("added", "removed", "changed", "unchanged")}
+        """Returns the diff as the JSON object that `qd apply --json` prints."""
+        document: dict[str, Any] = {what: [] for what in ("added", "removed", "changed", "unchanged")}
         for entry in self.entries:
             row: dict[str, object] = {"table": entry.table, "name": entry.name}
             if entry.what == "changed":
                 row["keys"] = [{"key": c.key, "old": c.old, "new": c.new} for c in entry.changes]
-            found[entry.what].append(row)
-        found["nodes"] = [
+            document[entry.what].append(row)
+        document["nodes"] = [
             {
                 "node": change.name,
                 "id": format(change.node, "016x"),
@@ -127,59 +125,64 @@ class SpecDiff(msgspec.Struct, frozen=True):
             }
             for change in self.nodes
         ]
-        found["shortfalls"] = [
-            {"daemon": s.daemon, "wanted": s.wanted, "placed": s.placed, "reason": s.reason or None}
-            for s in self.shortfalls
+        document["shortfalls"] = [
+            {
+                "daemon": shortfall.daemon,
+                "wanted": shortfall.wanted,
+                "placed": shortfall.placed,
+                "reason": shortfall.reason or None,
+            }
+            for shortfall in self.shortfalls
         ]
-        found["placed"] = {name: list(nodes) for name, nodes in self.placed.items()}
-        found["held"] = {name: dict(nodes) for name, nodes in self.held.items()}
-        found["stopped"] = {name: dict(nodes) for name, nodes in self.stopped.items()}
-        found["windows"] = msgspec.to_builtins(list(self.windows))
-        return found
+        document["placed"] = {name: list(nodes) for name, nodes in self.placed.items()}
+        document["held"] = {name: dict(nodes) for name, nodes in self.held.items()}
+        document["stopped"] = {name: dict(nodes) for name, nodes in self.stopped.items()}
+        document["windows"] = msgspec.to_builtins(list(self.windows))
+        return document
 
     def lines(self) -> list[str]:
-        """Returns the text form: one line per entry, with its keys below, then the effect on each node, then shortfalls."""
+        """Returns the diff as text: the changed entries, the effect on each node, patch windows, and warnings."""
         lines = []
         for entry in self.entries:
-            if entry.what == "unchanged":
-                continue
-            mark = {"added": "+", "removed": "-", "changed": "~"}[entry.what]
-            where = ""
-            if entry.table == "daemon" and entry.what != "removed":
-                where = f" on {_listed(self.placed.get(entry.name, ()))}"
-                if entry.name in self.counted:
-                    where = ", where it exists"
-                if entry.what == "added" and entry.name in self.needs:
-                    where += f", needs {needs_text(self.needs[entry.name])}"
-            lines.append(f"{mark} {entry.table} {entry.name}{where}")
-            lines += _key_lines(entry)
-        same = sum(entry.what == "unchanged" for entry in self.entries)
-        if same:
-            lines.append(f"= {same} unchanged")
-        for node in self.nodes:
-            effects = [
-                f"{verb} {_listed(names)}"
-                for verb, names in (
-                    ("starts", node.starts),
-                    ("stops", node.stops),
-                    ("restarts", node.restarts),
-                    ("adopts, where they exist,", node.adopts),
-                    ("leaves unchanged", node.leaves),
-                )
-                if names
-            ]
-            lines.append(f"@ {node.name}: {'; '.join(effects)}")
+            if entry.what != "unchanged":
+                lines.append(self._entry_line(entry))
+                lines += _key_lines(entry)
+        unchanged_count = sum(entry.what == "unchanged" for entry in self.entries)
+        if unchanged_count:
+            lines.append(f"= {unchanged_count} unchanged")
+
+        lines += map(_node_line, self.nodes)
         lines += [f"@ {window.text}" for window in self.windows]
-        short = {shortfall.daemon for shortfall in self.shortfalls}
-        for name, nodes in self.held.items():
-            if name not in short:  # the shortfall names the reason already
-                lines += [f"! {name}: held back on {node}: {why}" for node, why in nodes.items()]
-        for name, nodes in self.stopped.items():
-            lines += [f"! {name}: stays stopped on {node}, by {by}" for node, by in nodes.items()]
-        for name, (what, count) in self.counted.items():
-            nodes_ = counted(count, "node")
-            lines.append(f"! {name}: {what} runs on {nodes_}, and is stopped on all other nodes that have it")
-        return lines + [f"! {shortfall}" for shortfall in self.shortfalls]
+        lines += self._warning_lines()
+        return lines
+
+    def _entry_line(self, entry: EntryChange) -> str:
+        sign = {"added": "+", "removed": "-", "changed": "~"}[entry.what]
+        line = f"{sign} {entry.table} {entry.name}"
+        if entry.table != "daemon" or entry.what == "removed":
+            return line
+        if entry.name in self.counted:
+            line += ", where it exists"
+        else:
+            line += f" on {_names_text(self.placed.get(entry.name, ()))}"
+        if entry.what == "added" and entry.name in self.needs:
+            line += f", needs {needs_text(self.needs[entry.name])}"
+        return line
+
+    def _warning_lines(self) -> Iterable[str]:
+        with_shortfall = {shortfall.daemon for shortfall in self.shortfalls}
+        for name, reasons in self.held.items():
+            if name not in with_shortfall:  # A shortfall's line already has the reason.
+                for node, reason in reasons.items():
+                    yield f"! {name}: held back on {node}: {reason}"
+        for name, operators in self.stopped.items():
+            for node, operator in operators.items():
+                yield f"! {name}: stays stopped on {node}, by {operator}"
+        for name, (service, count) in self.counted.items():
+            nodes = counted(count, "node")
+            yield f"! {name}: {service} runs on {nodes}, and is stopped on all other nodes that have it"
+        for shortfall in self.shortfalls:
+            yield f"! {shortfall}"
 
 
 def diff_specs(
@@ -188,53 +191,77 @@ def diff_specs(
     candidates: Iterable[Candidate] = (),
     stopped: Mapping[str, Mapping[int, str]] = {},
 ) -> SpecDiff:
-    """Compares two specs, and what these nodes start, stop and restart because of the change. `stopped`: daemon → node id →
-    the operator who stopped it there; the node may be out of view."""
+    """Compares two specs, and predicts which daemons each candidate node will start, stop and restart.
+
+    `stopped` has the operator who stopped a daemon, by daemon name and node id. It may include absent nodes.
+    """
     view = list(candidates)
-    names = {c.id: c.name for c in view}
-    before, after = plan(old, -1, view, stopped), plan(new, -1, view, stopped)
-    entries = tuple(change for table in TABLES for change in _entries(table, old, new))
-    restarted = {
-        entry.name
-        for entry in entries
-        if entry.table == "daemon"
-        and any(change.key.split(".", 1)[0] in RESTARTING_KEYS for change in entry.changes)
-    }
+    names = {node.id: node.name for node in view}
+    before = plan(old, NO_NODE, view, stopped)
+    after = plan(new, NO_NODE, view, stopped)
+
+    entries: list[EntryChange] = []
+    for table in TABLES:
+        entries += _entry_changes(table, old, new)
+    changed, restarted = _changed_daemons(entries)
     adopted = {daemon.name for daemon in (*old.daemon, *new.daemon) if daemon.adopts}
-    changed = {entry.name for entry in entries if entry.table == "daemon" and entry.what != "unchanged"}
+    # Nodes report whether they have a unit or container only once a spec names it, so a shortfall can't be predicted.
+    unpredictable = adopted & changed
+
     return SpecDiff(
-        entries,
-        tuple(_nodes(before, after, names, restarted, stopped, adopted)),
-        tuple(shortfall for shortfall in after.shortfalls if shortfall.daemon not in adopted & changed),
-        {name: tuple(sorted(names[node] for node in nodes)) for name, nodes in after.placed.items()},
-        {
-            name: dict(sorted((names[node], why) for node, why in nodes.items()))
-            for name, nodes in sorted(after.held.items())
+        entries=tuple(entries),
+        nodes=tuple(_node_changes(before, after, names, restarted, stopped, adopted)),
+        shortfalls=tuple(each for each in after.shortfalls if each.daemon not in unpredictable),
+        placed={name: tuple(sorted(names[node] for node in nodes)) for name, nodes in after.placed.items()},
+        held={
+            name: dict(sorted((names[node], reason) for node, reason in reasons.items()))
+            for name, reasons in sorted(after.held.items())
         },
-        dict(_still_stopped(new, view, stopped)),
-        {
-            daemon.name: (daemon.adopts[1], daemon.count)
-            for daemon in new.daemon
-            if daemon.adopts and daemon.count and daemon.name in changed
-        },
-        {daemon.name: daemon.resources for daemon in new.daemon if daemon.resources},
+        stopped=dict(_still_stopped(new, view, stopped)),
+        counted=_adoptions_with_count(new, changed),
+        needs={daemon.name: daemon.resources for daemon in new.daemon if daemon.resources},
     )
+
+
+def _changed_daemons(entries: Iterable[EntryChange]) -> tuple[set[str], set[str]]:
+    """Returns (changed, restarted): the names of all daemons that differ, and of the subset that needs a new process."""
+    changed = set()
+    restarted = set()
+    for entry in entries:
+        if entry.table != "daemon" or entry.what == "unchanged":
+            continue
+        changed.add(entry.name)
+        if any(change.key.partition(".")[0] in RESTARTING_KEYS for change in entry.changes):
+            restarted.add(entry.name)
+    return changed, restarted
+
+
+def _adoptions_with_count(spec: FleetSpec, changed: set[str]) -> dict[str, tuple[str, int]]:
+    adoptions = {}
+    for daemon in spec.daemon:
+        if daemon.adopts and daemon.count and daemon.name in changed:
+            _, service = daemon.adopts
+            adoptions[daemon.name] = (service, daemon.count)
+    return adoptions
 
 
 def changes_text(old: FleetSpec, new: FleetSpec) -> str:
     """Returns the names of the entries that differ, in one line: `changed web; added db, alert disk`."""
     named: dict[str, list[str]] = {"changed": [], "added": [], "removed": []}
     for table in TABLES:
-        for entry in _entries(table, old, new):
+        for entry in _entry_changes(table, old, new):
             if entry.what in named:
                 named[entry.what].append(entry.name if table == "daemon" else f"{table} {entry.name}")
-    phrases = [f"{what} {_listed(names)}" for what, names in named.items() if names]
+    phrases = [f"{what} {_names_text(names)}" for what, names in named.items() if names]
     return "; ".join(phrases) or "only comments or layout"
 
 
 def named_entries(spec: FleetSpec, table: str) -> dict[str, Entry]:
-    """Returns the entries of a table by name, in file order. An entry without `name` is named after its hosts or contacts,
-    with a number from the second such entry on: `tag.role=db`, `to dba`, `to dba (2)`."""
+    """Returns the entries of a table by name, in file order.
+
+    An entry without `name` is named after its hosts or contacts, and duplicates are numbered: `to dba`, `to dba
+    (2)`.
+    """
     counts: Counter[str] = Counter()
     named = {}
     for entry in getattr(spec, table):
@@ -254,7 +281,7 @@ def _entry_name(entry: Entry) -> str:
     return entry.name
 
 
-def _entries(table: str, old: FleetSpec, new: FleetSpec) -> Iterable[EntryChange]:
+def _entry_changes(table: str, old: FleetSpec, new: FleetSpec) -> Iterable[EntryChange]:
     before = named_entries(old, table)
     after = named_entries(new, table)
     moves = _moves(list(before), list(after)) if table == "host" else {}
@@ -266,18 +293,18 @@ def _entries(table: str, old: FleetSpec, new: FleetSpec) -> Iterable[EntryChange
             keys = tuple(Change(key, value, None) for key, value in _identifying_keys(before[name]))
             yield EntryChange(table, name, "removed", keys)
         elif name in moves:
-            yield EntryChange(table, name, "changed", (*_changes(before[name], after[name]), moves[name]))
+            yield EntryChange(table, name, "changed", (*_key_changes(before[name], after[name]), moves[name]))
         elif before[name] == after[name]:
             yield EntryChange(table, name, "unchanged")
         else:
-            yield EntryChange(table, name, "changed", tuple(_changes(before[name], after[name])))
+            yield EntryChange(table, name, "changed", tuple(_key_changes(before[name], after[name])))
 
 
 def _moves(before: list[str], after: list[str]) -> dict[str, Change]:
     """Returns the entries whose relative order has changed. Order matters for `[[host]]`, where the last entry wins."""
-    kept = set(before) & set(after)
-    old_order = [name for name in before if name in kept]
-    new_order = [name for name in after if name in kept]
+    common = set(before) & set(after)
+    old_order = [name for name in before if name in common]
+    new_order = [name for name in after if name in common]
     return {
         name: Change("position", before.index(name) + 1, after.index(name) + 1)
         for name, other in zip(old_order, new_order, strict=True)
@@ -290,18 +317,19 @@ def _identifying_keys(entry: Entry) -> list[tuple[str, object]]:
     if not isinstance(entry, HostSpec | RouteSpec | SilenceSpec):
         return []
     key_in_name = "to" if isinstance(entry, RouteSpec) else "on"
-    return [(key, value) for key, value in _flat(entry).items() if value and key != key_in_name]
+    return [(key, value) for key, value in _flatten(entry).items() if value and key != key_in_name]
 
 
-def _changes(old: Entry, new: Entry) -> Iterable[Change]:
-    before, after = _flat(old), _flat(new)
+def _key_changes(old: Entry, new: Entry) -> Iterable[Change]:
+    before = _flatten(old)
+    after = _flatten(new)
     for key in dict.fromkeys([*before, *after]):
         if before.get(key) != after.get(key):
             yield Change(key, before.get(key), after.get(key))
 
 
-def _flat(entry: Entry) -> dict[str, object]:
-    """Returns the values by key; inner tables become `health.tcp`, single variables `env.PORT`."""
+def _flatten(entry: Entry) -> dict[str, object]:
+    """Returns an entry's values by key, with dotted keys such as `health.tcp` for nested tables."""
     flat: dict[str, object] = {}
     for key, value in msgspec.to_builtins(entry).items():
         if isinstance(value, dict):
@@ -314,22 +342,25 @@ def _flat(entry: Entry) -> dict[str, object]:
 def _still_stopped(
     spec: FleetSpec, view: Iterable[Candidate], stopped: Mapping[str, Mapping[int, str]]
 ) -> Iterable[tuple[str, dict[str, str]]]:
-    """Yields daemons that stay stopped, each with its nodes. A node out of view is named by its id, and only if it keeps a
-    place that another node could fill."""
+    """Yields (daemon name, operator by node name) for each manually stopped daemon that will stay stopped.
+
+    An absent node is listed by its id, and only if it occupies a slot that another node could fill.
+    """
     by_id = {c.id: c for c in view}
     for daemon in spec.daemon:
-        selector, found = read_selector(daemon.on), {}
-        for node, by in stopped.get(daemon.name, {}).items():
-            there = by_id.get(node)
-            if there is None and not is_bound_to_node(daemon):
-                found[format(node, "016x")] = by
-            elif there is not None and selector.matches(there):
-                found[there.name] = by
-        if found:
-            yield daemon.name, dict(sorted(found.items()))
+        selector = read_selector(daemon.on)
+        operators = {}
+        for node, operator in stopped.get(daemon.name, {}).items():
+            candidate = by_id.get(node)
+            if candidate is None and not is_bound_to_node(daemon):
+                operators[format(node, "016x")] = operator
+            elif candidate is not None and selector.matches(candidate):
+                operators[candidate.name] = operator
+        if operators:
+            yield daemon.name, dict(sorted(operators.items()))
 
 
-def _nodes(
+def _node_changes(
     before: Plan,
     after: Plan,
     names: Mapping[int, str],
@@ -337,34 +368,48 @@ def _nodes(
     stopped: Mapping[str, Mapping[int, str]],
     adopted: set[str],
 ) -> Iterable[NodeChange]:
-    had, has = _by_node(before, stopped), _by_node(after, stopped)
-    for node in sorted(had.keys() | has.keys(), key=lambda node: (names[node], node)):
-        old, new = had.get(node, set()), has.get(node, set())
+    running_before = _running_by_node(before, stopped)
+    running_after = _running_by_node(after, stopped)
+    for node in sorted(running_before.keys() | running_after.keys(), key=lambda node: (names[node], node)):
+        old = running_before.get(node, set())
+        new = running_after.get(node, set())
         change = NodeChange(
             node,
             names[node],
-            tuple(sorted(new - old - adopted)),
-            tuple(sorted(old - new - adopted)),
-            tuple(sorted((old & new & restarted) - adopted)),
-            tuple(sorted((new - old) & adopted)),
-            tuple(sorted((old - new) & adopted)),
+            starts=tuple(sorted(new - old - adopted)),
+            stops=tuple(sorted(old - new - adopted)),
+            restarts=tuple(sorted((old & new & restarted) - adopted)),
+            adopts=tuple(sorted((new - old) & adopted)),
+            leaves=tuple(sorted((old - new) & adopted)),
         )
         if change.starts or change.stops or change.restarts or change.adopts or change.leaves:
             yield change
 
 
-def _by_node(of: Plan, stopped: Mapping[str, Mapping[int, str]]) -> dict[int, set[str]]:
-    """Returns the running daemons of each node; stopped ones are left out, although they keep their place."""
-    found: dict[int, set[str]] = {}
-    for name, nodes in of.placed.items():
+def _running_by_node(placement: Plan, stopped: Mapping[str, Mapping[int, str]]) -> dict[int, set[str]]:
+    """Returns the daemons that a plan places on each node, excluding daemons that an operator has stopped there."""
+    daemons: dict[int, set[str]] = {}
+    for name, nodes in placement.placed.items():
         for node in nodes:
             if node not in stopped.get(name, ()):
-                found.setdefault(node, set()).add(name)
-    return found
+                daemons.setdefault(node, set()).add(name)
+    return daemons
 
 
-def _listed(names: Iterable[str], most: int = 6) -> str:
-    return some_names(names, most) or "no node"
+def _names_text(names: Iterable[str], limit: int = 6) -> str:
+    return some_names(names, limit) or "no node"
+
+
+def _node_line(node: NodeChange) -> str:
+    daemons_by_verb = {
+        "starts": node.starts,
+        "stops": node.stops,
+        "restarts": node.restarts,
+        "adopts, where they exist,": node.adopts,
+        "leaves unchanged": node.leaves,
+    }
+    effects = [f"{verb} {_names_text(names)}" for verb, names in daemons_by_verb.items() if names]
+    return f"@ {node.name}: {'; '.join(effects)}"
 
 
 def _key_lines(entry: EntryChange) -> Iterable[str]:
@@ -372,34 +417,35 @@ def _key_lines(entry: EntryChange) -> Iterable[str]:
         if entry.what == "changed":
             text = _change_text(change)
         else:
-            text = _shown(change.key, change.new if entry.what == "added" else change.old)
+            text = _value_text(change.key, change.new if entry.what == "added" else change.old)
         yield f"    {change.key}: {text}"
 
 
 def _change_text(change: Change) -> str:
     """Returns `old → new`. Long values are cut around the part that differs, which stays whole."""
-    old, new = _shown(change.key, change.old), _shown(change.key, change.new)
+    old = _value_text(change.key, change.old)
+    new = _value_text(change.key, change.new)
     if max(len(old), len(new)) <= VALUE_CHARS:
         return f"{old} → {new}"
     if change.old is None or change.new is None:
         return " → ".join(
             text if len(text) <= VALUE_CHARS else text[: VALUE_CHARS - 1] + "…" for text in (old, new)
         )
-    same_start = _same_start(old, new)
-    same_end = _same_start(old[same_start:][::-1], new[same_start:][::-1])
-    start, end = max(0, same_start - CONTEXT_CHARS), max(0, same_end - CONTEXT_CHARS)
-    return " → ".join(
-        "…" * bool(start) + text[start : len(text) - end] + "…" * bool(end) for text in (old, new)
-    )
+    prefix_length = _common_prefix_length(old, new)
+    suffix_length = _common_prefix_length(old[prefix_length:][::-1], new[prefix_length:][::-1])
+    cut_start = max(0, prefix_length - CONTEXT_CHARS)
+    cut_end = max(0, suffix_length - CONTEXT_CHARS)
+    lead = "…" if cut_start else ""
+    trail = "…" if cut_end else ""
+    return " → ".join(lead + text[cut_start : len(text) - cut_end] + trail for text in (old, new))
 
 
-def _same_start(one: str, other: str) -> int:
-    """Returns the number of characters with which both texts begin."""
-    pairs = enumerate(zip(one, other, strict=False))
-    return next((at for at, (mine, theirs) in pairs if mine != theirs), min(len(one), len(other)))
+def _common_prefix_length(first: str, second: str) -> int:
+    length = min(len(first), len(second))
+    return next((index for index in range(length) if first[index] != second[index]), length)
 
 
-def _shown(key: str, value: Any) -> str:
+def _value_text(key: str, value: Any) -> str:
     if value is None:
         return "none"
     if key == "resources.memory":

@@ -8,23 +8,24 @@ from agent.core.lists.daemons import ListedDaemon
 from agent.spec.spec_file import DaemonSpec
 
 UNCHECKED_MS = 2_000
-"""Time after which a new copy counts as healthy if nothing says whether it is: a server needs a moment to listen."""
+"""Time after which a new instance without a health check counts as healthy. A server needs a moment to listen."""
 
 
 def with_needed(names: Iterable[str], specs: Mapping[str, DaemonSpec]) -> set[str]:
-    """Returns these daemons with all that they name in `after`, directly or not."""
-    found, left = set(), list(names)
-    while left:
-        if (name := left.pop()) in specs and name not in found:
-            found.add(name)
-            left += specs[name].after
-    return found
+    """Returns the given daemons and their transitive `after` dependencies."""
+    visited = set()
+    pending = list(names)
+    while pending:
+        name = pending.pop()
+        if name in specs and name not in visited:
+            visited.add(name)
+            pending += specs[name].after
+    return visited
 
 
 def has_taken_over(spec: DaemonSpec, copy: ListedDaemon, *, same_machine: bool) -> bool:
-    """Returns True if the old copy of a daemon need not wait for this new one any longer.
-
-    A copy that crashes on the machine of the old one may need its port or its files, so there both can't run."""
+    """Returns True if a daemon's old instance may stop, given the state of its replacement `copy`."""
+    # A replacement that crashes on the same machine may need the old instance's port or files.
     if same_machine and (copy.restarts or copy.state in ("backing_off", "crash_looping")):
         return True
     if (copy.state, copy.intent) != ("running", "run"):
@@ -35,6 +36,8 @@ def has_taken_over(spec: DaemonSpec, copy: ListedDaemon, *, same_machine: bool) 
 
 
 def last_stop_ms(spec: DaemonSpec, began_ms: int, deadline_ms: int) -> int:
-    """Returns the time at which the old copy is stopped in any case, so that it has its grace period before the deadline of
-    the drain, or half of the drain's time."""
+    """Returns the time at which a drained node stops a daemon even without a healthy replacement.
+
+    This is the daemon's grace period before the drain's deadline, but no earlier than halfway through the drain.
+    """
     return deadline_ms - min(round(spec.grace_s * 1000), (deadline_ms - began_ms) // 2)

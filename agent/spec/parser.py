@@ -1,11 +1,12 @@
-"""Parser of spec files: returns a checked `FleetSpec`, or raises an error of one line with the line, table, entry and key.
+"""Parses and validates spec files. An error is one line that names the line number, table, entry and key.
 
-A parsed spec can be applied: names are unique, selectors parse, `after` has no cycle, and signals exist on this host. Short
-forms are normalised: the `tcp` of a health check is HOST:PORT, and `resources.memory` a number of bytes.
+In a parsed spec, names are unique, selectors are valid, `after` has no cycle, and signals exist on this host. Short
+forms are normalised: `health.tcp` becomes HOST:PORT, and `resources.memory` a number of bytes.
 """
 
 from __future__ import annotations
 
+import math
 import re
 import signal
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -47,7 +48,7 @@ from discovery.wording import with_advice
 
 SPEC_MAX_BYTES = 256 * 1024
 ENTRIES_MAX = 1_000
-"""Maximum of daemons, and of entries in each other table."""
+"""Maximum number of entries in a table."""
 LOWER_ENTRY_LIMITS = {"route": 100, "silence": 100}
 """Limits of the tables whose entries are all evaluated for each alert."""
 ENV_MAX = 256
@@ -65,12 +66,12 @@ TABLES: Mapping[str, type[msgspec.Struct]] = {
     "route": RouteSpec,
     "silence": SilenceSpec,
 }
-_INNER: Mapping[type[msgspec.Struct], Mapping[str, type[msgspec.Struct]]] = {
+_NESTED_TABLES: Mapping[type[msgspec.Struct], Mapping[str, type[msgspec.Struct]]] = {
     DaemonSpec: {"health": HealthCheck, "control": ControlHooks, "resources": Resources},
     CheckSpec: {"pause": Pause},
 }
 PROGRAM_KEYS = ("command", "entry_point", "unit", "container")
-"""Keys of which a daemon has exactly one: they say what runs."""
+"""The keys that define what a daemon runs. Each daemon must have exactly one."""
 ADOPTED_KEYS = frozenset({"name", "unit", "container", "on", "count", "all", "after", "health"})
 """Keys that are allowed for a unit or container."""
 _UNIT = re.compile(r"[A-Za-z0-9:_.\\@-]{1,247}\.service")
@@ -79,7 +80,7 @@ _CONTAINER = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
 _T = TypeVar("_T", bound=msgspec.Struct)
 
 
-class _WrongKey(LocalError):
+class _InvalidKey(LocalError):
     """An error in one key of an entry."""
 
     def __init__(self, text: str, key: str) -> None:
@@ -88,32 +89,33 @@ class _WrongKey(LocalError):
 
 
 def read_spec(text: str, *, in_force: bool = False) -> FleetSpec:
-    """Parses a spec; raises LocalError(`what: why; what to do`) for the first error.
+    """Parses a spec. Raises LocalError for the first error.
 
-    `in_force`: the mesh uses this spec already. Rules that version 0.1.0 did not have are skipped then: refusing the spec
-    would stop running daemons."""
+    Set `in_force` for a spec that the mesh has already accepted. Validation rules added after version 0.1.0 are then
+    skipped, because rejecting the spec would stop running daemons.
+    """
     try:
         size = len(text.encode())
     except UnicodeEncodeError as error:
         raise LocalError("spec: it contains an incomplete character; save it as UTF-8") from error
     if size > SPEC_MAX_BYTES:
         raise LocalError(f"spec: {size} bytes; at most {SPEC_MAX_BYTES} are allowed")
-    tables = _tables(text)
+    tables = _parse_tables(text)
     daemons = []
-    for number, daemon in enumerate(_entries("daemon", DaemonSpec, tables, text), 1):
-        with _located(text, "daemon", number):
+    for number, daemon in enumerate(_parse_entries("daemon", DaemonSpec, tables, text), 1):
+        with _add_line_number(text, "daemon", number):
             daemons.append(_check_daemon(daemon))
-    _check_order(daemons, text)
-    chains = _entries("chain", ChainSpec, tables, text, _check_chain)
-    alerts = _entries("alert", AlertSpec, tables, text)
+    _check_dependencies(daemons, text)
+    chains = _parse_entries("chain", ChainSpec, tables, text, _check_chain)
+    alerts = _parse_entries("alert", AlertSpec, tables, text)
     for number, alert in enumerate(alerts, 1):
-        with _located(text, "alert", number):
+        with _add_line_number(text, "alert", number):
             check_alert(alert, when=not in_force)
             check_complete(alert)
-    artifacts = _entries("artifact", ArtifactSpec, tables, text)
-    checks = _entries("check", CheckSpec, tables, text, _check_check)
+    artifacts = _parse_entries("artifact", ArtifactSpec, tables, text)
+    checks = _parse_entries("check", CheckSpec, tables, text, _check_check_entry)
     _check_tokens(checks, text)
-    patches = _entries("patch", PatchSpec, tables, text, _check_patch)
+    patches = _parse_entries("patch", PatchSpec, tables, text, _check_patch)
     spec = FleetSpec(
         daemon=daemons,
         chain=chains,
@@ -121,9 +123,9 @@ def read_spec(text: str, *, in_force: bool = False) -> FleetSpec:
         alert=alerts,
         check=checks,
         patch=patches,
-        host=_entries("host", HostSpec, tables, text, _check_host),
-        route=_entries("route", RouteSpec, tables, text, partial(_check_route, alerts)),
-        silence=_entries("silence", SilenceSpec, tables, text, _check_silence),
+        host=_parse_entries("host", HostSpec, tables, text, _check_host),
+        route=_parse_entries("route", RouteSpec, tables, text, partial(_check_route, alerts)),
+        silence=_parse_entries("silence", SilenceSpec, tables, text, _check_silence),
     )
     if not in_force:
         if not tables:
@@ -135,7 +137,7 @@ def read_spec(text: str, *, in_force: bool = False) -> FleetSpec:
 
 
 def _check_newer_rules(spec: FleetSpec, text: str) -> None:
-    """Checks rules that version 0.1.0 did not have; what they forbid never worked."""
+    """Applies the validation rules added after version 0.1.0. They reject only settings that never worked."""
     for number, daemon in enumerate(spec.daemon, 1):
         if daemon.cwd is not None and not daemon.cwd.startswith("/"):
             message = (
@@ -150,31 +152,33 @@ def _check_newer_rules(spec: FleetSpec, text: str) -> None:
 
 
 @contextmanager
-def _located(text: str, table: str, number: int) -> Iterator[None]:
+def _add_line_number(text: str, table: str, number: int) -> Iterator[None]:
     """Adds the line number to an error in one entry."""
     try:
         yield
     except LocalError as error:
-        key = error.key.partition(".")[0] if isinstance(error, _WrongKey) else ""
+        key = error.key.partition(".")[0] if isinstance(error, _InvalidKey) else ""
         raise LocalError(with_line(str(error), text, table, number, key)) from error
 
 
-def read_resources(given: Any) -> Resources | None:
-    """Parses the resources that a daemon class declares, by the rules for `resources` in a spec; returns None if it declares
-    none. Raises LocalError(`requirements: why; what to do`) if they are invalid."""
-    if given is None or given == {}:
+def read_resources(declared: Any) -> Resources | None:
+    """Parses the resources that a daemon class declares, like `resources` in a spec.
+
+    Returns None if the class declares none. Raises LocalError if they are invalid.
+    """
+    if declared is None or declared == {}:
         return None
-    if not isinstance(given, dict):
+    if not isinstance(declared, dict):
         raise LocalError('requirements: not a dictionary; return {"cpu": 0.5, "memory": "512M"}, or {}')
-    found = _convert({str(key): value for key, value in given.items()}, Resources, "requirements")
-    return None if found == Resources() else found
+    resources = _convert({str(key): value for key, value in declared.items()}, Resources, "requirements")
+    return None if resources == Resources() else resources
 
 
-def _tables(text: str) -> dict[str, Any]:
+def _parse_tables(text: str) -> dict[str, Any]:
     tables = _lower_keys(parse_toml(text), TABLES, "spec")
     for name, entries in tables.items():
         is_table_list = isinstance(entries, list) and all(isinstance(entry, dict) for entry in entries)
-        with _located(text, name, 1):
+        with _add_line_number(text, name, 1):
             if name not in TABLES:
                 from agent.spec.key_hints import table_hint  # late: only for errors
 
@@ -190,237 +194,274 @@ def _tables(text: str) -> dict[str, Any]:
     return tables
 
 
-def _entries(
+def _parse_entries(
     table: str,
-    form: type[_T],
+    struct: type[_T],
     tables: Mapping[str, Any],
     text: str,
     check: Callable[[_T, str], None] | None = None,
 ) -> list[_T]:
     """Parses the entries of one table, and checks that their names are unique."""
-    found: dict[str | int, _T] = {}
-    is_named = "name" in form.__struct_fields__
-    for number, written in enumerate(tables.get(table, ()), 1):
-        with _located(text, table, number):
-            entry = _lower_keys(written, form.__struct_encode_fields__, f"{table} number {number}")
+    entries: dict[str | int, _T] = {}
+    is_named = "name" in struct.__struct_fields__
+    for number, raw_entry in enumerate(tables.get(table, ()), 1):
+        with _add_line_number(text, table, number):
+            entry = _lower_keys(raw_entry, struct.__struct_encode_fields__, f"{table} number {number}")
             name = entry.get("name") if is_named else number
-            what = (
-                f"{table} {printable(name)}" if isinstance(name, str) and name else f"{table} number {number}"
-            )
+            label = f"{table} number {number}"
+            if isinstance(name, str) and name:
+                label = f"{table} {printable(name)}"
             if name is None:
-                raise LocalError(f"{what}: no `name`; add one")
-            parsed = _convert(entry, form, what)
-            if found.setdefault(name, parsed) is not parsed:
-                raise _WrongKey(f"{what}: `name` appears twice; rename one of them", "name")
+                raise LocalError(f"{label}: no `name`; add one")
+            parsed = _convert(entry, struct, label)
+            if name in entries:
+                raise _InvalidKey(f"{label}: `name` appears twice; rename one of them", "name")
+            entries[name] = parsed
             if check is not None:
-                check(parsed, what)
-    return list(found.values())
+                check(parsed, label)
+    return list(entries.values())
 
 
-def _lower_keys(entry: Mapping[str, Any], legal: Collection[str], what: str) -> dict[str, Any]:
+def _lower_keys(entry: Mapping[str, Any], valid_keys: Collection[str], label: str) -> dict[str, Any]:
     """Returns the entry with its known keys in lower case: some editors and most phones begin a line with a capital."""
-    found: dict[str, Any] = {}
+    normalized: dict[str, Any] = {}
     for key, value in entry.items():
-        name = key.lower() if key.lower() in legal else key
-        if name in found:
-            raise LocalError(f"{what}: `{name}` appears twice, in upper and lower case; keep one of them")
-        found[name] = value
-    return found
+        name = key.lower() if key.lower() in valid_keys else key
+        if name in normalized:
+            raise LocalError(f"{label}: `{name}` appears twice, in upper and lower case; keep one of them")
+        normalized[name] = value
+    return normalized
 
 
-def _convert(entry: dict[str, Any], form: type[_T], what: str) -> _T:
-    _check_keys(entry, form, what, "")
-    for key, inner in _INNER.get(form, {}).items():
+def _convert(entry: dict[str, Any], struct: type[_T], label: str) -> _T:
+    """Converts a TOML table to a struct, expanding short forms. `label` identifies the entry in error messages."""
+    _check_keys(entry, struct, label, "")
+    for key, inner in _NESTED_TABLES.get(struct, {}).items():
         if isinstance(entry.get(key), dict):
-            entry = {**entry, key: _lower_keys(entry[key], inner.__struct_encode_fields__, what)}
-            _check_keys(entry[key], inner, what, f"{key}.")
-    if isinstance(health := entry.get("health"), dict) and type(health.get("tcp")) is int:
+            entry = {**entry, key: _lower_keys(entry[key], inner.__struct_encode_fields__, label)}
+            _check_keys(entry[key], inner, label, f"{key}.")
+
+    health = entry.get("health")
+    if isinstance(health, dict) and type(health.get("tcp")) is int:
         entry = {**entry, "health": {**health, "tcp": str(health["tcp"])}}
-    if form is DaemonSpec and isinstance(needs := entry.get("resources"), dict):
-        entry = {**entry, "resources": _parse_memory(needs, what, "resources.")}
-    if form is Resources:
-        entry = _parse_memory(entry, what, "")
+    resources = entry.get("resources")
+    if struct is DaemonSpec and isinstance(resources, dict):
+        entry = {**entry, "resources": _parse_memory(resources, label, "resources.")}
+    if struct is Resources:
+        entry = _parse_memory(entry, label, "")
     try:
-        return msgspec.convert(entry, form)
+        return msgspec.convert(entry, struct)
     except msgspec.ValidationError as error:
         from agent.spec.value_errors import error_key, error_text  # late: only for errors
 
-        raise _WrongKey(f"{what}: {error_text(error, form)}", error_key(error)) from error
+        raise _InvalidKey(f"{label}: {error_text(error, struct)}", error_key(error)) from error
 
 
-def _parse_memory(needs: dict[str, object], what: str, prefix: str) -> dict[str, object]:
-    """Returns the needs with `memory` in bytes."""
-    if isinstance(memory := needs.get("memory"), str):
-        return {**needs, "memory": _checked(what, f"{prefix}memory", lambda: parse_size(memory))}
-    return needs
+def _parse_memory(resources: dict[str, object], label: str, prefix: str) -> dict[str, object]:
+    """Returns a `resources` table with a `memory` such as `"512M"` converted to bytes."""
+    memory = resources.get("memory")
+    if isinstance(memory, str):
+        return {**resources, "memory": _validate_key(label, f"{prefix}memory", lambda: parse_size(memory))}
+    return resources
 
 
-def _check_keys(entry: Mapping[str, Any], form: type[msgspec.Struct], what: str, prefix: str) -> None:
-    legal = form.__struct_encode_fields__
+def _check_keys(entry: Mapping[str, Any], struct: type[msgspec.Struct], label: str, prefix: str) -> None:
+    valid_keys = struct.__struct_encode_fields__
     for key in entry:
-        if key not in legal:
+        if key not in valid_keys:
             from agent.spec.key_hints import key_hint  # late: only for errors
 
-            hint = key_hint(key, form, prefix, TABLES)
-            raise _WrongKey(f"{what}: unknown key `{prefix}{printable(key)}`; {hint}", prefix[:-1] or key)
+            hint = key_hint(key, struct, prefix, TABLES)
+            raise _InvalidKey(f"{label}: unknown key `{prefix}{printable(key)}`; {hint}", prefix[:-1] or key)
 
 
 def _check_daemon(daemon: DaemonSpec) -> DaemonSpec:
-    what = f"daemon {daemon.name}"
-    given = [f"`{key}`" for key in PROGRAM_KEYS if getattr(daemon, key) not in (None, [])]
-    if len(given) != 1:
-        message = f"{', '.join(given[:-1])} and {given[-1]}" if given else "nothing to run"
-        raise LocalError(
-            f"{what}: {message}; specify exactly one of command, entry_point, unit and container"
-        )
+    """Validates a daemon, and returns it in normalised form. Raises LocalError."""
+    label = f"daemon {daemon.name}"
+    _check_single_program(label, daemon)
     if daemon.adopts is not None:
-        daemon = _check_adopted(what, daemon)
+        daemon = _check_adopted(label, daemon)
     if daemon.count is not None and daemon.all:
-        raise LocalError(f"{what}: both `count` and `all`; keep one of them")
-    _check_programs(what, daemon)
-    _checked(what, "on", lambda: read_selector(daemon.on))
+        raise LocalError(f"{label}: both `count` and `all`; keep one of them")
+
+    _check_programs(label, daemon)
+    _validate_key(label, "on", lambda: read_selector(daemon.on))
+    _check_text_settings(label, daemon)
+    _check_variables(label, daemon)
+    _check_signal(label, "stop_signal", daemon.stop_signal)
+    _check_hooks(label, daemon.control)
+    for key, number in _float_settings(daemon):
+        if math.isnan(number):
+            raise LocalError(f"{label}: `{key}`: not a number; specify seconds")
+    if daemon.resources == Resources():
+        raise LocalError(f"{label}: `resources`: neither `cpu` nor `memory`; specify one, or leave it out")
+
+    if daemon.health is None:
+        return daemon
+    return msgspec.structs.replace(daemon, health=_check_health(label, daemon.health))
+
+
+def _check_single_program(label: str, daemon: DaemonSpec) -> None:
+    keys = [f"`{key}`" for key in PROGRAM_KEYS if getattr(daemon, key) not in (None, [])]
+    if len(keys) != 1:
+        message = f"{', '.join(keys[:-1])} and {keys[-1]}" if keys else "nothing to run"
+        raise LocalError(
+            f"{label}: {message}; specify exactly one of command, entry_point, unit and container"
+        )
+
+
+def _check_text_settings(label: str, daemon: DaemonSpec) -> None:
     for key in ("entry_point", "cwd", "user"):
         value = getattr(daemon, key)
         if value is not None and (not value or "\0" in value or len(value) > 4096):
             raise LocalError(
-                f"{what}: `{key}`: empty, too long, or contains a NUL; leave it out or correct it"
+                f"{label}: `{key}`: empty, too long, or contains a NUL; leave it out or correct it"
             )
-    _check_variables(what, daemon)
-    _check_signal(what, "stop_signal", daemon.stop_signal)
+
+
+def _check_hooks(label: str, hooks: ControlHooks) -> None:
     for key in ControlHooks.__struct_fields__:
-        hook = getattr(daemon.control, key)
+        hook = getattr(hooks, key)
         if isinstance(hook, str):
-            _check_signal(what, f"control.{key}", hook)
+            _check_signal(label, f"control.{key}", hook)
         elif hook == []:
-            raise LocalError(f"{what}: `control.{key}`: empty command; leave it out")
-    for key, number in _float_settings(daemon):
-        if number != number:
-            raise LocalError(f"{what}: `{key}`: not a number; specify seconds")
-    if daemon.resources == Resources():
-        raise LocalError(f"{what}: `resources`: neither `cpu` nor `memory`; specify one, or leave it out")
-    if daemon.health is None:
-        return daemon
-    return msgspec.structs.replace(daemon, health=_check_health(what, daemon.health))
+            raise LocalError(f"{label}: `control.{key}`: empty command; leave it out")
 
 
-def _check_variables(what: str, daemon: DaemonSpec) -> None:
+def _check_variables(label: str, daemon: DaemonSpec) -> None:
     for key, variables in (("env", daemon.env), ("secrets", daemon.secrets)):
         if len(variables) > ENV_MAX:
-            raise LocalError(f"{what}: `{key}`: {len(variables)} variables; {ENV_MAX} at most")
+            raise LocalError(f"{label}: `{key}`: {len(variables)} variables; {ENV_MAX} at most")
         for variable in variables:
             if not variable or "=" in variable or "\0" in variable:
                 raise LocalError(
-                    f"{what}: `{key}`: {printable(variable)!r} is not a valid variable name; correct it"
+                    f"{label}: `{key}`: {printable(variable)!r} is not a valid variable name; correct it"
                 )
-    for variable in sorted(daemon.env.keys() & daemon.secrets.keys()):
-        raise LocalError(f"{what}: `secrets`: {printable(variable)} is also in `env`; keep one of them")
+    duplicates = daemon.env.keys() & daemon.secrets.keys()
+    if duplicates:
+        variable = min(duplicates)
+        raise LocalError(f"{label}: `secrets`: {printable(variable)} is also in `env`; keep one of them")
 
 
-def _check_adopted(what: str, daemon: DaemonSpec) -> DaemonSpec:
-    """Checks a unit or container; returns the daemon with its full name, and with `all` if it has no count. Keys about how
-    to run the service are refused: its own manager has them."""
-    kind, whose = ("unit", "systemd") if daemon.unit is not None else ("container", "its engine")
+def _check_adopted(label: str, daemon: DaemonSpec) -> DaemonSpec:
+    """Validates a daemon that adopts a unit or container, rejecting settings that belong to systemd or the engine.
+
+    Returns the daemon with the unit's full name, and with `all` set unless it has a `count`.
+    """
+    kind = "unit" if daemon.unit is not None else "container"
+    manager = "systemd" if kind == "unit" else "its engine"
     for field in msgspec.structs.fields(daemon):
         default = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
         if field.name not in ADOPTED_KEYS and getattr(daemon, field.name) != default:
-            raise LocalError(f"{what}: `{field.name}`: {whose} manages this for a {kind}; leave it out")
+            raise LocalError(f"{label}: `{field.name}`: {manager} manages this for a {kind}; leave it out")
+
     if daemon.unit is not None:
-        name = unit_name(daemon.unit)
-        if not _UNIT.fullmatch(name) or name.endswith("@.service") or _OTHER_UNIT.search(daemon.unit):
-            why = (
-                "not a systemd service; write it as nginx.service, an instance as postgresql@15-main.service"
-            )
-            if daemon.unit.endswith((".timer", ".socket", ".path")):
-                service = f"{printable(daemon.unit.rpartition('.')[0])}.service"
-                why = f"not a systemd service; name the service that it starts, usually {service}"
-            raise LocalError(f"{what}: `unit`: {printable(daemon.unit)!r} is {why}")
-        if is_protected([name]):
-            raise LocalError(
-                f"{what}: `unit`: {name} stops the host or opens a shell, so it can't be managed; remove it"
-            )
-        daemon = msgspec.structs.replace(daemon, unit=name)
+        daemon = msgspec.structs.replace(daemon, unit=_check_unit(label, daemon.unit))
     elif not _CONTAINER.fullmatch(daemon.container or ""):
-        message = printable(daemon.container or "")
+        name = printable(daemon.container or "")
         raise LocalError(
-            f"{what}: `container`: {message!r} is not a container name; `qd services --all` shows them"
+            f"{label}: `container`: {name!r} is not a container name; `qd services --all` shows them"
         )
     return daemon if daemon.count is not None else msgspec.structs.replace(daemon, all=True)
 
 
-def _check_programs(what: str, daemon: DaemonSpec) -> None:
-    """Checks that no command begins with an empty word. Other arguments may be empty."""
+def _check_unit(label: str, unit: str) -> str:
+    """Returns a unit's full name. Raises LocalError unless the unit is a service that the agent may manage."""
+    name = unit_name(unit)
+    is_template = name.endswith("@.service")
+    if not _UNIT.fullmatch(name) or is_template or _OTHER_UNIT.search(unit):
+        advice = "write it as nginx.service, an instance as postgresql@15-main.service"
+        if unit.endswith((".timer", ".socket", ".path")):
+            service = f"{printable(unit.rpartition('.')[0])}.service"
+            advice = f"name the service that it starts, usually {service}"
+        raise LocalError(f"{label}: `unit`: {printable(unit)!r} is not a systemd service; {advice}")
+    if is_protected([name]):
+        raise LocalError(
+            f"{label}: `unit`: {name} stops the host or opens a shell, so it can't be managed; remove it"
+        )
+    return name
+
+
+def _check_programs(label: str, daemon: DaemonSpec) -> None:
+    """Raises LocalError if any of a daemon's commands has an empty program name. Arguments may be empty."""
     commands = {"command": daemon.command, "health.exec": daemon.health.exec if daemon.health else None}
     commands |= {f"control.{key}": getattr(daemon.control, key) for key in ControlHooks.__struct_fields__}
-    for key, words in commands.items():
-        if isinstance(words, list) and words and not words[0]:
-            raise LocalError(f"{what}: `{key}`: its first item is empty; it has to be the program")
+    for key, argv in commands.items():
+        if isinstance(argv, list) and argv and not argv[0]:
+            raise LocalError(f"{label}: `{key}`: its first item is empty; it has to be the program")
 
 
-def _check_chain(chain: ChainSpec, what: str) -> None:
+def _check_chain(chain: ChainSpec, label: str) -> None:
     if chain.name in RESERVED:
-        raise _WrongKey(f"{what}: the name is reserved; choose another", "name")
-    _checked(what, "keep_bytes", lambda: parse_keep_bytes(chain.keep_bytes))
-    if (age := chain.keep_for) is not None:
-        _checked(what, "keep_for", lambda: parse_keep_ms(age))
+        raise _InvalidKey(f"{label}: the name is reserved; choose another", "name")
+    _validate_key(label, "keep_bytes", lambda: parse_keep_bytes(chain.keep_bytes))
+    age = chain.keep_for
+    if age is not None:
+        _validate_key(label, "keep_for", lambda: parse_keep_ms(age))
 
 
-def _check_patch(entry: PatchSpec, what: str) -> None:
+def _check_patch(entry: PatchSpec, label: str) -> None:
     from agent.spec.patch_entries import key_checks  # late: few specs have one
 
     for key, check in key_checks(entry):
-        _checked(what, key, check)
+        _validate_key(label, key, check)
 
 
-def _check_check(check: CheckSpec, what: str) -> None:
+def _check_check_entry(check: CheckSpec, label: str) -> None:
     from agent.spec.check_rules import check_rules  # late: most specs have no check
 
     for key, rule in check_rules(check):
-        _checked(what, key, rule)
+        _validate_key(label, key, rule)
 
 
-def _check_host(entry: HostSpec, what: str) -> None:
+def _check_host(entry: HostSpec, label: str) -> None:
     from agent.spec.host_rules import key_checks  # late: few specs have one
 
     for key, check in key_checks(entry):
-        _checked(what, key, check)
+        _validate_key(label, key, check)
 
 
-def _check_route(alerts: list[AlertSpec], route: RouteSpec, what: str) -> None:
+def _check_route(alerts: list[AlertSpec], route: RouteSpec, label: str) -> None:
     from agent.spec.route_rules import key_checks  # late: few specs have one
 
     for key, check in key_checks(route, alerts):
-        _checked(what, key, check)
+        _validate_key(label, key, check)
 
 
-def _check_silence(entry: SilenceSpec, what: str) -> None:
+def _check_silence(entry: SilenceSpec, label: str) -> None:
     from agent.spec.silence_rules import key_checks  # late: few specs have one
 
     for key, check in key_checks(entry):
-        _checked(what, key, check)
+        _validate_key(label, key, check)
 
 
 def _check_tokens(checks: Iterable[CheckSpec], text: str) -> None:
     owners: dict[str, str] = {}
     for number, check in enumerate(checks, 1):
-        if check.token and (owner := owners.setdefault(check.token, check.name)) != check.name:
+        if not check.token:
+            continue
+        owner = owners.setdefault(check.token, check.name)
+        if owner != check.name:
             where = f"line {line_of(text, 'check', number, 'token')}: check {check.name}"
             raise LocalError(
                 f"{where}: `token`: check {owner} also uses it; use a separate secret for each check"
             )
 
 
-def _check_health(what: str, health: HealthCheck) -> HealthCheck:
+def _check_health(label: str, health: HealthCheck) -> HealthCheck:
     kinds = [key for key in ("exec", "tcp", "http") if getattr(health, key) is not None]
     if len(kinds) != 1:
         message = " and ".join(f"`{kind}`" for kind in kinds) if kinds else "none of `exec`, `tcp` and `http`"
-        raise LocalError(f"{what}: `health`: {message}; specify exactly one of exec, tcp and http")
+        raise LocalError(f"{label}: `health`: {message}; specify exactly one of exec, tcp and http")
     if health.tcp is not None:
         tcp = health.tcp
-        addr = _checked(what, "health.tcp", lambda: host_port(f"{LOOPBACK}:{tcp}" if tcp.isdigit() else tcp))
+        addr = _validate_key(
+            label, "health.tcp", lambda: host_port(f"{LOOPBACK}:{tcp}" if tcp.isdigit() else tcp)
+        )
         return msgspec.structs.replace(health, tcp=addr_text(addr))
     if health.http is not None:
         url = health.http
-        _checked(what, "health.http", lambda: _check_url(url))
+        _validate_key(label, "health.http", lambda: _check_url(url))
     return health
 
 
@@ -437,24 +478,24 @@ def _check_url(url: str) -> None:
         raise ValueError("not a port; use 1 to 65535")
 
 
-def _check_signal(what: str, key: str, name: str) -> None:
-    known = [member.name for member in signal.Signals]
-    if name in known:
+def _check_signal(label: str, key: str, name: str) -> None:
+    signal_names = [member.name for member in signal.Signals]
+    if name in signal_names:
         return
     from agent.spec.key_hints import similar_word  # late: only for errors
 
-    similar = similar_word(name, known)
+    similar = similar_word(name, signal_names)
     advice = f"did you mean {similar}?" if similar else "use a name such as SIGTERM."
     if key != "stop_signal":
         advice += ' A command is a list: ["…"]'
-    raise LocalError(f"{what}: `{key}`: {printable(name)} is not a signal on this host; {advice}")
+    raise LocalError(f"{label}: `{key}`: {printable(name)} is not a signal on this host; {advice}")
 
 
-def _check_order(daemons: Iterable[DaemonSpec], text: str) -> None:
+def _check_dependencies(daemons: Iterable[DaemonSpec], text: str) -> None:
     """Checks that every `after` names a daemon of the spec, and that there is no cycle."""
     after = {daemon.name: daemon.after for daemon in daemons}
-    for number, (name, before) in enumerate(after.items(), 1):
-        for other in before:
+    for number, (name, dependencies) in enumerate(after.items(), 1):
+        for other in dependencies:
             if other not in after:
                 from agent.spec.key_hints import similar_word  # late: only for errors
 
@@ -465,19 +506,20 @@ def _check_order(daemons: Iterable[DaemonSpec], text: str) -> None:
     try:
         TopologicalSorter(after).prepare()
     except CycleError as error:
-        circle = list(reversed(error.args[1]))
-        shown = circle if len(circle) <= 8 else [*circle[:6], "…", circle[-1]]
+        cycle = list(reversed(error.args[1]))
+        shown = cycle if len(cycle) <= 8 else [*cycle[:6], "…", cycle[-1]]
         message = f"daemon {' → '.join(shown)}: `after`: circular dependency; remove one `after`"
-        number = list(after).index(circle[0]) + 1
+        number = list(after).index(cycle[0]) + 1
         raise LocalError(with_line(message, text, "daemon", number)) from error
 
 
-def _checked(what: str, key: str, check: Callable[[], Any]) -> Any:
+def _validate_key(label: str, key: str, check: Callable[[], Any]) -> Any:
+    """Returns the result of `check()`. Adds the entry's label and the key to any ValueError or LocalError."""
     try:
         return check()
     except (ValueError, LocalError) as error:
-        raise _WrongKey(
-            f"{what}: `{key}`: {with_advice(printable(str(error), 320), 'correct it')}", key
+        raise _InvalidKey(
+            f"{label}: `{key}`: {with_advice(printable(str(error), 320), 'correct it')}", key
         ) from error
 
 

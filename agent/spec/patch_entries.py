@@ -1,4 +1,4 @@
-"""The `[[patch]]` entries of a spec: their checks, and what `qd apply` says about them. Pure."""
+"""Validates the `[[patch]]` entries of a spec, and previews their windows for `qd apply`. Pure."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ REBOOTS = {"needed": "hosts reboot if needed", "always": "hosts always reboot", 
 
 def window_ms(entry: PatchSpec) -> int:
     """Returns the length of an entry's windows. Raises ValueError."""
-    if (length := duration_ms(entry.window, WINDOW_MAX_MS)) < 1000:
+    length_ms = duration_ms(entry.window, WINDOW_MAX_MS)
+    if length_ms < 1000:
         raise ValueError('too short for any host to start; use a duration such as "3h"')
-    return length
+    return length_ms
 
 
 def settle_ms(entry: PatchSpec) -> int:
@@ -47,12 +48,12 @@ def _check_hosts(on: str) -> None:
 
 
 def selects(entry: PatchSpec, node: SelectableNode) -> bool:
-    """Returns True for a host that an entry is about. That is never a console or a workstation, even if it is named."""
+    """Returns True if a patch entry applies to a node. Consoles and workstations never match, even by name."""
     return node.kind != CONSOLE and not node.workstation and read_selector(entry.on).matches(node)
 
 
 class Preview(msgspec.Struct, frozen=True):
-    """The next window of an entry. Its text has the next three, so that a wrong schedule shows."""
+    """The next window of a patch entry. `text` lists the next three windows, to make a wrong schedule obvious."""
 
     name: str
     hosts: list[str]
@@ -65,12 +66,17 @@ def preview(entry: PatchSpec, nodes: Iterable[SelectableNode], now_ms: int) -> P
     hosts = sorted(node.name for node in nodes if selects(entry, node))
     at_ms = last_ms = next_time(entry.schedule, entry.timezone, now_ms)
     later: list[str] = []
-    while len(later) < 2 and last_ms and (last_ms := next_time(entry.schedule, entry.timezone, last_ms)):
+    while len(later) < 2 and last_ms:
+        last_ms = next_time(entry.schedule, entry.timezone, last_ms)
+        if not last_ms:
+            break
         later.append(local_text(last_ms, entry.timezone))
     when = "never" if at_ms is None else f"{local_text(at_ms, entry.timezone)} ({entry.timezone})"
-    what = "security fixes" if entry.security else "all upgrades"
+    upgrades = "security fixes" if entry.security else "all upgrades"
     text = (
-        f"patch {entry.name}: {what} on {some_names(hosts, 20) or 'no host yet'}; next on {when}, "
+        f"patch {entry.name}: {upgrades} on {some_names(hosts, 20) or 'no host yet'}; next on {when}, "
         f"for {duration_text(window_ms(entry))}; {REBOOTS[entry.reboot]}"
-    ) + f"; then on {' and '.join(later)}" * bool(later)
+    )
+    if later:
+        text += f"; then on {' and '.join(later)}"
     return Preview(entry.name, hosts, at_ms, entry.reboot, text)

@@ -1,21 +1,20 @@
-"""Placement of daemons on nodes. Every node computes it for itself, from the same spec and its own view of the mesh.
+"""Places daemons on nodes. Each node computes the placement itself, from the spec and its own view of the mesh.
 
-There is no central scheduler. A daemon stays on the nodes that run it (see `runs`). Free places go to the first nodes by a
-hash of the daemon's name and the node id (rendezvous hashing). So equal views give equal placements, the daemons of a node
-that leaves go to the next in rank, and a node that joins takes none from others. While views differ, a daemon may run on
-one node too many for a moment; `Settling` makes sure that it doesn't run on one too few.
+A daemon stays on the nodes that already run it. Its open slots go to the nodes that rank highest by a hash of the
+daemon's name and the node id (rendezvous hashing). So equal views give equal placements, a departed node's daemons
+go to the next in rank, and a joining node takes no daemons from others. While views differ, a daemon may briefly run
+on one node too many; `Settling` prevents it from running on too few.
 
-Nodes of 0.2.0 and earlier go by rank alone: one that joins takes the daemons for which it ranks first. In a mesh with such
-nodes the others compute which daemons these run, and leave those to them.
+Nodes of version 0.2.0 and earlier use only the rank, and so do take daemons when they join. Newer nodes compute
+which slots those nodes will take, and fill the rest.
 
-A daemon with `resources` goes only to nodes where they are free. They are reserved in this order: first for daemons that
-nodes have reserved already (see `keeps` in the member record), then for daemons that no other node can run instead, then
-for the others; each group by name. So such a daemon stays where it is when nodes or other daemons come and go. It moves
-only if its node leaves or is drained, if its own entry changes, or if another daemon on its node gets greater needs. The
-order in which nodes hear of each other's reservations doesn't matter: reserving what the plan gives doesn't change the
-plan.
+A daemon with `resources` goes only to nodes with enough free capacity. Existing reservations (`keeps` in the member
+record) come first, then daemons that are bound to a node, then all others, each group by name. Such a daemon
+therefore moves only if its node leaves or is drained, if its entry changes, or if another daemon on its node needs
+more. Reserving what the plan assigns doesn't change the plan, so the order in which reservations arrive doesn't
+matter.
 
-A daemon that an operator stopped on a node keeps its place there, even if that node is away: no other node fills it.
+A daemon that an operator stopped on a node keeps its slot there, even while that node is absent.
 """
 
 from __future__ import annotations
@@ -32,15 +31,15 @@ from agent.spec.selector import read_selector
 from agent.spec.spec_file import DaemonSpec, FleetSpec
 from discovery.wording import counted
 
+NO_NODE = -1
+"""The value of `me` for a plan that isn't computed for a particular node."""
 PLACEMENT_SETTLE_MS = 3_000
 RUNNABLE_STATES = frozenset({"joining", "alive", "degraded", "updating"})
 RUNNABLE_MAINTENANCE = frozenset({"active", "exiting_maintenance", "recovery"})
 
 
 class Candidate(msgspec.Struct, frozen=True):
-    """A node as placement sees it. `keeps`: the daemons that it reserved, by its member record: those with resources, the
-    units and containers to adopt that exist there, and on a cordoned node all daemons that run. `runs`: the other daemons
-    with a `count` that run there. `by_rank`: its version is 0.2.0 or earlier."""
+    """The properties of a node that affect daemon placement."""
 
     id: int
     name: str
@@ -49,26 +48,35 @@ class Candidate(msgspec.Struct, frozen=True):
     eligible: bool = True
     cordoned: bool = False
     keeps: frozenset[str] = frozenset()
+    """The daemons that the node has reserved in its member record.
+
+    These are daemons with resources, adopted units and containers that exist there, and on a cordoned node all
+    running daemons.
+    """
     capacity: Capacity = UNKNOWN
     workstation: bool = False
     runs: frozenset[str] = frozenset()
+    """The daemons with a `count` that run on the node and aren't in `keeps`."""
     by_rank: bool = False
+    """True if the node runs version 0.2.0 or earlier, which places daemons by hash rank alone."""
 
 
 def may_run(state: str, maintenance: str) -> bool:
-    """Returns True if a node in this lifecycle state and maintenance may run daemons. An updating node may: it comes
-    back."""
+    """Returns True if a node in these lifecycle and maintenance states may run daemons.
+
+    An updating node counts, because it is about to return.
+    """
     return state in RUNNABLE_STATES and maintenance in RUNNABLE_MAINTENANCE
 
 
 class Shortfall(msgspec.Struct, frozen=True):
-    """A daemon with a count that too few nodes can run. `reason`: why the next node in rank can't run it, if it lacks
-    resources."""
+    """A daemon that fewer nodes can run than its `count` requires."""
 
     daemon: str
     wanted: int
     placed: int
     reason: str = ""
+    """Describes the resources that the next candidate node lacks. Empty if resources aren't the cause."""
 
     def __str__(self) -> str:
         nodes = "no node" if self.placed == 0 else counted(self.placed, "node")
@@ -77,69 +85,78 @@ class Shortfall(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """Placement of a spec in one view, for one of the nodes (`me`)."""
+    """The placement of all daemons of a spec, as computed by one node."""
 
     here: Mapping[str, DaemonSpec]
     """Daemons that shall run on this node."""
     outranked: frozenset[str]
     """Daemons that match this node, but that other nodes run because they rank first."""
     placed: Mapping[str, tuple[int, ...]]
-    """Daemon → ids of its nodes."""
+    """The ids of each daemon's nodes, by daemon name."""
     shortfalls: tuple[Shortfall, ...]
     held: Mapping[str, Mapping[int, str]] = msgspec.field(default_factory=dict)
-    """Daemon → node id → why the daemon is held there for lack of resources. Has the nodes that shall run it by `all` or by
-    name; for a daemon with a count, as many as are missing, the first in rank."""
+    """The lack of resources that keeps a daemon from starting, by daemon name and node id.
+
+    For a daemon with a `count`, only the highest-ranking nodes are listed, one for each unfilled slot.
+    """
 
 
 class _EligibleNodes(msgspec.Struct, frozen=True):
     """The eligible nodes that match one selector."""
 
     ids: tuple[int, ...]
-    """Their ids, sorted."""
+    """The node ids, sorted."""
     by_id: Mapping[int, Candidate]
-    """The nodes by id, in the same order."""
+    """The nodes by id, in ascending order."""
     free: frozenset[int]
     """Ids of the nodes that are not cordoned."""
     cordoned: tuple[Candidate, ...]
     by_rank: frozenset[int]
-    """Ids of the nodes that go by rank alone."""
-    others_free: frozenset[int]
-    """Ids of the free nodes without those."""
+    """Ids of the nodes of version 0.2.0 or earlier, which place daemons by hash rank alone."""
+    newer_free: frozenset[int]
+    """Ids of the nodes that aren't cordoned and are newer than version 0.2.0."""
 
     @classmethod
     def select(cls, on: str, candidates: Iterable[Candidate]) -> _EligibleNodes:
         selector = read_selector(on)
-        found = sorted((c for c in candidates if c.eligible and selector.matches(c)), key=lambda c: c.id)
-        free = frozenset(c.id for c in found if not c.cordoned)
-        by_rank = frozenset(c.id for c in found if c.by_rank)
+        nodes = sorted(
+            (node for node in candidates if node.eligible and selector.matches(node)),
+            key=lambda node: node.id,
+        )
+        free = frozenset(node.id for node in nodes if not node.cordoned)
+        by_rank = frozenset(node.id for node in nodes if node.by_rank)
         return cls(
-            tuple(c.id for c in found),
-            {c.id: c for c in found},
+            tuple(node.id for node in nodes),
+            {node.id: node for node in nodes},
             free,
-            tuple(c for c in found if c.cordoned),
+            tuple(node for node in nodes if node.cordoned),
             by_rank,
             free - by_rank if by_rank else free,
         )
 
 
 class _Stops(msgspec.Struct, frozen=True):
-    """Nodes on which an operator stopped a daemon with a count: those that could run it (`here`), and how many are away."""
+    """The nodes on which an operator has stopped a daemon with a `count`. Each still occupies one of its slots."""
 
     here: frozenset[int] = frozenset()
+    """Ids of the nodes with a stopped instance that could run the daemon now."""
     away: int = 0
+    """The number of nodes with a stopped instance that are absent or can't run daemons now."""
 
     @classmethod
     def of(
-        cls, daemon: DaemonSpec, view: Iterable[Candidate], able: _EligibleNodes, nodes: Collection[int]
+        cls, daemon: DaemonSpec, view: Iterable[Candidate], eligible: _EligibleNodes, nodes: Collection[int]
     ) -> _Stops:
-        """Returns the stops of a daemon. A node in view that no longer matches the selector keeps no place."""
+        """Classifies the `nodes` on which a daemon is stopped. A node that no longer matches the selector loses its
+        slot.
+        """
         selector = read_selector(daemon.on)
         unmatched = {c.id for c in view if c.id in nodes and not selector.matches(c)}
-        here = frozenset(node for node in nodes if node in able.by_id)
+        here = frozenset(node for node in nodes if node in eligible.by_id)
         return cls(here, len(set(nodes) - here - unmatched))
 
-    def left_of(self, count: int | None) -> int | None:
-        """Returns the places left of `count`, without those of stopped nodes that are away."""
+    def available_slots(self, count: int | None) -> int | None:
+        """Returns `count` minus the slots that stopped instances on unavailable nodes occupy. None means all nodes."""
         return None if count is None else max(0, count - self.away)
 
 
@@ -147,7 +164,7 @@ _NO_STOPS = _Stops()
 
 
 class _RankedNodes(msgspec.Struct, frozen=True):
-    """The first `count` free nodes in rank for a daemon, remembered for the next plan."""
+    """The `count` highest-ranking nodes among `free` for one daemon, cached for the next plan."""
 
     free: frozenset[int]
     count: int
@@ -156,43 +173,46 @@ class _RankedNodes(msgspec.Struct, frozen=True):
 
 def placed(spec: DaemonSpec, candidates: Iterable[Candidate]) -> list[int]:
     """Returns the ids of the nodes that shall run a daemon, sorted."""
-    return list(plan(FleetSpec(daemon=[spec]), -1, candidates).placed[spec.name])
+    return list(plan(FleetSpec(daemon=[spec]), NO_NODE, candidates).placed[spec.name])
 
 
 def plan(
     spec: FleetSpec, me: int, candidates: Iterable[Candidate], stopped: Mapping[str, Collection[int]] = {}
 ) -> Plan:
-    """Computes the placement of a spec. `candidates`: every node in view, including this one (`me`); without `me` nothing
-    runs here. `stopped`: daemon → ids of the nodes, in view or not, on which an operator stopped it. It keeps its place on
-    those in view."""
+    """Computes the placement of a spec's daemons, for the node with the id `me`.
+
+    `candidates` are all known nodes; `me` gets no daemons unless it is among them. `stopped` maps a daemon's name to
+    the ids of the nodes, present or absent, on which an operator has stopped it.
+    """
     return Planner().plan(spec, me, candidates, stopped)
 
 
 def wanted_count(spec: DaemonSpec) -> int | None:
-    """Returns the wanted number of nodes of a daemon; None: all that match."""
+    """Returns the number of nodes that should run a daemon, or None for all matching nodes."""
     return None if spec.all else spec.count or 1
 
 
 def is_bound_to_node(spec: DaemonSpec) -> bool:
-    """Returns True if no other node can run this daemon instead: it runs on all nodes that match, or on one by name."""
+    """Returns True if a daemon can't fail over, because it runs on all matching nodes or on one named node."""
     return spec.all or read_selector(spec.on).names_one_node
 
 
 class Planner:
-    """Computes placements repeatedly, for views that differ little: keeps the ranks, and computes only the changes.
+    """Computes placements incrementally, by caching node ranks between calls.
 
-    The result equals that of `plan`. A new node costs one hash per daemon; a node that left costs one hash per node for
-    each daemon that it ran."""
+    The result equals that of `plan`. A new node costs one hash per daemon. A departed node costs one hash per
+    remaining node for each daemon that it ran.
+    """
 
     def __init__(self) -> None:
-        self._before: dict[str, _RankedNodes] = {}
-        self._now: dict[str, _RankedNodes] = {}
-        self._ranked: dict[str, tuple[frozenset[int], tuple[int, ...]]] = {}
-        """Daemons with resources that are not reserved on all their nodes yet → their free nodes, and these in rank."""
+        self._previous_top: dict[str, _RankedNodes] = {}
+        self._current_top: dict[str, _RankedNodes] = {}
+        self._rankings: dict[str, tuple[frozenset[int], tuple[int, ...]]] = {}
+        """(candidate ids, the same ids in rank order) for each daemon with resources that has unfilled slots."""
         self._runners: dict[str, frozenset[int]] = {}
-        """Daemon → ids of the nodes that run it, in the present plan."""
-        self._known_changes: dict[tuple[int, int], tuple[frozenset[int], frozenset[int]]] = {}
-        """Changes between two sets of nodes, by the identities of the sets: (removed, added)."""
+        """The ids of the nodes that currently run each daemon."""
+        self._set_differences: dict[tuple[int, int], tuple[frozenset[int], frozenset[int]]] = {}
+        """Cached (removed, added) differences between two sets of nodes, by the `id()` of both sets."""
 
     def plan(
         self,
@@ -201,180 +221,251 @@ class Planner:
         candidates: Iterable[Candidate],
         stopped: Mapping[str, Collection[int]] = {},
     ) -> Plan:
-        """Computes the placement; see the function `plan`."""
-        self._before, self._now, self._known_changes = self._now, {}, {}
+        """Computes the placement of a spec's daemons. Takes the same arguments as the function `plan`."""
+        self._previous_top = self._current_top
+        self._current_top = {}
+        self._set_differences = {}
         view = list(candidates)
-        runners: dict[str, set[int]] = {}
-        for candidate in view:
-            for name in candidate.runs:
-                runners.setdefault(name, set()).add(candidate.id)
-        self._runners = {name: frozenset(nodes) for name, nodes in runners.items()}
-        able: dict[str, _EligibleNodes] = {}
+        self._runners = _running_nodes(view)
+
+        eligible: dict[str, _EligibleNodes] = {}
+        stops: dict[str, _Stops] = {}
         for daemon in spec.daemon:
-            if daemon.on not in able:
-                able[daemon.on] = _EligibleNodes.select(daemon.on, view)
-        own_selectors = {on for on, found in able.items() if me in found.ids}
-        stops = {
-            daemon.name: _Stops.of(daemon, view, able[daemon.on], stopped[daemon.name])
-            for daemon in spec.daemon
-            if stopped.get(daemon.name) and not is_bound_to_node(daemon)
-        }
-        sized = [daemon for daemon in spec.daemon if daemon.resources]
-        with_resources, held = self._place_with_resources(sized, able, view, stops)
-        where: dict[str, tuple[int, ...]] = {}
+            if daemon.on not in eligible:
+                eligible[daemon.on] = _EligibleNodes.select(daemon.on, view)
+            if stopped.get(daemon.name) and not is_bound_to_node(daemon):
+                stops[daemon.name] = _Stops.of(daemon, view, eligible[daemon.on], stopped[daemon.name])
+
+        placement = self._place_all(spec, me, eligible, view, stops)
+        self._previous_top = {}
+        return placement
+
+    def _place_all(
+        self,
+        spec: FleetSpec,
+        me: int,
+        eligible: Mapping[str, _EligibleNodes],
+        view: Iterable[Candidate],
+        stops: Mapping[str, _Stops],
+    ) -> Plan:
+        """Places every daemon of the spec. `eligible` is keyed by selector, and `stops` by daemon name."""
+        own_selectors = {on for on, nodes in eligible.items() if me in nodes.ids}
+        with_resources, held = self._place_with_resources(spec.daemon, eligible, view, stops)
+        placement: dict[str, tuple[int, ...]] = {}
         here: dict[str, DaemonSpec] = {}
         outranked: set[str] = set()
         shortfalls: list[Shortfall] = []
         for daemon in spec.daemon:
             stop = stops.get(daemon.name, _NO_STOPS)
-            ids = (
-                with_resources[daemon.name] if daemon.resources else self.place(daemon, able[daemon.on], stop)
-            )
-            where[daemon.name] = ids
+            nodes = eligible[daemon.on]
+            ids = with_resources[daemon.name] if daemon.resources else self.place(daemon, nodes, stop)
+            placement[daemon.name] = ids
             if me in ids:
                 here[daemon.name] = daemon
             elif daemon.on in own_selectors and me not in held.get(daemon.name, ()):
                 outranked.add(daemon.name)
+
             wanted = wanted_count(daemon)
             if wanted is not None and len(ids) + stop.away < wanted:
-                why = _first_held_reason(held.get(daemon.name, {}), able[daemon.on])
-                shortfalls.append(Shortfall(daemon.name, wanted, len(ids), why))
-        self._before = {}
-        return Plan(here, frozenset(outranked), where, tuple(shortfalls), held)
+                reason = _first_held_reason(held.get(daemon.name, {}), nodes)
+                shortfalls.append(Shortfall(daemon.name, wanted, len(ids), reason))
+        return Plan(here, frozenset(outranked), placement, tuple(shortfalls), held)
 
     def _place_with_resources(
         self,
         daemons: Iterable[DaemonSpec],
-        able: Mapping[str, _EligibleNodes],
+        eligible: Mapping[str, _EligibleNodes],
         view: Iterable[Candidate],
         stops: Mapping[str, _Stops],
     ) -> tuple[dict[str, tuple[int, ...]], dict[str, dict[int, str]]]:
-        """Places the daemons with resources; returns their nodes, and the nodes where they are held."""
-        order = sorted(daemons, key=lambda daemon: (not is_bound_to_node(daemon), daemon.name))
-        kept: dict[str, list[int]] = {}
-        for candidate in view if order else ():
-            for name in candidate.keeps:
-                kept.setdefault(name, []).append(candidate.id)
+        """Places the daemons that declare resources. Returns their entries of (`Plan.placed`, `Plan.held`)."""
+        order = [daemon for daemon in daemons if daemon.resources]
+        order.sort(key=lambda daemon: (not is_bound_to_node(daemon), daemon.name))
         reservations = ResourceReservations()
-        placed: dict[str, list[int]] = {}
-        ending: list[tuple[DaemonSpec, Candidate]] = []
-        for daemon in order:
-            stop = stops.get(daemon.name, _NO_STOPS)
-            among, count = able[daemon.on].by_id, stop.left_of(wanted_count(daemon))
-            keepers = sorted({node for node in kept.get(daemon.name, ()) if node in among} | stop.here)
-            if count is not None and len(keepers) > count:
-                keepers = sorted(_in_rank(daemon.name, keepers), key=lambda node: node not in stop.here)
-            found = placed[daemon.name] = _reserve_in_order(
-                reservations, daemon, (among[node] for node in keepers), count
-            )[0]
-            ending += [(daemon, among[node]) for node in keepers if node not in found]
-        for daemon, candidate in ending:  # they use their resources until they have ended
-            _reserve_in_order(reservations, daemon, [candidate], None)
-        held: dict[str, dict[int, str]] = {}
-        ranked, self._ranked = self._ranked, {}
-        for daemon in order:
-            name, found = daemon.name, placed[daemon.name]
-            count = stops.get(name, _NO_STOPS).left_of(wanted_count(daemon))
-            nodes = able[daemon.on]
-            if len(found) == (len(nodes.ids) if count is None else count):
-                continue
-            turn = nodes.ids
-            if count is not None:
-                free, known = ranked.get(name, (None, ()))
-                turn = known if free == nodes.free else tuple(_in_rank(name, nodes.free))
-                self._ranked[name] = nodes.free, turn
-            others = (nodes.by_id[node] for node in turn if node not in found)
-            more, full = _reserve_in_order(
-                reservations, daemon, others, None if count is None else count - len(found)
-            )
-            found += more
-            wanting = len(full) if count is None else count - len(found)
-            if full and wanting:
-                held[name] = dict(islice(full.items(), wanting))
-        return {name: tuple(sorted(ids)) for name, ids in placed.items()}, held
+        placement = _renew_reservations(reservations, order, eligible, view, stops) if order else {}
+        held = self._fill_open_slots(reservations, order, eligible, stops, placement)
+        return {name: tuple(sorted(ids)) for name, ids in placement.items()}, held
 
-    def place(self, spec: DaemonSpec, able: _EligibleNodes, stop: _Stops) -> tuple[int, ...]:
+    def _fill_open_slots(
+        self,
+        reservations: ResourceReservations,
+        daemons: Iterable[DaemonSpec],
+        eligible: Mapping[str, _EligibleNodes],
+        stops: Mapping[str, _Stops],
+        placement: dict[str, list[int]],
+    ) -> dict[str, dict[int, str]]:
+        """Adds nodes with free resources to `placement`. Returns why slots stay unfilled, by daemon name and node id."""
+        held: dict[str, dict[int, str]] = {}
+        previous_rankings = self._rankings
+        self._rankings = {}
+        for daemon in daemons:
+            chosen = placement[daemon.name]
+            nodes = eligible[daemon.on]
+            count = stops.get(daemon.name, _NO_STOPS).available_slots(wanted_count(daemon))
+            slots = len(nodes.ids) if count is None else count
+            if len(chosen) == slots:
+                continue
+
+            ranking = nodes.ids  # The order is irrelevant for a daemon that runs on all nodes.
+            if count is not None:
+                previous_free, ranking = previous_rankings.get(daemon.name, (None, ()))
+                if previous_free != nodes.free:
+                    ranking = tuple(_sort_by_rank(daemon.name, nodes.free))
+                self._rankings[daemon.name] = nodes.free, ranking
+
+            others = (nodes.by_id[node] for node in ranking if node not in chosen)
+            added, rejections = _reserve_in_order(reservations, daemon, others, slots - len(chosen))
+            chosen += added
+            unfilled = slots - len(chosen)
+            if rejections and unfilled:
+                held[daemon.name] = dict(islice(rejections.items(), unfilled))
+        return held
+
+    def place(self, spec: DaemonSpec, eligible: _EligibleNodes, stop: _Stops) -> tuple[int, ...]:
         """Places a daemon without resources."""
-        count = stop.left_of(wanted_count(spec))
+        count = stop.available_slots(wanted_count(spec))
         if count is None:
-            return able.ids
+            return eligible.ids
         by_rank: Collection[int] = ()
-        if able.by_rank:
-            by_rank = able.by_rank.intersection(self._choose(spec, able, stop, count, rank_alone=True))
-        others = self._choose(spec, able, stop, count - len(by_rank))
+        if eligible.by_rank:
+            # Old nodes take the slots that their own algorithm gives them. Newer nodes fill the rest.
+            by_rank = eligible.by_rank.intersection(
+                self._choose(spec, eligible, stop, count, rank_alone=True)
+            )
+        others = self._choose(spec, eligible, stop, count - len(by_rank))
         return tuple(sorted([*by_rank, *others]))
 
     def _choose(
-        self, spec: DaemonSpec, able: _EligibleNodes, stop: _Stops, count: int, *, rank_alone: bool = False
+        self,
+        spec: DaemonSpec,
+        eligible: _EligibleNodes,
+        stop: _Stops,
+        count: int,
+        *,
+        rank_alone: bool = False,
     ) -> Collection[int]:
-        """Returns `count` nodes for a daemon. The nodes where it is stopped come first, then cordoned nodes that run it
-        already, then the others that run it, then the rest in rank. A cordoned node gets no new daemon. `rank_alone`:
-        chooses among all nodes as 0.2.0 does; else nodes of that version are left out."""
-        keepers = {c.id for c in able.cordoned if spec.name in c.keeps} | stop.here
-        free, runners = able.free, frozenset[int]()
+        """Chooses up to `count` nodes for a daemon.
+
+        The order of preference is: nodes where the daemon is stopped, cordoned nodes that run it, other nodes that
+        run it, and then uncordoned nodes by rank. With `rank_alone`, chooses among all nodes as version 0.2.0 does;
+        otherwise nodes of that version are excluded.
+        """
+        pinned = {c.id for c in eligible.cordoned if spec.name in c.keeps} | stop.here
+        free = eligible.free
+        runners = frozenset[int]()
         if not rank_alone:
-            keepers -= able.by_rank
-            free = able.others_free
+            pinned -= eligible.by_rank
+            free = eligible.newer_free
             runners = self._runners.get(spec.name, runners) & free
-        if len(keepers) >= count:
-            return heapq.nlargest(count, keepers, key=lambda n: (n in stop.here, _rank_hash(spec.name, n)))
+        if len(pinned) >= count:
+            return heapq.nlargest(count, pinned, key=lambda n: (n in stop.here, _rank_hash(spec.name, n)))
+
         if stop.here:
-            free, runners = free - stop.here, runners - stop.here
+            free -= stop.here
+            runners -= stop.here
         if spec.adopts is not None:  # a unit or container runs only where it exists
-            free = frozenset(node for node in free if spec.name in able.by_id[node].keeps)
+            free = frozenset(node for node in free if spec.name in eligible.by_id[node].keeps)
             runners &= free
-        left = count - len(keepers)
-        if len(runners) >= left:
-            return [*keepers, *heapq.nlargest(left, runners, key=lambda n: _rank_hash(spec.name, n))]
+        open_slots = count - len(pinned)
+        if len(runners) >= open_slots:
+            return [*pinned, *heapq.nlargest(open_slots, runners, key=lambda n: _rank_hash(spec.name, n))]
         if runners:
             free -= runners
-        return [*keepers, *runners, *self._first(spec.name, free, left - len(runners))]
+        return [*pinned, *runners, *self._top_ranked(spec.name, free, open_slots - len(runners))]
 
-    def _first(self, name: str, free: frozenset[int], count: int) -> Iterable[int]:
+    def _top_ranked(self, name: str, free: frozenset[int], count: int) -> Iterable[int]:
+        """Returns the `count` highest-ranking nodes among `free` for a daemon."""
         if count >= len(free):
             return free
-        before = self._before.get(name)
-        choice: Iterable[tuple[bytes, int]] | None = None
+        before = self._previous_top.get(name)
+        contenders: Iterable[tuple[bytes, int]] | None = None
         if before is not None and before.count == count:
-            gone, come = self._changes(before.free, free)
-            if not any(node in gone for _, node in before.ranked):
-                choice = [*before.ranked, *((_rank_hash(name, node), node) for node in come)]
-        if choice is None:
-            choice = ((_rank_hash(name, node), node) for node in free)
-        first = _RankedNodes(free, count, tuple(heapq.nlargest(count, choice)))
-        self._now[name] = first
-        return [node for _, node in first.ranked]
+            removed, added = self._changes(before.free, free)
+            # While the previous winners are all available, only an added node can displace one of them.
+            if not any(node in removed for _, node in before.ranked):
+                contenders = [*before.ranked, *((_rank_hash(name, node), node) for node in added)]
+        if contenders is None:
+            contenders = ((_rank_hash(name, node), node) for node in free)
+        top = _RankedNodes(free, count, tuple(heapq.nlargest(count, contenders)))
+        self._current_top[name] = top
+        return [node for _, node in top.ranked]
 
     def _changes(self, before: frozenset[int], now: frozenset[int]) -> tuple[frozenset[int], frozenset[int]]:
         """Returns the removed and the added nodes; computed once for all daemons with the same selector."""
         pair = (id(before), id(now))
-        if pair not in self._known_changes:
-            self._known_changes[pair] = (before - now, now - before)
-        return self._known_changes[pair]
+        if pair not in self._set_differences:
+            self._set_differences[pair] = (before - now, now - before)
+        return self._set_differences[pair]
+
+
+def _running_nodes(view: Iterable[Candidate]) -> dict[str, frozenset[int]]:
+    """Returns the ids of the nodes that run each daemon."""
+    runners: dict[str, set[int]] = {}
+    for candidate in view:
+        for name in candidate.runs:
+            runners.setdefault(name, set()).add(candidate.id)
+    return {name: frozenset(nodes) for name, nodes in runners.items()}
+
+
+def _renew_reservations(
+    reservations: ResourceReservations,
+    daemons: Iterable[DaemonSpec],
+    eligible: Mapping[str, _EligibleNodes],
+    view: Iterable[Candidate],
+    stops: Mapping[str, _Stops],
+) -> dict[str, list[int]]:
+    """Reserves resources where each daemon is already reserved or is stopped. Returns the nodes on which each stays."""
+    reserved_on: dict[str, list[int]] = {}
+    for candidate in view:
+        for name in candidate.keeps:
+            reserved_on.setdefault(name, []).append(candidate.id)
+
+    placement: dict[str, list[int]] = {}
+    evicted: list[tuple[DaemonSpec, Candidate]] = []
+    for daemon in daemons:
+        stop = stops.get(daemon.name, _NO_STOPS)
+        by_id = eligible[daemon.on].by_id
+        count = stop.available_slots(wanted_count(daemon))
+        holders = sorted({node for node in reserved_on.get(daemon.name, ()) if node in by_id} | stop.here)
+        if count is not None and len(holders) > count:
+            # There are more holders than slots. Stopped instances keep theirs, and the rank decides the rest.
+            holders = sorted(_sort_by_rank(daemon.name, holders), key=lambda node: node not in stop.here)
+        chosen, _ = _reserve_in_order(reservations, daemon, (by_id[node] for node in holders), count)
+        placement[daemon.name] = chosen
+        evicted += [(daemon, by_id[node]) for node in holders if node not in chosen]
+
+    # An evicted instance uses its resources until it has exited.
+    for daemon, candidate in evicted:
+        _reserve_in_order(reservations, daemon, [candidate], None)
+    return placement
 
 
 def _reserve_in_order(
-    reservations: ResourceReservations, daemon: DaemonSpec, turn: Iterable[Candidate], most: int | None
+    reservations: ResourceReservations, daemon: DaemonSpec, candidates: Iterable[Candidate], limit: int | None
 ) -> tuple[list[int], dict[int, str]]:
-    """Reserves a daemon on the first nodes with free resources, `most` at most; returns them, and why the others failed."""
+    """Reserves a daemon's resources on the first `limit` candidates that have enough free capacity.
+
+    Returns (ids of the chosen nodes, the reason for each rejected node).
+    """
     assert daemon.resources is not None
-    found: list[int] = []
-    full: dict[int, str] = {}
-    for candidate in turn:
-        if len(found) == most:
+    chosen: list[int] = []
+    rejections: dict[int, str] = {}
+    for candidate in candidates:
+        if len(chosen) == limit:
             break
-        if why := reservations.reserve(candidate.id, candidate.capacity, daemon.resources):
-            full[candidate.id] = why
+        reason = reservations.reserve(candidate.id, candidate.capacity, daemon.resources)
+        if reason:
+            rejections[candidate.id] = reason
         else:
-            found.append(candidate.id)
-    return found, full
+            chosen.append(candidate.id)
+    return chosen, rejections
 
 
-def _first_held_reason(held: Mapping[int, str], able: _EligibleNodes) -> str:
-    return next((f"{able.by_id[node].name} {why}" for node, why in held.items()), "")
+def _first_held_reason(held: Mapping[int, str], eligible: _EligibleNodes) -> str:
+    return next((f"{eligible.by_id[node].name} {reason}" for node, reason in held.items()), "")
 
 
-def _in_rank(name: str, nodes: Iterable[int]) -> list[int]:
+def _sort_by_rank(name: str, nodes: Iterable[int]) -> list[int]:
     return sorted(nodes, key=lambda node: _rank_hash(name, node), reverse=True)
 
 
@@ -384,36 +475,38 @@ def _rank_hash(name: str, node: int) -> bytes:
 
 
 class Settling:
-    """Delays giving up a daemon to a node that has only just appeared: that node may vanish again, or have another view.
+    """Delays handing a daemon over to a newly seen node, which may vanish again or compute a different placement.
 
-    New daemons start at once, and every change without another node's influence applies at once: another spec, a drain,
-    another tag. A daemon that others now rank higher for is kept until its new nodes have been the same for `settle_ms`."""
+    An outranked daemon keeps running until its new nodes have been unchanged for `settle_ms`. New daemons, and
+    changes caused by a spec, a drain or a tag, take effect immediately.
+    """
 
     def __init__(self, settle_ms: int = PLACEMENT_SETTLE_MS) -> None:
         self._settle_ms = settle_ms
         self._running: dict[str, DaemonSpec] = {}
-        self._giving_up: dict[str, tuple[tuple[int, ...], int]] = {}
-        """Daemon → its new nodes, and since when they have been the same."""
+        self._handovers: dict[str, tuple[tuple[int, ...], int]] = {}
+        """(ids of the new nodes, time of their last change) for each daemon that is being handed over."""
 
     @property
     def due_ms(self) -> int | None:
-        """Time at which the next daemon is given up if nothing changes: call `step` again then, with the same clock."""
-        return min((since + self._settle_ms for _, since in self._giving_up.values()), default=None)
+        """The time of the next handover, at which `step` must be called again. None if no handover is pending."""
+        return min((since_ms + self._settle_ms for _, since_ms in self._handovers.values()), default=None)
 
     def step(self, spec: FleetSpec, plan: Plan, now_ms: int) -> dict[str, DaemonSpec]:
-        """Returns the daemons to run here now, given the current plan. `now_ms`: a monotonic clock."""
+        """Returns the daemons that this node should run now. `now_ms` comes from a monotonic clock."""
         now_wanted = {daemon.name: daemon for daemon in spec.daemon} if plan.outranked else {}
-        kept: dict[str, DaemonSpec] = {}
-        giving_up: dict[str, tuple[tuple[int, ...], int]] = {}
+        retained: dict[str, DaemonSpec] = {}
+        handovers: dict[str, tuple[tuple[int, ...], int]] = {}
         for name, daemon in self._running.items():
             if name not in plan.outranked or now_wanted.get(name) != daemon:
                 continue
             winners = plan.placed[name]
-            before = self._giving_up.get(name)
-            since = before[1] if before is not None and before[0] == winners else now_ms
-            if now_ms - since < self._settle_ms:
-                kept[name] = daemon
-                giving_up[name] = (winners, since)
-        self._giving_up = giving_up
-        self._running = {**plan.here, **kept}
+            previous_winners, since_ms = self._handovers.get(name, (winners, now_ms))
+            if previous_winners != winners:
+                since_ms = now_ms
+            if now_ms - since_ms < self._settle_ms:
+                retained[name] = daemon
+                handovers[name] = (winners, since_ms)
+        self._handovers = handovers
+        self._running = {**plan.here, **retained}
         return dict(self._running)

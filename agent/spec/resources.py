@@ -1,7 +1,7 @@
-"""Resources that daemons need and nodes have, as integers (thousandths of a core, bytes), so all nodes get equal sums.
+"""Accounts for the CPU and memory that daemons reserve on nodes.
 
-A reservation is bookkeeping: it lasts while a daemon is placed on a node, whether the daemon uses that much or not, and
-it limits nothing.
+Amounts are integers (millicores and bytes), so that all nodes compute equal sums. A reservation lasts while a daemon
+is placed on a node, regardless of actual use, and doesn't limit the daemon.
 """
 
 from __future__ import annotations
@@ -13,37 +13,38 @@ from agent.spec.spec_file import Resources
 
 
 class Capacity(msgspec.Struct, frozen=True):
-    """Resources of a node for daemons. None: unknown, and then every daemon fits."""
+    """The CPU and memory that a node offers to daemons. None means unknown, and is treated as unlimited."""
 
     millicores: int | None = None
     memory: int | None = None
-    """Bytes."""
+    """The memory capacity in bytes."""
 
 
 UNKNOWN = Capacity()
 
 
 class ResourceReservations:
-    """Reservations on each node. A daemon without needs always fits."""
+    """Tracks the total CPU and memory reserved on each node."""
 
     def __init__(self) -> None:
         self._reserved: dict[int, tuple[int, int]] = {}
         """Reserved (thousandths of a core, bytes) of each node."""
 
-    def reserve(self, node: int, has: Capacity, needs: Resources) -> str:
-        """Reserves a daemon's needs on a node, and returns "". If they don't fit, returns the reason instead."""
+    def reserve(self, node: int, capacity: Capacity, needs: Resources) -> str:
+        """Reserves resources on a node. Returns an empty string on success, or a message that says what is lacking."""
         cores, memory = self._reserved.get(node, (0, 0))
-        more_cores, more_memory = needs.millicores, needs.memory or 0
-        short = []
-        if more_cores and has.millicores is not None and cores + more_cores > has.millicores:
-            free = cores_text(max(0, has.millicores - cores))
-            short.append(f"{_cores_needed(needs)}, {free} free of {cores_text(has.millicores)}")
-        if more_memory and has.memory is not None and memory + more_memory > has.memory:
-            free = size_text(max(0, has.memory - memory))
-            short.append(f"{_memory_needed(needs)}, {free} free of {size_text(has.memory)}")
-        if short:
-            return f"needs {' and '.join(short)}"
-        self._reserved[node] = cores + more_cores, memory + more_memory
+        needed_cores = needs.millicores
+        needed_memory = needs.memory or 0
+        shortages = []
+        if needed_cores and capacity.millicores is not None and cores + needed_cores > capacity.millicores:
+            free = cores_text(max(0, capacity.millicores - cores))
+            shortages.append(f"{_cores_needed(needs)}, {free} free of {cores_text(capacity.millicores)}")
+        if needed_memory and capacity.memory is not None and memory + needed_memory > capacity.memory:
+            free = size_text(max(0, capacity.memory - memory))
+            shortages.append(f"{_memory_needed(needs)}, {free} free of {size_text(capacity.memory)}")
+        if shortages:
+            return f"needs {' and '.join(shortages)}"
+        self._reserved[node] = cores + needed_cores, memory + needed_memory
         return ""
 
 
@@ -55,7 +56,8 @@ def needs_text(needs: Resources) -> str:
 def _cores_needed(needs: Resources) -> str:
     if needs.cpu is None:
         return ""
-    return f"{cores_text(needs.millicores)} core{'s' * (needs.millicores != 1000)}"
+    unit = "core" if needs.millicores == 1000 else "cores"
+    return f"{cores_text(needs.millicores)} {unit}"
 
 
 def _memory_needed(needs: Resources) -> str:

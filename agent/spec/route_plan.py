@@ -1,6 +1,7 @@
 """Previews the effect of routes without a real alert. Pure.
 
-`qd apply` shows what each contact would lose and the hours that nobody covers. `qd alerts --test` skips contacts.
+`qd apply` uses this to show the alerts that contacts would stop receiving, and the hours without any contact. `qd
+alerts --test` uses it to skip contacts that a real alert wouldn't reach now.
 """
 
 from __future__ import annotations
@@ -29,14 +30,14 @@ class MeshFacts(NamedTuple):
     """The state of a mesh that routes depend on."""
 
     contacts: Mapping[str, bool]
-    """The contacts that take messages; True for those that take built-in alerts."""
+    """Maps each contact that receives notifications to True if it also receives built-in alerts."""
     hosts: Sequence[SelectableNode]
     hosts_by_check: Mapping[str, Sequence[SelectableNode]]
     now_ms: int
 
 
 class _Subject(NamedTuple):
-    """A check, or hosts that all routes treat alike."""
+    """The subject of a hypothetical alert: a check, or a group of hosts that match the same routes."""
 
     names: Sequence[str] = ()
     hosts: Sequence[SelectableNode] = ()
@@ -44,7 +45,7 @@ class _Subject(NamedTuple):
 
 
 def route_warnings(old: FleetSpec, new: FleetSpec, mesh: MeshFacts) -> list[str]:
-    """Returns one line for each loss of a contact, each gap in the hours, and each route that matches nothing."""
+    """Returns warnings about alerts that a contact would stop receiving, uncovered hours, and ineffective routes."""
     old_rules = _rules_by_name(old, mesh)
     new_rules = _rules_by_name(new, mesh)
     hosts = _host_subjects([*old.route, *new.route], mesh.hosts)
@@ -57,9 +58,9 @@ def route_warnings(old: FleetSpec, new: FleetSpec, mesh: MeshFacts) -> list[str]
         for subject in subjects:
             for finding in _findings(old_rules.get(rule.name, rule), rule, subject, mesh.now_ms):
                 by_finding[finding].append(subject)
-        for finding, some in by_finding.items():
-            names = sorted(name for subject in some for name in subject.names)
-            where = "" if len(some) == len(subjects) else f" (for {some_names(names)})"
+        for finding, matching in by_finding.items():
+            names = sorted(name for subject in matching for name in subject.names)
+            where = "" if len(matching) == len(subjects) else f" (for {some_names(names)})"
             affected[finding, where].append(rule.name)
     lines = [f"{finding}: {', '.join(rules)}{where}" for (finding, where), rules in sorted(affected.items())]
     return [*lines, *_ineffective_routes(new, new_rules, mesh)]
@@ -72,15 +73,14 @@ def contacts_not_due(
     if rule.routing is None:
         return {}
     host_subjects = _host_subjects(list(rule.routing.routes.values()), hosts)
-    # Only a probe shows which host a check belongs to, so every host counts, and so does none.
+    # Only a probe shows which host a check belongs to, so try each host, and also no host.
     check_subjects = [each._replace(check=check) for check in checks for each in (*host_subjects, _Subject())]
     timings: dict[str, set[Timing]] = defaultdict(set)
     is_event = rule.name in EVENT_ALERTS
     for subject in _subjects_of(rule, host_subjects, check_subjects):
-        for contact, found in timings_by_contact(
-            rule, subject.hosts, subject.check, is_event=is_event
-        ).items():
-            timings[contact].update(found)
+        by_contact = timings_by_contact(rule, subject.hosts, subject.check, is_event=is_event)
+        for contact, contact_timings in by_contact.items():
+            timings[contact].update(contact_timings)
     reasons = {contact: _why_not_due(timings[contact], now_ms) for contact in rule.to}
     return {contact: reason for contact, reason in reasons.items() if reason}
 
@@ -103,10 +103,10 @@ def _rules_by_name(spec: FleetSpec, mesh: MeshFacts) -> dict[str, AlertRule]:
 
 def _host_subjects(routes: Sequence[RouteSpec], hosts: Sequence[SelectableNode]) -> list[_Subject]:
     selectors = [read_selector(route.on) for route in routes if route.on]
-    alike: dict[tuple[bool, ...], list[SelectableNode]] = defaultdict(list)
+    groups: dict[tuple[bool, ...], list[SelectableNode]] = defaultdict(list)
     for host in hosts:
-        alike[tuple(selector.matches(host) for selector in selectors)].append(host)
-    return [_Subject([host.name for host in group], group[:1]) for group in alike.values()]
+        groups[tuple(selector.matches(host) for selector in selectors)].append(host)
+    return [_Subject([host.name for host in group], group[:1]) for group in groups.values()]
 
 
 def _subjects_of(rule: AlertRule, hosts: list[_Subject], checks: list[_Subject]) -> list[_Subject]:
@@ -127,8 +127,10 @@ def _findings(old: AlertRule, new: AlertRule, subject: _Subject, now_ms: int) ->
             yield f"{contact} would lose"
         elif _delay_ms(remaining) > _delay_ms(timings):
             yield f"{contact} would get only by escalation after {span_text(_delay_ms(remaining))}"
-        elif lost_hours := _gaps_text(_hours_of(remaining), _hours_of(timings), now_ms):
-            yield f"{contact} would lose the hours {lost_hours}"
+        else:
+            lost_hours = _gaps_text(_hours_of(remaining), _hours_of(timings), now_ms)
+            if lost_hours:
+                yield f"{contact} would lose the hours {lost_hours}"
     immediate = [timing for timings in after.values() for timing in timings if not timing.after_ms]
     gaps = _gaps_text(_hours_of(immediate), frozenset({None}), now_ms) if immediate else ""
     if gaps:

@@ -37,26 +37,28 @@ ALWAYS = Timing()
 
 
 def with_routes(rules: Iterable[AlertRule], spec: FleetSpec, contacts: Collection[str]) -> list[AlertRule]:
-    """Returns the rules with the routes that apply to each. `contacts` are the stored contacts that take messages."""
-    # A removed contact drops out of its routes, so that the fallback applies.
-    routes = {
-        number: replace(route, to=[to for to in route.to if is_url(to) or to in contacts])
-        for number, route in enumerate(spec.route, 1)
-    }
-    named = {to for route in routes.values() for to in route.to}
-    routed = []
-    for rule in rules:
-        if not rule.builtin:
-            applicable = {n: route for n, route in routes.items() if rule.name in (route.alerts or ())}
-            routed.append(_with_routing(rule, applicable, always=rule.to))
-        elif rule.has_own_to:
-            routed.append(rule)
-        else:
-            applicable = {
-                n: route for n, route in routes.items() if not route.alerts or rule.name in route.alerts
-            }
-            routed.append(_with_routing(rule, applicable, always=[to for to in rule.to if to not in named]))
-    return routed
+    """Returns the rules with their applicable routes. `contacts` are the stored contacts that receive notifications."""
+    routes = {}
+    routed_contacts: set[str] = set()
+    for number, route in enumerate(spec.route, 1):
+        # A removed contact drops out of its routes, so that the fallback applies.
+        receivers = [to for to in route.to if is_url(to) or to in contacts]
+        routes[number] = replace(route, to=receivers)
+        routed_contacts.update(receivers)
+    return [_route_rule(rule, routes, routed_contacts) for rule in rules]
+
+
+def _route_rule(rule: AlertRule, routes: dict[int, RouteSpec], routed_contacts: set[str]) -> AlertRule:
+    if not rule.builtin:
+        # A user's rule keeps its own contacts, and gets only the routes that name it.
+        applicable = {n: route for n, route in routes.items() if rule.name in (route.alerts or ())}
+        return _with_routing(rule, applicable, always=rule.to)
+    if rule.has_own_to:
+        return rule
+
+    applicable = {n: route for n, route in routes.items() if not route.alerts or rule.name in route.alerts}
+    # A contact that appears in no route still gets every built-in alert.
+    return _with_routing(rule, applicable, always=[to for to in rule.to if to not in routed_contacts])
 
 
 def _with_routing(rule: AlertRule, routes: dict[int, RouteSpec], always: list[str]) -> AlertRule:
@@ -80,16 +82,17 @@ def timings_by_contact(
     """
     if rule.routing is None:
         return {to: {ALWAYS} for to in rule.to if to != not_to}
-    found = {to: {ALWAYS} for to in rule.routing.always}
+    by_contact = {to: {ALWAYS} for to in rule.routing.always}
     for number, route in rule.routing.routes.items():
         if not failing_key(route, rule, hosts, check, is_event=is_event):
             for to in route.to:
-                found.setdefault(to, set()).add(timing_of(route, number))
-    found.pop(not_to, None)
-    reaches_contact = any(not timing.after_ms for timings in found.values() for timing in timings)
+                by_contact.setdefault(to, set()).add(timing_of(route, number))
+    by_contact.pop(not_to, None)
+    reaches_contact = any(not timing.after_ms for timings in by_contact.values() for timing in timings)
     if not reaches_contact:
-        found |= {to: {ALWAYS} for to in rule.routing.unrouted if to != not_to}
-    return found
+        # No route matches, or only escalations do, so fall back to the rule's original contacts.
+        by_contact |= {to: {ALWAYS} for to in rule.routing.unrouted if to != not_to}
+    return by_contact
 
 
 def failing_key(

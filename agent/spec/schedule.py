@@ -1,7 +1,7 @@
-"""Schedules as in a crontab, in a time zone. Pure.
+"""Evaluates cron schedules in a time zone. Pure.
 
-When the clocks change, a fixed time of day behaves as in Debian's cron: one that is skipped comes right after the gap, and
-one that is repeated counts once. cronsim and the zones are loaded at the first use, as most meshes have no schedule.
+Daylight saving works as in Debian's cron: a skipped time of day is due right after the gap, and a repeated time is
+due once. cronsim and the zones are loaded at first use, because most meshes have no schedule.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ MONTHS = (
 )
 _DAY_NUMBERS = {name: at for at, day in enumerate(WEEKDAYS) for name in (day[:3], str(at))}
 CLOCK_CHANGE_MS = 2 * 3_600_000
-"""Largest step of a zone's clocks."""
+"""The largest daylight saving shift of any time zone."""
 
 
 def check_schedule(schedule: str) -> None:
-    """Raises ValueError(`why; what to do`) for a text that is no schedule, or one whose time never comes."""
+    """Raises ValueError if the text isn't a cron schedule, or if the schedule is never due."""
     from cronsim import CronSimError
 
     if schedule.strip() == "@reboot":
@@ -51,18 +51,22 @@ def check_schedule(schedule: str) -> None:
 
 
 def as_in_crontab(schedule: str) -> str:
-    """Returns a schedule in lower case, with `sun` for `sunday`, and two ranges for one that passes the end of the week,
-    such as `sat-sun`. Versions up to 0.4.0 read only this form."""
+    """Normalises a schedule to standard crontab syntax, the only form that versions up to 0.4.0 read.
 
-    def short(word: re.Match[str]) -> str:
+    Names become lower-case abbreviations such as `sun`. A range that wraps around the week, such as `sat-sun`, is
+    split.
+    """
+
+    def abbreviate(word: re.Match[str]) -> str:
         return word[0][:3] if any(name.startswith(word[0]) for name in (*WEEKDAYS, *MONTHS)) else word[0]
 
-    def in_one_week(days: re.Match[str]) -> str:
-        first, last = _DAY_NUMBERS.get(days[1], 0), _DAY_NUMBERS.get(days[2], 7)
+    def split_wrapping_range(days: re.Match[str]) -> str:
+        first = _DAY_NUMBERS.get(days[1], 0)
+        last = _DAY_NUMBERS.get(days[2], 7)
         return f"{first}-6,0-{last}" if first > last else days[0]
 
-    text = re.sub(r"(?<![@a-z])[a-z]{4,}", short, schedule.strip().lower())
-    return re.sub(r"(\w+)-(\w+)(?=(,\S*)?$)", in_one_week, text)
+    text = re.sub(r"(?<![@a-z])[a-z]{4,}", abbreviate, schedule.strip().lower())
+    return re.sub(r"(\w+)-(\w+)(?=(,\S*)?$)", split_wrapping_range, text)
 
 
 def has_seconds(schedule: str) -> bool:
@@ -71,13 +75,13 @@ def has_seconds(schedule: str) -> bool:
 
 
 def times_a_day(schedule: str) -> int:
-    """Returns how often a checked schedule is due on each of its days."""
-    fields = _iterate(schedule, datetime.fromtimestamp(0, load_zone("UTC")))
+    """Returns how often a valid schedule is due on each of its days."""
+    fields = _cron_iterator(schedule, datetime.fromtimestamp(0, load_zone("UTC")))
     return len(fields.hours) * len(fields.minutes) * len(fields.seconds)
 
 
 def check_timezone(name: str) -> None:
-    """Raises ValueError(`why; what to do`) unless `name` is a zone of the IANA database."""
+    """Raises ValueError unless `name` is a zone of the IANA database."""
     try:
         load_zone(name)
     except (ValueError, OSError) as error:
@@ -85,16 +89,17 @@ def check_timezone(name: str) -> None:
 
 
 def next_time(schedule: str, timezone: str, after_ms: int) -> int | None:
-    """Returns the first time of a checked schedule after `after_ms`; None if there is none within 50 years."""
-    return next((at_ms for at_ms in _times(schedule, timezone, after_ms) if at_ms > after_ms), None)
+    """Returns the first time of a valid schedule after `after_ms`; None if there is none within 50 years."""
+    return next((at_ms for at_ms in _due_times_ms(schedule, timezone, after_ms) if at_ms > after_ms), None)
 
 
 def last_time(schedule: str, timezone: str, until_ms: int) -> int | None:
-    """Returns the last time of a checked schedule up to and with `until_ms`; None if there is none within 50 years."""
-    # cronsim skips other times backwards than forwards when the clocks change, so it only finds where to begin
-    before = next(_times(schedule, timezone, until_ms - CLOCK_CHANGE_MS, reverse=True), None)
+    """Returns the last time of a valid schedule at or before `until_ms`; None if there is none within 50 years."""
+    # Around a clock change, cronsim's reverse iteration yields different times. Use it only to find a starting point.
+    before = next(_due_times_ms(schedule, timezone, until_ms - CLOCK_CHANGE_MS, reverse=True), None)
     last = before
-    for at_ms in _times(schedule, timezone, until_ms - 2 * CLOCK_CHANGE_MS if before is None else before):
+    start_ms = until_ms - 2 * CLOCK_CHANGE_MS if before is None else before
+    for at_ms in _due_times_ms(schedule, timezone, start_ms):
         if at_ms > until_ms:
             break
         last = at_ms
@@ -106,15 +111,14 @@ def local_text(at_ms: int, timezone: str) -> str:
     return datetime.fromtimestamp(at_ms // 1000, load_zone(timezone)).strftime("%a %Y-%m-%d %H:%M %Z")
 
 
-def _times(schedule: str, timezone: str, from_ms: int, *, reverse: bool = False) -> Iterator[int]:
-    for time in _iterate(
-        schedule, datetime.fromtimestamp(from_ms // 1000, load_zone(timezone)), reverse=reverse
-    ):
+def _due_times_ms(schedule: str, timezone: str, from_ms: int, *, reverse: bool = False) -> Iterator[int]:
+    start = datetime.fromtimestamp(from_ms // 1000, load_zone(timezone))
+    for time in _cron_iterator(schedule, start, reverse=reverse):
         yield round(time.timestamp()) * 1000
 
 
-def _iterate(schedule: str, start: datetime, *, reverse: bool = False) -> CronSim:
+def _cron_iterator(schedule: str, start: datetime, *, reverse: bool = False) -> CronSim:
     from cronsim import CronSim
 
-    plain = as_in_crontab(schedule)
-    return CronSim(SHORT_FORMS.get(plain, plain), start, reverse)
+    normalized = as_in_crontab(schedule)
+    return CronSim(SHORT_FORMS.get(normalized, normalized), start, reverse)

@@ -1,7 +1,7 @@
 """Selectors of nodes: `kind=compute,tag.zone=a,b`. Every term must match, with any one of its values.
 
 The keys are `kind`, `node` (a name, or an id of 16 hex digits) and `tag.KEY`. A `*` in a value matches any text. A tag that
-a node doesn't have matches no value, not even `*`. Consoles match only if a term on `kind` or `node` asks for them, and
+a node doesn't have matches no value, not even `*`. Consoles match only if a term on `kind` or `node` selects them, and
 workstations only if a term on `node` names them in full. So an empty selector matches all nodes except these.
 
 Any other text is read as a filter on the same keys, such as `kind:compute !tag.zone=a`. The word `all` selects every host.
@@ -11,13 +11,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
 from agent.core.wildcards import matches_pattern
 from discovery.errors import LocalError
 from discovery.identity import id_text
+
+if TYPE_CHECKING:
+    from agent.views import locator
 
 ALL_HOSTS = "all"
 CONSOLE = "console"
@@ -48,13 +51,13 @@ class Term(msgspec.Struct, frozen=True):
     def matches(self, node: SelectableNode) -> bool:
         match self.key:
             case "kind":
-                words = [node.kind]
+                actual_values = [node.kind]
             case "node":
-                words = [node.name, id_text(node.id)]
+                actual_values = [node.name, id_text(node.id)]
             case _:
-                word = node.tags.get(self.key.removeprefix("tag."))
-                words = [] if word is None else [word]
-        return any(matches_pattern(value, word) for value in self.values for word in words)
+                actual = node.tags.get(self.key.removeprefix("tag."))
+                actual_values = [] if actual is None else [actual]
+        return any(matches_pattern(value, actual) for value in self.values for actual in actual_values)
 
     def names(self, node: SelectableNode) -> bool:
         """Returns True if the term has the name or the id of the node, without `*`."""
@@ -62,7 +65,7 @@ class Term(msgspec.Struct, frozen=True):
 
 
 class FilterTerm(Term, frozen=True):
-    """A term in the spelling of filters. `values` is empty unless the term lists whole names."""
+    """A selector term in filter syntax, such as `kind:compute`. `values` is set only for exact comparisons."""
 
     test: Callable[[SelectableNode], bool]
 
@@ -71,7 +74,7 @@ class FilterTerm(Term, frozen=True):
 
 
 class _FilterRow(msgspec.Struct, frozen=True):
-    """A node in the form in which filters test it."""
+    """Adapts a node to the row interface that compiled filters expect."""
 
     node: SelectableNode
     host_ids: tuple[str, ...]
@@ -84,7 +87,7 @@ class Selector(msgspec.Struct, frozen=True):
 
     @property
     def is_filter(self) -> bool:
-        """True if the selector has the spelling of filters, which version 0.5.0 can't read."""
+        """True if the selector uses filter syntax, such as `kind:compute`, which version 0.5.0 can't read."""
         return any(isinstance(term, FilterTerm) for term in self.terms)
 
     @property
@@ -103,7 +106,7 @@ class Selector(msgspec.Struct, frozen=True):
 
 
 def read_selector(text: str) -> Selector:
-    """Parses a selector; raises LocalError(`why; what to do`) if `text` is none."""
+    """Parses a selector in comma-separated or filter syntax. Raises LocalError if the text is invalid."""
     if text.strip() == ALL_HOSTS:
         return Selector((FilterTerm(ALL_HOSTS, (), lambda node: True),))
     try:
@@ -116,7 +119,7 @@ def read_selector(text: str) -> Selector:
 
 
 def space_warning(text: str) -> str:
-    """Returns a warning if a valid selector takes a condition for a part of a key or value; otherwise an empty string."""
+    """Returns a warning if two conditions are parsed as one, as in `kind=a tag.zone=b`; otherwise an empty string."""
     selector = read_selector(text)
     if selector.is_filter:
         return ""
@@ -130,10 +133,9 @@ def space_warning(text: str) -> str:
 
 
 def _read_filter(text: str) -> Selector | None:
-    """Parses the spelling of filters. Returns None unless the text has only conditions on kinds, names and tags."""
+    """Parses a selector in filter syntax. Returns None unless the text has only conditions on kinds, names and tags."""
     # late: most agents never load agent.views
     from agent.views import locator
-    from agent.views.host_terms import joined_terms
     from agent.views.row_filter import compile_filter
 
     name = locator.Field("text", lambda row, now: row.node.name)
@@ -156,18 +158,27 @@ def _read_filter(text: str) -> Selector | None:
 
     try:
         parsed = locator.parse(text, ("fleet",))
-        terms: list[locator.Term] = []
-        for term in parsed.terms:
-            joined = joined_terms(term)
-            has_repeated_key = len({part.column for part in joined}) < len(joined)
-            if joined and (term.negated or has_repeated_key):
-                return None
-            terms += joined or [term]
-        if parsed.sort or parsed.mesh or not 0 < len(terms) <= MAX_TERMS or not all(map(is_valid, terms)):
+        terms = _split_joined_terms(parsed)
+        has_valid_terms = 0 < len(terms) <= MAX_TERMS and all(map(is_valid, terms))
+        if parsed.sort or parsed.mesh or not has_valid_terms:
             return None
         return Selector(tuple(map(convert, terms)))
     except locator.LocatorError:
         return None
+
+
+def _split_joined_terms(parsed: locator.Locator) -> list[locator.Term]:
+    """Returns a filter's terms, with comma-joined conditions split. Empty if such a group is negated or repeats a key."""
+    from agent.views.host_terms import joined_terms
+
+    terms: list[locator.Term] = []
+    for term in parsed.terms:
+        joined = joined_terms(term)
+        has_repeated_key = len({part.column for part in joined}) < len(joined)
+        if joined and (term.negated or has_repeated_key):
+            return []
+        terms += joined or [term]
+    return terms
 
 
 def _read_comma_separated(text: str) -> Selector:
@@ -177,17 +188,22 @@ def _read_comma_separated(text: str) -> Selector:
         raise LocalError(
             f"{text!r} is not a term; hosts are selected by kind, node or tag.KEY, as in kind:compute or tag.zone=a"
         )
-    if "=" not in text and (names := ",".join(text.replace(",", " ").split())):
+    names = "" if "=" in text else ",".join(text.replace(",", " ").split())
+    if names:
         raise LocalError(
             f'{text!r} is not a term; write it as kind=compute, tag.zone=a, or for hosts on = "node={names}"'
         )
+    return Selector(_parse_terms(text))
+
+
+def _parse_terms(text: str) -> tuple[Term, ...]:
     terms: dict[str, tuple[str, ...]] = {}
     key = ""
-    for part in (part.strip() for part in text.split(",")):
+    for part in map(str.strip, text.split(",")):
         if part and key and "=" not in part:
-            terms[key] += (part,)
+            terms[key] += (part,)  # a further value of the previous key
             continue
-        key, value = _term(part)
+        key, value = _parse_term(part)
         if key in terms:
             raise LocalError(
                 f"{key}= appears twice, but every term has to match; to match either, write {key}=a,b"
@@ -195,14 +211,17 @@ def _read_comma_separated(text: str) -> Selector:
         terms[key] = (value,)
     if len(terms) > MAX_TERMS:
         raise LocalError(f"{len(terms)} terms; {MAX_TERMS} at most")
-    return Selector(tuple(Term(key, values) for key, values in terms.items()))
+    return tuple(Term(key, values) for key, values in terms.items())
 
 
-def _term(text: str) -> tuple[str, str]:
+def _parse_term(text: str) -> tuple[str, str]:
     key, equals, value = (part.strip() for part in text.partition("="))
     if not equals or not value:
         raise LocalError(f"{text!r} is not a term; write it as kind=compute, tag.zone=a or node=web-1,web-2")
-    if key not in ("kind", "node") and not (key.startswith("tag.") and len(key) > 4):
-        near = f"tag.{key}" if key else "kind"
-        raise LocalError(f"unknown key {key!r}; use kind, node or tag.KEY (did you mean {near}={value}?)")
+    is_tag = key.startswith("tag.") and key != "tag."
+    if key not in ("kind", "node") and not is_tag:
+        suggestion = f"tag.{key}" if key else "kind"
+        raise LocalError(
+            f"unknown key {key!r}; use kind, node or tag.KEY (did you mean {suggestion}={value}?)"
+        )
     return key, value

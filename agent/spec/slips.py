@@ -1,6 +1,6 @@
-"""Finds what a valid spec most likely doesn't mean: a unit that is searched for as a word, a schedule with seconds. Pure.
+"""Finds likely mistakes in a valid spec, such as a duration without a unit or a cron schedule with six fields. Pure.
 
-The parser takes all of this, because a spec that is stored keeps its meaning.
+The parser accepts these, because a spec that is already stored must keep its meaning.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from agent.spec.alert_rules import printable, with_view
 from agent.spec.schedule import has_seconds, times_a_day
 from agent.spec.spec_file import AlertSpec, ChainSpec, CheckSpec, FleetSpec, PatchSpec
 from agent.views.host_terms import comma_warning
-from agent.views.locator import FIGURE_KINDS, Term
+from agent.views.locator import FIGURE_KINDS, Schema, Term
 from agent.views.registry import VIEWS, LocatorError, parse_locator
 
 Entry = AlertSpec | ChainSpec | CheckSpec | PatchSpec
@@ -32,7 +32,7 @@ JOINING_WORDS = {
 }
 SIX_FIELDS = "it has six fields, so the first one is seconds"
 FIVE_FIELDS = "a crontab has five: minute, hour, day, month and weekday"
-_FIGURE = re.compile(r"[0-9]+(\.[0-9]*)?")
+_NUMBER = re.compile(r"[0-9]+(\.[0-9]*)?")
 _UNIT = re.compile(
     r"%|percent|b|[kmgt](i?b)?(/s)?|ms|[shdwy]"
     r"|((kilo|mega|giga|tera)?byte|(milli)?sec(ond)?|min(ute)?|hr|hour|day|week|month|year)s?"
@@ -40,61 +40,103 @@ _UNIT = re.compile(
 
 
 class Slip(NamedTuple):
+    """A likely mistake in one spec entry, with the message to show."""
+
     entry: Entry
     text: str
     is_grave: bool = False
-    """True if the entry can't do what it was written for."""
+    """True if the mistake keeps the entry from working as intended; False if it only deserves a warning."""
 
 
 def find_slips(spec: FleetSpec) -> Iterator[Slip]:
-    for alert in (alert for alert in spec.alert if alert.enabled):
-        for why, is_grave in _slips_in_when(alert.when or ""):
-            yield Slip(alert, f"alert {alert.name}: `when`: {why}", is_grave)
-    for entry in spec.patch:
-        if has_seconds(entry.schedule) and (times := times_a_day(entry.schedule)) > 1:
-            why = f"{SIX_FIELDS}, and the window opens {times} times a day; {FIVE_FIELDS}"
-            yield Slip(entry, f"patch {entry.name}: `schedule`: {why}", is_grave=True)
+    for alert in spec.alert:
+        if alert.enabled:
+            for message, is_error in _lint_condition(alert.when or ""):
+                yield Slip(alert, f"alert {alert.name}: `when`: {message}", is_error)
+    for patch in spec.patch:
+        if not has_seconds(patch.schedule):
+            continue
+        times = times_a_day(patch.schedule)
+        if times > 1:
+            message = f"{SIX_FIELDS}, and the window opens {times} times a day; {FIVE_FIELDS}"
+            yield Slip(patch, f"patch {patch.name}: `schedule`: {message}", is_grave=True)
     for check in spec.check:
-        if has_seconds(str(check.heartbeat)):
-            yield Slip(check, f"check {check.name}: `heartbeat`: {SIX_FIELDS}; {FIVE_FIELDS}")
-        if check.pause is not None and has_seconds(check.pause.schedule):
-            yield Slip(check, f"check {check.name}: `pause.schedule`: {SIX_FIELDS}; {FIVE_FIELDS}")
-        if check.pause is not None and _lacks_unit(value := str(check.pause.for_)):
-            yield Slip(check, f"check {check.name}: `pause.for`: {_in_seconds(value)}")
-    for table, keys in TIME_KEYS.items():
-        for each, key in ((each, key) for each in getattr(spec, table) for key in keys):
-            if _lacks_unit(value := str(getattr(each, key))):
-                yield Slip(each, f"{table} {each.name}: `{key.rstrip('_')}`: {_in_seconds(value)}")
+        yield from _lint_check(check)
+    yield from _lint_durations(spec)
 
 
-def _slips_in_when(when: str) -> Iterator[tuple[str, bool]]:
-    """Yields `why; what to do` for each slip in a condition, and True if it is grave."""
-    try:
-        locator = parse_locator(when := with_view(when))
-    except LocatorError:
+def _lint_check(check: CheckSpec) -> Iterator[Slip]:
+    if has_seconds(str(check.heartbeat)):
+        yield Slip(check, f"check {check.name}: `heartbeat`: {SIX_FIELDS}; {FIVE_FIELDS}")
+    if check.pause is None:
         return
+    if has_seconds(check.pause.schedule):
+        yield Slip(check, f"check {check.name}: `pause.schedule`: {SIX_FIELDS}; {FIVE_FIELDS}")
+    duration = str(check.pause.for_)
+    if _lacks_unit(duration):
+        yield Slip(check, f"check {check.name}: `pause.for`: {_seconds_warning(duration)}")
+
+
+def _lint_durations(spec: FleetSpec) -> Iterator[Slip]:
+    for table, keys in TIME_KEYS.items():
+        for entry in getattr(spec, table):
+            for key in keys:
+                value = str(getattr(entry, key))
+                if _lacks_unit(value):
+                    yield Slip(entry, f"{table} {entry.name}: `{key.rstrip('_')}`: {_seconds_warning(value)}")
+
+
+def _lint_condition(when: str) -> Iterator[tuple[str, bool]]:
+    """Yields (message, is_error) for each likely mistake in an alert's condition."""
+    when = with_view(when)
+    try:
+        locator = parse_locator(when)
+    except LocatorError:
+        return  # validating the spec reports this
     schema = VIEWS[locator.view or "fleet"].schema
     warning = comma_warning(locator)
     if warning:
         yield warning, False
-    for before, term in pairwise((Term("word", ""), *locator.terms)):
-        kind = schema[term.column].kind if term.kind != "tag" and term.column in schema else None
-        if term.kind == "word" and not term.negated and when[term.value_pos] != '"':
-            searched = f"`{printable(term.value)}` would be searched for as a word"
-            is_figure = before.column in schema and schema[before.column].kind in FIGURE_KINDS
-            if cure := JOINING_WORDS.get(term.value.lower()):
-                yield f"{searched}; {cure}", True
-            elif _UNIT.fullmatch(term.value.lower()) and (is_figure or _FIGURE.fullmatch(before.value)):
-                yield f"{searched}; write the unit without a space, as in 10G, 30d or 5m", True
-        elif kind == "duration" and _lacks_unit(term.value):
-            yield f"{term.column}: {_in_seconds(term.value)}", False
-        elif kind == "number" and term.column in SIZE_COLUMNS and _lacks_unit(term.value):
-            yield f"{term.column}: {term.value} means {term.value} bytes; add a unit: K, M, G or T", False
+
+    placeholder = Term("word", "")  # precedes the first term
+    for previous, term in pairwise((placeholder, *locator.terms)):
+        # A quoted or negated word is taken as an intended search.
+        is_bare_word = term.kind == "word" and not term.negated and when[term.value_pos] != '"'
+        if is_bare_word:
+            fix = _fix_for_word(term.value.lower(), previous, schema)
+            if fix:
+                yield f"`{printable(term.value)}` would be searched for as a word; {fix}", True
+        else:
+            warning = _missing_unit_warning(term, schema)
+            if warning:
+                yield warning, False
+
+
+def _fix_for_word(word: str, previous: Term, schema: Schema) -> str:
+    """Returns advice if a search word is really an operator such as `and`, or a detached unit as in `10 GB`."""
+    if word in JOINING_WORDS:
+        return JOINING_WORDS[word]
+    follows_metric = previous.column in schema and schema[previous.column].kind in FIGURE_KINDS
+    if _UNIT.fullmatch(word) and (follows_metric or _NUMBER.fullmatch(previous.value)):
+        return "write the unit without a space, as in 10G, 30d or 5m"
+    return ""
+
+
+def _missing_unit_warning(term: Term, schema: Schema) -> str:
+    """Returns a warning if a term compares a duration or size with a plain number; otherwise an empty string."""
+    if term.kind == "tag" or term.column not in schema or not _lacks_unit(term.value):
+        return ""
+    kind = schema[term.column].kind
+    if kind == "duration":
+        return f"{term.column}: {_seconds_warning(term.value)}"
+    if kind == "number" and term.column in SIZE_COLUMNS:
+        return f"{term.column}: {term.value} means {term.value} bytes; add a unit: K, M, G or T"
+    return ""
 
 
 def _lacks_unit(value: str) -> bool:
-    return bool(_FIGURE.fullmatch(value)) and float(value) > 0
+    return bool(_NUMBER.fullmatch(value)) and float(value) > 0
 
 
-def _in_seconds(value: str) -> str:
+def _seconds_warning(value: str) -> str:
     return f"{value} means {value} seconds; add a unit: s, m, h or d"

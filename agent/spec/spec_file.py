@@ -182,10 +182,10 @@ class ChainSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
     @property
     def keep(self) -> tuple[int, int | None]:
-        """Retention of the chain: bytes, and milliseconds or None. ValueError for values that `read_spec` refuses."""
-        return parse_keep_bytes(self.keep_bytes), None if self.keep_for is None else parse_keep_ms(
-            self.keep_for
-        )
+        """The chain's retention as (bytes, milliseconds or None). Raises ValueError if a setting is invalid."""
+        max_bytes = parse_keep_bytes(self.keep_bytes)
+        max_age_ms = None if self.keep_for is None else parse_keep_ms(self.keep_for)
+        return max_bytes, max_age_ms
 
 
 class ArtifactSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -1,4 +1,4 @@
-"""Finds the line of a spec file in which an entry or one of its keys stands. The TOML parser keeps no lines. Pure."""
+"""Finds the line number of an entry or key in a spec file, which the TOML parser doesn't record. Pure."""
 
 from __future__ import annotations
 
@@ -14,22 +14,24 @@ def with_line(message: str, text: str, table: str, number: int, key: str = "") -
 
 
 def line_of(text: str, table: str, number: int, key: str = "") -> int:
-    """Returns the line of a key in the entry of this number, or that of the entry if it has no such key. Both count from 1.
-    For entries that are written inline it is the line at which their array begins."""
+    """Returns the line number of `key` in the `number`th entry of a table. Lines and entries count from 1.
+
+    Falls back to the entry's heading if the key is absent, and to the start of the array for inline entries.
+    """
     heading = re.compile(rf"\s*\[\[?\s*([\"']?){re.escape(table)}\1\s*\]", re.IGNORECASE)
     lines = text.split("\n")
-    starts = [at for at, line in enumerate(lines) if heading.match(line)]
+    starts = [index for index, line in enumerate(lines) if heading.match(line)]
     if number > len(starts):
-        return next((at for at, line in enumerate(lines, 1) if _sets(line, table)), 1)
+        return next((index for index, line in enumerate(lines, 1) if _assigns_key(line, table)), 1)
     start = starts[number - 1]
-    for at in range(start + 1, len(lines)):
-        if re.match(r"\s*\[\[", lines[at]):
+    for index in range(start + 1, len(lines)):
+        if re.match(r"\s*\[\[", lines[index]):
             break
-        opens_inner_table = lines[at].strip().lower().startswith(f"[{table}.{key}]")
-        if key and (opens_inner_table or _sets(lines[at], key)):
-            return at + 1
+        opens_inner_table = lines[index].strip().lower().startswith(f"[{table}.{key}]")
+        if key and (opens_inner_table or _assigns_key(lines[index], key)):
+            return index + 1
     return start + 1
 
 
-def _sets(line: str, key: str) -> bool:
+def _assigns_key(line: str, key: str) -> bool:
     return re.match(rf"\s*([\"']?){re.escape(key)}\1\s*[=.]", line, re.IGNORECASE) is not None

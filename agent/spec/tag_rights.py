@@ -1,4 +1,4 @@
-"""Finds the entries of a spec that a change of tags would bring onto a node, which only an admin may do. Pure."""
+"""Finds the spec entries that would start to apply to a node if its tags changed. Such a change needs an admin. Pure."""
 
 from __future__ import annotations
 

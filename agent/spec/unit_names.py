@@ -1,4 +1,4 @@
-"""Names of systemd units: completes them, and checks them against units that nobody may start or stop remotely. Pure."""
+"""Completes the names of systemd units, and identifies units that must not be started or stopped remotely. Pure."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 SUFFIX = ".service"
 OTHER_SUFFIXES = (".mount", ".automount", ".swap", ".socket", ".timer", ".path")
-"""Kinds of units besides services that are shown after they failed, and that have a log."""
-OFF_LIMITS = frozenset(
+"""Suffixes of the non-service unit types that are listed when they fail, and whose logs can be read."""
+PROTECTED_UNITS = frozenset(
     [
         *("getty", "serial-getty", "console-getty", "container-getty", "container-shell", "autovt"),
         *("rescue", "emergency", "debug-shell", "systemd-exit"),
@@ -16,7 +16,7 @@ OFF_LIMITS = frozenset(
         *("poweroff", "reboot", "halt", "kexec", "kexec-load"),
     ]
 )
-"""Units that end the host, suspend it or open a shell, without suffix and instance."""
+"""Units that shut down or suspend the host, or open a shell. The names have no suffix or instance."""
 
 
 def unit_name(text: str) -> str:
@@ -30,9 +30,9 @@ def possible_names(text: str) -> list[str]:
 
 
 def is_protected(names: Iterable[str]) -> str | None:
-    """Returns a protected name among all names of one unit, or None. Nobody may start or stop such a unit remotely."""
+    """Returns the first of a unit's names and aliases that must not be started or stopped remotely, or None."""
     for name in names:
         stem = name.rpartition("/")[2].removesuffix(SUFFIX).partition("@")[0]
-        if stem in OFF_LIMITS:
+        if stem in PROTECTED_UNITS:
             return name
     return None

@@ -1,6 +1,6 @@
-"""Daemons of the spec that too few nodes can run, with the reason: the nodes that match, and why each of them can't.
+"""Explains why a daemon runs on fewer nodes than the spec requires.
 
-A plan has only the placements. An operator who waits for a daemon needs to know which host to look at.
+A `Plan` has only the placements. This module adds which matching nodes are unavailable, and why.
 """
 
 from __future__ import annotations
@@ -15,25 +15,27 @@ from agent.spec.spec_file import DaemonSpec, FleetSpec
 from discovery.wording import some_names
 
 MAX_NAMED = 3
-"""Maximum of nodes named in a reason."""
+"""Maximum number of nodes that one explanation names."""
 
 
 class KnownNode(msgspec.Struct, frozen=True):
-    """A node that is or was in view. `bar`: the reason why it can't take a daemon (`is dead`, `is cordoned`), or empty.
-    `gone`: it left the mesh; it counts as missing only if no other node matches. `absent`: it is dead, or has left."""
+    """A current or former member of the mesh, with its availability for daemons."""
 
     id: int
     name: str
     kind: str
     tags: Mapping[str, str] = msgspec.field(default_factory=dict)
     bar: str = ""
+    """The reason why the node can't run a daemon, such as `is dead` or `is cordoned`; empty if it can."""
     gone: bool = False
+    """True if the node has left the mesh. It then counts as missing only if no other node matches."""
     absent: bool = False
+    """True if the node is dead or has left."""
     workstation: bool = False
     limited: bool = False
-    """True if its `max_role` or restriction lets no daemon run there, so no daemon is missing because of it."""
+    """True if the node's `max_role` or restriction forbids daemons. No daemon is then expected there."""
     planned: bool = False
-    """True while it is drained, in maintenance or being updated."""
+    """True while the node is drained, in maintenance or being updated."""
     had: frozenset[str] | None = None
     """Daemons in the last report of an absent node; None if that isn't known here."""
 
@@ -48,78 +50,97 @@ class Unschedulable(msgspec.Struct, frozen=True):
     absent: tuple[int, ...] = ()
     """Ids of the matching nodes that are dead or have left."""
     barred: tuple[int, ...] = ()
-    """Ids of the nodes that the reason names."""
+    """Ids of the matching nodes that can't run the daemon, such as dead or cordoned nodes."""
     planned: bool = False
-    """True if a node that could run it is in planned work."""
+    """True if a matching node is drained, in maintenance or being updated."""
 
     @property
     def reason(self) -> str:
         return f"{'no other node' if self.placed else 'no node'} can run it: {self.obstacle}"
 
 
-def unschedulable(spec: FleetSpec, plan: Plan, known: Iterable[KnownNode]) -> list[Unschedulable]:
+def unschedulable(spec: FleetSpec, plan: Plan, nodes: Iterable[KnownNode]) -> list[Unschedulable]:
     """Returns the daemons with too few nodes in this plan, in the order of the spec."""
-    view = list(known)
-    room = {shortfall.daemon: shortfall.reason for shortfall in plan.shortfalls}
-    found = []
+    view = list(nodes)
+    resource_reasons = {shortfall.daemon: shortfall.reason for shortfall in plan.shortfalls}
+    daemons = []
     for daemon in spec.daemon:
         selector = read_selector(daemon.on)
-        matching = [node for node in view if selector.matches(node)]
         placed = len(plan.placed.get(daemon.name, ()))
+        matching = _expected_nodes(daemon, selector, view, placed)
         wanted = wanted_count(daemon)
-        if daemon.adopts and (concerned := [n for n in matching if _may_have(n, daemon, placed)]):
-            matching = concerned
         if wanted is None:
+            # A daemon with `all` is also reported if no node matches.
             wanted = max(1, sum(not node.gone and not node.limited for node in matching))
-        if placed < wanted:
-            why = room.get(daemon.name) or _reason(daemon, matching) + _left_out(selector, matching, view)
-            absent = tuple(node.id for node in matching if node.absent and not node.limited)
-            barred = tuple(node.id for node in _barred(matching))
-            planned = any(node.planned for node in matching)
-            found.append(Unschedulable(daemon.name, wanted, placed, why, absent, barred, planned))
-    return found
+        if placed >= wanted:
+            continue
+
+        reason = resource_reasons.get(daemon.name)
+        if not reason:
+            reason = _obstacle_text(daemon, matching) + _workstation_hint(selector, matching, view)
+        absent = tuple(node.id for node in matching if node.absent and not node.limited)
+        unavailable = tuple(node.id for node in _unavailable_nodes(matching))
+        planned = any(node.planned for node in matching)
+        daemons.append(Unschedulable(daemon.name, wanted, placed, reason, absent, unavailable, planned))
+    return daemons
 
 
-def _may_have(node: KnownNode, daemon: DaemonSpec, placed: int) -> bool:
-    """Returns False for a node that isn't missed for an adopted unit or container, because it may never have had it. A
-    drained node that has it lists it itself."""
+def _expected_nodes(
+    daemon: DaemonSpec, selector: Selector, view: list[KnownNode], placed: int
+) -> list[KnownNode]:
+    """Returns the nodes that match the selector. For a unit or container, prefers the nodes that may have it."""
+    matching = [node for node in view if selector.matches(node)]
+    if not daemon.adopts:
+        return matching
+    return [node for node in matching if _may_have_service(node, daemon, placed)] or matching
+
+
+def _may_have_service(node: KnownNode, daemon: DaemonSpec, placed: int) -> bool:
+    """Returns True if the daemon's adopted unit or container should be expected on the node.
+
+    An unavailable node may never have had the service. A drained node that does have it reports the service itself.
+    """
     if node.had is not None:
         return daemon.name in node.had
     return not node.bar or not placed or wanted_count(daemon) is not None
 
 
-def belonging_to(node: int, spec: FleetSpec, plan: Plan, known: Iterable[KnownNode]) -> set[str]:
-    """Returns the names of the daemons that belong on a node that is gone: those that run on all nodes that match, and
-    those that have too few nodes without it. Daemons that other nodes have taken over are left out."""
-    view = list(known)
+def belonging_to(node: int, spec: FleetSpec, plan: Plan, nodes: Iterable[KnownNode]) -> set[str]:
+    """Returns the names of the daemons that are missing because a node is absent.
+
+    These run on all matching nodes, or have too few nodes now. Daemons that have failed over are excluded.
+    """
+    view = list(nodes)
     lost = next((each for each in view if each.id == node), None)
     if lost is None or lost.limited:
         return set()
-    # whether it had the unit or container that a daemon adopts is not known here
+    # Adopted units and containers are excluded here, because they may never have existed on the node.
     everywhere = {
         daemon.name
         for daemon in spec.daemon
         if daemon.all and not daemon.adopts and read_selector(daemon.on).matches(lost)
     }
-    return everywhere | {lack.daemon for lack in unschedulable(spec, plan, view) if node in lack.absent}
+    return everywhere | {
+        missing.daemon for missing in unschedulable(spec, plan, view) if node in missing.absent
+    }
 
 
-def _left_out(selector: Selector, matching: list[KnownNode], view: list[KnownNode]) -> str:
-    """Says which workstations would match if they were servers, where nothing else matches."""
-    others = [msgspec.structs.replace(node, workstation=False) for node in view if node.workstation]
-    names = sorted(node.name for node in others if selector.matches(node))
+def _workstation_hint(selector: Selector, matching: list[KnownNode], view: list[KnownNode]) -> str:
+    """Returns a hint if the selector matches nothing only because workstations are excluded; otherwise an empty string."""
+    as_servers = [msgspec.structs.replace(node, workstation=False) for node in view if node.workstation]
+    names = sorted(node.name for node in as_servers if selector.matches(node))
     if matching or not names:
         return ""
     return f"; specs exclude workstations; to use {names[0]}, write node={names[0]}"
 
 
-def _barred(matching: Iterable[KnownNode]) -> list[KnownNode]:
+def _unavailable_nodes(matching: Iterable[KnownNode]) -> list[KnownNode]:
     return sorted((node for node in matching if node.bar), key=lambda node: (node.gone, node.name))
 
 
-def _reason(daemon: DaemonSpec, matching: list[KnownNode]) -> str:
-    barred = _barred(matching)
-    if not barred:
+def _obstacle_text(daemon: DaemonSpec, matching: list[KnownNode]) -> str:
+    unavailable = _unavailable_nodes(matching)
+    if not unavailable:
         on = f" {daemon.on}" if daemon.on else ""
         return f"only {len(matching)} match{on}" if matching else f"none matches{on}"
-    return some_names((f"{node.name} {node.bar}" for node in barred), MAX_NAMED)
+    return some_names((f"{node.name} {node.bar}" for node in unavailable), MAX_NAMED)

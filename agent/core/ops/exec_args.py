@@ -1,5 +1,4 @@
-"""The arguments of `run` and `copy`, which a node executes while the caller waits, and their text for people.
-Pure."""
+"""Arguments of the ops `run`, `copy` and `confirm`, which a node executes while the caller waits. Pure."""
 
 from __future__ import annotations
 
@@ -24,15 +23,15 @@ ConfirmId = Annotated[str, Meta(pattern=r"^[0-9a-z]{4,32}\Z")]
 
 
 class Confirm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Condition of a change: it is undone unless somebody confirms it in time."""
+    """Makes a change provisional: the host rolls it back unless an operator confirms it within `within_ms`."""
 
     id: ConfirmId
-    """Id by which it is confirmed, the same on all hosts of one command."""
+    """The id to pass to `qd confirm`, shared by all hosts of one command."""
     within_ms: Annotated[int, Meta(ge=CONFIRM_MIN_MS, le=LONGEST_MS)]
 
 
 class WayIn(msgspec.Struct, frozen=True, array_like=True):
-    """An address at which a host takes new connections."""
+    """An address at which a host's agent or sshd accepts connections. Retested to detect a change that blocks access."""
 
     service: Literal["agent", "sshd"]
     host: Annotated[str, Meta(min_length=1, max_length=255, pattern=r"^[!-~]+\Z")]
@@ -44,11 +43,11 @@ class WayIn(msgspec.Struct, frozen=True, array_like=True):
 
 WAYS_MAX = 32
 WaysIn = Annotated[tuple[WayIn, ...], Meta(max_length=WAYS_MAX)]
-"""With `confirm`: the ways on which the operator's machine got a new connection before the change. 0.3.0 has none."""
+"""The addresses that the operator's machine could connect to before a provisional change. Not in 0.3.0."""
 
 
 class Witness(msgspec.Struct, frozen=True):
-    """Another node, and the ways on which it got a new connection to a host before a change."""
+    """A peer node, with the addresses (`ways`) at which it could connect to a host before a change."""
 
     node: str
     name: str
@@ -57,18 +56,18 @@ class Witness(msgspec.Struct, frozen=True):
 
 class ConfirmArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ids: Annotated[list[ConfirmId], Meta(min_length=1, max_length=256)]
-    """Changes that stay."""
+    """The ids of the provisional changes to make permanent."""
     force: bool = False
-    """True if they stay even though new connections fail. 0.3.0 can't read this key."""
+    """True to keep the changes even if new connections to the host fail. Version 0.3.0 can't read this key."""
 
 
 class RunArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     argv: Annotated[list[Word], Meta(min_length=1, max_length=4096)]
-    """The program and its arguments; no shell reads them."""
+    """The program and its arguments, run without a shell."""
     timeout_ms: Annotated[int, Meta(ge=1, le=LONGEST_MS)] | None = None
     confirm: Confirm | None = None
     undo: Command = []
-    """With `confirm`: the program that undoes it, and its arguments."""
+    """The command that rolls back the change if it isn't confirmed in time."""
     ways_in: WaysIn = ()
 
     def __str__(self) -> str:
@@ -76,9 +75,11 @@ class RunArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class CopyArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A file that replaces `path` as a whole. `hash` and `list` are as in `Put`.
+    """Arguments of `copy`, which replaces the file at `path`.
 
-    0.2.0 has neither `keep` nor `name`, and always a `mode`."""
+    `hash` is the hash of the content, and `list` the hash of its list of chunk hashes. Version 0.2.0 lacks `keep`
+    and `name`, and always has a `mode`.
+    """
 
     path: Annotated[
         str, Meta(max_length=4096, pattern=r"^/([^/\x00\ud800-\udfff]+/)*[^/\x00\ud800-\udfff]+\Z")
@@ -86,8 +87,7 @@ class CopyArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     name: Annotated[str, Meta(max_length=255, pattern=r"^[^/\x00\ud800-\udfff]+\Z")] | None = None
     """Name of the file in `path` if that is a directory."""
     keep: bool = False
-    """True if a file that is replaced keeps mode, owner and group, but for those that are named here, and its access control
-    list and label."""
+    """True to preserve the replaced file's mode, owner, group, ACL and security label. `mode` and `owner` override."""
     hash: Digest
     list: Digest
     size: Annotated[int, Meta(ge=0, le=SIZE_MAX_BYTES)]
@@ -99,7 +99,7 @@ class CopyArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     confirm: Confirm | None = None
     ways_in: WaysIn = ()
     then: Command = []
-    """The program that runs after the file is in place, and again after it was put back. 0.3.0 has none."""
+    """A command to run after the file is installed, and again after a rollback. Not in 0.3.0."""
     more: bool = False
     """True if further files of the same command follow: `then` runs after the last."""
 

@@ -8,7 +8,7 @@ TAG = "tag."
 
 
 def tag_key(apart: str) -> str:
-    """Returns `rack` for `tag.rack`. Raises ValueError."""
+    """Returns the key of a tag reference: `rack` for `tag.rack`. Raises ValueError for other text."""
     if not apart.startswith(TAG) or apart == TAG:
         raise ValueError("name a tag, such as tag.rack")
     return apart.removeprefix(TAG)
@@ -29,20 +29,20 @@ def batch_size(text: str, hosts: int) -> int:
 def plan_batches(
     hosts: Sequence[str], size: int, group_of: Callable[[str], str] | None = None
 ) -> list[list[str]]:
-    """Returns the hosts in batches of at most `size`, in their order, with no two of a group in one batch."""
+    """Splits hosts into batches of at most `size`, with at most one host per group. Larger groups go first."""
     groups: dict[str, list[str]] = {}
     for host in hosts:
         groups.setdefault(host if group_of is None else group_of(host), []).append(host)
     batches: list[list[str]] = []
-    while left := [group for group, members in groups.items() if members]:
+    while remaining := [group for group, members in groups.items() if members]:
         if group_of is not None:
-            left.sort(key=lambda group: -len(groups[group]))  # else the largest group would be left over
-        batches.append([groups[group].pop(0) for group in left[:size]])
+            remaining.sort(key=lambda group: -len(groups[group]))  # Avoids a tail of batches with one host.
+        batches.append([groups[group].pop(0) for group in remaining[:size]])
     return batches
 
 
 def plan_in_order(hosts: Sequence[str], size: int, group_of: Callable[[str], str]) -> list[list[str]]:
-    """Returns the hosts in batches of at most `size`, with no two of a group in one batch. No host overtakes another."""
+    """Splits hosts into batches of at most `size`, with at most one host per group, strictly keeping their order."""
     batches: list[list[str]] = []
     for host in hosts:
         if not batches or len(batches[-1]) == size or group_of(host) in map(group_of, batches[-1]):

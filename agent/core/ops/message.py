@@ -1,6 +1,6 @@
 """The signed message of an op: one UTF-8 JSON object, its limits, and the verbs.
 
-The caller builds the message, and the target decodes it after it verified the signature. People and JSON output
+The caller builds the message, and the target decodes it after it verified the signature. Commands and JSON output
 use verbs (`kill`, `drain`, …). The signed bytes contain a wire op (`shutdown`, `set_state`, …) with arguments.
 Pure: time and random bytes are arguments.
 """
@@ -69,9 +69,9 @@ NOT_AUTHORISED_CODES = frozenset(
 """Refusal codes for a missing authorisation (exit status 4)."""
 
 RETRY_CODES = frozenset({"in_update"})
-"""Refusal codes that end by themselves: the caller gets a new nonce and tries again."""
+"""Codes of temporary refusals, after which the caller gets a new nonce and retries."""
 
-_ULID = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
+_ULID_ALPHABET = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 _ULID_SHAPE = re.compile(r"[0-7][0-9A-HJKMNP-TV-Z]{25}")
 
 Time = Annotated[int, Meta(ge=0, le=2**53)]
@@ -81,10 +81,13 @@ REASON_MAX = 200
 Reason = Annotated[
     str, Meta(min_length=1, max_length=REASON_MAX, pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]+\Z")
 ]
-"""Text in which an operator says why. 0.1.0 and 0.2.0 refuse ops that have one."""
+"""An operator's explanation for an op. Versions 0.1.0 and 0.2.0 refuse ops that have one."""
 PlannedTime = Annotated[int, Meta(ge=1, le=YEAR_MS)]
-"""Duration for which a node shall be out of service. Nothing ends by itself, but the node then counts as trouble. 0.1.0 and
-0.2.0 refuse ops that have one."""
+"""The time for which a node is expected to be out of service.
+
+Afterwards the node is reported as a problem, but doesn't resume by itself. Versions 0.1.0 and 0.2.0 refuse ops that
+have this argument.
+"""
 
 
 class OpMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -108,16 +111,16 @@ class NoArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class SetState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     state: Literal["alive", "updating", "draining"]
     deadline_ms: Duration | None = None
-    """A duration, for `draining`."""
+    """Maximum duration of a drain; not a timestamp."""
     reason: Reason | None = None
-    """For `draining`."""
+    """The operator's explanation. Only allowed for `draining`."""
     for_ms: PlannedTime | None = None
-    """For `draining`."""
+    """The expected time out of service. Only allowed for `draining`."""
 
 
 class Deadline(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     deadline_ms: Duration | None = None
-    """A duration."""
+    """Maximum duration of entering maintenance; not a timestamp."""
     reason: Reason | None = None
     for_ms: PlannedTime | None = None
 
@@ -133,13 +136,12 @@ class Chains(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 class Retire(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     retire_ms: Annotated[int, Meta(ge=RETIRE_MIN_MS, le=DEADLINE_MAX_MS)] | None = None
-    """A duration for which the old key still opens packets."""
+    """Time for which nodes still accept packets encrypted with the old mesh key."""
 
 
 class Invite(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ttl_ms: Duration
-    """Time in which one further host may join. The token itself is never signed, because every reader of a
-    chain sees the op."""
+    """Time for which the invitation admits one host. The op omits the token, because any reader of the chain sees ops."""
 
 
 class Grant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -150,19 +152,25 @@ class Grant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Revoke(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     fingerprint: Annotated[str, Meta(pattern=r"^SHA256:[A-Za-z0-9+/]{43}\Z")]
     last: tuple[Time, Time, Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")], Time] | None = None
-    """Position of the key's last valid record: wall_ms, counter, node, number. None: the position of the
-    revocation itself."""
+    """Position in the admin chain of the last record that the revoked key validly signed.
+
+    The tuple is (wall_ms, counter, node, number). None means the position of the revocation itself.
+    """
 
 
 class ApplySpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sha256: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
     """Hash of the spec, which is sent beside the message."""
     base: Annotated[str, Meta(pattern=r"^([0-7][0-9A-HJKMNP-TV-Z]{25})?\Z")] | None = None
-    """Op id of the spec with which the new one was compared; empty if there was none. The op is refused if
-    another one is in force."""
+    """Op id of the spec that the operator's diff was based on; empty if the mesh had no spec.
+
+    The op is refused if a different spec is active by now.
+    """
     confirm: Confirm | None = None
-    """The mesh goes back to the spec before unless this one is applied again, without `confirm`, in time. 0.2.0 calls such
-    an op malformed."""
+    """If set, the mesh rolls back unless the same spec is applied again in time, without `confirm`.
+
+    Version 0.2.0 rejects such an op as malformed.
+    """
 
 
 class Append(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -175,9 +183,9 @@ class Forget(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     node: Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
     """The absent node to forget. The op's target is the node that commits it to the admin chain."""
     name: Annotated[str, Meta(min_length=1, max_length=128, pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]+\Z")]
-    """Name of the forgotten node, for readers of the audit."""
+    """The forgotten node's name, for the audit log."""
     incarnation: Annotated[int, Meta(ge=0, le=2**62)]
-    """Last known incarnation of the forgotten node. If the node returns, it counts as any other."""
+    """The forgotten node's last known incarnation. A node that returns later is an ordinary member again."""
 
 
 class ForgetMesh(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -197,7 +205,7 @@ class Service(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def plain(self) -> str:
-        """Unique form of the name: a daemon without its kind."""
+        """The canonical name, without the optional `daemon:` prefix."""
         return self.name.removeprefix("daemon:")
 
 
@@ -205,7 +213,7 @@ class Ack(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ids: Annotated[
         list[Annotated[str, Meta(pattern=r"^[0-9a-z]{1,32}\Z")]], Meta(min_length=1, max_length=ALERTS_MAX)
     ]
-    """Alerts that an operator takes care of. They send no further notifications."""
+    """Ids of the alerts to acknowledge, which stops their further notifications."""
     reason: Reason | None = None
 
 
@@ -225,22 +233,24 @@ class Tags(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         dict[TagKey, Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]{0,64}\Z")]],
         Meta(max_length=TAGS_MAX),
     ] = {}
-    """Tags that the node gets, or whose value changes."""
+    """The tags to add or overwrite."""
     remove: Annotated[list[TagKey], Meta(max_length=TAGS_MAX)] = []
-    """Keys of tags that the node loses."""
+    """The keys of the tags to remove."""
 
 
 class Put(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Gives a name to an artifact. `hash` is that of the whole artifact, `list` that of the list of its chunk
-    hashes (`agent.programs.copies.chunks.list_digest`)."""
+    """Arguments of `put`, which stores a file (an artifact) under a name.
+
+    `hash` is the hash of the content, and `list` the hash of its list of chunk hashes
+    (`agent.programs.copies.chunks.list_digest`).
+    """
 
     name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,63}\Z")]
     hash: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
     list: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
     size: Annotated[int, Meta(ge=0, le=SIZE_MAX_BYTES)]
     replicas: Annotated[int, Meta(ge=0, le=64)]
-    """Number of replicas. 0: no node ensures a number; the first node keeps the artifact and passes it on when
-    it drains."""
+    """Number of replicas to maintain. With 0, only the first node stores the file, and hands it over when drained."""
 
 
 Args = (
@@ -278,7 +288,7 @@ Args = (
 
 
 class Verb(msgspec.Struct, frozen=True):
-    """Definition of an op, which the command line, the console, the target and the fold all use."""
+    """The properties of one type of op, shared by the command line, the console and the agent."""
 
     wire: str
     """Name of the op in the signed bytes."""
@@ -286,40 +296,41 @@ class Verb(msgspec.Struct, frozen=True):
     present: str = ""
     past: str = ""
     what: str = ""
-    """The op in an event is `present` or `past`, and then this: `cordon`, `cordoned`, `{node}`."""
+    """The phrase that follows `present` or `past` in event texts, such as `{node}` in `cordoned {node}`."""
     args: type[Args] = NoArgs
     state: str | None = None
     """The state that a `set_state` op requests."""
     mesh_wide: bool = False
     """True if the op concerns the whole mesh. Its target is then the node that commits the op to the admin chain."""
     own_method: bool = False
-    """True if callers send the op by a method of its own (`artifact_put`, `run`, `copy`) and not by `op`. Only the target
-    keeps a record of the op, in its journal."""
+    """True if the op has its own RPC method, such as `run`. Such an op is recorded only in the target's journal."""
     title: str = ""
-    """Title of the panel in which the console has the op confirmed; `{n}` becomes `1 node` or `3 daemons`."""
+    """Title of the console's confirmation dialog; `{n}` becomes `1 node` or `3 daemons`."""
     by_engine: bool = False
-    """True if the engine executes the op, under its wire name, or under the verb for a `set_state`."""
+    """True if the reconciler engine executes the op. The engine gets the wire name, or the verb for `set_state`."""
     once: bool = False
-    """True if the target executes the op once. The fold of the admin chain only lists such an op. Every other op changes
-    the desired state, and the fold needs to know how (`agent/chain/admin/admin_rules.py`)."""
+    """True for a one-time action, which the admin chain only logs.
+
+    Any other op changes the desired state, and needs a rule in `agent/chain/admin/admin_rules.py`.
+    """
     stops_daemons: bool = False
     """True if daemons of the target stop because of the op."""
     ends_process: bool = False
-    """True if the op ends the target's agent. Its result is on disk before it takes effect."""
+    """True if the op stops the target's agent. The op's result is written to disk first."""
     relieves_disk: bool = False
     """True if the op can relieve a node with a full disk, and is therefore accepted there."""
     changes_host: bool = True
-    """False if `qd changes` leaves the op out. It always leaves out those for a whole mesh."""
+    """True if `qd changes` lists the op. Mesh-wide ops are never listed."""
     own_event: bool = False
-    """True if its success has an event of its own, with operator and op id. No second event is emitted."""
+    """True if the op emits a specific event on success, with operator and op id, instead of the generic event."""
     planned: bool = False
-    """True if the op takes a node out of service, brings it back, or disturbs somebody who works on it."""
+    """True if the op takes a node out of service, returns it to service, or would disrupt maintenance work on it."""
     explained: bool = False
-    """True if the operator may say why a node is out of service, and for how long."""
+    """True if the op accepts a reason and an expected time out of service."""
     deadline: str | None = None
-    """Default of the deadline, if the op takes one."""
+    """The default deadline, such as `5m`. None if the op takes no deadline."""
     can_wait: bool = False
-    """True if the op can be left as an order for a host that is away."""
+    """True if the op can be queued for an offline host."""
     rolling: bool = False
     """True if several targets get the op one after the other."""
 
@@ -419,7 +430,7 @@ class Op(msgspec.Struct, frozen=True):
         return self.message.op_id
 
     def args_as(self, kind: type[A]) -> A:
-        """Returns the arguments, for code that knows the verb."""
+        """Returns the arguments narrowed to the given type, and asserts that they have this type."""
         assert isinstance(self.args, kind), f"{self.verb} has no {kind.__name__}"
         return self.args
 
@@ -430,13 +441,13 @@ class Op(msgspec.Struct, frozen=True):
 
     @property
     def reason(self) -> str | None:
-        """Why the operator wants it, if that was said."""
+        """The operator's explanation for the op, if any."""
         explained = SetState | Deadline | Cordon | Ack | Silence
         return self.args.reason if isinstance(self.args, explained) else None
 
     @property
     def for_ms(self) -> int | None:
-        """Duration for which the node shall be out of service, if that was said."""
+        """The time for which the node is expected to be out of service, if the operator specified it."""
         return self.args.for_ms if isinstance(self.args, SetState | Deadline | Cordon) else None
 
     @property
@@ -467,21 +478,21 @@ def new_ulid(now_ms: int, random: bytes) -> str:
     if len(random) != 10:
         raise LocalError(f"a ULID needs 10 random bytes, not {len(random)}")
     number = (now_ms & (2**48 - 1)) << 80 | int.from_bytes(random, "big")
-    return "".join(_ULID[number >> shift & 31] for shift in range(125, -1, -5))
+    return "".join(_ULID_ALPHABET[number >> shift & 31] for shift in range(125, -1, -5))
 
 
 def ulid_bytes(text: str) -> bytes:
     """Returns the 16 bytes of a ULID. Raises ValueError for other text."""
     number = 0
     for char in text:
-        number = number << 5 | _ULID.index(char)
+        number = number << 5 | _ULID_ALPHABET.index(char)
     if len(text) != 26 or number >> 128:
         raise ValueError(f"{text[:32]!r} is not a ULID")
     return number.to_bytes(16, "big")
 
 
 def signed_ms(op_id: str) -> int:
-    """Returns the time in an op's id: by its operator's clock since 0.4.0, by its target's before."""
+    """Returns the timestamp in an op id. It comes from the operator's clock, or before 0.4.0 from the target's."""
     return int.from_bytes(ulid_bytes(op_id)[:6])
 
 
@@ -502,8 +513,10 @@ def build_op(
     chains: list[str] | None = None,
     fields: Mapping[str, object] | None = None,
 ) -> bytes:
-    """Returns the exact bytes to sign. `now_ms` is the target's clock, from its challenge. `fields` are further
-    arguments by name. Raises LocalError on misuse."""
+    """Encodes an op, and returns the exact bytes to sign. Raises LocalError for an invalid verb or argument.
+
+    `now_ms` is the target's time, from its challenge. `fields` holds further arguments by name.
+    """
     spec = VERBS.get(verb)
     if spec is None:
         raise LocalError(f"{verb!r} is not a command; use one of {', '.join(VERBS)}")
@@ -519,7 +532,7 @@ def build_op(
     if spec.args is Chains:
         args["chains"] = list(chains or [])
     args |= fields or {}
-    asked = {
+    document = {
         "v": VERSION,
         "mesh": mesh,
         "target": target,
@@ -530,7 +543,7 @@ def build_op(
         "expires_at_ms": now_ms + lifetime_ms,
         "nonce": nonce,
     }
-    message = msgspec.json.encode(asked)
+    message = msgspec.json.encode(document)
     try:
         decode_op(message)
     except Refused as error:
@@ -539,9 +552,9 @@ def build_op(
 
 
 def decode_op(message: bytes) -> Op:
-    """Returns the op in these bytes. Refused `too_large`, `malformed`, `version`, `unknown_op` or `bad_state`.
+    """Decodes an op. Raises Refused `too_large`, `malformed`, `version`, `unknown_op` or `bad_state`.
 
-    It is strict on purpose: an unknown field or a repeated key could be a condition that this build would
+    Decoding is strict, because an unknown field or a repeated key could be a condition that this version would
     ignore.
     """
     if len(message) > MESSAGE_MAX_BYTES:
@@ -556,35 +569,41 @@ def decode_op(message: bytes) -> Op:
         decoded = msgspec.convert(fields, OpMessage)
     except msgspec.ValidationError as error:
         raise Refused("malformed", f"not a command: {one_line_text(error)}") from error
-    verb = _verb(decoded)
+    verb = _find_verb(decoded)
     try:
         args = msgspec.convert(decoded.args, VERBS[verb].args)
     except msgspec.ValidationError as error:
         raise Refused("malformed", f"{verb}: {one_line_text(error)}") from error
+    _check_args_fit_verb(verb, args)
+    return Op(decoded, verb, args)
+
+
+def _check_args_fit_verb(verb: str, args: Args) -> None:
+    """Raises Refused `malformed` for arguments that have valid types, but that the verb doesn't allow."""
     if isinstance(args, SetState) and args.deadline_ms is not None and VERBS[verb].deadline is None:
         raise Refused("malformed", f"{verb} takes no deadline")
     if isinstance(args, SetState) and (args.reason or args.for_ms) and not VERBS[verb].explained:
         raise Refused("malformed", f"{verb} takes no reason and no planned time")
     if isinstance(args, OrderArgs) and not (args.op in VERBS and VERBS[args.op].can_wait):
         raise Refused("malformed", f"{verb}: {args.op[:32]!a} can't be queued for a host")
-    return Op(decoded, verb, args)
 
 
 def peek_op(message: bytes) -> tuple[str | None, str | None]:
-    """Returns op id and verb of a message that is refused anyway, as far as they can be read, for the record."""
+    """Returns (op id, verb) of a refused message, for the audit log. Either is None if it can't be read."""
     try:
         fields = strict_object(message[: MESSAGE_MAX_BYTES + 1])
     except Refused:
         return None, None
     op_id = fields.get("op_id")
-    wire, args = fields.get("op"), fields.get("args")
+    wire = fields.get("op")
+    args = fields.get("args")
     verb = _BY_WIRE.get(wire) if isinstance(wire, str) else None
     if wire == "set_state" and isinstance(args, dict) and isinstance(args.get("state"), str):
         verb = _BY_STATE.get(args["state"])
     return (op_id if isinstance(op_id, str) and is_op_id(op_id) else None), verb
 
 
-def _verb(message: OpMessage) -> str:
+def _find_verb(message: OpMessage) -> str:
     if message.op != "set_state":
         verb = _BY_WIRE.get(message.op)
         if verb is None:
@@ -599,9 +618,11 @@ def _verb(message: OpMessage) -> str:
 
 
 def strict_object(message: bytes) -> dict[str, object]:
-    """Returns the JSON object in these bytes. Refused `malformed`, also for a repeated key."""
+    """Parses one JSON object. Raises Refused `malformed` for anything else, or for a repeated key."""
     try:
-        fields = json.loads(message.decode(), object_pairs_hook=_no_repeats, parse_constant=_no_constant)
+        fields = json.loads(
+            message.decode(), object_pairs_hook=_reject_repeated_keys, parse_constant=_reject_constant
+        )
     except (ValueError, RecursionError) as error:
         raise Refused("malformed", f"not one UTF-8 JSON object: {one_line_text(error)}") from error
     if not isinstance(fields, dict):
@@ -609,17 +630,17 @@ def strict_object(message: bytes) -> dict[str, object]:
     return fields
 
 
-def one_line_text(why: Exception) -> str:
-    """Returns an error text that may quote the sender, on one line and without control characters."""
-    return "".join(c if c.isprintable() else "?" for c in str(why))[:120]
+def one_line_text(error: Exception) -> str:
+    """Returns an exception's message as one short printable line, because it may quote untrusted input."""
+    return "".join(c if c.isprintable() else "?" for c in str(error))[:120]
 
 
-def _no_repeats(pairs: list[tuple[str, Any]]) -> dict[str, object]:
+def _reject_repeated_keys(pairs: list[tuple[str, Any]]) -> dict[str, object]:
     fields = dict(pairs)
     if len(fields) != len(pairs):
         raise ValueError("a key appears twice")
     return fields
 
 
-def _no_constant(name: str) -> Any:
+def _reject_constant(name: str) -> Any:
     raise ValueError(f"{name} is not JSON")

@@ -4,19 +4,25 @@
     environment="QD_ROLE=operate",expiry-time="20270101" ssh-ed25519 AAAA… ops@laptop
     cert-authority,principals="ops",environment="QD_ROLE=admin" ssh-ed25519 AAAA… the-ca
 
-Every option of a line is enforced. A line with an unknown option is void and listed in `problems`, because an
+Every option of a line is enforced. A line with an unknown option is ignored and listed in `problems`, because an
 option that is read and not enforced would only look like protection. The first line that matches a key counts,
 as in sshd.
 
-Forms and options are those of sshd(8). `restrict`, `pty`, `agent-forwarding` and their opposites apply to visitors with
-a stock ssh; options about port forwarding, X11 and tunnels concern what no login here gets. The file is stricter than that
-of sshd: `command` makes a line void, `from` needs an address, `verify-required` a security key, and a certificate a
-principal (from the line's `principals`, else the login name `op`).
+The syntax and options follow sshd(8). `restrict`, `pty`, `agent-forwarding` and their opposites apply to logins with a
+plain ssh client. Options for port forwarding, X11 and tunnels have no effect, because the agent offers none of these.
+
+Four rules are stricter than in sshd:
+
+- `command` makes a line invalid.
+- `from` needs an address; host names never match.
+- `verify-required` needs a security key.
+- A certificate needs a principal from the line's `principals`, which defaults to the login name `op`.
 """
 
 from __future__ import annotations
 
 import ipaddress
+import logging
 import math
 import os
 import re
@@ -43,6 +49,8 @@ from discovery.sshkey import (
     blob_of,
 )
 
+logger = logging.getLogger(__name__)
+
 LOGIN_NAME = "op"
 FILE_MAX_BYTES = 1024 * 1024
 ROLE_VARIABLE = "QD_ROLE"
@@ -51,11 +59,11 @@ RESTRICTING_OPTIONS = frozenset(
     {"restrict", "no-pty", "no-port-forwarding", "no-agent-forwarding", "no-x11-forwarding", "no-user-rc"}
 )
 """Options that only forbid something, in lower case."""
-VISITOR_OPTIONS = ("pty", "agent-forwarding")
-"""The permissions that such options can remove here. Only visitors with a stock ssh have them."""
+SESSION_PERMISSIONS = ("pty", "agent-forwarding")
+"""The session permissions that key options can remove. They apply only to logins with a plain ssh client."""
 _PERMITTING_OPTIONS = frozenset({"pty", "port-forwarding", "agent-forwarding", "x11-forwarding", "user-rc"})
-"""Options that give back what `restrict` removes."""
-_IDLE_OPTIONS = RESTRICTING_OPTIONS | _PERMITTING_OPTIONS | {"permitopen", "permitlisten", "tunnel"}
+"""Options that restore a permission which `restrict` removes."""
+_SESSION_ONLY_OPTIONS = RESTRICTING_OPTIONS | _PERMITTING_OPTIONS | {"permitopen", "permitlisten", "tunnel"}
 """Options that have no effect on an operator's commands."""
 _FLAGS = (
     RESTRICTING_OPTIONS | _PERMITTING_OPTIONS | {"cert-authority", "verify-required", "no-touch-required"}
@@ -63,37 +71,40 @@ _FLAGS = (
 
 _EXPIRY = re.compile(r"(\d{8}(?:\d{4}(?:\d{2})?)?)(Z|UTC)?", re.ASCII | re.IGNORECASE)
 _BLANKS = re.compile(r"[ \t]+")
+_OPTION = r'(?P<name>[A-Za-z0-9-]+)(?:(?P<equals>=)(?:"(?P<value>(?:\\"|[^"])*)")?)?'
 _ADDRESS_PATTERN = re.compile(r"[0-9a-fA-F:.*?]+")
 _HOST_PATTERN = re.compile(r"(?=.*[g-zG-Z])[A-Za-z0-9_.*?-]+")
 
 
 class LoginSource(Enum):
-    """Source of a key whose address another node has checked."""
+    """Replaces the client's address when another node has already checked the key's address restrictions."""
 
     JUDGED = "checked by the node that received it"
 
 
 Peer = str | None | LoginSource
-"""The address from which a key is used. None: unknown, so every condition on the address fails."""
+"""The address from which a key is used. None means unknown, which fails every address restriction."""
 
 
 class Operator(msgspec.Struct, frozen=True):
-    """A key that is accepted now, from its current address."""
+    """The identity and rights of a key that has been authorized for the current time and client address."""
 
     role: str
     comment: str
-    """Name for people: the comment of the line, the key id of a certificate, or else the fingerprint."""
+    """The display name: a certificate's key id, the line's comment, or else the fingerprint."""
     fingerprint: str
     line: int
-    """Number of its line in the file."""
+    """The number of the matching line in the operators file."""
     verify_required: bool = False
     touch_required: bool = False
     without: frozenset[str] = frozenset()
-    """The permissions in VISITOR_OPTIONS that the operator does not have."""
+    """The permissions in SESSION_PERMISSIONS that the operator does not have."""
 
     def check_presence(self, flags: int | None) -> None:
-        """Refused if the key requires a touch or a user check and the `flags` of its signature don't confirm
-        it. `flags` is None if the key is no hardware key or they are unknown."""
+        """Raises Refused if the key requires a touch or user verification that the signature's `flags` don't confirm.
+
+        `flags` is None if the key isn't a hardware key, or if the flags are unknown.
+        """
         if self.verify_required and not (flags or 0) & VERIFIED:
             raise Refused(
                 "not_verified", "this key requires a PIN or biometrics to sign, and neither was used"
@@ -112,15 +123,19 @@ class Line(msgspec.Struct):
     """The line without its options."""
     role: str = "observe"
     names_role: bool = False
+    """True if the line sets its role explicitly."""
     authority: bool = False
+    """True if the line has the option `cert-authority`."""
     expires_s: float | None = None
     sources: tuple[str, ...] | None = None
+    """The address patterns of the `from` option."""
     principals: tuple[str, ...] | None = None
     verify_required: bool = False
     no_touch: bool = False
     without: set[str] = msgspec.field(default_factory=set)
-    """The permissions in VISITOR_OPTIONS that the line removes."""
+    """The permissions in SESSION_PERMISSIONS that the line removes."""
     seen: set[str] = msgspec.field(default_factory=set)
+    """The names of the options parsed so far."""
     newer: list[str] = msgspec.field(default_factory=list)
     """Parts of the line that versions up to 0.2.0 can't read."""
     raw: str = ""
@@ -131,11 +146,11 @@ class Line(msgspec.Struct):
 
 
 class VoidLine(Exception):
-    """Raised for a line that authorises nobody; the text says why."""
+    """Raised for a line of the operators file that is invalid, and so grants no access."""
 
 
 def parse_operators(text: str) -> tuple[list[Line], list[str]]:
-    """Returns the valid lines of the file, and a sentence about each void one."""
+    """Parses an operators file. Returns (valid lines, an error message for each invalid line)."""
     lines: list[Line] = []
     problems: list[str] = []
     for number, raw in enumerate(text.split("\n"), 1):
@@ -153,96 +168,111 @@ def _parse_line(number: int, line: str) -> Line:
     raw = line
     options: list[tuple[str, str | None]] = []
     if _BLANKS.split(line, 1)[0] not in KEY_TYPES | CERT_TYPES:
-        head, line = _split_options(line)
-        options = list(_options(head))
-    words = _BLANKS.split(line, 2)
-    if words[0] in CERT_TYPES:
+        options_text, line = _split_options(line)
+        options = list(_parse_options(options_text))
+    fields = _BLANKS.split(line, 2)
+    if fields[0] in CERT_TYPES:
         raise VoidLine("a certificate where a key or a cert-authority is expected")
-    if words[0] not in KEY_TYPES:
-        raise VoidLine(f"not a key of a supported type ({words[0][:40] or 'nothing'})")
+    if fields[0] not in KEY_TYPES:
+        raise VoidLine(f"not a key of a supported type ({fields[0][:40] or 'nothing'})")
     key = PublicKey.parse(blob_of(line))
-    comment = _printable(words[2].strip())[:128] if len(words) > 2 else ""
-    found = Line(number, key, comment or key.fingerprint, line, raw=raw)
+    comment = _printable(fields[2].strip())[:128] if len(fields) > 2 else ""
+    parsed = Line(number, key, comment or key.fingerprint, line, raw=raw)
     for name, value in options:
-        _apply(found, name.lower(), name, value)
-    if found.principals is not None and not found.authority:
-        found.newer.append("principals without cert-authority")  # it has no effect, as in sshd
-    if found.verify_required and not found.authority and not key.hardware:
+        _apply_option(parsed, name, value)
+    if parsed.principals is not None and not parsed.authority:
+        parsed.newer.append("principals without cert-authority")  # it has no effect, as in sshd
+    if parsed.verify_required and not parsed.authority and not key.hardware:
         raise VoidLine("verify-required needs a security key (sk-…)")
-    return found
+    return parsed
 
 
 def _split_options(line: str) -> tuple[str, str]:
-    quoted = False
-    at = 0
-    while at < len(line) and (quoted or line[at] not in " \t"):
-        if line[at] == "\\" and line[at + 1 : at + 2] == '"':
-            at += 1
-        elif line[at] == '"':
-            quoted = not quoted
-        at += 1
-    if quoted:
+    """Returns (options, rest of the line), split at the first whitespace outside quotes."""
+    is_quoted = False
+    offset = 0
+    while offset < len(line) and (is_quoted or line[offset] not in " \t"):
+        if line[offset] == "\\" and line[offset + 1 : offset + 2] == '"':
+            offset += 1
+        elif line[offset] == '"':
+            is_quoted = not is_quoted
+        offset += 1
+    if is_quoted:
         raise VoidLine("unclosed quote")
-    return line[:at], line[at:].strip(" \t")
+    return line[:offset], line[offset:].strip(" \t")
 
 
-def _options(text: str) -> Iterable[tuple[str, str | None]]:
-    at = 0
-    while at <= len(text):
-        match = re.compile(r'([A-Za-z0-9-]+)(?:(=)("((?:\\"|[^"])*)")?)?').match(text, at)
-        if match is None or (match[2] and match[3] is None):
-            raise VoidLine(f"can't parse the options at {text[at : at + 24]!r}")
-        yield match[1], match[4].replace('\\"', '"') if match[2] else None
-        at = match.end()
-        if at == len(text):
+def _parse_options(text: str) -> Iterable[tuple[str, str | None]]:
+    """Yields (name, value) for each comma-separated option. The value is None for a flag."""
+    offset = 0
+    while offset <= len(text):
+        match = re.compile(_OPTION).match(text, offset)
+        if match is None or (match["equals"] and match["value"] is None):
+            raise VoidLine(f"can't parse the options at {text[offset : offset + 24]!r}")
+        value = match["value"].replace('\\"', '"') if match["equals"] else None
+        yield match["name"], value
+        offset = match.end()
+        if offset == len(text):
             return
-        if text[at] != ",":
-            raise VoidLine(f"can't parse the options at {text[at : at + 24]!r}")
-        at += 1
+        if text[offset] != ",":
+            raise VoidLine(f"can't parse the options at {text[offset : offset + 24]!r}")
+        offset += 1
 
 
 def portable_line(line: str, role: str | None = None) -> str:
-    """Returns the line in a form that every host and every build reads the same way: an `expiry-time` is in UTC, and
-    options without an effect on commands are removed. `role` adds that role. Raises VoidLine or RemoteError if the line
-    can't be read, and VoidLine if it names another role."""
+    """Normalises a key line so that every host and version reads it the same way, and adds `role` if given.
+
+    Converts `expiry-time` to UTC, and removes options that don't affect commands. Raises VoidLine or RemoteError if the
+    line is invalid, and VoidLine if it already sets a different role.
+    """
     parsed = _parse_line(1, line.strip(" \t\r"))
     if role and parsed.names_role and parsed.role != role:
         raise VoidLine(f"the line already sets {ROLE_VARIABLE}={parsed.role}, but {role} was requested")
-    values: dict[str, str | None] = {
-        "environment": f"{ROLE_VARIABLE}={role or parsed.role}" if role or parsed.names_role else None,
-        "expiry-time": None if parsed.expires_s is None else _utc_text(parsed.expires_s),
-        "from": None if parsed.sources is None else ",".join(parsed.sources),
-        "principals": ",".join(parsed.principals or ()) or None if parsed.authority else None,
-    }
+
     flags = {
         "cert-authority": parsed.authority,
         "verify-required": parsed.verify_required,
         "no-touch-required": parsed.no_touch,
     }
     options = [name for name, is_set in flags.items() if is_set]
-    for name, value in values.items():
-        if value is not None:
-            quoted = value.replace('"', '\\"')
-            options.append(f'{name}="{quoted}"')
-    key = parsed.text
-    return f"{','.join(options)} {key}" if options else key
+    for name, value in _portable_values(parsed, role):
+        escaped = value.replace('"', '\\"')
+        options.append(f'{name}="{escaped}"')
+    return f"{','.join(options)} {parsed.text}" if options else parsed.text
+
+
+def _portable_values(line: Line, role: str | None) -> Iterable[tuple[str, str]]:
+    """Yields (name, value) for each option of the normalised line that takes a value."""
+    if role or line.names_role:
+        yield "environment", f"{ROLE_VARIABLE}={role or line.role}"
+    if line.expires_s is not None:
+        yield "expiry-time", _utc_text(line.expires_s)
+    if line.sources is not None:
+        yield "from", ",".join(line.sources)
+    if line.authority and line.principals:
+        yield "principals", ",".join(line.principals)
 
 
 def _utc_text(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y%m%d%H%M%SZ")
 
 
-def _apply(line: Line, option: str, shown: str, value: str | None) -> None:
-    flag = option in _FLAGS
-    if flag == (value is not None) or not (flag or option in _VALUE_OPTIONS):
-        known = flag or option in _VALUE_OPTIONS
-        raise VoidLine(
-            f"option {shown} {'takes no value' if flag else 'needs a value'}"
-            if known
-            else f"option {shown} is not enforced here"
-        )
-    if option in line.seen or option in _IDLE_OPTIONS:
-        line.newer.append(shown)
+def _check_option(name: str, value: str | None) -> None:
+    """Raises VoidLine if an option is unknown, lacks a required value, or is a flag with a value."""
+    if name.lower() in _FLAGS:
+        if value is not None:
+            raise VoidLine(f"option {name} takes no value")
+    elif name.lower() not in _VALUE_OPTIONS:
+        raise VoidLine(f"option {name} is not enforced here")
+    elif value is None:
+        raise VoidLine(f"option {name} needs a value")
+
+
+def _apply_option(line: Line, name: str, value: str | None) -> None:
+    _check_option(name, value)
+    option = name.lower()
+    if option in line.seen or option in _SESSION_ONLY_OPTIONS:
+        line.newer.append(name)
     line.seen.add(option)
     match option:
         case "cert-authority":
@@ -252,12 +282,13 @@ def _apply(line: Line, option: str, shown: str, value: str | None) -> None:
         case "no-touch-required":
             line.no_touch = True
         case "restrict":
-            line.without.update(VISITOR_OPTIONS)
+            line.without.update(SESSION_PERMISSIONS)
         case _ if option in _VALUE_OPTIONS:
             _VALUE_OPTIONS[option](line, value or "")
-        case _ if option.removeprefix("no-") in VISITOR_OPTIONS:
-            change = line.without.add if option.startswith("no-") else line.without.discard
-            change(option.removeprefix("no-"))
+        case _ if option in SESSION_PERMISSIONS:
+            line.without.discard(option)
+        case _ if option.removeprefix("no-") in SESSION_PERMISSIONS:
+            line.without.add(option.removeprefix("no-"))
 
 
 def _set_role(line: Line, value: str) -> None:
@@ -271,7 +302,8 @@ def _set_role(line: Line, value: str) -> None:
         raise VoidLine(f"role {role[:40]!r} is unknown; use one of {', '.join(ROLES)}")
     if line.names_role:
         raise VoidLine(f"{ROLE_VARIABLE} appears twice")
-    line.role, line.names_role = role.lower(), True
+    line.role = role.lower()
+    line.names_role = True
 
 
 def _set_expiry(line: Line, value: str) -> None:
@@ -287,7 +319,7 @@ def _set_sources(line: Line, value: str) -> None:
 
 
 def _ignore(line: Line, value: str) -> None:
-    """Accepts an option about port forwarding or tunnels, which no login here gets."""
+    """Ignores an option for port forwarding or tunnels, which the agent never offers."""
 
 
 def _set_principals(line: Line, value: str) -> None:
@@ -309,25 +341,28 @@ _VALUE_OPTIONS: dict[str, Callable[[Line, str], None]] = {
 
 
 def parse_expiry(value: str) -> float:
-    """Returns the Unix seconds of `YYYYMMDD[HHMM[SS]]`, in this host's time zone, or in UTC with `Z` or
-    `UTC` behind it, in any case. Raises VoidLine for other text."""
-    found = _EXPIRY.fullmatch(value)
-    if not found:
+    """Converts `YYYYMMDD[HHMM[SS]]` to Unix seconds. Raises VoidLine for other text.
+
+    The time is in this host's zone, unless it ends with `Z` or `UTC` in upper or lower case.
+    """
+    match = _EXPIRY.fullmatch(value)
+    if not match:
         raise VoidLine(f"expiry-time {value[:24]!r} is not YYYYMMDD[HHMM[SS]][Z]")
+    digits, utc_suffix = match.groups()
     try:
-        moment = datetime.strptime(found[1].ljust(14, "0"), "%Y%m%d%H%M%S")
-        return (moment.replace(tzinfo=UTC) if found[2] else moment).timestamp()
+        moment = datetime.strptime(digits.ljust(14, "0"), "%Y%m%d%H%M%S")
+        return (moment.replace(tzinfo=UTC) if utc_suffix else moment).timestamp()
     except (ValueError, OverflowError) as error:
         raise VoidLine(f"expiry-time {value[:24]!r} is not a date") from error
 
 
 def parse_sources(value: str) -> tuple[str, ...]:
-    """Returns the patterns of a `from` option: addresses, CIDR blocks, `*` and `?`, each with `!` in front to
-    forbid."""
+    """Parses a `from` option into addresses, CIDR blocks and wildcard patterns. A leading `!` denies a pattern."""
     patterns = [part.strip() for part in value.split(",")]
-    named = [pattern for pattern in patterns if _HOST_PATTERN.fullmatch(pattern)]
-    if len(named) < len(patterns):
-        patterns = [pattern for pattern in patterns if pattern not in named]
+    host_names = [pattern for pattern in patterns if _HOST_PATTERN.fullmatch(pattern)]
+    # Host names are dropped. If there are only host names, they stay so that the loop below rejects the line.
+    if len(host_names) < len(patterns):
+        patterns = [pattern for pattern in patterns if pattern not in host_names]
     for pattern in patterns:
         bare = pattern.removeprefix("!")
         if "*" in bare or "?" in bare:
@@ -355,13 +390,13 @@ def source_allowed(patterns: Iterable[str], addr: str | None) -> bool:
     for pattern in patterns:
         bare = pattern.removeprefix("!")
         if "*" in bare or "?" in bare:
-            shape = re.escape(bare.lower()).replace(r"\*", ".*").replace(r"\?", ".")
-            fits = re.fullmatch(shape, str(ip)) is not None
+            regex = re.escape(bare.lower()).replace(r"\*", ".*").replace(r"\?", ".")
+            is_match = re.fullmatch(regex, str(ip)) is not None
         else:
-            fits = ip in ipaddress.ip_network(bare)
-        if fits and pattern.startswith("!"):
+            is_match = ip in ipaddress.ip_network(bare)
+        if is_match and pattern.startswith("!"):
             return False
-        allowed = allowed or fits
+        allowed = allowed or is_match
     return allowed
 
 
@@ -370,59 +405,64 @@ def _may_come_from(patterns: Iterable[str], peer: Peer) -> bool:
 
 
 def match_operator(lines: Iterable[Line], blob: bytes, peer_addr: Peer, now_ms: int) -> Operator:
-    """Returns the operator with this key or certificate, at this time and from this address.
+    """Authorizes a key or certificate for the given time and client address, and returns its operator.
 
-    Refused `unknown_key`, `key_expired`, `from_address`, `certificate` or `principal`.
+    Raises Refused `unknown_key`, `key_expired`, `from_address`, `certificate` or `principal`.
     """
     try:
         certificate = Certificate.parse(blob) if _is_certificate(blob) else None
         key = certificate.key if certificate else PublicKey.parse(blob)
     except RemoteError as error:
         raise Refused("unknown_key", f"this key can't be used: {error}") from error
-    wanted = certificate.ca if certificate else key
+    listed_key = certificate.ca if certificate else key
     refusal = Refused("unknown_key", f"key {key.fingerprint} has no role here")
     for line in lines:
-        if line.key != wanted or line.authority != (certificate is not None):
+        if line.key != listed_key or line.authority != (certificate is not None):
             continue
         try:
-            return _judge_line(line, key, certificate, peer_addr, now_ms)
+            return _authorize_with_line(line, key, certificate, peer_addr, now_ms)
         except Refused as error:
-            refusal = error
+            refusal = error  # A later line may still accept the key.
     raise refusal
 
 
-def _judge_line(
+def _authorize_with_line(
     line: Line, key: PublicKey, certificate: Certificate | None, peer_addr: Peer, now_ms: int
 ) -> Operator:
     if certificate is not None:
-        _judge_certificate(line, certificate, peer_addr, now_ms)
+        _check_certificate(line, certificate, peer_addr, now_ms)
     if line.has_expired(now_ms):
         raise Refused("key_expired", f"the key of {line.comment} expired")
     if line.sources is not None and not _may_come_from(line.sources, peer_addr):
         raise Refused(
             "from_address", f"the key of {line.comment} may not be used from {peer_addr or 'there'}"
         )
-    verify = line.verify_required or (certificate is not None and "verify-required" in certificate.critical)
-    waived = line.no_touch and (certificate is None or "no-touch-required" in certificate.extensions)
+    verify_required = line.verify_required or (
+        certificate is not None and "verify-required" in certificate.critical
+    )
+    is_touch_waived = line.no_touch and (certificate is None or "no-touch-required" in certificate.extensions)
+    key_id = _printable(certificate.key_id)[:128] if certificate else ""
     return Operator(
         role=line.role,
-        comment=_printable(certificate.key_id)[:128] or line.comment if certificate else line.comment,
+        comment=key_id or line.comment,
         fingerprint=key.fingerprint,
         line=line.number,
-        verify_required=verify,
-        touch_required=key.hardware and not waived,
+        verify_required=verify_required,
+        touch_required=key.hardware and not is_touch_waived,
         without=_removed_options(line, certificate),
     )
 
 
 def _removed_options(line: Line, certificate: Certificate | None) -> frozenset[str]:
-    taken = set(line.without)
+    removed = set(line.without)
     if certificate is not None:
-        taken |= {what for what in VISITOR_OPTIONS if f"permit-{what}" not in certificate.extensions}
-    return frozenset(taken)
+        removed |= {
+            option for option in SESSION_PERMISSIONS if f"permit-{option}" not in certificate.extensions
+        }
+    return frozenset(removed)
 
 
-def _judge_certificate(line: Line, certificate: Certificate, peer_addr: Peer, now_ms: int) -> None:
+def _check_certificate(line: Line, certificate: Certificate, peer_addr: Peer, now_ms: int) -> None:
     try:
         certificate.check_signature()
     except RemoteError as error:
@@ -438,13 +478,18 @@ def _judge_certificate(line: Line, certificate: Certificate, peer_addr: Peer, no
     accepted = line.principals or (LOGIN_NAME,)
     if not set(accepted) & set(certificate.principals):
         raise Refused("principal", f"the certificate has none of the principals {', '.join(accepted)}")
+    _check_critical_options(certificate, peer_addr)
+
+
+def _check_critical_options(certificate: Certificate, peer_addr: Peer) -> None:
+    """Raises Refused if a certificate's `source-address` excludes the client, or a critical option is unsupported."""
     for name, value in certificate.critical.items():
         if name == "source-address":
             try:
-                passes = _may_come_from(parse_sources(value), peer_addr)
+                is_allowed = _may_come_from(parse_sources(value), peer_addr)
             except VoidLine as error:
                 raise Refused("certificate", "the certificate's source-address can't be read") from error
-            if not passes:
+            if not is_allowed:
                 raise Refused("from_address", f"the certificate may not be used from {peer_addr or 'there'}")
         elif name != "verify-required":
             raise Refused(
@@ -500,7 +545,7 @@ class Operators:
         return self._missing
 
     def judge(self, key: str | bytes, peer_addr: Peer, now_ms: int) -> Operator:
-        """Returns the operator of a key (OpenSSH line or blob, also of a certificate). Refused with the reason."""
+        """Returns the operator for a key or certificate, given as an OpenSSH line or a blob. Raises Refused otherwise."""
         try:
             blob = blob_of(key) if isinstance(key, str) else key
         except RemoteError as error:
@@ -516,7 +561,7 @@ class Operators:
         return next((line.comment for line in self.lines if line.key == key), None)
 
     def lookup(self, key: str | bytes, peer_addr: str | None, now_ms: int) -> Operator | None:
-        """Returns the operator of a key, or None if `judge` refuses."""
+        """Returns the operator for a key, or None if the key isn't authorized."""
         try:
             return self.judge(key, peer_addr, now_ms)
         except Refused:
@@ -541,20 +586,26 @@ class Operators:
         with self.path.open("rb") as file:
             info = os.fstat(file.fileno())
             mode = stat.S_IMODE(info.st_mode)
-            wrong = None
-            if mode & 0o022:
-                wrong = f"other users can write it (mode {mode:04o}); run `chmod go-w {shlex.quote(str(self.path))}`"
+            file_problem = None
+            if mode & (stat.S_IWGRP | stat.S_IWOTH):
+                file_problem = f"other users can write it (mode {mode:04o}); run `chmod go-w {shlex.quote(str(self.path))}`"
             elif info.st_uid not in (0, os.geteuid()):
-                wrong = f"it belongs to another user (uid {info.st_uid})"
+                file_problem = f"it belongs to another user (uid {info.st_uid})"
             elif info.st_size > FILE_MAX_BYTES:
-                wrong = f"larger than {FILE_MAX_BYTES} bytes"
-            text = "" if wrong else decode_text(file.read(FILE_MAX_BYTES + 1), "replace")
-        if wrong:
-            self._refuse_all(f"{self.path}: {wrong}; no operator in it can control this node")
+                file_problem = f"larger than {FILE_MAX_BYTES} bytes"
+            text = "" if file_problem else decode_text(file.read(FILE_MAX_BYTES + 1), "replace")
+        if file_problem:
+            logger.debug(
+                "rejecting the operators file: mode %o, uid %s, %s bytes", mode, info.st_uid, info.st_size
+            )
+            self._refuse_all(f"{self.path}: {file_problem}; no operator in it can control this node")
         else:
             self._text = text
-            self._lines, found = parse_operators(text)
-            self._problems = [f"{self.path} {problem}" for problem in found]
+            self._lines, line_problems = parse_operators(text)
+            self._problems = [f"{self.path} {problem}" for problem in line_problems]
+            logger.debug(
+                "read the operators file: %s valid and %s invalid lines", len(self._lines), len(line_problems)
+            )
             self._missing = False
         self._version = _version(info)
 

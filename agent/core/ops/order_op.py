@@ -1,4 +1,4 @@
-"""The op that an order stands for. Pure."""
+"""Converts an order, a command queued for an offline host, to the op that the host executes. Pure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ NO_ID = "0" * 26
 
 
 def op_of_order(order: OrderArgs, op_id: str, mesh: str, now_ms: int) -> Op:
-    """Returns the op for the host that obeys an order now. LocalError if its arguments are invalid."""
+    """Builds the op that executes a queued command. Raises LocalError if the command's arguments are invalid."""
     deadline_ms = order.args.get("deadline_ms")
     message = build_op(
         order.op,
@@ -27,7 +27,7 @@ def op_of_order(order: OrderArgs, op_id: str, mesh: str, now_ms: int) -> Op:
 
 
 def check_order(order: OrderArgs) -> None:
-    """Refused `malformed` for an order that its host could not obey."""
+    """Raises Refused `malformed` if a queued command can't be converted to a valid op."""
     try:
         op_of_order(order, NO_ID, "mesh", 0)
     except LocalError as error:

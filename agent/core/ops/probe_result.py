@@ -1,4 +1,4 @@
-"""The expectation of one probe, and its result. Pure."""
+"""The options and the result of one network probe. Pure."""
 
 from __future__ import annotations
 
@@ -7,34 +7,37 @@ from typing import Literal
 import msgspec
 
 Result = Literal["open", "refused", "timeout", "unreachable", "no_name", "tls", "http", "content", "unable"]
-"""`open`, or the step that failed. `content`: the answer lacks `contains`, or has `absent`. `unable`: this host can't
-make the probe, which says nothing about the target."""
+"""The outcome of a probe: `open` for success, or the kind of failure.
+
+`content` means that the response lacks the required text or has forbidden text. `unable` means that this host
+couldn't run the probe, so the target's state is unknown.
+"""
 GOOD_STATUSES = range(200, 400)
 REDIRECTS_MAX = 10
 
 
 class Expectation(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer that a probe wants, and the way it asks. The defaults are those of `qd reach`."""
+    """The request options and success criteria of a probe. `qd reach` uses the defaults."""
 
     statuses: tuple[int, ...] = ()
-    """Good statuses of HTTP; without any, 200 to 399. A redirect whose status stands here is not followed."""
+    """The accepted HTTP statuses; empty for 200 to 399. A redirect with a listed status isn't followed."""
     contains: str = ""
-    """Text in the first MiB of the body; for `dns` one of the addresses."""
+    """Text that must be in the first MiB of the body; for `dns`, an address that the name must resolve to."""
     absent: str = ""
     """Text that must not be in the first MiB of the body."""
     method: str = "GET"
     body: bytes = b""
     headers: tuple[tuple[str, str], ...] = ()
-    """Sent after redirects, too; `Host` only to the host of the first URL."""
+    """Request headers, also sent after redirects. `Host` is sent only to the host of the first URL."""
     secrets: tuple[tuple[str, bytes], ...] = ()
     """Headers that are sent to the origin of the first URL only."""
     verify: bool = True
     tls_name: str = ""
     """Replaces the host of the first URL in TLS handshakes."""
     if_untrusted: str = ""
-    """Advice that follows the detail if this host doesn't trust the certificate's issuer, or the server's TLS is too old."""
+    """Advice appended to the error if this host doesn't trust the certificate's issuer, or the TLS is too old."""
     redirects: int = 0
-    """Number of redirects that are followed; one more is a failure. With 0 the first answer is judged."""
+    """Maximum number of redirects to follow before failing. With 0, the first response is evaluated."""
 
 
 class ProbeResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,22 +45,22 @@ class ProbeResult(msgspec.Struct, frozen=True, kw_only=True):
 
     result: Result
     detail: str | None = None
-    """A few words for people. They never quote a header or the body."""
+    """A short message for users, which never quotes a response's headers or body."""
     took_ms: float = 0.0
     address: str | None = None
-    """The address that answered, or the first one; that of the first URL, not of a redirect."""
+    """The IP address that responded, or else the first resolved address. Redirects don't change it."""
     addresses: tuple[str, ...] = ()
-    """All addresses that the name has here."""
+    """The addresses that the target's name resolves to on the probing host."""
     status: int | None = None
-    """Status of the last HTTP answer."""
+    """The status of the last HTTP response."""
     no_connection: bool = False
-    """True if the address took no connection, or gave no answer to a ping or a query."""
+    """True if the target accepted no connection, or didn't respond to a ping or DNS query."""
     cert_expires_at_ms: int | None = None
-    """The earliest end of a certificate of the chain, also of one that is refused."""
+    """The earliest expiry time in the certificate chain, even if verification failed."""
     cert_name: str = ""
-    """Names that certificate, unless it is the target's own."""
+    """A label for the certificate that expires first. Empty if that is the target's own certificate."""
     cert_expiring_at_ms: int | None = None
-    """From this time on, a certificate of the chain is about to expire."""
+    """The time from which a certificate of the chain counts as expiring soon."""
 
     @property
     def ok(self) -> bool:

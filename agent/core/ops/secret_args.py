@@ -1,5 +1,7 @@
-"""Arguments of the ops on secrets and contacts, and their limits. A signed op names its value only by a hash of the
-encrypted bytes, because every reader of the audit sees the op. Pure."""
+"""Arguments and limits of the ops on secrets and contacts. Pure.
+
+A signed op contains only the hash of the encrypted value, because ops are visible in the audit log.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 NAME_RULE = "use letters, digits, '.', '_' and '-', 64 at most, a letter or digit first"
 SCHEDULE_CHARS = 200
 UNREACHED = "unreached"
-"""Code of the refusal of a host that got no connection for the test of a contact. Another host may get one."""
+"""The refusal code of a host that couldn't connect to send a contact's test notification. Another host may succeed."""
 
 SecretName = Annotated[str, Meta(pattern=rf"^{NAME_PATTERN}\Z")]
 Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
@@ -42,11 +44,12 @@ class AddContact(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     service: Annotated[str, Meta(pattern=r"^[a-z0-9]{1,32}\Z")]
     """Scheme of the URL, such as `ntfy`."""
     builtin: bool = True
+    """True if the contact receives the built-in alerts."""
     ping_ms: Annotated[int, Meta(ge=PING_MIN_MS, le=PING_MAX_MS)] | None = None
     test: bool = True
-    """True if the target sends a test first, and refuses the op unless the service accepts that."""
+    """True to send a test notification first, and to refuse the op if the service rejects it."""
     report: ReportTimes | None = None
-    """Left out if there is none: 0.4.0 refuses the key."""
+    """The schedule of the contact's status reports. Omitted if there is none, because 0.4.0 rejects the key."""
 
 
 class SecretRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

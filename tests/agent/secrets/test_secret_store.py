@@ -10,7 +10,7 @@ import pytest
 from agent.chain.admin.secrets import Secret
 from agent.process.masking import mask_message
 from agent.secrets.envelope import digest_of, seal
-from agent.secrets.secret_store import EARLY_S, SecretStore
+from agent.secrets.secret_store import PENDING_RETENTION_S, SecretStore
 from discovery.errors import Refused
 from discovery.identity import Identity
 from tests.refusals import refusal_code
@@ -47,7 +47,7 @@ def test_value_whose_record_never_comes_is_deleted(tmp_path: Path) -> None:
     stored(store, b"hunter2")
     store.follow({}, {})
     assert len(files(tmp_path)) == 1
-    now_s = EARLY_S
+    now_s = PENDING_RETENTION_S
     store.follow({}, {})
     assert files(tmp_path) == []
 
@@ -98,7 +98,7 @@ def test_file_with_the_value_of_another_secret_is_not_used(tmp_path: Path) -> No
 
 
 def test_limit_of_unnamed_values_does_not_block_a_new_contact(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("agent.secrets.secret_store.EARLY_MAX", 1)
+    monkeypatch.setattr("agent.secrets.secret_store.PENDING_MAX", 1)
     store = SecretStore(tmp_path, ME, holder=True)
     stored(store, b"unnamed")
     envelope = seal(b"json://a.example", ME.pub)
