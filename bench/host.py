@@ -54,7 +54,7 @@ def _cpu_ms() -> float:
 
 
 async def _play(minutes: int, waking: list[int]) -> dict[str, Any]:
-    from agent.host.disks.disk_watch import LOOK_EVERY_S, DiskWatch
+    from agent.host.disks.disk_watch import POLL_INTERVAL_S, DiskWatch
     from agent.host.hardware.monitor import DRIVES_EVERY_S, READER
     from agent.host.hardware.readings import HardwareRequest
     from agent.host.services.process_owners import ProcessOwners
@@ -79,7 +79,7 @@ async def _play(minutes: int, waking: list[int]) -> dict[str, Any]:
 
     parts: dict[str, Any] = {
         "load and traffic": (load, 60 / SAMPLE_INTERVAL_S),
-        "file systems": (disks._look, 60 / LOOK_EVERY_S),
+        "file systems": (disks._poll, 60 / POLL_INTERVAL_S),
         "who it was": (who, 1),
         "hardware, without smartctl's own time": (
             lambda: READER.run(HardwareRequest(), 30),

@@ -1,1 +1,1 @@
-"""Readers of this host: load, disks, services, containers and changes."""
+"""Collects the state of this host: load, disks, hardware, services, containers and changes."""

@@ -1,7 +1,7 @@
-"""Capacity of this node for daemons: the processors it may use and the host's memory, or less if its control group is
-limited; the daemons are in the same group.
+"""Measures the CPU and memory that this node can offer to daemons.
 
-The capacity is read once, at the start. An unknown value is None, never a guess.
+A limit on the agent's cgroup lowers the capacity, because daemons run in the same cgroup. The capacity is read once, at
+startup. An unknown value is None, never a guess.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ MIB = 1 << 20
 
 
 def capacity(cgroups: Path = CGROUPS, own: Path = OWN_CGROUPS) -> tuple[int | None, int | None]:
-    """Returns (thousandths of a core, MiB of memory)."""
-    quotas = [limit.most for limit in cpu_limits(cgroups, own)]
-    sizes = [limit.most // MIB for limit in memory_limits(cgroups, own)]
-    return _least([_millicores(), *quotas]), _least([_memory_mib(), *sizes])
+    """Returns (CPU in millicores, memory in MiB). Either is None if unknown."""
+    quotas = [limit.maximum for limit in cpu_limits(cgroups, own)]
+    sizes = [limit.maximum // MIB for limit in memory_limits(cgroups, own)]
+    return _min_known([_millicores(), *quotas]), _min_known([_memory_mib(), *sizes])
 
 
-def _least(found: list[int | None]) -> int | None:
-    return min((each for each in found if each is not None), default=None)
+def _min_known(values: list[int | None]) -> int | None:
+    return min((value for value in values if value is not None), default=None)
 
 
 def _millicores() -> int | None:

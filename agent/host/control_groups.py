@@ -1,7 +1,7 @@
-"""Limits and usage of the control groups around this process: the real figures in a container.
+"""Reads the CPU and memory limits and usage of this process's cgroups, which matter most in a container.
 
-Both versions of control groups are supported. All groups from the process's own up to the outermost visible one are read,
-and the narrowest limit counts. An unreadable limit counts as none, never as a guess.
+Supports cgroup v1 and v2. Every cgroup from the process's own up to the visible root is read, because the tightest
+limit applies. An unreadable limit counts as no limit.
 """
 
 from __future__ import annotations
@@ -15,89 +15,100 @@ import msgspec
 CGROUPS = Path("/sys/fs/cgroup")
 OWN_CGROUPS = Path("/proc/self/cgroup")
 NO_LIMIT = 1 << 60
-"""Value above which version 1 means "no limit"."""
-CACHE = ("active_file", "inactive_file")
-"""Keys of memory.stat with cache that is freed on demand, so it doesn't count as used. Version 1 has these keys with the
-prefix `total_` for a group and all groups in it."""
+"""cgroup v1 reports an unlimited resource as a value at least this large."""
+CACHE_KEYS = ("active_file", "inactive_file")
+"""Keys of memory.stat for reclaimable page cache, which doesn't count as used memory.
+
+In cgroup v1, the keys that include child cgroups have the prefix `total_`.
+"""
 
 
 class Limit(msgspec.Struct, frozen=True):
-    """A group with a limit. `most` and `used` are bytes of memory, or thousandths of a core and microseconds of CPU."""
+    """The memory or CPU limit of one cgroup, with the cgroup's usage."""
 
     group: Path
-    most: int
+    maximum: int
+    """Bytes for memory; millicores for CPU."""
     used: int | None
+    """Bytes for memory; cumulative microseconds for CPU. None if unreadable."""
 
 
 def memory_limits(cgroups: Path = CGROUPS, own: Path = OWN_CGROUPS) -> list[Limit]:
-    """Returns the groups with a memory limit, in bytes."""
-    found = []
-    for group, old in _groups("memory", cgroups, own):
-        match _words(group / ("memory.limit_in_bytes" if old else "memory.max")):
-            case [most] if most.isdigit() and 0 < int(most) < NO_LIMIT:
-                found.append(Limit(group, int(most), _memory_in_use(group, old)))
-    return found
+    """Returns the memory limits of this process's cgroup and its ancestors, in bytes."""
+    limits = []
+    for group, is_v1 in _own_and_parent_groups("memory", cgroups, own):
+        match _read_fields(group / ("memory.limit_in_bytes" if is_v1 else "memory.max")):
+            case [maximum] if maximum.isdigit() and 0 < int(maximum) < NO_LIMIT:
+                limits.append(Limit(group, int(maximum), _memory_in_use(group, is_v1)))
+    return limits
 
 
 def cpu_limits(cgroups: Path = CGROUPS, own: Path = OWN_CGROUPS) -> list[Limit]:
-    """Returns the groups with a CPU quota, in thousandths of a core; `used` is their total CPU time in microseconds."""
-    found = []
-    for group, old in _groups("cpu", cgroups, own):
-        words = _words(group / "cpu.max")
-        if old:
-            words = _words(group / "cpu.cfs_quota_us") + _words(group / "cpu.cfs_period_us")
-        match words:
+    """Returns the CPU quotas of this process's cgroup and its ancestors, in millicores."""
+    limits = []
+    for group, is_v1 in _own_and_parent_groups("cpu", cgroups, own):
+        fields = _read_fields(group / "cpu.max")
+        if is_v1:
+            fields = _read_fields(group / "cpu.cfs_quota_us") + _read_fields(group / "cpu.cfs_period_us")
+        match fields:
             case [quota, period] if quota.isdigit() and period.isdigit() and int(period):
-                found.append(Limit(group, 1000 * int(quota) // int(period), _cpu_used(group, old, cgroups)))
-    return found
+                limits.append(
+                    Limit(group, 1000 * int(quota) // int(period), _cpu_used(group, is_v1, cgroups))
+                )
+    return limits
 
 
-def _groups(controller: str, cgroups: Path, own: Path) -> Iterator[tuple[Path, bool]]:
-    """Yields the folders of this process's group and of those around it; True for version 1.
+def _own_and_parent_groups(controller: str, cgroups: Path, own: Path) -> Iterator[tuple[Path, bool]]:
+    """Yields (folder, is_v1) for this process's cgroup and each of its ancestors.
 
-    In a container the path is often that of the host and doesn't exist; the outermost folder is the container's then."""
+    In a container, the listed path is often the host's and doesn't exist. The root folder is then the container's
+    cgroup.
+    """
     try:
         lines = os.fsdecode(own.read_bytes()).split("\n")
     except OSError:
         return
     for line in lines:
-        number, _, rest = line.partition(":")
+        hierarchy_id, _, rest = line.partition(":")
         controllers, _, path = rest.partition(":")
-        old = controller in controllers.split(",")
-        if not path.startswith("/") or ".." in path or not (old or (number, controllers) == ("0", "")):
+        is_v1 = controller in controllers.split(",")
+        is_v2 = hierarchy_id == "0" and not controllers
+        is_visible = path.startswith("/") and ".." not in path
+        if not is_visible or not (is_v1 or is_v2):
             continue
-        top = cgroups / controller if old else cgroups
-        group = top / path.strip("/")
-        yield group, old
-        while group != top:
+
+        root = cgroups / controller if is_v1 else cgroups
+        group = root / path.strip("/")
+        yield group, is_v1
+        while group != root:
             group = group.parent
-            yield group, old
+            yield group, is_v1
 
 
-def _memory_in_use(group: Path, old: bool) -> int | None:
-    match _words(group / ("memory.usage_in_bytes" if old else "memory.current")):
+def _memory_in_use(group: Path, is_v1: bool) -> int | None:
+    match _read_fields(group / ("memory.usage_in_bytes" if is_v1 else "memory.current")):
         case [used] if used.isdigit():
-            words = _words(group / "memory.stat")
-            stat = dict(zip(words[::2], words[1::2], strict=False))
-            cache = [stat.get(f"total_{name}" if old else name, "") for name in CACHE]
+            fields = _read_fields(group / "memory.stat")
+            stat = dict(zip(fields[::2], fields[1::2], strict=False))
+            cache = [stat.get(f"total_{name}" if is_v1 else name, "") for name in CACHE_KEYS]
             return max(0, int(used) - sum(int(size) for size in cache if size.isdigit()))
     return None
 
 
-def _cpu_used(group: Path, old: bool, cgroups: Path) -> int | None:
-    if old:
+def _cpu_used(group: Path, is_v1: bool, cgroups: Path) -> int | None:
+    if is_v1:
         accounts = cgroups / "cpuacct" / group.relative_to(cgroups / "cpu")
-        match _words(accounts / "cpuacct.usage"):
+        match _read_fields(accounts / "cpuacct.usage"):
             case [nanoseconds] if nanoseconds.isdigit():
                 return int(nanoseconds) // 1000
         return None
-    match _words(group / "cpu.stat"):
+    match _read_fields(group / "cpu.stat"):
         case ["usage_usec", used, *_] if used.isdigit():
             return int(used)
     return None
 
 
-def _words(path: Path) -> list[str]:
+def _read_fields(path: Path) -> list[str]:
     try:
         return path.read_text("ascii").split()
     except (OSError, ValueError):

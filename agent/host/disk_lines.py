@@ -1,4 +1,4 @@
-"""Finds in the kernel's log which disks give errors, and which file systems it has stopped. Pure."""
+"""Parses kernel log messages for disk I/O errors and for file systems that the kernel has shut down. Pure."""
 
 from __future__ import annotations
 
@@ -7,31 +7,35 @@ from collections import Counter
 
 import msgspec
 
-MARKS = (b"error, dev ", b"-fs (", b"XFS (", b"Aborting journal")
-"""A record without one of these says nothing of disks."""
+DISK_KEYWORDS = (b"error, dev ", b"-fs (", b"XFS (", b"Aborting journal")
+"""Substrings for a quick filter: every relevant kernel log record contains one of them."""
 MINUTE_MS = 60_000
 DISKS_MAX = 256
-_ERROR = re.compile(
+_IO_ERROR = re.compile(
     r"(?:\w+: )?(?P<what>(?!operation not supported)[\w/ ]+ error), dev (?P<disk>\w+), sector \d+"
     r"(?: op 0x[01]:|$| flags)"
 )
-"""Only reading and writing count: many sound disks refuse a discard."""
-_OF_FILE_SYSTEM = re.compile(r"(?:EXT[234]-fs|F2FS-fs|XFS) \((?P<device>[\w!/-]+)\): (?P<text>.*)")
-_STOPS = re.compile(
+"""Matches failed reads and writes only, because many healthy disks reject discard requests."""
+_FILE_SYSTEM_MESSAGE = re.compile(r"(?:EXT[234]-fs|F2FS-fs|XFS) \((?P<device>[\w!/-]+)\): (?P<text>.*)")
+_SHUTDOWN = re.compile(
     r"Remounting filesystem read-only|shut down requested|Shutting down filesystem|has been shut down"
 )
-_NO_JOURNAL = re.compile(r"Aborting journal on device (?P<device>\S+)-\d+\.")
-"""From then on an ext4 takes no writes, but it says so only when a program tries."""
-_MOUNTS = re.compile(r"mounted filesystem|unmounting filesystem|(?:Un)?[Mm]ounting .*Filesystem|Mounted with")
+_JOURNAL_ABORTED = re.compile(r"Aborting journal on device (?P<device>\S+)-\d+\.")
+"""Matches an aborted ext4 journal. The file system then rejects writes, but logs that only at the next attempt."""
+_MOUNT_OR_UNMOUNT = re.compile(
+    r"mounted filesystem|unmounting filesystem|(?:Un)?[Mm]ounting .*Filesystem|Mounted with"
+)
 
 
 class DiskError(msgspec.Struct, frozen=True, array_like=True):
-    """An error of reading or writing. `number` is that of its record in the log of this boot."""
+    """A failed read or write that the kernel logged."""
 
     disk: str
     what: str
+    """The kernel's description, such as `I/O error`."""
     at_ms: int
     number: int
+    """Sequence number of the log record within this boot."""
 
 
 class DiskLines:
@@ -39,29 +43,38 @@ class DiskLines:
 
     def __init__(self) -> None:
         self.stopped = set[str]()
-        """Devices whose file system the kernel has stopped since it was mounted."""
+        """Devices whose file system the kernel has shut down or made read-only since the last mount."""
         self.failed_reads = Counter[str]()
-        """For each device with an XFS, the errors of its metadata since it was mounted. These don't stop it."""
+        """Number of XFS metadata I/O errors since the last mount, by device. XFS keeps running after such errors."""
         self._errors: dict[str, list[DiskError]] = {}
 
     def errors_after(self, number: int) -> list[DiskError]:
-        """Returns for each disk its last errors in two different minutes, as far as they came after that record."""
+        """Returns the errors logged after the record `number`: at most the last two per disk, from different minutes."""
         return [each for errors in self._errors.values() for each in errors if each.number > number]
 
-    def take(self, number: int, at_ms: int, text: str) -> None:
-        if found := _ERROR.match(text):
-            disk = re.sub(r"^(nvme\d+)c\d+", r"\1", found["disk"])  # one of several paths to it
-            earlier = [e for e in self._errors.pop(disk, ()) if e.at_ms // MINUTE_MS != at_ms // MINUTE_MS]
-            self._errors[disk] = [*earlier[-1:], DiskError(disk, found["what"], at_ms, number)]
-            if len(self._errors) > DISKS_MAX:
-                del self._errors[next(iter(self._errors))]
-        elif found := _NO_JOURNAL.match(text):
-            self.stopped.add(found["device"])
-        elif found := _OF_FILE_SYSTEM.match(text):
-            if _STOPS.search(found["text"]):
-                self.stopped.add(found["device"])
-            elif _MOUNTS.match(found["text"]):
-                self.stopped.discard(found["device"])
-                del self.failed_reads[found["device"]]
-            elif found["text"].startswith("metadata I/O error"):
-                self.failed_reads[found["device"]] += 1
+    def add_line(self, number: int, at_ms: int, text: str) -> None:
+        """Updates the errors and stopped devices from one kernel message. `number` is its sequence number."""
+        if match := _IO_ERROR.match(text):
+            # With NVMe multipath, nvme0c1n1 is one of several paths to nvme0n1.
+            disk = re.sub(r"^(nvme\d+)c\d+", r"\1", match["disk"])
+            self._add_error(DiskError(disk, match["what"], at_ms, number))
+        elif match := _JOURNAL_ABORTED.match(text):
+            self.stopped.add(match["device"])
+        elif match := _FILE_SYSTEM_MESSAGE.match(text):
+            device = match["device"]
+            message = match["text"]
+            if _SHUTDOWN.search(message):
+                self.stopped.add(device)
+            elif _MOUNT_OR_UNMOUNT.match(message):
+                self.stopped.discard(device)
+                del self.failed_reads[device]
+            elif message.startswith("metadata I/O error"):
+                self.failed_reads[device] += 1
+
+    def _add_error(self, error: DiskError) -> None:
+        minute = error.at_ms // MINUTE_MS
+        # Reinserting the disk keeps the dict ordered by last error, so the oldest entry is evicted first.
+        earlier = [each for each in self._errors.pop(error.disk, ()) if each.at_ms // MINUTE_MS != minute]
+        self._errors[error.disk] = [*earlier[-1:], error]
+        if len(self._errors) > DISKS_MAX:
+            del self._errors[next(iter(self._errors))]

@@ -1,12 +1,13 @@
-"""Failures of a host that happen once: it started again without having shut down, or its kernel killed a process for
-want of memory. They are rows of `qd failures`, and are kept among the facts of the node's journal.
+"""Records one-time failures of a host: reboots without a clean shutdown, and out-of-memory (OOM) kills.
+
+The events are stored in the node's journal, and listed by `qd failures`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import ctypes
+import logging
 import os
 from collections.abc import Callable, Iterable
 from typing import Literal
@@ -21,31 +22,37 @@ from agent.host.memory_kills import MemoryKill
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from agent.process.system.os_info import uptime_ms
+from discovery.error_log import log_and_ignore
 
-EVENTS_FACT, RUNNING_FACT = "host_events", "running_in_boot"
-KEPT, KEPT_MS = 16, 7 * 24 * 3_600_000
-"""Number of events of each kind that are listed, and their greatest age."""
+logger = logging.getLogger(__name__)
+
+
+EVENTS_FACT = "host_events"
+RUNNING_FACT = "running_in_boot"
+EVENTS_MAX = 16
+"""Maximum number of stored events of each kind."""
+RETENTION_MS = 7 * 24 * 3_600_000
 SAME_KILL_MS = 60_000
-"""Time in which further kills of a program aren't listed."""
+"""Repeated OOM kills of one program within this time are listed once."""
 CLOCK_WAIT_MS = 120_000
-"""Time after a boot in which the clock has to be synchronised, for the length of the outage to be known."""
+"""An outage's duration is reported only if NTP synchronises the clock within this time after the boot."""
 UNCLEAN_BOOT = "restarted without a clean shutdown: power loss, crash or reset"
 FIRST_WAIT_MS = 180_000
-"""Time after a boot in which a host may still find one that has been up for longer."""
+"""Time after a boot during which peers' uptimes are compared, to determine whether this host came up first."""
 SAME_BOOT_MS = 10_000
-"""Hosts that boot within this time may all count as the first: their reports of uptimes aren't more exact."""
+"""Tolerance for comparing uptimes. Hosts that boot within this time of each other may all count as the first."""
 CLOCK_STEP_MS = 2_000
-"""Difference from which on the time of a boot is corrected. It identifies the row, so it must not jitter."""
-LOOK_EVERY_S = 1.0
+"""Minimum clock step that corrects a stored boot time. That time identifies the event, so it must not jitter."""
+POLL_INTERVAL_S = 1.0
 RECORD_EVERY_MS = 60_000
-"""Time between two records of the load of a running node."""
+"""Interval at which a running node writes its load to the journal."""
 UNSYNCHRONISED_US = 16_000_000
-"""Error of the kernel's clock while nothing synchronises it."""
+"""The `maxerror` that adjtimex(2) reports for an unsynchronised clock."""
 TIMESYNCD_MARK = "/run/systemd/timesync/synchronized"
 
 
 class HostEvent(msgspec.Struct, omit_defaults=True):
-    """One event. The fields are those of `ListedFailure`."""
+    """An unclean reboot or an OOM kill. `ListedFailure` documents the fields."""
 
     at_ms: int
     source: Literal["boot", "oom"]
@@ -56,7 +63,7 @@ class HostEvent(msgspec.Struct, omit_defaults=True):
 
 
 class HostEvents:
-    """Notes the events of one host. With `names_processes` False only services are named."""
+    """Stores this host's unclean reboots and OOM kills. If `names_processes` is False, process names are omitted."""
 
     def __init__(self, journal: Journal, *, names_processes: bool = True) -> None:
         self._journal = journal
@@ -65,38 +72,42 @@ class HostEvents:
         self.last_record_ms = next(
             (record.emitted_at_ms for record in journal.newest_of((VITALS_KIND,), 1)), None
         )
-        """Time of the last record of its load that the process before wrote."""
+        """Time of the last load record that the previous agent process wrote."""
         self._boot: HostEvent | None = None
-        """The present boot, if this process found that it was unplanned."""
+        """The event for the current boot, if this process detected that the reboot was unclean."""
 
     def begin(self) -> None:
-        """Notes that the node runs in this boot, and an unplanned reboot if it had never ended in the one before."""
+        """Marks the node as running. Records an unclean reboot if the mark of an earlier boot was never cleared."""
         this_boot, up_ms = boot()
         if self._journal.get(RUNNING_FACT, this_boot) != this_boot:
-            reason = UNCLEAN_BOOT
-            self._boot = HostEvent(wall_ms() - up_ms, "boot", None, reason, first_up=True)
+            logger.debug("the previous boot ended without a clean shutdown")
+            self._boot = HostEvent(wall_ms() - up_ms, "boot", None, UNCLEAN_BOOT, first_up=True)
             self._add(self._boot)
         self._journal.set(RUNNING_FACT, this_boot)
 
-    async def note_end(self, life: Shutdown) -> None:
-        """Notes the end of the node as soon as it is asked for, because a shutdown of the host may not wait for it."""
-        await life.wait()
+    async def record_shutdown(self, shutdown: Shutdown) -> None:
+        """Marks the node as stopped as soon as shutdown is requested, because the host may not wait for the agent."""
+        await shutdown.wait()
         self._journal.set(RUNNING_FACT, None)
 
     async def follow_boot(self, uptimes_ms: Callable[[], Iterable[int]]) -> None:
-        """Finds out how long the host was down, and if it was the first to be back. `uptimes_ms()`: of the other hosts."""
+        """After an unclean reboot, determines how long the host was down and whether it came up before its peers.
+
+        `uptimes_ms()` returns the uptimes of the other hosts.
+        """
         while (event := self._boot) is not None and (up_ms := uptime_ms()) < FIRST_WAIT_MS:
             if event.down_ms is None:
+                # The clock may be wrong until NTP has set it.
                 if abs(wall_ms() - up_ms - event.at_ms) > CLOCK_STEP_MS:
                     event.at_ms = wall_ms() - up_ms
                 if up_ms <= CLOCK_WAIT_MS and self.last_record_ms is not None and is_clock_synchronised():
                     event.down_ms = outage_ms(self.last_record_ms, event.at_ms)
             event.first_up = event.first_up and all(other <= up_ms + SAME_BOOT_MS for other in uptimes_ms())
             self._journal.set(EVENTS_FACT, self._events)
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def add_kill(self, kill: MemoryKill, service: str | None) -> None:
-        """Notes a kill, unless the same program was killed a moment ago."""
+        """Records an OOM kill, unless the same service or program was killed within SAME_KILL_MS."""
         program = kill.program if self._names_processes else ""
         target = service or program or None
         same = (event for event in self._events if (event.source, event.target) == ("oom", target))
@@ -106,7 +117,7 @@ class HostEvents:
     def _add(self, new: HostEvent) -> None:
         same = [event for event in self._events if event.source == new.source]
         others = [event for event in self._events if event.source != new.source]
-        self._events = [*others, *same[1 - KEPT :], new]
+        self._events = [*others, *same[1 - EVENTS_MAX :], new]
         self._journal.set(EVENTS_FACT, self._events)
 
     def rows(self) -> list[Row]:
@@ -120,20 +131,24 @@ class HostEvents:
             }
             for event in self._events
         ]
-        return [row for row in rows if row["age_ms"] < KEPT_MS]
+        return [row for row in rows if row["age_ms"] < RETENTION_MS]
 
 
 def outage_ms(last_record_ms: int, boot_ms: int) -> int | None:
-    """Returns about how long a host was down; None if its clock was wrong before. It went between its last record and the
-    one that was due next."""
+    """Estimates how long a host was down. Returns None if the clock was wrong, so that the boot seems to come first.
+
+    Assumes that the host went down halfway between its last load record and the next one that was due.
+    """
     gap_ms = boot_ms - last_record_ms
-    return gap_ms - min(gap_ms, RECORD_EVERY_MS) // 2 if gap_ms > 0 else None
+    if gap_ms <= 0:
+        return None
+    return gap_ms - min(gap_ms, RECORD_EVERY_MS) // 2
 
 
 def is_clock_synchronised() -> bool:
-    """Returns True if an NTP client has set the clock, by the same signs as `timedatectl`. See adjtimex(2)."""
+    """Returns True if an NTP client has set the clock. Uses the same test as `timedatectl`; see adjtimex(2)."""
     timex = (ctypes.c_long * 64)()  # modes, offset, freq, maxerror, …
-    with contextlib.suppress(OSError, AttributeError):
+    with log_and_ignore(logger, "calling adjtimex", OSError, AttributeError):
         if ctypes.CDLL(None).adjtimex(timex) >= 0 and timex[3] < UNSYNCHRONISED_US:
             return True
     return os.access(TIMESYNCD_MARK, os.F_OK)

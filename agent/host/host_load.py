@@ -1,6 +1,7 @@
-"""Load of this host's processors and memory, read from /proc.
+"""Reads this host's CPU and memory usage from /proc.
 
-Not by psutil, which needs several times as long for each of these, and an idle agent reads them every five seconds."""
+psutil is not used because it is several times slower, and even an idle agent samples every five seconds.
+"""
 
 from __future__ import annotations
 
@@ -12,99 +13,123 @@ PROCESSORS = "/proc/stat"
 MEMORY = "/proc/meminfo"
 ZFS_CACHE = "/proc/spl/kstat/zfs/arcstats"
 PRESSURE = "/proc/pressure"
-_GUEST, _IDLE = slice(8, 10), slice(3, 5)
-"""Fields of a processor in /proc/stat: guests, which count as user time already, and idle time with waits for a disk."""
+_GUEST = slice(8, 10)
+"""The guest fields of a CPU line in /proc/stat. User time already includes them."""
+_IDLE = slice(3, 5)
+"""The idle and iowait fields of a CPU line in /proc/stat."""
 _PAGE_BYTES = 4096
 
 
 class ProcessorTimes:
-    """Times of each processor at the last reading."""
+    """Computes the load of each CPU from the difference between consecutive readings of /proc/stat."""
 
     def __init__(self) -> None:
         self._last: dict[int, tuple[int, int]] = {}
+        """The (total, idle) ticks at the previous reading, by CPU number."""
 
     def loads(self) -> list[float]:
-        """Returns the load of each processor since the last reading in percent; nothing at the first. Raises OSError."""
-        now = {}
+        """Returns each CPU's load in percent since the previous call, or an empty list on the first call.
+
+        Raises OSError if /proc/stat can't be read.
+        """
+        current = {}
         for line in read_proc(PROCESSORS).split(b"\n")[1:]:
             if not line.startswith(b"cpu"):
                 break
             number, *fields = map(int, line[3:].split())
-            now[number] = (sum(fields) - sum(fields[_GUEST]), sum(fields[_IDLE]))
-        last, self._last = self._last, now
-        if last.keys() != now.keys():
+            current[number] = (sum(fields) - sum(fields[_GUEST]), sum(fields[_IDLE]))
+        last = self._last
+        self._last = current
+        if last.keys() != current.keys():
             return []
         return [
-            100 * (1 - (idle - idle_before) / (total - before)) if total > before else 0.0
-            for (total, idle), (before, idle_before) in zip(now.values(), last.values(), strict=True)
+            100 * (1 - (idle - idle_before) / (total - total_before)) if total > total_before else 0.0
+            for (total, idle), (total_before, idle_before) in zip(
+                current.values(), last.values(), strict=True
+            )
         ]
 
-    def only(self, loads: list[float], numbers: Set[int]) -> list[float]:
-        """Returns the loads of the processors with these numbers; none if some of them aren't listed. A guest of LXC
-        knows the numbers that its processors have on the host, while its /proc/stat counts them from 0."""
+    def select(self, loads: list[float], numbers: Set[int]) -> list[float]:
+        """Returns the entries of `loads` for the given CPU numbers, or an empty list if /proc/stat lacks any of them.
+
+        In an LXC container, the affinity mask has the host's CPU numbers, while /proc/stat counts from 0.
+        """
         if not numbers <= self._last.keys():
             return []
         return [load for number, load in zip(self._last, loads, strict=False) if number in numbers]
 
 
 class MemoryUse(NamedTuple):
-    """Used shares in percent. A host without swap space uses none."""
+    """Memory and swap usage in percent. `swap` is 0 on a host without swap space."""
 
     memory: float
     swap: float | None
 
 
 def memory_bytes() -> int:
-    """Returns the size of the memory. Raises OSError, ValueError or LookupError."""
-    return 1024 * _figure(read_proc(MEMORY), b"MemTotal:")
+    """Returns the host's total memory. Raises OSError, ValueError or LookupError if /proc/meminfo is unreadable."""
+    return 1024 * _int_after(read_proc(MEMORY), b"MemTotal:")
 
 
 def memory_use() -> MemoryUse:
-    """Returns the use of memory, without the caches that are freed on demand. Raises OSError, ValueError or LookupError."""
+    """Returns the host's memory and swap usage, excluding reclaimable caches.
+
+    Raises OSError, ValueError or LookupError if /proc/meminfo is unreadable.
+    """
     text = read_proc(MEMORY)
-    total, free = _figure(text, b"MemTotal:"), _figure(text, b"MemAvailable:")
+    total = _int_after(text, b"MemTotal:")
+    free = _int_after(text, b"MemAvailable:")
     if total <= 0:
         raise ValueError("no memory")
-    used, swap = total - free, None
-    if (cache := _zfs_cache_bytes(1024 * total) // 1024) <= used:
+
+    used = total - free
+    swap = None
+    cache = _zfs_cache_bytes(1024 * total) // 1024
+    if cache <= used:
         used -= cache
     if b"SwapTotal:" in text:
-        swap_total, swap_free = _figure(text, b"SwapTotal:"), _figure(text, b"SwapFree:")
+        swap_total = _int_after(text, b"SwapTotal:")
+        swap_free = _int_after(text, b"SwapFree:")
         swap = 100 * (swap_total - swap_free) / swap_total if swap_total else 0.0
     return MemoryUse(100 * used / total, swap)
 
 
 def _zfs_cache_bytes(memory_bytes: int) -> int:
-    """Returns what the cache of ZFS gives back on demand, as htop counts it. The kernel takes all of it for used. A
-    container sees the cache of its host, which is no part of its own memory."""
+    """Returns the reclaimable size of the ZFS cache (ARC), as htop computes it. The kernel counts the ARC as used."""
     try:
         text = read_proc(ZFS_CACHE)
-        if b"\nmemory_all_bytes " in text and _figure(text, b"\nmemory_all_bytes ", 1) > 1.05 * memory_bytes:
+        if (
+            b"\nmemory_all_bytes " in text
+            and _int_after(text, b"\nmemory_all_bytes ", 1) > 1.05 * memory_bytes
+        ):
+            # A container sees its host's ARC, which isn't part of the container's memory.
             return 0
-        return max(0, _figure(text, b"\nsize ", 1) - _figure(text, b"\nc_min ", 1))
+        return max(0, _int_after(text, b"\nsize ", 1) - _int_after(text, b"\nc_min ", 1))
     except (OSError, ValueError, LookupError):
         return 0
 
 
 def pressure(resource: str) -> float | None:
-    """Returns for how many percent of the last 10 s some program waited for `cpu`, `memory` or `io`. None if the kernel
-    doesn't count that."""
+    """Returns the percentage of the last 10 s in which a task stalled on `cpu`, `memory` or `io`.
+
+    Returns None if the kernel has no pressure stall information (PSI).
+    """
     try:
-        return float(_figure_text(read_proc(f"{PRESSURE}/{resource}"), b"some avg10="))
+        return float(_field_after(read_proc(f"{PRESSURE}/{resource}"), b"some avg10="))
     except (OSError, ValueError, LookupError):
         return None
 
 
-def _figure(text: bytes, key: bytes, skip: int = 0) -> int:
-    return int(_figure_text(text, key, skip))
+def _int_after(text: bytes, key: bytes, skip: int = 0) -> int:
+    return int(_field_after(text, key, skip))
 
 
-def _figure_text(text: bytes, key: bytes, skip: int = 0) -> bytes:
+def _field_after(text: bytes, key: bytes, skip: int = 0) -> bytes:
     return text.partition(key)[2].split(None, skip + 1)[skip]
 
 
 def read_proc(path: str) -> bytes:
-    """Returns a file of /proc, which may come page by page. Raises OSError."""
+    """Returns the contents of a /proc file, which the kernel may deliver one page per read. Raises OSError."""
     file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         parts = [os.read(file, 1 << 16)]

@@ -1,11 +1,11 @@
-"""Errors in the kernel's log, such as a process that was killed for want of memory, or a disk that fails.
+"""Reads errors from the kernel log, such as out-of-memory kills and disk failures.
 
-Only root may read the log on most hosts. Elsewhere no line is found.
+On most hosts only root may read the log. Without permission, the log appears empty.
 """
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import os
 import re
 import time
@@ -13,23 +13,28 @@ from collections import deque
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.host.disk_lines import MARKS, DiskLines
-from agent.host.memory_kills import KillLines, MemoryKill
+from agent.host.disk_lines import DISK_KEYWORDS, DiskLines
+from agent.host.memory_kills import KillParser, MemoryKill
 from agent.process.event_log import without_controls
 from agent.process.host_text import host_text
 from agent.process.host_time import host_time_ms
 from agent.process.masking import Source, mask
+from discovery.error_log import log_and_ignore
+
+logger = logging.getLogger(__name__)
+
 
 KMSG = Path("/dev/kmsg")
 ERROR = 3
-"""Lowest priority of an error in syslog(3); the ones below are worse."""
-LINES_KEPT = 12
+"""The syslog(3) priority of an error. Lower numbers are more severe."""
+LINES_MAX = 12
 LINE_MAX_CHARS = 240
 RECORD_MAX_BYTES = 8192
 """Maximum size of a record, by the kernel's own limit."""
-RECORDS_A_CALL, RECORDS_IN_LOG = 2000, 100_000
+RECORDS_PER_READ = 2000
+RECORDS_IN_LOG = 100_000
 _ESCAPED = re.compile(rb"\\x([0-9a-f]{2})")
-"""The kernel writes each byte that is not printable ASCII in this way, and the backslash, too."""
+"""Matches the hex escapes that /dev/kmsg uses for backslashes and for bytes other than printable ASCII."""
 
 
 class KernelLine(NamedTuple):
@@ -40,45 +45,46 @@ class KernelLine(NamedTuple):
 
 
 class KernelLog:
-    """Errors that the kernel reported since the boot, as far as its log still has them."""
+    """Reads /dev/kmsg incrementally, and collects recent errors, OOM kills and disk errors."""
 
     def __init__(self, path: Path = KMSG) -> None:
         self._fd: int | None = None
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "opening the kernel log", OSError):
             self._fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-        self.errors: deque[KernelLine] = deque(maxlen=LINES_KEPT)
+        self.errors: deque[KernelLine] = deque(maxlen=LINES_MAX)
         """Newest errors, oldest first."""
         self.count = 0
         """Number of errors that were read."""
-        self._returned = 0
+        self._returned_count = 0
         self._disk_lines = DiskLines()
-        self._kill_lines = KillLines()
-        self._kills: deque[MemoryKill] = deque(maxlen=LINES_KEPT)
+        self._kill_lines = KillParser()
+        self._kills: deque[MemoryKill] = deque(maxlen=LINES_MAX)
 
     @property
     def is_readable(self) -> bool:
         return self._fd is not None
 
     def take_kills(self) -> list[MemoryKill]:
-        """Returns the kills for want of memory that `read` has found since the last call."""
+        """Returns and clears the OOM kills that `read` has collected."""
         kills = list(self._kills)
         self._kills.clear()
         return kills
 
     def read(self) -> list[KernelLine]:
-        """Returns the new errors, from at most RECORDS_A_CALL records."""
-        self._read_records(RECORDS_A_CALL)
-        new, self._returned = self.count - self._returned, self.count
-        return list(self.errors)[max(0, len(self.errors) - new) :]
+        """Returns the new errors, from at most RECORDS_PER_READ records."""
+        self._read_records(RECORDS_PER_READ)
+        new_count = self.count - self._returned_count
+        self._returned_count = self.count
+        return list(self.errors)[max(0, len(self.errors) - new_count) :]
 
     def disk_lines(self) -> DiskLines:
-        """Returns the disk errors and stopped file systems. Reads the whole log, since a later mount ends a stop."""
+        """Returns the disk errors and stopped file systems. Reads to the end of the log, since a remount clears a stop."""
         self._read_records(RECORDS_IN_LOG)
         return self._disk_lines
 
-    def _read_records(self, most: int) -> None:
+    def _read_records(self, limit: int) -> None:
         boot_ms = round((time.time() - time.clock_gettime(time.CLOCK_MONOTONIC)) * 1000)
-        for _ in range(most):
+        for _ in range(limit):
             if self._fd is None:
                 return
             try:
@@ -88,19 +94,35 @@ class KernelLog:
             except BrokenPipeError:  # the kernel has overwritten older records; the next call continues
                 continue
             except OSError:  # no permission
+                logger.debug("the kernel log is unreadable, closing it")
                 self.close()
                 return
             if not record:
                 return
-            if (line := parse_record(record, boot_ms)) is not None:
-                self.errors.append(line)
-                self.count += 1
-            if b"oom-kill:" in record or b"Killed process" in record:
-                whole = _whole_line(record, boot_ms)
-                if whole is not None and (kill := self._kill_lines.take(*whole[1])):
-                    self._kills.append(kill)
-            elif any(mark in record for mark in MARKS) and (whole := _whole_line(record, boot_ms)):
-                self._disk_lines.take(int(record.split(b",")[1]), *whole[1])
+            self._add_record(record, boot_ms)
+
+    def _add_record(self, record: bytes, boot_ms: int) -> None:
+        error = parse_record(record, boot_ms)
+        if error is not None:
+            self.errors.append(error)
+            self.count += 1
+
+        # OOM and disk messages matter at any priority, and are parsed untruncated.
+        is_about_oom = b"oom-kill:" in record or b"Killed process" in record
+        if not is_about_oom and not any(mark in record for mark in DISK_KEYWORDS):
+            return
+        parsed = _split_record(record, boot_ms)
+        if parsed is None:
+            return
+
+        _, line = parsed
+        if is_about_oom:
+            kill = self._kill_lines.parse_line(line.at_ms, line.text)
+            if kill is not None:
+                self._kills.append(kill)
+        else:
+            sequence_number = int(record.split(b",")[1])
+            self._disk_lines.add_line(sequence_number, line.at_ms, line.text)
 
     def close(self) -> None:
         if self._fd is not None:
@@ -109,19 +131,22 @@ class KernelLog:
 
 
 def parse_record(record: bytes, boot_ms: int) -> KernelLine | None:
-    """Returns the line in a record `PRIORITY,NUMBER,MICROSECONDS,…;TEXT`, or None if it is no error of the kernel."""
-    whole = _whole_line(record, boot_ms)
-    if whole is None or whole[0] > ERROR:
+    """Parses a record `PRIORITY,NUMBER,MICROSECONDS,…;TEXT`, and masks secrets. Returns None unless it is an error."""
+    parsed = _split_record(record, boot_ms)
+    if parsed is None:
         return None
-    return whole[1]._replace(text=mask(Source.KERNEL_LOG, whole[1].text, max_chars=LINE_MAX_CHARS))
+    priority, line = parsed
+    if priority > ERROR:
+        return None
+    return line._replace(text=mask(Source.KERNEL_LOG, line.text, max_chars=LINE_MAX_CHARS))
 
 
-def _whole_line(record: bytes, boot_ms: int) -> tuple[int, KernelLine] | None:
-    """Returns the priority and the line of a record."""
+def _split_record(record: bytes, boot_ms: int) -> tuple[int, KernelLine] | None:
+    """Returns (priority, unmasked line) for a /dev/kmsg record, or None if the record is malformed."""
     head, _, rest = record.partition(b";")
     fields = head.split(b",")
     if len(fields) < 3 or not all(field.isdigit() for field in fields[:3]):
         return None
-    line = _ESCAPED.sub(lambda found: bytes([int(found[1], 16)]), rest.partition(b"\n")[0])
+    line = _ESCAPED.sub(lambda match: bytes([int(match[1], 16)]), rest.partition(b"\n")[0])
     text = without_controls(host_text(line.replace(b"\n", b" ").replace(b"\t", b" ")))
     return int(fields[0]), KernelLine(boot_ms + (host_time_ms(fields[2], 10**6) or 0), text)

@@ -1,4 +1,4 @@
-"""Request for the lines of a log: how many, of which time, and with which text; and the form in which they are sent."""
+"""Filters log lines by count, time, level and text, and batches them into response messages."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from discovery.errors import RemoteError
 
 LINES_DEFAULT = 2048
 ALL_LINES = 2**31 - 1
-"""Stands for all lines where a number of them is asked for."""
+"""A line count that means no limit."""
 TEXT_MAX_CHARS = 1024
 POSITION_MAX_CHARS = 512
 GROUP_LINES = 500
 GROUP_CHARS = 100_000
-"""A message may not exceed 1 MiB."""
+"""Number of characters at which a batch of lines is sent, because a message may not exceed 1 MiB."""
 YIELD_EVERY = 200
-"""Lines after which other tasks of the agent get their turn."""
+"""Number of lines to process before yielding to the event loop."""
 
 
 def next_position(position: Position) -> Position:
-    """Returns the place behind a line."""
+    """Returns the position of the line that follows `position`."""
     if isinstance(position, int):
         return position + 1
     cursor, line = split_position(position)
@@ -36,7 +36,7 @@ def next_position(position: Position) -> Position:
 
 
 def split_position(position: str) -> tuple[str, int]:
-    """Returns the cursor of a message in a journal, and the number of the line in it. RemoteError if it is neither."""
+    """Splits a systemd journal position into (entry cursor, line number in the entry). Raises RemoteError if malformed."""
     cursor, _, line = position.partition("#")
     if not cursor or not line.isdecimal() or len(position) > POSITION_MAX_CHARS:
         raise RemoteError(f"{position[:64]!r}: not a log position")
@@ -44,23 +44,22 @@ def split_position(position: str) -> tuple[str, int]:
 
 
 class LogQuery(msgspec.Struct, frozen=True):
-    """Lines that somebody asks for. Without a limit: all that are on the disk."""
+    """The filters and options of a log request. A `limit` of None selects all stored lines."""
 
     limit: int | None = LINES_DEFAULT
     follow: bool = False
     since_ms: int | None = None
     until_ms: int | None = None
     text: str = ""
-    """Text that each line has. Without capital letters it matches capitals, too, as with journalctl."""
+    """Substring that a line must contain. As with journalctl, an all-lowercase text matches case-insensitively."""
     level: str = ""
-    """Only lines of this level and louder ones: `debug`, `info`, `warn` or `error`."""
+    """Minimum severity of a line: `debug`, `info`, `warn` or `error`."""
     from_line: Position | None = None
-    """Place of the first line to look at; 0 is the oldest one on the disk. Lines are sent with their places then, as
-    `number`."""
+    """Position of the first line to read; 0 is the oldest stored line. If set, each line has its position in `number`."""
     to_line: Position | None = None
-    """Place of the line before which to stop."""
+    """Position at which to stop reading, exclusive."""
     oldest: bool = False
-    """With a limit: the first of the wanted lines, not the last."""
+    """If True, `limit` selects the first matching lines instead of the last."""
     grouped: bool = False
     """Send many lines in one message, as `{"lines"}`, which is several times as fast."""
 
@@ -118,77 +117,84 @@ class LogQuery(msgspec.Struct, frozen=True):
         return request
 
     def lines_between(self) -> tuple[int, int | None]:
-        """Returns `from_line` and `to_line` for a log whose lines have numbers. RemoteError for places in a journal."""
-        first, end = self.from_line or 0, self.to_line
+        """Returns (from_line, to_line) as line numbers. Raises RemoteError if either is a systemd journal position."""
+        first = self.from_line or 0
+        end = self.to_line
         if isinstance(first, str) or isinstance(end, str):
             raise RemoteError("the source of this log has changed; open it again")
         return first, end
 
     @property
     def selects(self) -> bool:
-        """True if not every line is wanted."""
+        """True if the query does more than request the last lines: it has a filter, a range, or `oldest`."""
         return self.looks_at_lines or self.oldest or self.from_line is not None or self.to_line is not None
 
     @property
     def looks_at_lines(self) -> bool:
-        """True if time or text of a line decide whether it is wanted."""
+        """True if the query filters lines by text, level or time."""
         return bool(self.text or self.level) or self.since_ms is not None or self.until_ms is not None
 
     @property
     def first_known_ms(self) -> int | None:
-        """Time of lines without one before the first that has one. Where lines are counted they are the oldest."""
+        """The time assumed for lines that precede the first timestamp in a log: 0 with `from_line`, otherwise None."""
         return None if self.from_line is None else 0
 
     @property
     def lines_to_read(self) -> int:
-        """Number of last lines among which the wanted ones are."""
+        """Number of lines to read from the end of the log to satisfy this query."""
         return ALL_LINES if self.selects or self.limit is None else self.limit
 
     def is_in_time(self, at_ms: int | None) -> bool:
-        """Returns True for a time at which lines are wanted. One without a known time is not left out for its time."""
+        """Returns True if `at_ms` is within the query's time range, or is unknown."""
         return at_ms is None or (
             (self.since_ms is None or at_ms >= self.since_ms)
             and (self.until_ms is None or at_ms <= self.until_ms)
         )
 
     def matches(self, at_ms: int | None, line: str) -> bool:
-        """Returns True for a wanted line."""
+        """Returns True if a line passes the time, text and level filters."""
         if not self.is_in_time(at_ms):
             return False
-        if self.text not in (line if self.text != self.text.lower() else line.lower()):
+        is_case_sensitive = self.text != self.text.lower()
+        if self.text not in (line if is_case_sensitive else line.lower()):
             return False
         return not self.level or is_as_loud(line, self.level)
 
 
 async def select_lines(lines: AsyncIterator[SentLine], query: LogQuery) -> AsyncGenerator[SentLine, None]:
-    """Yields the wanted ones of lines that come oldest first."""
-    last: deque[SentLine] = deque(maxlen=query.limit)
+    """Yields the lines that match the query, up to its limit. `lines` must be ordered oldest first."""
+    tail: deque[SentLine] = deque(maxlen=query.limit)
     number = sent = 0
     first, end = query.lines_between()
-    known_ms = query.first_known_ms
+    line_ms = query.first_known_ms
     async for item in lines:
         if number == end:
             break
         number += 1
         if number % YIELD_EVERY == 0:
             await asyncio.sleep(0)
-        known_ms = known_ms if item["at_ms"] is None else item["at_ms"]
-        if number <= first or not query.matches(known_ms, item["line"]):
+
+        # A line without a timestamp inherits the time of the previous line.
+        if item["at_ms"] is not None:
+            line_ms = item["at_ms"]
+        if number <= first or not query.matches(line_ms, item["line"]):
             continue
-        found: SentLine = item if query.from_line is None else {**item, "number": number - 1}
+
+        selected: SentLine = item if query.from_line is None else {**item, "number": number - 1}
         if query.follow or query.oldest or query.limit is None:
-            yield found
+            yield selected
             sent += 1
             if query.oldest and sent == query.limit:
                 break
         else:
-            last.append(found)
-    for item in last:
+            # The last `limit` matches are known only at the end of the log.
+            tail.append(selected)
+    for item in tail:
         yield item
 
 
 async def messages(lines: AsyncIterator[SentLine], query: LogQuery) -> AsyncIterator[LogMessage]:
-    """Yields the lines as they are sent: each by itself, or in groups."""
+    """Yields a response message for each line, or for each batch of lines if the query is `grouped`."""
     group: list[SentLine] = []
     chars = 0
     async for line in lines:
@@ -218,4 +224,8 @@ def _escape(character: str) -> str:
     if unicodedata.category(character) not in ("Cc", "Cf", "Cs", "Zl", "Zp"):
         return character
     code = ord(character)
-    return f"\\x{code:02x}" if code < 256 else f"\\u{code:04x}" if code < 65536 else f"\\U{code:08x}"
+    if code < 256:
+        return f"\\x{code:02x}"
+    if code < 65536:
+        return f"\\u{code:04x}"
+    return f"\\U{code:08x}"

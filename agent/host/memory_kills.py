@@ -1,6 +1,6 @@
-"""Processes that the kernel killed for want of memory.
+"""Detects processes that the kernel's out-of-memory (OOM) killer has terminated.
 
-The kernel's log names them. An agent that may not read it, in a container or as an ordinary user, only sees their number.
+The kernel log names each process. An agent that can't read that log, in a container or without root, only gets a count.
 """
 
 from __future__ import annotations
@@ -29,69 +29,76 @@ _COUNT = re.compile(rb"oom_kill (\d{1,18})$", re.MULTILINE)
 
 
 class MemoryKill(NamedTuple):
-    """One kill, with its Unix time. The other fields are empty where they aren't known."""
+    """An OOM kill. Only the Unix time `at_ms` is always known; unknown fields have their defaults."""
 
     at_ms: int
     program: str = ""
     cgroup: str = ""
     used_bytes: int = 0
     at_limit: bool = False
-    """True if a limit of its control group was reached, and not the end of the host's memory."""
+    """True if the process's cgroup reached its memory limit, False if the whole host ran out of memory."""
     is_own: bool = True
-    """False if it may have been a process of another container on this machine."""
+    """False if the killed process may have belonged to another container on this machine."""
     times: int = 1
-    """Number of processes, where only that is known."""
+    """Number of killed processes, if the kills were detected from the kernel's counter."""
     within_ms: int = 0
-    """Time by which it may have been earlier."""
+    """Uncertainty of `at_ms`: the kill may have happened up to this much earlier."""
 
     def text(self, *, named: bool = True) -> str:
-        """Returns `the kernel killed java, which used 1.2G: the host had no memory left`."""
+        """Returns a description such as `the kernel killed java, which used 1.2G: the host had no memory left`."""
         if not self.program:
             return KILLED
         used = f", which used {size_text(self.used_bytes)}" if self.used_bytes else ""
-        why = "its memory limit was reached" if self.at_limit else "the host had no memory left"
-        return f"the kernel killed {self.program if named else 'a process'}{used}: {why}"
+        reason = "its memory limit was reached" if self.at_limit else "the host had no memory left"
+        return f"the kernel killed {self.program if named else 'a process'}{used}: {reason}"
 
 
-class KillLines:
-    """Finds kills in the lines of the kernel's log. The control group of a process stands in the line before its kill."""
+class KillParser:
+    """Parses OOM kills from kernel log lines. The kernel logs the victim's cgroup on the line before the kill."""
 
     def __init__(self) -> None:
-        self._group = ("", "")
+        self._victim_pid = ""
+        self._victim_cgroup = ""
 
-    def take(self, at_ms: int, line: str) -> MemoryKill | None:
+    def parse_line(self, at_ms: int, line: str) -> MemoryKill | None:
         """Returns the kill that this line reports, if any."""
-        if found := _GROUP.match(line):
-            self._group = found[2], found[1]
-        elif found := _KILLED.match(line):
-            cgroup = self._group[1] if self._group[0] == found[2] else ""
-            return MemoryKill(at_ms, found[3], cgroup, int(found[4] or 0) * 1024, bool(found[1]))
+        if match := _GROUP.match(line):
+            self._victim_cgroup, self._victim_pid = match.groups()
+        elif match := _KILLED.match(line):
+            cgroup_prefix, pid, program, rss_kib = match.groups()
+            cgroup = self._victim_cgroup if pid == self._victim_pid else ""
+            return MemoryKill(at_ms, program, cgroup, int(rss_kib or 0) * 1024, at_limit=bool(cgroup_prefix))
         return None
 
 
 class KillCounter:
-    """Finds kills by the kernel's count of them. A container uses the count of its own control group, if it has one."""
+    """Detects OOM kills by polling the kernel's counter. In a container, prefers the counter of the container's cgroup."""
 
     def __init__(
         self, cgroups: Path = CGROUPS, vmstat: Path = VMSTAT, marks: Iterable[str] = CONTAINER_MARKS
     ) -> None:
-        """Blocks."""
+        """Chooses the counter file and reads its initial value. Blocks."""
         in_container = any(Path(mark).exists() for mark in marks)
         own = cgroups / "memory.events"
         self._file = own if in_container and own.exists() else vmstat
         self._is_own = not in_container or self._file == own
-        self._count, self._read_ms = self._read(), wall_ms()
+        self._count = self._read()
+        self._read_ms = wall_ms()
 
     def new_kills(self) -> list[MemoryKill]:
-        """Returns one kill if the count has grown since the last call."""
-        before, self._count = self._count, self._read()
-        since_ms, self._read_ms = self._read_ms, wall_ms()
-        grown = 0 if before is None or self._count is None else self._count - before
-        kill = MemoryKill(self._read_ms, is_own=self._is_own, times=grown, within_ms=self._read_ms - since_ms)
-        return [kill] if grown > 0 else []
+        """Returns one entry that sums up the kills since the previous call, or an empty list if there were none."""
+        before = self._count
+        self._count = self._read()
+        since_ms = self._read_ms
+        self._read_ms = wall_ms()
+        increase = 0 if before is None or self._count is None else self._count - before
+        kill = MemoryKill(
+            self._read_ms, is_own=self._is_own, times=increase, within_ms=self._read_ms - since_ms
+        )
+        return [kill] if increase > 0 else []
 
     def _read(self) -> int | None:
         with contextlib.suppress(OSError):
-            if found := _COUNT.search(read_proc(str(self._file))):
-                return int(found[1])
+            if match := _COUNT.search(read_proc(str(self._file))):
+                return int(match[1])
         return None

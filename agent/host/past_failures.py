@@ -1,6 +1,6 @@
-"""Remembers the failures of units and containers, so that they stay in the failure ring after their recovery.
+"""Stores failures of units and containers, so that `qd failures` still lists them after their recovery.
 
-They are stored among the facts of the node's journal, and so survive a restart of the agent or the host.
+They are stored in the node's journal, and so survive a restart of the agent or the host.
 """
 
 from __future__ import annotations
@@ -46,19 +46,19 @@ class PastFailures:
         self._failures: list[PastFailure] = journal.get(FACT, [], list[PastFailure])
 
     def record(self, current: Iterable[ServiceFailure]) -> None:
-        """Stores the failures that last now, and writes to the journal only if that changes the stored ones."""
+        """Adds the current failures to the history. Writes to the journal only if the history changes."""
         by_key = {failure.key: failure for failure in self._failures}
         for row in current:
             by_key[_key_of(row)] = PastFailure(*_key_of(row), row["reason"][:REASON_CHARS])
-        kept = _within_limits(sorted(by_key.values(), key=lambda failure: failure.key), wall_ms())
-        if kept != self._failures:
-            logger.debug("storing %s failures of services", len(kept))
-            self._failures = kept
-            self._journal.set(FACT, kept)
+        retained = _within_limits(sorted(by_key.values(), key=lambda failure: failure.key), wall_ms())
+        if retained != self._failures:
+            logger.debug("storing %s failures of services", len(retained))
+            self._failures = retained
+            self._journal.set(FACT, retained)
 
     def recovered(self, current: Iterable[ServiceFailure]) -> list[ServiceFailure]:
         """Returns a row of `qd failures` for each stored failure that is not among the `current` ones."""
-        lasting = set(map(_key_of, current))
+        current_keys = set(map(_key_of, current))
         now_ms = wall_ms()
         return [
             {
@@ -73,17 +73,17 @@ class PastFailures:
                 "from_replica": None,
             }
             for failure in _within_limits(self._failures, now_ms)
-            if failure.key not in lasting
+            if failure.key not in current_keys
         ]
 
 
 def _within_limits(oldest_first: Sequence[PastFailure], now_ms: int) -> list[PastFailure]:
     """Returns the newest failures that the limits allow, oldest first."""
     counts = Counter[tuple[str, str]]()
-    kept = []
+    retained = []
     for failure in reversed(oldest_first):
         service = (failure.source, failure.target)
         counts[service] += 1
         if counts[service] <= PER_SERVICE_MAX and now_ms - failure.at_ms < RETENTION_MS:
-            kept.append(failure)
-    return kept[:FAILURES_MAX][::-1]
+            retained.append(failure)
+    return retained[:FAILURES_MAX][::-1]

@@ -1,4 +1,4 @@
-"""Temperatures in sysfs, and that of the processor, which is cheap enough for every sample of the load."""
+"""Reads temperature sensors in sysfs. The CPU's sensor is cheap enough to read with every load sample."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import re
 import time
 from pathlib import Path
 
-from agent.host.sysfs import entries, read_word
+from agent.host.sysfs import read_sysfs, sorted_glob
 
 SYS_CLASS = Path("/sys/class")
 FIND_EVERY_S = 60.0
 PLAUSIBLE_C = (-40.0, 150.0)
-"""Inputs without a sensor read -128, 255 or millions; so do limits that were never set."""
+"""Range of credible temperatures. Unconnected inputs and unset limits read -128, 255 or millions."""
 _PROCESSOR = re.compile(
     r"coretemp|k8temp|k10temp|zenpower|via_cputemp|x86_pkg_temp|(cpu|soc|package)[\w-]*", re.I
 )
@@ -20,39 +20,47 @@ _PROCESSOR = re.compile(
 
 
 def read_celsius(path: Path) -> float | None:
-    """Returns the temperature in a file that has thousandths of a degree; None unless it is plausible."""
+    """Converts a sysfs file in millidegrees to °C. Returns None if the value is missing or implausible."""
     with contextlib.suppress(ValueError, OverflowError):
-        celsius = int(read_word(path)) / 1000
+        celsius = int(read_sysfs(path)) / 1000
         if celsius and PLAUSIBLE_C[0] < celsius < PLAUSIBLE_C[1]:
             return round(celsius, 1)
     return None
 
 
 class ProcessorTemperature:
-    """Reads one sensor of each processor, and never another one: asking a drive's sensor can wake the drive."""
+    """Reads one temperature sensor per CPU. Other sensors are skipped, because reading a drive's sensor can wake it."""
 
     def __init__(self, classes: Path = SYS_CLASS) -> None:
         self._classes = classes
         self._inputs: list[Path] = []
-        self._find_at = 0.0
+        self._next_search_at = 0.0
 
     def read(self) -> float | None:
-        """Returns the temperature of the hottest processor in °C; None if no sensor tells it."""
+        """Returns the temperature of the hottest CPU in °C, or None if there is no usable sensor."""
         hottest = self._hottest()
-        if hottest is None and (now := time.monotonic()) >= self._find_at:
-            self._inputs, self._find_at = self._find(), now + FIND_EVERY_S
-            hottest = self._hottest()
-        return hottest
+        if hottest is not None:
+            return hottest
+
+        now = time.monotonic()
+        if now < self._next_search_at:
+            return None
+        self._inputs = self._find_inputs()
+        self._next_search_at = now + FIND_EVERY_S
+        return self._hottest()
 
     def _hottest(self) -> float | None:
         return max((each for each in map(read_celsius, self._inputs) if each is not None), default=None)
 
-    def _find(self) -> list[Path]:
-        found = []
-        for chip in entries(self._classes / "hwmon", "hwmon*"):
-            if _PROCESSOR.fullmatch(read_word(chip / "name")):
-                # The first input is that of the whole package. Where AMD has Tdie, the first has an offset for the fan.
-                is_die = read_word(chip / "temp2_label") == "Tdie"
-                found += [chip / "temp2_input"] if is_die else entries(chip, "temp*_input")[:1]
-        zones = [] if found else entries(self._classes / "thermal", "thermal_zone*")
-        return found + [zone / "temp" for zone in zones if _PROCESSOR.fullmatch(read_word(zone / "type"))]
+    def _find_inputs(self) -> list[Path]:
+        inputs = []
+        for chip in sorted_glob(self._classes / "hwmon", "hwmon*"):
+            if _PROCESSOR.fullmatch(read_sysfs(chip / "name")):
+                # The first input covers the whole package. On AMD chips with Tdie, it has an offset for fan control.
+                is_die = read_sysfs(chip / "temp2_label") == "Tdie"
+                inputs += [chip / "temp2_input"] if is_die else sorted_glob(chip, "temp*_input")[:1]
+        if inputs:
+            return inputs
+
+        zones = sorted_glob(self._classes / "thermal", "thermal_zone*")
+        return [zone / "temp" for zone in zones if _PROCESSOR.fullmatch(read_sysfs(zone / "type"))]

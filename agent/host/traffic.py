@@ -1,5 +1,8 @@
-"""Traffic of this host's network interfaces and drives. Each byte counts once, where it enters or leaves the host: bridges,
-tunnels, the interfaces of containers, partitions and arrays only pass it on."""
+"""Measures this host's network and disk throughput.
+
+Only uplinks and whole drives are counted. Bridges, tunnels, container interfaces, partitions and arrays carry the same
+bytes, which would count twice.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,8 @@ from pathlib import Path
 
 from agent.host.host_load import read_proc
 
-INTERFACES, DRIVES = "/proc/net/dev", "/proc/diskstats"
+INTERFACES = "/proc/net/dev"
+DRIVES = "/proc/diskstats"
 SYS = Path("/sys")
 SECTOR_BYTES = 512
 RATE_MAX = 2**48
@@ -20,87 +24,125 @@ _UPLINK = re.compile(r"(?:eth|host|venet|tap)\d+|(?:en|wl|mv-|iv-).*")
 _NEVER_UPLINK = re.compile(
     r"lo|(?:veth|ve-|vb-|docker|br|virbr|cni|podman|lx[cd]br|ifb|dummy|tun|wg|tailscale|zt).*"
 )
-_PATH_TO_NVME = re.compile(r"nvme\d+c\d+n\d+")
-"""One of the paths to a drive that has a line of its own, too."""
+_NVME_MULTIPATH = re.compile(r"nvme\d+c\d+n\d+")
+"""Matches an NVMe multipath device. /proc/diskstats also lists the drive itself."""
+# Columns after the device name in /proc/net/dev and /proc/diskstats.
+_BYTES_RECEIVED = 0
+_BYTES_SENT = 8
+_SECTORS_READ = 2
+_SECTORS_WRITTEN = 6
 
 Rates = tuple[int, int] | tuple[None, None]
 
 
 class Traffic:
-    """Counters at the last reading."""
+    """Computes network and disk throughput from consecutive readings of the kernel's counters."""
 
     def __init__(self) -> None:
-        self._network, self._drives = _Rates(), _Rates()
+        self._network = _RateMeter()
+        self._drives = _RateMeter()
         self._interfaces: list[bytes] | None = None
         self._uplinks: list[int] = []
+        """Indexes into `_interfaces` of the interfaces to count."""
         self._devices: list[bytes] | None = None
         self._whole_drives: list[int] = []
+        """Indexes into `_devices` of the drives to count."""
 
     def network(self) -> Rates:
-        """Returns the bytes a second that were received and sent since the last reading."""
+        """Returns (received, sent) in bytes per second since the previous call, or (None, None) if unknown."""
         try:
             lines = [line.rpartition(b":") for line in read_proc(INTERFACES).splitlines()[2:]]
-            if (names := [name for name, _, _ in lines]) != self._interfaces:
-                texts = [os.fsdecode(name.strip()) for name in names]
-                chosen = uplinks(texts)
-                self._interfaces, self._uplinks = (
-                    names,
-                    [at for at, text in enumerate(texts) if text in chosen],
-                )
-            fields = {names[at]: lines[at][2].split() for at in self._uplinks}
-            return self._network.since_last({name: (int(of[0]), int(of[8])) for name, of in fields.items()})
+            names = [name for name, _, _ in lines]
+            if names != self._interfaces:
+                decoded_names = [os.fsdecode(name.strip()) for name in names]
+                uplink_names = uplinks(decoded_names)
+                self._interfaces = names
+                self._uplinks = [index for index, name in enumerate(decoded_names) if name in uplink_names]
+
+            counters = {}
+            for index in self._uplinks:
+                name, _, values = lines[index]
+                fields = values.split()
+                counters[name] = (int(fields[_BYTES_RECEIVED]), int(fields[_BYTES_SENT]))
+            return self._network.since_last(counters)
         except (OSError, ValueError, LookupError):
             return None, None
 
     def drives(self) -> Rates:
-        """Returns the bytes a second that were read and written since the last reading."""
+        """Returns (read, written) in bytes per second since the previous call, or (None, None) if unknown."""
         try:
             lines = [line.split(None, 3) for line in read_proc(DRIVES).splitlines()]
-            if (names := [line[2] for line in lines]) != self._devices:
+            names = [line[2] for line in lines]
+            if names != self._devices:
                 self._devices = names
-                self._whole_drives = [at for at, name in enumerate(names) if is_drive(os.fsdecode(name))]
-            fields = {names[at]: lines[at][3].split() for at in self._whole_drives}
-            return self._drives.since_last(
-                {name: (SECTOR_BYTES * int(of[2]), SECTOR_BYTES * int(of[6])) for name, of in fields.items()}
-            )
+                self._whole_drives = [
+                    index for index, name in enumerate(names) if is_drive(os.fsdecode(name))
+                ]
+
+            counters = {}
+            for index in self._whole_drives:
+                _major, _minor, name, values = lines[index]
+                fields = values.split()
+                counters[name] = (
+                    SECTOR_BYTES * int(fields[_SECTORS_READ]),
+                    SECTOR_BYTES * int(fields[_SECTORS_WRITTEN]),
+                )
+            return self._drives.since_last(counters)
         except (OSError, ValueError, LookupError):
             return None, None
 
 
-class _Rates:
+class _RateMeter:
     def __init__(self) -> None:
         self._last: dict[bytes, tuple[int, int]] = {}
-        self._at = 0.0
+        self._read_at = 0.0
 
     def since_last(self, counters: dict[bytes, tuple[int, int]]) -> Rates:
-        """A device that is new, or whose counters began again, counts from the next reading on."""
-        last, now = self._last, time.monotonic()
-        took_s, self._last, self._at = now - self._at, counters, now
-        grown = [(a - last[name][0], b - last[name][1]) for name, (a, b) in counters.items() if name in last]
-        if not (grown := [each for each in grown if min(each) >= 0]) or took_s <= 0:
+        """Returns the (in, out) rates since the previous call, summed over the devices in `counters`.
+
+        A device that is new, or whose counters were reset, is skipped until the next call.
+        """
+        previous = self._last
+        now = time.monotonic()
+        elapsed_s = now - self._read_at
+        self._last = counters
+        self._read_at = now
+
+        deltas = []
+        for name, (bytes_in, bytes_out) in counters.items():
+            if name not in previous:
+                continue
+            previous_in, previous_out = previous[name]
+            if bytes_in >= previous_in and bytes_out >= previous_out:
+                deltas.append((bytes_in - previous_in, bytes_out - previous_out))
+        if not deltas or elapsed_s <= 0:
             return None, None
-        first, second = (min(RATE_MAX, round(sum(each) / took_s)) for each in zip(*grown, strict=True))
-        return first, second
+        rate_in, rate_out = (
+            min(RATE_MAX, round(sum(column) / elapsed_s)) for column in zip(*deltas, strict=True)
+        )
+        return rate_in, rate_out
 
 
 def uplinks(names: Collection[str]) -> set[str]:
-    """Returns the interfaces through which the host's traffic passes: its network cards, or in a container its own
-    interface."""
-    if cards := set(filter(_is_card, names)):
+    """Returns the interfaces that carry external traffic: the network cards or, in a container, its virtual interface."""
+    cards = set(filter(_is_card, names))
+    if cards:
         return cards
-    virtual = [name for name in names if not _NEVER_UPLINK.fullmatch(name) and not _passes_on(name)]
+    virtual = [name for name in names if not _NEVER_UPLINK.fullmatch(name) and not _is_stacked(name)]
     named = [name for name in virtual if _UPLINK.fullmatch(name)]
     return set(named or virtual)
 
 
 def _is_card(name: str) -> bool:
-    """Returns True for a network card, unless another one counts its traffic too, as with Azure's fast path."""
+    """Returns True for a network card, unless a master card counts the same traffic (Azure's accelerated networking)."""
     interface = SYS / "class/net" / name
-    return _exists(interface / "device") and not _exists(interface / "master/device") and not _passes_on(name)
+    return (
+        _exists(interface / "device") and not _exists(interface / "master/device") and not _is_stacked(name)
+    )
 
 
-def _passes_on(name: str) -> bool:
-    """Returns True for a bridge, and for an interface that lies on another one of this host, as a bond or VLAN does."""
+def _is_stacked(name: str) -> bool:
+    """Returns True for a bridge, bond, VLAN or other interface that is layered on another local interface."""
     try:
         return any(
             each.name.startswith(("bridge", "lower_")) for each in (SYS / "class/net" / name).iterdir()
@@ -110,8 +152,8 @@ def _passes_on(name: str) -> bool:
 
 
 def is_drive(name: str) -> bool:
-    """Returns True for a whole drive, which has hardware or a hypervisor behind it."""
-    return _exists(SYS / "block" / name.replace("/", "!") / "device") and not _PATH_TO_NVME.fullmatch(name)
+    """Returns True for a physical or hypervisor-provided drive, and False for a partition, array or loop device."""
+    return _exists(SYS / "block" / name.replace("/", "!") / "device") and not _NVME_MULTIPATH.fullmatch(name)
 
 
 def _exists(path: Path) -> bool:

@@ -1,17 +1,16 @@
-"""Load of this host, sampled every 5 seconds: CPU, memory, the disk of the home, and the figures of `host_figures`. The
-process table is not read.
+"""Samples this host's CPU, memory, disk and network metrics every 5 seconds, without reading the process table.
 
-In a container or another limited control group, the group's CPU and memory count if they are fuller than the host's:
-programs there reach the limit of the group first.
+In a container or another limited cgroup, the cgroup's CPU and memory usage is reported if it is higher than the host's,
+because programs reach that limit first.
 
-The first sample comes within half a second, so that a node has values before anybody looks. A value that can't be measured
-is None, never a guess.
+The first sample is taken within half a second of startup. A value that can't be measured is None, never a guess.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import time
 from collections.abc import Callable
@@ -27,12 +26,15 @@ from agent.process.tasks import Tasks, report_errors
 from agent.process.ticker import tick
 from discovery.member import Vitals
 
+logger = logging.getLogger(__name__)
+
+
 SAMPLE_INTERVAL_S = 5.0
 FIRST_SAMPLE_S = 0.4
 DISK_INTERVAL_S = 30.0
 DISK_TIMEOUT_S = 0.1
 FIND_LIMITS_EVERY_S = 60.0
-"""Interval for looking for limits while no control group has one."""
+"""Interval for checking for new cgroup limits while there are none."""
 CPU_FIRST_MIN_S = 0.05
 """Minimum time between two CPU readings; a shorter one gives no useful value."""
 
@@ -43,8 +45,11 @@ def permille(percent: float) -> int:
 
 
 class VitalsSampler:
-    """Passes each sample to `deliver`, from `start()` to `close()`. `latest` has only None before the first sample.
-    `fullest()`: permille in use and folder of the fullest file system."""
+    """Samples the host's metrics periodically, and passes each sample to `deliver`.
+
+    `disk_of` is a path on the file system whose usage is reported as `disk`. `fullest()` returns (permille used, mount
+    point) of the fullest file system. All fields of `latest` are None until the first sample.
+    """
 
     def __init__(
         self,
@@ -75,25 +80,26 @@ class VitalsSampler:
         self._tasks.keep_running(self._run)
 
     async def close(self) -> None:
-        """Ends sampling; doesn't wait for a disk that doesn't answer."""
+        """Stops sampling, without waiting for a hung disk."""
         await self._tasks.close()
 
     async def _run(self) -> None:
-        self._begin_disk()
-        self._sample()
+        self._start_disk_reading()
+        self._sample()  # Sets the baseline for CPU load and throughput.
         await asyncio.sleep(max(CPU_FIRST_MIN_S, min(FIRST_SAMPLE_S, self._interval_s)))
         while True:
-            await self._look_at_disk()
+            await self._poll_disk()
             self.latest = self._sample()
             with report_errors("vitals"):
                 self._deliver(self.latest)
             await tick(self._interval_s)
 
     def _sample(self) -> Vitals:
-        """Returns the present figures. Processor load and traffic are those since the last call."""
+        """Returns the current metrics. CPU load and throughput are averages since the previous call."""
         mem, swap = _memory_permille(self._memory)
         fullest_disk, fullest_mount = self._fullest() or (None, None)
-        (received, sent), (read, written) = self._traffic.network(), self._traffic.drives()
+        received, sent = self._traffic.network()
+        read, written = self._traffic.drives()
         celsius = self._sensor.read()
         measured = Vitals(
             cpu=self._processors.permille(),
@@ -115,15 +121,15 @@ class VitalsSampler:
         )
         return machine().vitals(measured)
 
-    def _begin_disk(self) -> None:
-        """Starts to read the disk usage, one reading at a time."""
+    def _start_disk_reading(self) -> None:
+        """Starts reading the disk usage in the background, if a reading is due and none is running."""
         now = time.monotonic()
         if self._disk_reading is None and now - self._disk_at >= DISK_INTERVAL_S:
             self._disk_at = now
             self._disk_reading = self._tasks.spawn(_read_disk(self._disk_of))
 
-    async def _look_at_disk(self) -> None:
-        self._begin_disk()
+    async def _poll_disk(self) -> None:
+        self._start_disk_reading()
         if self._disk_reading is None:
             return
         done, _ = await asyncio.wait({self._disk_reading}, timeout=DISK_TIMEOUT_S)
@@ -135,29 +141,31 @@ class VitalsSampler:
 async def _read_disk(path: Path) -> int | None:
     try:
         return await call_on_path(path, lambda: _disk_permille(path), limit_s=DISK_INTERVAL_S)
-    except OSError:
+    except OSError as error:
+        logger.debug("reading the disk usage failed: %s", type(error).__name__)
         return None
 
 
 class LimitReader:
-    """Limits of control groups: read each time if there are any, otherwise looked for now and then."""
+    """Reads cgroup limits on every call while any exist, and otherwise only every FIND_LIMITS_EVERY_S."""
 
     def __init__(self, read: Callable[[Path, Path], list[Limit]], cgroups: Path, own: Path) -> None:
-        self._read, self._places = read, (cgroups, own)
+        self._read = read
+        self._cgroups = cgroups
+        self._own = own
         self._due = 0.0
 
-    def now(self) -> list[Limit]:
+    def read(self) -> list[Limit]:
         now = time.monotonic()
         if now < self._due:
             return []
-        found = self._read(*self._places)
-        self._due = now if found else now + FIND_LIMITS_EVERY_S
-        return found
+        limits = self._read(self._cgroups, self._own)
+        self._due = now if limits else now + FIND_LIMITS_EVERY_S
+        return limits
 
 
 class ProcessorLoad:
-    """Processor load since the last reading: that of the host, of the processors this process may use, or of the quota of
-    its control group, whichever is highest."""
+    """Measures CPU load as the highest of: all CPUs, the CPUs that this process may use, and its cgroup quotas."""
 
     def __init__(self, cgroups: Path = CGROUPS, own: Path = OWN_CGROUPS) -> None:
         self._limits = LimitReader(cpu_limits, cgroups, own)
@@ -168,32 +176,37 @@ class ProcessorLoad:
     def permille(self) -> int | None:
         """Returns the load from 0 to 1000; None if it can't be measured."""
         now = time.monotonic()
-        took_us = (now - self._read_at) * 1e6
+        elapsed_us = (now - self._read_at) * 1e6
         used: dict[Path, int] = {}
-        shares = []
-        for limit in self._limits.now():
-            if limit.used is None or not limit.most:
+        percentages = []
+        for limit in self._limits.read():
+            if limit.used is None or not limit.maximum:
                 continue
             used[limit.group] = limit.used
-            if took_us > 0 and limit.group in self._used:
-                shares.append(100_000 * (limit.used - self._used[limit.group]) / took_us / limit.most)
-        self._used, self._read_at = used, now
+            if elapsed_us > 0 and limit.group in self._used:
+                # The factor is 100 for percent, times 1000 because the quota is in millicores.
+                percentages.append(
+                    100_000 * (limit.used - self._used[limit.group]) / elapsed_us / limit.maximum
+                )
+        self._used = used
+        self._read_at = now
+
         try:
-            each = self._processors.loads()
-            allowed = self._processors.only(each, os.sched_getaffinity(0))
+            all_loads = self._processors.loads()
+            allowed_loads = self._processors.select(all_loads, os.sched_getaffinity(0))
         except (OSError, ValueError, LookupError):
             return None
-        shares += [sum(some) / len(some) for some in (each, allowed) if some]
-        return permille(max(shares)) if shares else None
+        percentages += [sum(loads) / len(loads) for loads in (all_loads, allowed_loads) if loads]
+        return permille(max(percentages)) if percentages else None
 
 
 def _memory_permille(limits: LimitReader) -> tuple[int | None, int | None]:
-    """Returns the used shares of memory and of swap space."""
+    """Returns (memory usage, swap usage) in permille. Either is None if unknown."""
     try:
         host = host_load.memory_use()
     except (OSError, ValueError, LookupError):
         return None, None
-    groups = [100 * limit.used / limit.most for limit in limits.now() if limit.used is not None]
+    groups = [100 * limit.used / limit.maximum for limit in limits.read() if limit.used is not None]
     return permille(max([host.memory, *groups])), None if host.swap is None else permille(host.swap)
 
 
@@ -209,7 +222,7 @@ def _pressure_permille(resource: str) -> int | None:
 
 
 def _disk_permille(path: Path) -> int | None:
-    """Returns the used share of the file system with `path`, or with its nearest parent that exists."""
+    """Returns the usage in permille of the file system that holds `path`, or its nearest existing parent."""
     while True:
         try:
             disk = os.statvfs(path)

@@ -40,7 +40,7 @@ from agent.jobs.patch_turn import PatchTurn, failed_units, packages_text, units_
 from agent.jobs.reboot_blockers import reboot_blockers, working_managers
 from agent.jobs.running_tasks import RunningTasks
 from agent.jobs.turn_state import COMMAND_FOLDER, STATE_FILE, Result, TurnFailed, TurnState
-from agent.patches.package_state import joined
+from agent.patches.package_state import join_messages
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
 from agent.process.masking import Source, mask, mask_last_line
@@ -548,7 +548,7 @@ class HostTurn:
 
     def _end(self, reason: str | None) -> Stage:
         self.state.result = "done"
-        self.state.reason = joined(reason, units_text(self.state), self.state.remark)
+        self.state.reason = join_messages(reason, units_text(self.state), self.state.remark)
         return "done"
 
     # --- health gate

@@ -19,7 +19,7 @@ from agent.jobs.host_reboot import run_quietly
 from agent.jobs.job_state import PACKAGES_CHARS
 from agent.jobs.turn_state import COMMAND_FOLDER, TurnFailed, TurnState
 from agent.patches.kernels import is_kernel
-from agent.patches.package_state import PLAN_FILE, Plan, joined, load, mask_plan_errors
+from agent.patches.package_state import PLAN_FILE, Plan, join_messages, load, mask_plan_errors
 from agent.patches.patch_watch import find_stale_units, patch_command
 from agent.process.event_log import wall_ms
 from agent.process.system.disk_threads import write_in_order
@@ -80,7 +80,7 @@ class PatchTurn:
         kept = kept_texts(plan.kept_back, plan.kept_fixes)
         state.output = None
         state.unread = plan.unread
-        state.remark = joined(plan.error, plan.note, *kept)
+        state.remark = join_messages(plan.error, plan.note, *kept)
         return plan
 
     async def upgrade(self) -> None:
@@ -91,7 +91,7 @@ class PatchTurn:
             state = self._state
             plan = self._plan() or Plan()
             state.packages = list(dict.fromkeys([*state.packages, *map(str, plan.packages)]))[:PACKAGES_KEPT]
-            state.remark = joined(plan.note, state.remark)
+            state.remark = join_messages(plan.note, state.remark)
 
     async def scan_stale_units(self) -> list[UnmetCondition]:
         """Records the units that still run code which an upgrade replaced. Returns the scan's error, or an empty
@@ -100,7 +100,7 @@ class PatchTurn:
         self._state.stale = list(found.pids or ())
         self.restartable = found.restartable
         if found.warning and found.warning not in (self._state.remark or ""):
-            self._state.remark = joined(found.warning, self._state.remark)
+            self._state.remark = join_messages(found.warning, self._state.remark)
         return [UnmetCondition("its units", f"not read ({found.error})")] if found.error else []
 
     async def restart_units(self, save_state: Callable[[], Awaitable[None]]) -> None:
@@ -121,7 +121,7 @@ class PatchTurn:
         note = await self._clean() if any(is_kernel(each) for each in state.packages) else None
         remark = state.remark
         scan_errors = [f"{error.name} {error.detail}" for error in await self.scan_stale_units()]
-        state.remark = joined(note, remark, *scan_errors)
+        state.remark = join_messages(note, remark, *scan_errors)
 
     async def _clean(self) -> str | None:
         """Removes old kernels. Returns a message about the result, if there is any to report."""
@@ -183,7 +183,7 @@ async def failed_units(unmet: Sequence[UnmetCondition]) -> list[UnmetCondition]:
 
 def units_text(state: TurnState) -> str | None:
     """Names the units that still run replaced code, and those that were restarted."""
-    return joined(
+    return join_messages(
         f"still to restart: {some_names(state.stale, 12)}" if state.stale else None,
         f"restarted: {some_names(state.restarted)}" if state.restarted else None,
     )

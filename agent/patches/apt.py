@@ -18,13 +18,13 @@ import msgspec
 from agent.core.lists.patches import Package
 from agent.patches.kernels import is_kernel, old_kernel_packages
 from agent.patches.manager import (
-    Fetched,
-    Finished,
+    FetchResult,
     ManagerFailed,
-    by_priority,
-    checked,
+    ProgramResult,
+    check_output,
     error_line,
     run,
+    sort_by_priority,
     without_secrets,
 )
 from agent.patches.package_state import Plan
@@ -68,31 +68,35 @@ def read_simulation(output: str) -> Plan:
 
 def read_targets(output: str) -> dict[str, Path]:
     """Parses `apt-get indextargets` in TARGET_FORMAT. Returns the path prefix of each source's list files."""
-    found = {}
+    prefixes = {}
     for site, suite, key, file in re.findall(r"^(\S+) (\S*) (\S*Packages) (/.+)$", output, re.MULTILINE):
-        found[f"{site} {suite}".strip()] = Path(file.rsplit("_", key.count("/") + 1)[0] + "_")
-    return found
+        prefixes[f"{site} {suite}".strip()] = Path(file.rsplit("_", key.count("/") + 1)[0] + "_")
+    return prefixes
 
 
 def failed_sources(output: str, sources: Iterable[str]) -> dict[str, str]:
     """Finds the failed `sources` in the output of `apt-get update`. Returns the error message of each, by source."""
     errors = [line for line in output.splitlines() if line.startswith(FETCH_ERRORS)]
-    found = {}
+    errors_by_source = {}
     for source in sources:
         site, suite = map(re.escape, source.partition(" ")[::2])
-        named = re.compile(rf"{site}(?: {suite} |/dists/{suite}/|/{suite}(?:InRelease|Release|Packages))")
+        source_pattern = re.compile(
+            rf"{site}(?: {suite} |/dists/{suite}/|/{suite}(?:InRelease|Release|Packages))"
+        )
         for line in errors:
             without_login = re.sub(r"://[^/\s]*@", "://", line)
-            if named.search(without_login):
-                found[without_secrets(source)] = error_line(line, FETCH_ERRORS)
+            if source_pattern.search(without_login):
+                errors_by_source[without_secrets(source)] = error_line(line, FETCH_ERRORS)
                 break
-    return found
+    return errors_by_source
 
 
 def with_security_fix(policy: str) -> set[str]:
-    """Parses `apt-cache policy`, and returns the packages that have a newer version in a security suite. A
-    package's newest version may come from another suite, but then contains the fix too."""
-    found = set()
+    """Parses `apt-cache policy`, and returns the packages that have a newer version in a security suite.
+
+    A package's newest version may come from another suite, but then contains the fix too.
+    """
+    packages = set()
     name = ""
     is_newer = False
     # Each package starts with an unindented line. Its versions follow newest first, and `***` marks the installed one.
@@ -104,8 +108,8 @@ def with_security_fix(policy: str) -> set[str]:
         elif fields[:1] == ["***"]:
             is_newer = False
         elif is_newer and len(fields) > 3 and _SECURITY.search(fields[2]):
-            found.add(name)
-    return found
+            packages.add(name)
+    return packages
 
 
 class Apt:
@@ -120,16 +124,16 @@ class Apt:
     @functools.cached_property
     def _targets(self) -> dict[str, Path]:
         argv = ["indextargets", "--no-release-info", "--format", TARGET_FORMAT, "Created-By: Packages"]
-        return read_targets(checked(PROGRAM, run([PROGRAM, *argv]), ERRORS))
+        return read_targets(check_output(PROGRAM, run([PROGRAM, *argv]), ERRORS))
 
     def _files(self) -> dict[str, list[Path]]:
         """Returns the downloaded index files of each package source."""
         return {
-            without_secrets(source): list(start.parent.glob(f"{glob.escape(start.name)}*"))
-            for source, start in self._targets.items()
+            without_secrets(source): list(prefix.parent.glob(f"{glob.escape(prefix.name)}*"))
+            for source, prefix in self._targets.items()
         }
 
-    def _beside_lists(self, name: str) -> Path:
+    def _path_in_lists_folder(self, name: str) -> Path:
         return next(iter(self._targets.values()), Path("/var/lib/apt/lists/_")).with_name(name)
 
     def has_sources(self) -> bool:
@@ -147,36 +151,41 @@ class Apt:
 
     def mark(self) -> bool:
         with contextlib.suppress(OSError):
-            self._beside_lists(MARK_FILE).touch()
+            self._path_in_lists_folder(MARK_FILE).touch()
         return self.is_marked()
 
     def is_marked(self) -> bool:
-        return self._beside_lists(MARK_FILE).exists()
+        return self._path_in_lists_folder(MARK_FILE).exists()
 
     def tried_ms(self) -> int | None:
         with contextlib.suppress(OSError):
-            return self._beside_lists("partial").stat().st_mtime_ns // 1_000_000
+            return self._path_in_lists_folder("partial").stat().st_mtime_ns // 1_000_000
         return None
 
     def pending(self) -> Plan:
         plan = self._simulate(["dist-upgrade"])
         unjudged = [each.name for each in plan.packages if is_kernel(each.name) and not each.security]
-        marks = any(each.security for each in plan.packages) or self._has_security_source()
-        kept = self._kept_fixes(plan)
-        return msgspec.structs.replace(plan, marks_security=marks, unjudged=unjudged, kept_fixes=kept)
+        marks_security = any(each.security for each in plan.packages) or self._has_security_source()
+        kept_fixes = self._kept_fixes(plan)
+        return msgspec.structs.replace(
+            plan, marks_security=marks_security, unjudged=unjudged, kept_fixes=kept_fixes
+        )
 
     def _kept_fixes(self, plan: Plan) -> list[str]:
         """Returns the packages with a security fix that the plan doesn't install, such as held or pinned packages."""
-        left = set(plan.kept_back)
-        if PINS[0].exists() or any(PINS[1].glob("*")):
+        skipped = set(plan.kept_back)
+        pin_file, pin_folder = PINS
+        if pin_file.exists() or any(pin_folder.glob("*")):
             # apt doesn't report pinned packages as kept back, so simulate again without pins.
             with contextlib.suppress(ManagerFailed):
-                unpinned = read_simulation(self._simulated([*WITHOUT_PINS, "dist-upgrade"]))
-                left |= {each.name for each in unpinned.packages if each.before}
-        return sorted(self._with_fix(left - {each.name for each in plan.packages}))
+                unpinned = read_simulation(self._run_simulation([*WITHOUT_PINS, "dist-upgrade"]))
+                skipped |= {each.name for each in unpinned.packages if each.before}
+        return sorted(self._filter_security_fixes(skipped - {each.name for each in plan.packages}))
 
-    def _with_fix(self, names: Collection[str]) -> set[str]:
-        return with_security_fix(run(["apt-cache", *self._options, "policy", *names]).output if names else "")
+    def _filter_security_fixes(self, names: Collection[str]) -> set[str]:
+        if not names:
+            return set()
+        return with_security_fix(run(["apt-cache", *self._options, "policy", *names]).output)
 
     def _has_security_source(self) -> bool:
         """Returns True if any package source has `security` in its suite or in the label of its Release file."""
@@ -189,35 +198,47 @@ class Apt:
                     )
         return any(map(_SECURITY.search, names))
 
-    def _simulated(self, action: Sequence[str]) -> str:
-        done = run([PROGRAM, "--simulate", "-oDebug::NoLocking=1", "-oquiet=0", *self._options, *action])
-        return checked(PROGRAM, done, ERRORS)
+    def _run_simulation(self, action: Sequence[str]) -> str:
+        result = run([PROGRAM, "--simulate", "-oDebug::NoLocking=1", "-oquiet=0", *self._options, *action])
+        return check_output(PROGRAM, result, ERRORS)
 
     def _simulate(self, action: Sequence[str]) -> Plan:
-        plan = read_simulation(self._simulated(action))
-        fixed = self._with_fix([each.name for each in plan.packages if each.before and not each.security])
-        packages = (msgspec.structs.replace(p, security=p.security or p.name in fixed) for p in plan.packages)
-        return msgspec.structs.replace(plan, packages=by_priority(packages))
+        plan = read_simulation(self._run_simulation(action))
+        fixed = self._filter_security_fixes(
+            [each.name for each in plan.packages if each.before and not each.security]
+        )
+        packages = (
+            msgspec.structs.replace(package, security=package.security or package.name in fixed)
+            for package in plan.packages
+        )
+        return msgspec.structs.replace(plan, packages=sort_by_priority(packages))
 
-    def refresh(self) -> Fetched:
-        """Runs `apt-get update`. Reads errors from the output, because the status is 0 even if a server is
-        unreachable."""
-        done = _run_when_unlocked(
+    def refresh(self) -> FetchResult:
+        """Runs `apt-get update`. Parses the output for errors, because an unreachable server still gives status 0."""
+        result = _run_when_unlocked(
             ["update", "--allow-releaseinfo-change-suite", "--allow-releaseinfo-change-version"]
         )
-        lines = done.output.splitlines()
-        if not done.status and not any(line.startswith(FETCH_ERRORS) for line in lines):
-            return Fetched(None, some=True)
-        failed = failed_sources(done.output, self._targets)
+        lines = result.output.splitlines()
+        if not result.status and not any(line.startswith(FETCH_ERRORS) for line in lines):
+            return FetchResult(None, has_any_source=True)
+        failed = failed_sources(result.output, self._targets)
         has_response = bool(_sources(lines, "Hit:", "Get:") - _sources(lines, "Err:"))
-        some = has_response and len(failed) < len(self._targets)
-        return Fetched(f"{PROGRAM} update: {error_line(done.output, FETCH_ERRORS)}", some, failed)
+        has_any_source = has_response and len(failed) < len(self._targets)
+        return FetchResult(
+            f"{PROGRAM} update: {error_line(result.output, FETCH_ERRORS)}", has_any_source, failed
+        )
 
     def leave_out(self, sources: Collection[str]) -> None:
-        """Excludes `sources` from later plans and upgrades. apt has no option for that, so it gets a temporary
-        lists folder with links to the other sources' lists."""
+        """Excludes `sources` from later plans and upgrades.
+
+        apt has no option for that, so it gets a temporary lists folder with links to the other sources' lists.
+        """
         self._others = tempfile.TemporaryDirectory(prefix="quarterdeck-lists-")
-        for path in {path for name, files in self._files().items() if name not in sources for path in files}:
+        included = set[Path]()
+        for name, files in self._files().items():
+            if name not in sources:
+                included.update(files)
+        for path in included:
             Path(self._others.name, path.name).symlink_to(path)
         self._options = [
             f"-oDir::State::Lists={self._others.name}",
@@ -229,7 +250,7 @@ class Apt:
         plan = self.pending()
         if not security:
             return plan
-        fixes = self._simulate(_action(plan, security))
+        fixes = self._simulate(_upgrade_arguments(plan, security))
         unjudged = [name for name in plan.unjudged if name not in {each.name for each in fixes.packages}]
         return msgspec.structs.replace(
             fixes, marks_security=plan.marks_security, unjudged=unjudged, kept_fixes=plan.kept_fixes
@@ -240,21 +261,23 @@ class Apt:
         argv = [*UPGRADE, *self._options]
         if download_only:
             argv.append("--download-only")
-        argv += _action(plan, security)
-        done = _run_when_unlocked(argv)
-        if done.status and INTERRUPTED in done.output:
+        argv += _upgrade_arguments(plan, security)
+        result = _run_when_unlocked(argv)
+        if result.status and INTERRUPTED in result.output:
             if download_only:
                 # apt-get won't even download now. The repair runs package scripts, so it must wait for the drain.
                 return
             # The status is ignored: apt-get repairs or reports whatever is left.
             run(["dpkg", *KEEP_EDITS, "--configure", "--pending"], show=True)
-            done = _run_when_unlocked(argv)
-        checked(PROGRAM, done, ERRORS)
+            result = _run_when_unlocked(argv)
+        check_output(PROGRAM, result, ERRORS)
 
     def old_kernels(self, in_use: Collection[str]) -> list[str]:
         """Returns the packages of old kernels that are safe to remove. The releases in `in_use` are kept."""
-        unneeded = set(read_simulation(self._simulated(["autoremove"])).removed)
-        listed = checked("dpkg-query", run(["dpkg-query", "-Wf", "${db:Status-Abbrev}${Package}\\n"]), ERRORS)
+        unneeded = set(read_simulation(self._run_simulation(["autoremove"])).removed)
+        listed = check_output(
+            "dpkg-query", run(["dpkg-query", "-Wf", "${db:Status-Abbrev}${Package}\\n"]), ERRORS
+        )
         # The first letter is the selection (h: hold), the second the state (n: not installed; c: only configuration).
         installed = {line[3:]: line[0] for line in listed.splitlines() if line[1:2] not in "nc"}
         return old_kernel_packages(
@@ -264,12 +287,12 @@ class Apt:
     def remove(self, packages: Sequence[str]) -> None:
         """Purges packages. Raises ManagerFailed without changing anything if other packages would be affected."""
         argv = ["--no-auto-remove", "purge", *packages]
-        plan = read_simulation(self._simulated(argv))
+        plan = read_simulation(self._run_simulation(argv))
         affected = {*plan.removed, *(each.name for each in plan.packages)}
         others = sorted(affected - set(packages))
         if others:
             raise ManagerFailed(f"{PROGRAM} would also remove or install {some_names(others, 4)}")
-        checked(PROGRAM, _run_when_unlocked([*NON_INTERACTIVE, *argv]), ERRORS)
+        check_output(PROGRAM, _run_when_unlocked([*NON_INTERACTIVE, *argv]), ERRORS)
 
 
 def _sources(lines: Sequence[str], *prefixes: str) -> set[tuple[str, ...]]:
@@ -278,25 +301,26 @@ def _sources(lines: Sequence[str], *prefixes: str) -> set[tuple[str, ...]]:
     return {tuple(row[1:3]) for row in rows if {"Release", "InRelease"} & set(row[3:4])}
 
 
-def _action(plan: Plan, security: bool) -> list[str]:
-    """Returns the apt-get arguments that upgrade everything, or only the plan's security fixes and their
-    dependencies. `--mark-auto` keeps apt from marking the named packages as manually installed."""
+def _upgrade_arguments(plan: Plan, security: bool) -> list[str]:
+    """Returns the apt-get arguments that upgrade everything, or only the plan's security fixes and their dependencies.
+
+    `--mark-auto` keeps apt from marking the named packages as manually installed.
+    """
     fixes = [each.name for each in plan.packages if each.security and each.before]
     return ["install", "--only-upgrade", "--mark-auto", *fixes] if security else ["dist-upgrade"]
 
 
-def _run_when_unlocked(argv: Sequence[str]) -> Finished:
-    """Runs apt-get, and retries while another program holds a lock. apt's own lock timeout covers only one of three
-    locks."""
-    until = time.monotonic() + LOCK_WAIT_S
+def _run_when_unlocked(argv: Sequence[str]) -> ProgramResult:
+    """Runs apt-get, and retries while another program holds a lock. apt's own timeout covers only one of three locks."""
+    deadline = time.monotonic() + LOCK_WAIT_S
     while True:
-        done = run([PROGRAM, "-q", *argv], show=True)
-        lock = _LOCKED.search(done.output) if done.status else None
-        if lock is None or time.monotonic() > until:
-            return done
+        result = run([PROGRAM, "-q", *argv], show=True)
+        lock = _LOCKED.search(result.output) if result.status else None
+        if lock is None or time.monotonic() > deadline:
+            return result
         print(f"waiting for {lock[1]}", flush=True)
         time.sleep(LOCK_RETRY_S)
-        while _is_locked(lock[1]) and time.monotonic() < until:
+        while _is_locked(lock[1]) and time.monotonic() < deadline:
             time.sleep(LOCK_RETRY_S)
 
 

@@ -14,7 +14,15 @@ import msgspec
 
 from agent.core.lists.patches import Package
 from agent.patches.kernels import is_kernel
-from agent.patches.manager import Fetched, Finished, ManagerFailed, by_priority, checked, error_line, run
+from agent.patches.manager import (
+    FetchResult,
+    ManagerFailed,
+    ProgramResult,
+    check_output,
+    error_line,
+    run,
+    sort_by_priority,
+)
 from agent.patches.package_state import Plan, dnf_lists
 
 PROGRAM = "dnf"
@@ -42,18 +50,17 @@ _SAVED = re.compile(r"(/etc/.+) saved as \1\.rpmsave$", re.MULTILINE)
 
 
 def read_upgrades(output: str) -> dict[str, str]:
-    """Returns the new versions in the output of `check-update`, by `NAME.ARCH`. A long row takes several lines."""
-    return {name: version.removeprefix("0:") for name, version, _ in _listed(output)}
+    """Parses `dnf check-update` into the new versions, by `NAME.ARCH`. Handles rows that wrap over several lines."""
+    return {name: version.removeprefix("0:") for name, version, _ in _parse_upgrade_rows(output)}
 
 
-def _listed(output: str) -> list[tuple[str, str, str]]:
+def _parse_upgrade_rows(output: str) -> list[tuple[str, str, str]]:
     """Returns name, version and repository of each row in the output of `check-update`."""
     return _LISTED.findall(re.split(r"^Obsoleting [Pp]ackages", output, flags=re.MULTILINE)[0])
 
 
 def release_lock() -> str | None:
-    """Returns a warning if the host is an Amazon Linux pinned to one release, whose repositories never get
-    upgrades."""
+    """Returns a warning if the host is an Amazon Linux pinned to one release, whose repositories never get upgrades."""
     with contextlib.suppress(OSError, ValueError):
         system = platform.freedesktop_os_release()
         is_amazon = system["ID"] == "amzn" and system.get("VERSION_ID") != "2"
@@ -71,8 +78,9 @@ def read_installed(output: str) -> dict[str, str]:
 
 
 def read_transaction(output: str, installed: Mapping[str, str], fixes: Collection[str]) -> Plan:
-    """Returns the plan in the table that `dnf upgrade` prints. An old kernel that makes room for a new one is not listed
-    as removed."""
+    """Parses the transaction table of `dnf upgrade`. An old kernel that makes room for a new one doesn't count as
+    removed.
+    """
     installing: dict[str, str] = {}
     removing = set(_REPLACED.findall(output))
     skipped = set()
@@ -84,7 +92,7 @@ def read_transaction(output: str, installed: Mapping[str, str], fixes: Collectio
                 skipped.add(name)
             else:
                 installing[f"{name}.{arch}"] = version.removeprefix("0:")
-    packages = by_priority(_packages(installing, installed, fixes))
+    packages = sort_by_priority(_packages(installing, installed, fixes))
     names = {key.rpartition(".")[0] for key in installing}
     removed = sorted(name for name in removing - names if not name.startswith(("kernel", "kmod-")))
     return Plan(packages=packages, removed=removed, kept_back=sorted(skipped - names))
@@ -93,8 +101,7 @@ def read_transaction(output: str, installed: Mapping[str, str], fixes: Collectio
 def _packages(
     new: Mapping[str, str], installed: Mapping[str, str], fixes: Collection[str]
 ) -> Iterator[Package]:
-    """Yields a Package for each entry of `new`. A name keeps its `.ARCH` suffix only if it would be ambiguous
-    without."""
+    """Yields a Package for each entry of `new`. A name keeps its `.ARCH` suffix only if it would otherwise be ambiguous."""
     names = [key.rpartition(".")[0] for key in new]
     for name, (key, version) in zip(names, new.items(), strict=True):
         yield Package(name if names.count(name) == 1 else key, installed.get(key), version, key in fixes)
@@ -111,8 +118,7 @@ class Dnf:
 
     @functools.cached_property
     def _enabled(self) -> list[str]:
-        """The ids of the enabled repositories, from `dnf repolist`: dnf 5 spreads that configuration over several
-        folders."""
+        """The ids of the enabled repositories. Uses `dnf repolist`, because dnf 5 configures them in several folders."""
         output = run([PROGRAM, "--quiet", "--cacheonly", "repolist"]).output
         return re.findall(r"^([\w.:-]+) ", output.partition("repo id")[2].partition("\n")[2], re.MULTILINE)
 
@@ -144,42 +150,48 @@ class Dnf:
         listed = _check_update(LENIENT if None in self.lists().values() else STRICT)
         new = read_upgrades(listed)
         fixes = read_upgrades(_check_update(LENIENT, "--security")) if new else {}
-        plan = Plan(packages=by_priority(_packages(new, _installed(), fixes)))
+        plan = Plan(packages=sort_by_priority(_packages(new, _installed(), fixes)))
         if new and os.geteuid() == 0:
             with contextlib.suppress(ManagerFailed):
-                plan = msgspec.structs.replace(
-                    plan, removed=self._transaction(["--cacheonly"], fixes).removed
-                )
-        return self._with_gaps(plan, listed, fixes)
+                removed = self._transaction(["--cacheonly"], fixes).removed
+                plan = msgspec.structs.replace(plan, removed=removed)
+        return self._with_caveats(plan, listed, fixes)
 
-    def _with_gaps(self, plan: Plan, listed: str, fixes: Collection[str]) -> Plan:
-        """Returns the plan with caveats about missing security metadata and a pinned release. Only repositories
-        with `updateinfo` mark security fixes."""
+    def _with_caveats(self, plan: Plan, listed: str, fixes: Collection[str]) -> Plan:
+        """Returns the plan with caveats about missing security metadata and a pinned release.
+
+        Only repositories with `updateinfo` mark security fixes.
+        """
         indexes = {name: path.with_name("repomd.xml") for name, path in self._files().items() if path}
-        marking = {
+        sources_with_updateinfo = {
             name for name, path in indexes.items() if path.exists() and b'"updateinfo' in path.read_bytes()
         }
         unjudged = [
             key.rpartition(".")[0]
-            for key, _, source in _listed(listed)
-            if is_kernel(key) and source not in marking and key not in fixes
+            for key, _, source in _parse_upgrade_rows(listed)
+            if is_kernel(key) and source not in sources_with_updateinfo and key not in fixes
         ]
         return msgspec.structs.replace(
-            plan, marks_security=bool(marking or fixes), unjudged=unjudged, note=release_lock()
+            plan,
+            marks_security=bool(sources_with_updateinfo or fixes),
+            unjudged=unjudged,
+            note=release_lock(),
         )
 
-    def refresh(self) -> Fetched:
-        """Fetches the package lists. After an error, fetches each repository separately: dnf stops at the first
-        failure, and dnf 5 doesn't name a repository that it skips."""
+    def refresh(self) -> FetchResult:
+        """Fetches the package lists, and after an error retries each repository separately.
+
+        dnf stops at the first failure, and dnf 5 doesn't name a repository that it skips.
+        """
         error = _fetch()
         if error is None:
-            return Fetched(None, some=True)
+            return FetchResult(None, has_any_source=True)
         names = self._enabled
         errors = {name: _fetch(f"--repo={name}") if len(names) > 1 else error for name in names}
         failed = {name: message for name, message in errors.items() if message}
         has_recovered = bool(names) and not failed
         summary = None if has_recovered else f"{PROGRAM}: {error}"
-        return Fetched(summary, some=len(failed) < len(names), failed=failed)
+        return FetchResult(summary, has_any_source=len(failed) < len(names), failed=failed)
 
     def leave_out(self, sources: Collection[str]) -> None:
         self._options = [LENIENT, *(f"--disablerepo={name}" for name in sources if name in self._enabled)]
@@ -187,16 +199,18 @@ class Dnf:
     def plan(self, security: bool) -> Plan:
         fixes = read_upgrades(_check_update(*self._options, "--security"))
         plan = self._transaction(["--security"] if security else [], fixes)
-        return self._with_gaps(plan, _check_update(*self._options) if security else "", fixes)
+        return self._with_caveats(plan, _check_update(*self._options) if security else "", fixes)
 
     def _transaction(self, options: Sequence[str], fixes: Collection[str]) -> Plan:
-        """Simulates `dnf upgrade`, and returns the plan. Tries `--best --allowerasing` first, to reveal upgrades
-        that require a removal; dnf would otherwise skip them."""
-        for more in (("--best", "--allowerasing"), (SKIP_BROKEN,)):
-            done = run([PROGRAM, "--assumeno", "upgrade", *self._options, *options, *more])
-            if not done.status or "Transaction Summary" in done.output:
-                return read_transaction(done.output, _installed(), fixes)
-        raise ManagerFailed(f"{PROGRAM}: {error_line(done.output, ERRORS)}")
+        """Simulates `dnf upgrade`, and returns the plan.
+
+        Tries `--best --allowerasing` first, to reveal upgrades that require a removal. dnf would otherwise skip them.
+        """
+        for solver_options in (("--best", "--allowerasing"), (SKIP_BROKEN,)):
+            result = run([PROGRAM, "--assumeno", "upgrade", *self._options, *options, *solver_options])
+            if not result.status or "Transaction Summary" in result.output:
+                return read_transaction(result.output, _installed(), fixes)
+        raise ManagerFailed(f"{PROGRAM}: {error_line(result.output, ERRORS)}")
 
     def upgrade(self, plan: Plan, security: bool, *, download_only: bool) -> None:
         options = list(self._options)
@@ -205,31 +219,31 @@ class Dnf:
         options.append(SKIP_BROKEN)
         if download_only:
             options.append("--downloadonly")
-        done = run([PROGRAM, "-y", "upgrade", *options], show=True)
-        _restore_edited_configs(done)
-        checked(PROGRAM, done, ERRORS)
+        result = run([PROGRAM, "-y", "upgrade", *options], show=True)
+        _restore_edited_configs(result)
+        check_output(PROGRAM, result, ERRORS)
 
 
 def _fetch(*options: str) -> str | None:
     """Runs `dnf makecache`. Returns an error message, or None on success."""
-    done = run([PROGRAM, "-y", "--refresh", STRICT, *options, "makecache"], show=True)
-    if not done.status and not any(line.startswith(SKIPPED) for line in done.output.splitlines()):
+    result = run([PROGRAM, "-y", "--refresh", STRICT, *options, "makecache"], show=True)
+    if not result.status and not any(line.startswith(SKIPPED) for line in result.output.splitlines()):
         return None
-    return error_line(done.output, FETCH_ERRORS) or f"exit {done.status}"
+    return error_line(result.output, FETCH_ERRORS) or f"exit {result.status}"
 
 
 def _check_update(*options: str) -> str:
-    done = run([PROGRAM, "--quiet", "--cacheonly", "check-update", *options])
-    return checked(PROGRAM, done, ERRORS, (0, HAS_UPGRADES))
+    result = run([PROGRAM, "--quiet", "--cacheonly", "check-update", *options])
+    return check_output(PROGRAM, result, ERRORS, (0, HAS_UPGRADES))
 
 
 def _installed() -> dict[str, str]:
-    return read_installed(checked("rpm", run(["rpm", "-qa", "--queryformat", INSTALLED]), ("error:",)))
+    return read_installed(check_output("rpm", run(["rpm", "-qa", "--queryformat", INSTALLED]), ("error:",)))
 
 
-def _restore_edited_configs(done: Finished) -> None:
+def _restore_edited_configs(result: ProgramResult) -> None:
     """Restores locally edited configuration files that rpm moved to `.rpmsave`, as it does without `noreplace`."""
-    for name in _SAVED.findall(done.output):
+    for name in _SAVED.findall(result.output):
         with contextlib.suppress(OSError):  # the new version has no such file
             Path(name).rename(f"{name}.rpmnew")
             Path(f"{name}.rpmsave").rename(name)

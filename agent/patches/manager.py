@@ -1,4 +1,4 @@
-"""The interface of a package manager, and how its programs are run. All calls block."""
+"""Defines the package manager interface, and runs package tools non-interactively. All calls block."""
 
 from __future__ import annotations
 
@@ -36,18 +36,18 @@ class ManagerFailed(Exception):
     """Raised when a package manager operation fails. The message is one line for the operator."""
 
 
-class Finished(NamedTuple):
+class ProgramResult(NamedTuple):
     """Exit status of a program, and its combined stdout and stderr."""
 
     status: int
     output: str
 
 
-class Fetched(NamedTuple):
+class FetchResult(NamedTuple):
     """Result of fetching the package lists."""
 
     error: str | None
-    some: bool
+    has_any_source: bool
     """True if at least one package source responded."""
     failed: Mapping[str, str] = {}
     """The error of each source that is known to have failed."""
@@ -66,33 +66,34 @@ class Manager(Protocol):
 
     def mark(self) -> bool:
         """Creates a marker file that the next fully successful list update removes, whoever runs the update.
-        Returns False if the file can't be created, or if this package manager records fetch times itself."""
+
+        Returns False if the file can't be created, or if this package manager records fetch times itself.
+        """
 
     def is_marked(self) -> bool: ...
 
     def tried_ms(self) -> int | None:
-        """Returns the time of the last attempt by anyone to fetch the package lists, as an upper bound; None if
-        unknown."""
+        """Returns an upper bound for the time of any program's last attempt to fetch the lists, or None if unknown."""
 
     def pending(self) -> Plan:
         """Returns the pending upgrades according to the cached package lists. Needs no lock, network or root."""
 
-    def refresh(self) -> Fetched: ...
+    def refresh(self) -> FetchResult: ...
 
     def leave_out(self, sources: Collection[str]) -> None:
         """Excludes the given package sources from later plans and upgrades."""
 
     def plan(self, security: bool) -> Plan:
-        """Returns what `upgrade` would do."""
+        """Returns the package changes that `upgrade` would make, limited to security fixes if `security` is set."""
 
     def upgrade(self, plan: Plan, security: bool, *, download_only: bool) -> None:
         """Downloads or installs the planned upgrades, and prints the package manager's output."""
 
 
-def run(argv: Sequence[str], *, show: bool = False) -> Finished:
+def run(argv: Sequence[str], *, show: bool = False) -> ProgramResult:
     """Runs a program non-interactively and captures its output. With `show`, also copies the output to stdout."""
     path = os.pathsep.join(dict.fromkeys([*os.get_exec_path(), *SYSTEM_PATH]))
-    lines = []
+    chunks = []
     try:
         process = subprocess.Popen(
             argv,
@@ -103,41 +104,42 @@ def run(argv: Sequence[str], *, show: bool = False) -> Finished:
         )
     except OSError as error:
         raise ManagerFailed(f"{argv[0]}: {error.strerror}") from error
-    for line in _lines(process):
-        lines.append(line)
+    for chunk in _read_chunks(process):
+        chunks.append(chunk)
         if show:
-            sys.stdout.buffer.write(line)
+            sys.stdout.buffer.write(chunk)
             sys.stdout.buffer.flush()
-    return Finished(process.returncode, host_text(b"".join(lines)))
+    return ProgramResult(process.returncode, host_text(b"".join(chunks)))
 
 
-def _lines(process: subprocess.Popen[bytes]) -> Iterable[bytes]:
-    """Yields the output until the process has ended. A daemon that a package has started may keep the pipe open."""
+def _read_chunks(process: subprocess.Popen[bytes]) -> Iterable[bytes]:
+    """Yields output until the process exits. Doesn't wait for EOF, because a newly started daemon may hold the pipe open."""
     assert process.stdout is not None
     with process.stdout as pipe:
         while True:
             has_ended = process.poll() is not None
             is_ready = select.select([pipe], [], [], 0 if has_ended else 0.5)[0]
-            piece = os.read(pipe.fileno(), 65536) if is_ready else b""
-            if piece:
-                yield piece
+            chunk = os.read(pipe.fileno(), 65536) if is_ready else b""
+            if chunk:
+                yield chunk
             elif is_ready or has_ended:
                 process.wait()
                 return
 
 
-def checked(
-    program: str, done: Finished, error_prefixes: tuple[str, ...], ok_statuses: Collection[int] = (0,)
+def check_output(
+    program: str, result: ProgramResult, error_prefixes: tuple[str, ...], ok_statuses: Collection[int] = (0,)
 ) -> str:
     """Returns the output of a successful program. Otherwise raises ManagerFailed with the output's error line."""
-    if done.status not in ok_statuses:
-        raise ManagerFailed(f"{program}: {error_line(done.output, error_prefixes) or f'exit {done.status}'}")
-    return done.output
+    if result.status not in ok_statuses:
+        raise ManagerFailed(
+            f"{program}: {error_line(result.output, error_prefixes) or f'exit {result.status}'}"
+        )
+    return result.output
 
 
 def error_line(output: str, error_prefixes: tuple[str, ...]) -> str:
-    """Extracts a one-line error message from a program's output: the first line with an error prefix, else the last
-    line."""
+    """Returns a one-line error message from a program's output: the first line with an error prefix, or the last line."""
     lines = [" ".join(line.split()) for line in without_secrets(output).splitlines() if line.strip()]
     if not lines:
         return ""
@@ -158,6 +160,6 @@ def without_secrets(text: str) -> str:
     return _URL_SECRETS.sub("", text)
 
 
-def by_priority(packages: Iterable[Package]) -> list[Package]:
+def sort_by_priority(packages: Iterable[Package]) -> list[Package]:
     """Sorts packages: security fixes first, then upgrades before new packages, then by name."""
     return sorted(packages, key=lambda each: (not each.security, each.before is None, each.name))

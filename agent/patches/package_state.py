@@ -76,8 +76,7 @@ class StaleUnits(msgspec.Struct, frozen=True):
 
     @property
     def warning(self) -> str | None:
-        """A warning about the units that weren't restarted because their last reload failed; None if there are
-        none."""
+        """A warning about the units that weren't restarted because their last reload failed, or None."""
         if not self.reload_failed:
             return None
         return f"{RELOAD_FAILED}, so not restarted: {some_names(self.reload_failed)} (fix the configuration, then reload)"
@@ -131,9 +130,9 @@ class PackageState(msgspec.Struct, frozen=True, kw_only=True):
         if self.packages is None or self.fetched_ms is None or now_ms - self.fetched_ms <= LISTS_MAX_AGE_MS:
             return self
         old = f"package lists are {span_text(now_ms - self.fetched_ms)} old"
-        why = f"{old}; {self.reason or '`qd patches --refresh` fetches new ones'}"
+        reason = f"{old}; {self.reason or '`qd patches --refresh` fetches new ones'}"
         return msgspec.structs.replace(
-            self, packages=None, kept_back=[], kept_fixes=[], removed=[], old_kernels=[], reason=why
+            self, packages=None, kept_back=[], kept_fixes=[], removed=[], old_kernels=[], reason=reason
         )
 
 
@@ -147,14 +146,13 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Packages that an earlier run has left half installed."""
     kept_back: list[str] = []
     kept_fixes: list[str] = []
-    """Packages whose security fix is held, pinned away, or can't be installed."""
+    """Packages whose security fix is blocked by a hold or a pin, or can't be installed."""
     marks_security: bool = True
     """False if no source marks security fixes."""
     unjudged: list[str] = []
     """Pending kernel packages of sources that mark no security fixes."""
     note: str | None = None
-    """Message for the operator: why the plan may be incomplete or, after an installation, which old kernels were
-    removed."""
+    """Message for the operator: why the plan may be incomplete or, after an installation, which kernels were removed."""
     unread: list[str] = []
     """Sources that could not be fetched."""
     without: list[str] = []
@@ -173,8 +171,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def security_note(self) -> str | None:
-        """A warning that security fixes may go unrecognized because sources don't mark them; None if there is no
-        such risk."""
+        """A warning that security fixes may go unrecognized because sources don't mark them, or None."""
         if not self.marks_security:
             return "no source marks security fixes"
         names = some_names(self.unjudged, 4)
@@ -182,7 +179,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def mask_errors(state: PackageState) -> PackageState:
-    """Returns a state without secrets in its errors. The process that read the state doesn't know the secrets."""
+    """Returns the state with secrets masked in its errors. The child process that read it has no list of the secrets."""
     failed_sources = [
         msgspec.structs.replace(source, error=mask(Source.PACKAGE_MANAGER, source.error))
         for source in state.failed_sources
@@ -198,27 +195,27 @@ def mask_plan_errors(plan: Plan) -> Plan:
     return msgspec.structs.replace(plan, error=error, note=note)
 
 
-def joined(*texts: str | None) -> str | None:
+def join_messages(*texts: str | None) -> str | None:
     """Joins the distinct non-empty texts with semicolons; None if there are none."""
     return "; ".join(dict.fromkeys(filter(None, texts))) or None
 
 
 def dnf_lists() -> list[Path]:
-    """Returns the files that dnf touches whenever it finds a repository's list current."""
+    """Returns dnf's cached package lists. dnf updates a list's mtime whenever it confirms that the list is current."""
     return sorted(path for cache in DNF_CACHES for path in Path(cache).glob("*/repodata/*primary*"))
 
 
 def stamp_files(folder: Path) -> str:
     """Returns a fingerprint that changes with the installed packages, package lists, their configuration, PATH and
     each boot. Blocks."""
-    found = [os.environ.get("PATH", ""), str(Path("/proc/sys/kernel/random/boot_id").read_bytes())]
+    parts = [os.environ.get("PATH", ""), str(Path("/proc/sys/kernel/random/boot_id").read_bytes())]
     for path in (*WATCHED, *map(str, (*dnf_lists(), folder / REFRESH_FILE))):
         with contextlib.suppress(OSError):
-            found.append(str(os.stat(path).st_ctime_ns))  # noqa: PTH116 - runs on every poll
+            parts.append(str(os.stat(path).st_ctime_ns))  # noqa: PTH116 - runs on every poll
     for path in SETTINGS:
         with contextlib.suppress(OSError), os.scandir(path) as entries:
-            found.append(str(sum(entry.stat(follow_symlinks=False).st_ctime_ns for entry in entries)))
-    return " ".join(found)
+            parts.append(str(sum(entry.stat(follow_symlinks=False).st_ctime_ns for entry in entries)))
+    return " ".join(parts)
 
 
 def load(path: Path, kind: type[S]) -> S | None:

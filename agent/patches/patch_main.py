@@ -1,7 +1,7 @@
 """The program that changes a host's packages: `python -m agent.host.patches.patch_main STEP OPTIONS`.
 
-It runs as a command of its own, outside the agent's unit, because an upgrade may restart the agent. All its modules are
-loaded before the first change. It prints what the package manager prints, and leaves its result in a file.
+It runs outside the agent's systemd unit, because an upgrade may restart the agent. All its modules are imported before
+the first change. It forwards the package manager's output, and writes its result to a file.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from agent.patches.apt import Apt
 from agent.patches.kernels import group_by_release
 from agent.patches.manager import Manager, ManagerFailed
-from agent.patches.package_state import Plan, joined, load, store
+from agent.patches.package_state import Plan, join_messages, load, store
 from agent.patches.reading import Unsupported, find_manager
 from agent.patches.source_lists import read_lists, refresh
 from discovery.wording import some_names
@@ -48,8 +48,7 @@ def _prepare(manager: Manager, args: argparse.Namespace) -> None:
     fetched = refresh(manager, args.state)
     lists = read_lists(manager, args.state)
     failed_sources = [each.name for each in lists.failed]
-    # `some` is True if any source responded. `lists.gap` is a message that names the missing lists.
-    if not fetched.some:
+    if not fetched.has_any_source:
         if args.plan is not None:
             store(args.plan, Plan(unread=failed_sources, cause="no_source"))
         raise ManagerFailed(lists.gap if fetched.failed else fetched.error)
@@ -61,7 +60,7 @@ def _prepare(manager: Manager, args: argparse.Namespace) -> None:
         plan = _plan(manager, args.security, excluded_sources)
         sources_note = lists.gap if failed_sources else None
         security_note = plan.security_note if args.security else None
-        note = joined(sources_note, plan.note, security_note)
+        note = join_messages(sources_note, plan.note, security_note)
         store(args.plan, replace(plan, note=note, unread=failed_sources))
         try:
             if plan.has_work:
@@ -72,20 +71,19 @@ def _prepare(manager: Manager, args: argparse.Namespace) -> None:
                 raise
 
 
-def _upgrade(manager: Manager, args: argparse.Namespace, without: list[str]) -> None:
-    """Installs the upgrades, except from the sources in `without`. Removes old kernels first if a new kernel needs
-    room."""
-    plan = _plan(manager, args.security, without)
+def _upgrade(manager: Manager, args: argparse.Namespace, excluded_sources: list[str]) -> None:
+    """Installs the upgrades, except from `excluded_sources`. Removes old kernels first to make room for a new one."""
+    plan = _plan(manager, args.security, excluded_sources)
     note = _remove_old_kernels(manager, args.keep) if plan.brings_kernel else None
     store(args.plan, replace(plan, note=note))
     if plan.has_work:
         manager.upgrade(plan, args.security, download_only=False)
 
 
-def _plan(manager: Manager, security: bool, without: list[str]) -> Plan:
-    if without:
-        manager.leave_out(without)
-    plan = replace(manager.plan(security), without=without)
+def _plan(manager: Manager, security: bool, excluded_sources: list[str]) -> Plan:
+    if excluded_sources:
+        manager.leave_out(excluded_sources)
+    plan = replace(manager.plan(security), without=excluded_sources)
     if plan.removed:
         raise ManagerFailed(
             f"the upgrade would remove {some_names(plan.removed)}; remove it manually, or hold the package that replaces it"
@@ -94,8 +92,7 @@ def _plan(manager: Manager, security: bool, without: list[str]) -> Plan:
 
 
 def _remove_old_kernels(manager: Manager, keep: list[str]) -> str | None:
-    """Removes old kernels except the releases in `keep`, and returns a summary. Does nothing with dnf, which does
-    this itself."""
+    """Removes old kernels except the releases in `keep`, and returns a summary. Skipped for dnf, which does this itself."""
     if not isinstance(manager, Apt):
         return None
     try:
@@ -113,7 +110,7 @@ def _remove_old_kernels(manager: Manager, keep: list[str]) -> str | None:
         else:
             removed += packages
     summary = f"removed: {some_names(removed, 6)}" if removed else None
-    return joined(summary, *problems)
+    return join_messages(summary, *problems)
 
 
 def main() -> int:

@@ -7,7 +7,6 @@ on disk, and only the counts stay in memory.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 import os
@@ -31,7 +30,7 @@ from agent.patches.package_state import (
     ForecastRequest,
     PackageState,
     StaleUnits,
-    joined,
+    join_messages,
     load,
     mask_errors,
     stamp_files,
@@ -42,6 +41,7 @@ from agent.process.system.disk_threads import write_in_order
 from agent.process.system.path_calls import call_on_path
 from agent.process.tasks import Tasks
 from agent.process.ticker import longer_when_idle, tick
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.member import PatchCounts
 
@@ -68,8 +68,7 @@ COUNT_MAX = 65535
 
 
 def state_folder(context: NodeContext) -> Path:
-    """Returns the folder of the cached package state. Nodes of one mesh with the same data directory share the
-    folder."""
+    """Returns the folder of the cached package state, which nodes of one mesh with the same data directory share."""
     return context.place.path.parent
 
 
@@ -81,7 +80,9 @@ def patch_command(context: NodeContext, step: str, *options: str) -> list[str]:
 
 async def find_stale_units(context: NodeContext, adopted: Iterable[str]) -> StaleUnits:
     """Scans for systemd units that run code which an upgrade replaced. A failed scan sets `error` in the result.
-    The `adopted` units, which the agent manages as daemons, never count as restartable."""
+
+    The `adopted` units, which the agent manages as daemons, never count as restartable.
+    """
     from agent.process.reader import Reader, ReaderFailed
 
     if os.geteuid() != 0:
@@ -90,6 +91,7 @@ async def find_stale_units(context: NodeContext, adopted: Iterable[str]) -> Stal
     try:
         return await reader.run(_never_restarted(context, adopted), UNITS_TIMEOUT_S)
     except ReaderFailed as error:
+        logger.debug("the scan for stale units failed")
         return StaleUnits(error=f"its processes can't be read: {error}")
 
 
@@ -148,8 +150,7 @@ class PatchWatch:
         return PatchCounts(pending, security, last.reboot_needed)
 
     async def run(self) -> None:
-        """Polls for package changes until the agent stops. Starts from the cached state on disk if that is still
-        current."""
+        """Polls for package changes until the agent stops. Starts from the cached state if that is still current."""
         if self._context.settings.kind == "console":
             return
         if machine().is_simulated:  # the read is free, so there is no reason to delay it
@@ -168,9 +169,8 @@ class PatchWatch:
                 logger.debug("the package lists are old, refreshing them")
                 self._refresh_at = time.monotonic() + REFRESH_AGAIN_S
                 await self._update(refresh=True)
-            elif (
-                is_responsible or self._tried_stamp
-            ):  # once read, the counts are gossiped and must stay current
+            elif is_responsible or self._tried_stamp:
+                # Once read, the counts are gossiped and must stay current.
                 await self._update_if_changed(check_units=is_responsible)
 
     async def _update_if_changed(self, *, check_units: bool) -> None:
@@ -216,7 +216,7 @@ class PatchWatch:
             reboot_needed=state.reboot_needed,
             reboot_reason=state.reboot_reason,
             lists_age_ms=None if state.fetched_ms is None else max(0, now_ms - state.fetched_ms),
-            reason=joined(
+            reason=join_messages(
                 self._reading.reason or state_reason,
                 self._units.reason,
                 units.warning,
@@ -237,21 +237,21 @@ class PatchWatch:
     def unread(self) -> list[UnreadSource]:
         """Returns the gaps in patch monitoring: a failed read, no known package manager, and unreachable package sources."""
         last = self._reading.value
-        found = self._reading.unread() or self._units.unread()
+        gaps = self._reading.unread() or self._units.unread()
         if last.stamp and last.manager is None:
-            found.append(UnreadSource("packages", last.reason or "no known package manager", is_absent=True))
+            gaps.append(UnreadSource("packages", last.reason or "no known package manager", is_absent=True))
         if not self._context.settings.refresh_patches:
-            return found
+            return gaps
         for source in last.failed_sources:
             failing_ms = max(0, wall_ms() - source.since_ms)
             # Short outages of a mirror are normal. A source is lost only if it once worked and has failed for days.
             is_lost = source.was_fetched and failing_ms >= SOURCE_LOST_MS
             since_ms = failing_ms - SOURCE_LOST_MS if is_lost else failing_ms
-            found.append(UnreadSource(source.name, source.error, since_ms, is_absent=not is_lost))
-        return found
+            gaps.append(UnreadSource(source.name, source.error, since_ms, is_absent=not is_lost))
+        return gaps
 
     def names(self) -> list[str]:
-        """Returns the sources of packages whose last fetch has not failed."""
+        """Returns the names of the package sources whose last fetch didn't fail."""
         last = self._reading.value
         return [name for name in last.sources if name not in {each.name for each in last.failed_sources}]
 
@@ -282,13 +282,13 @@ class PatchWatch:
 
     async def _read_units(self) -> None:
         stamp = self._tried_stamp
-        found = await find_stale_units(self._context, self._adopted())
+        units = await find_stale_units(self._context, self._adopted())
         self._forecast = None
         self._units_stamp = stamp
-        if found.pids is None and found.error:
-            self._units.fail(found.error)
+        if units.pids is None and units.error:
+            self._units.fail(units.error)
         else:
-            self._units.succeed(found)
+            self._units.succeed(units)
 
     async def _read_forecast(self) -> None:
         """Predicts the restarts of a patch, unless the pending upgrades or the running units are unknown."""
@@ -306,6 +306,7 @@ class PatchWatch:
         try:
             self._forecast = await reader.run(request, UNITS_TIMEOUT_S)
         except ReaderFailed as error:
+            logger.debug("the forecast of restarts failed")
             self._forecast_error = f"restarts can't be predicted: {error}"
 
     async def _stamp(self) -> str:
@@ -322,8 +323,10 @@ class PatchWatch:
         return self._work
 
     async def _refresh_and_read(self) -> None:
-        """Rereads packages and units, with a list refresh and a restart forecast if requested. Repeats if another
-        refresh is requested meanwhile."""
+        """Rereads packages and units, with a list refresh and a restart forecast if requested.
+
+        Repeats if another refresh is requested meanwhile.
+        """
         while True:
             forced = self._wants_refresh
             if forced:
@@ -332,9 +335,9 @@ class PatchWatch:
                 finally:
                     self._wants_refresh = False
             await self._read(forced=forced)
-            await (
-                self._read()
-            )  # a request that arrived during the first read must see the changes made before it
+            # A request that arrived during the first read must see the changes made before it.
+            await self._read()
+
             # A new forecast must not contradict an older list of units in the same row.
             needs_forecast = self._wants_forecast and self._forecast is None
             if forced or needs_forecast or self._are_units_outdated(UNITS_MAX_AGE_S):
@@ -347,15 +350,19 @@ class PatchWatch:
 
     async def _refresh(self) -> str | None:
         """Fetches the package lists in a separate systemd scope, so that the memory doesn't count as the agent's.
-        Returns an error message if the fetch couldn't start or timed out."""
+
+        Returns an error message if the fetch couldn't start or timed out.
+        """
         from agent.exec.remote_command import CommandRecord, RemoteCommand  # late: most days it isn't needed
 
         if os.geteuid() != 0:
+            logger.debug("not refreshing the package lists: the agent isn't root")
             return "package lists were not fetched, because the agent does not run as root"
         folder = self._context.place.path / "refresh"
         now_ms = wall_ms()
         previous = RemoteCommand.find(folder)  # started before an agent restart
         if previous is not None:
+            logger.debug("waiting for an earlier refresh of the package lists")
             await previous.wait()
         await write_in_order(shutil.rmtree, folder, ignore_errors=True)
         record = CommandRecord(f"refresh-{os.getpid()}-{now_ms}", "", "", "", now_ms)
@@ -364,6 +371,7 @@ class PatchWatch:
                 folder, record, patch_command(self._context, "refresh"), {}, REFRESH_TIMEOUT_S
             )
         except Refused as error:
+            logger.debug("the refresh of the package lists was refused: %s", error.code)
             return f"package lists were not fetched: {error.sentence}"
         ending = await command.wait()
         logger.debug("the refresh of the package lists exited with status %s", ending.status)
@@ -376,7 +384,7 @@ class PatchWatch:
 
         stamp = await self._stamp()
         if forced:
-            with contextlib.suppress(OSError):
+            with log_and_ignore(logger, "deleting the cached package state", OSError):
                 await write_in_order((self._folder / STATE_FILE).unlink)
         elif self._is_current(stamp) or self._load_stored(stamp):
             return
@@ -391,11 +399,11 @@ class PatchWatch:
             self._tried_stamp = stamp
         else:
             if not self._load_stored(state.stamp):  # the disk is full
+                logger.debug("the package state isn't on disk, keeping it in memory")
                 self._set_state(state)
 
     def _load_stored(self, stamp: str) -> bool:
-        """Loads the cached package state from disk. Returns False if the cache is missing or its fingerprint isn't
-        `stamp`."""
+        """Loads the cached package state. Returns False if the cache is missing or its fingerprint isn't `stamp`."""
         stored = load(self._folder / STATE_FILE, PackageState)
         if stored is None or stored.stamp != stamp:
             return False
@@ -405,8 +413,8 @@ class PatchWatch:
         return True
 
     def _set_state(self, state: PackageState) -> None:
-        found = state.packages
+        packages = state.packages
         self._reading.succeed(mask_errors(state))
         self._tried_stamp = state.stamp
         security = None if state.security is None else min(state.security, COUNT_MAX)
-        self._counts = None if found is None else (min(len(found), COUNT_MAX), security)
+        self._counts = None if packages is None else (min(len(packages), COUNT_MAX), security)

@@ -1,4 +1,4 @@
-"""Finds the host's package manager, and reads what is pending. Runs in a short-lived process."""
+"""Detects the host's package manager, and reads the pending upgrades. Runs in a short-lived process."""
 
 from __future__ import annotations
 
@@ -14,12 +14,20 @@ import msgspec
 from agent.patches.apt import Apt
 from agent.patches.dnf import Dnf
 from agent.patches.manager import Manager, ManagerFailed
-from agent.patches.package_state import STATE_FILE, PackageState, Plan, joined, load, stamp_files, store
+from agent.patches.package_state import (
+    STATE_FILE,
+    PackageState,
+    Plan,
+    join_messages,
+    load,
+    stamp_files,
+    store,
+)
 from agent.patches.reboot_need import find_reboot_reason
 from agent.patches.source_lists import read_lists
 from discovery.wording import some_names
 
-OTHERS = {
+UNSUPPORTED_MANAGERS = {
     "rpm-ostree": "rpm-ostree upgrade",
     "zypper": "zypper --non-interactive update",
     "pacman": "pacman -Syu --noconfirm",
@@ -41,9 +49,9 @@ class Unsupported(ManagerFailed):
     """Raised on a host without apt or dnf."""
 
     def __init__(self, manager: str | None, node: str) -> None:
-        what = f"{manager} is not supported" if manager else "it has neither apt nor dnf"
-        line = f"qd run --rolling --drain --reboot needed {node} -- {OTHERS.get(manager or '', 'COMMAND')}"
-        super().__init__(f"{what}; use `{line}`")
+        problem = f"{manager} is not supported" if manager else "it has neither apt nor dnf"
+        command = f"qd run --rolling --drain --reboot needed {node} -- {UNSUPPORTED_MANAGERS.get(manager or '', 'COMMAND')}"
+        super().__init__(f"{problem}; use `{command}`")
         self.manager = manager
 
 
@@ -55,29 +63,30 @@ def find_manager(node: str = HOST) -> Manager:
         families = {release["ID"], *release.get("ID_LIKE", "").split()}
     natives = ["rpm-ostree"] if Path("/run/ostree-booted").exists() else []
     natives += [name for family, name in NATIVE.items() if family in families]
-    both: list[Manager] = [Dnf(), Apt()] if families & RPM_FAMILIES else [Apt(), Dnf()]
-    found = [each for each in both if shutil.which(each.program)]
-    if found and not any(map(shutil.which, natives)):
+    candidates: list[Manager] = [Dnf(), Apt()] if families & RPM_FAMILIES else [Apt(), Dnf()]
+    installed = [each for each in candidates if shutil.which(each.program)]
+    if installed and not any(map(shutil.which, natives)):
         # If both are installed, the one with configured sources manages the system.
-        return next((each for each in found if each.has_sources()), found[0])
-    raise Unsupported(next(filter(shutil.which, (*natives, *OTHERS)), None), node)
+        return next((each for each in installed if each.has_sources()), installed[0])
+    raise Unsupported(next(filter(shutil.which, (*natives, *UNSUPPORTED_MANAGERS)), None), node)
 
 
 def read_state(folder: str) -> PackageState:
-    """Returns the state of the packages, and stores it in `folder`. Agents that share the folder read only once."""
-    place = Path(folder)
-    lock = os.open(place, os.O_RDONLY)
+    """Returns the package state, and caches it in `folder`. A lock lets agents that share the folder reuse one reading."""
+    state_folder = Path(folder)
+    lock = os.open(state_folder, os.O_RDONLY)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        stamp = stamp_files(place)
-        state = load(place / STATE_FILE, PackageState)
+        stamp = stamp_files(state_folder)
+        state = load(state_folder / STATE_FILE, PackageState)
         if state is None or state.stamp != stamp:
             reason = find_reboot_reason("/")
             state = _with_pending(
-                PackageState(stamp=stamp, reboot_needed=bool(reason), reboot_reason=reason or None), place
+                PackageState(stamp=stamp, reboot_needed=bool(reason), reboot_reason=reason or None),
+                state_folder,
             )
             with contextlib.suppress(OSError):
-                store(place / STATE_FILE, state)
+                store(state_folder / STATE_FILE, state)
         return state
     finally:
         os.close(lock)
@@ -94,8 +103,8 @@ def _with_pending(state: PackageState, folder: Path) -> PackageState:
         lists = read_lists(manager, folder)
         state = replace(state, sources=lists.fetched_ms, failed_sources=lists.failed)
         if not lists.fetched_ms:
-            why = lists.gap if lists.failed else "`qd patches --refresh` fetches them"
-            return replace(state, reason=f"no package lists; {why}")
+            hint = lists.gap if lists.failed else "`qd patches --refresh` fetches them"
+            return replace(state, reason=f"no package lists; {hint}")
         state = replace(state, fetched_ms=max(lists.fetched_ms.values()))
         plan = manager.pending()
     except Unsupported as error:
@@ -105,7 +114,7 @@ def _with_pending(state: PackageState, folder: Path) -> PackageState:
     if isinstance(manager, Apt) and plan.brings_kernel:
         with contextlib.suppress(ManagerFailed):
             state = replace(state, old_kernels=manager.old_kernels([os.uname().release]))
-    return _with_plan(state, plan, joined(lists.gap, plan.note))
+    return _with_plan(state, plan, join_messages(lists.gap, plan.note))
 
 
 def _with_plan(state: PackageState, plan: Plan, gap: str | None) -> PackageState:
@@ -113,13 +122,13 @@ def _with_plan(state: PackageState, plan: Plan, gap: str | None) -> PackageState
     upgrades = [each for each in plan.packages if each.before is not None]
     # With missing lists or half-installed packages, finding no upgrade doesn't show that the host is up to date.
     is_unknown = not upgrades and bool(gap or plan.unfinished)
-    half = f"half installed: {some_names(plan.unfinished, 4)}, which `qd patch` completes"
+    unfinished_note = f"half installed: {some_names(plan.unfinished, 4)}, which `qd patch` completes"
     return msgspec.structs.replace(
         state,
         packages=None if is_unknown else upgrades,
         kept_back=plan.kept_back,
         kept_fixes=plan.kept_fixes,
-        reason=joined(half if plan.unfinished else None, gap, plan.security_note),
+        reason=join_messages(unfinished_note if plan.unfinished else None, gap, plan.security_note),
         is_partial=bool(gap),
         marks_security=plan.marks_security,
         removed=plan.removed,

@@ -16,7 +16,7 @@ from agent.process.host_text import host_text
 from discovery.wording import some_names
 
 FLAG_FILES = ("run/reboot-required", "var/run/reboot-required")
-"""Files by which Debian and Ubuntu ask for a reboot."""
+"""Files that Debian and Ubuntu create when a reboot is required."""
 CONTAINER_FILES = ("run/systemd/container", "run/.containerenv", ".dockerenv")
 NAMES_MAX = 3
 HEAD_BYTES = 1 << 16
@@ -39,7 +39,7 @@ def find_reboot_reason(root: str) -> str:
 
 
 def _run_needs_restarting() -> tuple[bool, str | None]:
-    """Runs dnf's `needs-restarting`. Returns whether the result is conclusive, and the reason for a reboot or None."""
+    """Runs dnf's `needs-restarting`. Returns (True if the result is conclusive, the reason for a reboot or None)."""
     if shutil.which("needs-restarting"):
         argv = ["needs-restarting", "-r"]
     elif shutil.which("dnf5"):
@@ -81,11 +81,14 @@ def _kernel_reason(root: Path) -> str | None:
 
 
 def _is_another_build(image: Path) -> bool:
-    """Returns True if the running kernel's image file was replaced since the boot. On x86 the image header has the
-    build string, which distinguishes a new build from a file that was only touched."""
+    """Returns True if the running kernel's image file was replaced since the boot.
+
+    On x86 the image header has the build string, which distinguishes a new build from a file that was only touched.
+    """
     init = read_process("/proc/1", 1)
     up_s = time.clock_gettime(time.CLOCK_BOOTTIME) if init is None else age_ms(init.start) / 1000
-    if not 0 <= time.time() - image.lstat().st_ctime + 1 < up_s:
+    changed_ago_s = time.time() - image.lstat().st_ctime
+    if not 0 <= changed_ago_s + 1 < up_s:
         return False
     with contextlib.suppress(OSError), image.open("rb") as file:
         return os.fsencode(os.uname().version) not in file.read(HEAD_BYTES)

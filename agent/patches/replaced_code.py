@@ -1,5 +1,7 @@
-"""Finds the units that still run a program or library which was replaced since. Runs in a short-lived process: reading the
-memory map of a process can hang."""
+"""Finds the systemd units that still run a program or library which has been replaced on disk.
+
+Runs in a short-lived process, because reading a process's memory map can hang.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +25,8 @@ PACKAGE_FOLDERS = (b"/usr/", b"/lib/", b"/lib32/", b"/lib64/", b"/bin/", b"/sbin
 """Folders of packaged code. A deleted file here counts as replaced even if its path no longer exists, because a
 library's file name changes with its version."""
 START_SLACK_MS = 1000
+COMM_MAX_BYTES = 15
+"""Length to which the kernel truncates a process's name."""
 _CODE = re.compile(rb"^\S+ ..x. \S+ \S+ \d+ +(/.*)$", re.MULTILINE)
 _DELETED = re.compile(rb"^\S+ ..x. \S+ \S+ \d+ +(/.*) \(deleted\)$", re.MULTILINE)
 _TEMPORARY = re.compile(rb"^/(dev|run)/|/tmp/|/#\d+$")
@@ -33,7 +37,7 @@ systemd itself, which is in `init.scope` and can't be restarted."""
 
 
 def read_stale_units(never: list[str]) -> StaleUnits:
-    """Returns the units that run replaced code. `never`: patterns of further units that must not be restarted."""
+    """Returns the units that run replaced code. `never` has patterns of additional units that must not be restarted."""
     if os.geteuid() != 0:
         return StaleUnits()
     members = processes_by_unit()
@@ -54,12 +58,14 @@ def read_stale_units(never: list[str]) -> StaleUnits:
 def decide_restarts(
     stale: Mapping[str, Collection[int]], members: Mapping[str, Sequence[Process]], never: Sequence[str]
 ) -> dict[str, str | None]:
-    """Returns for each unit in `stale` why it must not be restarted, or None if it may be. Raises Refused or
-    Unreachable."""
+    """Returns for each unit in `stale` why it must not be restarted, or None if it may be.
+
+    Raises Refused or Unreachable if systemd doesn't respond.
+    """
     if not stale:
         return {}
     # All units are examined: a restart also takes down dependents that run no replaced code.
-    programs = {unit: _link(f"{PROC}/{processes[0].pid}/exe") for unit, processes in members.items()}
+    programs = {unit: _read_link(f"{PROC}/{processes[0].pid}/exe") for unit, processes in members.items()}
     spared = dict.fromkeys(needrestart_exceptions(programs), "needrestart's configuration")
     for unit, processes in members.items():
         if _serves_others(processes):
@@ -68,8 +74,10 @@ def decide_restarts(
 
 
 def loaded_files(process: Process) -> set[str]:
-    """Returns the paths of the executable, libraries and script that a process runs; none in a container. Raises
-    OSError."""
+    """Returns the paths of the executable, libraries and script that a process runs; empty for a container's process.
+
+    Raises OSError if the process has exited.
+    """
     if _is_guest(process):
         return set()
     paths = _CODE.findall(Path(f"{PROC}/{process.pid}/maps").read_bytes())
@@ -84,24 +92,23 @@ def replaced_files(maps: bytes) -> list[bytes]:
 
 def unit_of(cgroup: str) -> str | None:
     """Parses /proc/PID/cgroup, and returns the process's systemd service; None for a login session, VM or container."""
-    found = _UNIT.search(cgroup)
-    return found[1] if found else None
+    match = _UNIT.search(cgroup)
+    return match[1] if match else None
 
 
 def processes_by_unit() -> Mapping[str, Sequence[Process]]:
     """Returns the processes of each unit, oldest first."""
-    found = defaultdict[str, list[Process]](list)
+    by_unit = defaultdict[str, list[Process]](list)
     for process in sorted(scan_processes(PROC).values(), key=lambda each: each.start):
         with contextlib.suppress(OSError):
             unit = unit_of(read_text(f"{PROC}/{process.pid}/cgroup"))
             if unit:
-                found[unit].append(process)
-    return dict(sorted(found.items()))
+                by_unit[unit].append(process)
+    return dict(sorted(by_unit.items()))
 
 
 def stale_pids(processes: Sequence[Process]) -> Iterator[int]:
-    """Yields the pids of processes whose code has been replaced on disk. Skips containers, which have their own
-    files."""
+    """Yields the pids of processes whose code has been replaced on disk. Skips containers, which have their own files."""
     for process in processes:
         with contextlib.suppress(OSError):
             maps = Path(f"{PROC}/{process.pid}/maps").read_bytes()
@@ -119,30 +126,30 @@ def _runs_old_script(process: Process) -> bool:
 
 
 def _script_of(process: Process) -> bytes | None:
-    """Returns the packaged script as which a process was started. The kernel names the process after that script."""
+    """Returns the path of the packaged script that a process runs, or None. The kernel names a process after its script."""
     name = Path(f"{PROC}/{process.pid}/comm").read_bytes().rstrip(b"\n")
     for argument in Path(f"{PROC}/{process.pid}/cmdline").read_bytes().split(b"\0")[1:3]:
-        if argument.startswith(PACKAGE_FOLDERS) and argument.rpartition(b"/")[2][:15] == name:
+        if argument.startswith(PACKAGE_FOLDERS) and argument.rpartition(b"/")[2][:COMM_MAX_BYTES] == name:
             return argument
     return None
 
 
 def _is_guest(process: Process) -> bool:
     """Returns True if a process is in another PID namespace, as in a container."""
-    return _link(f"{PROC}/{process.pid}/ns/pid") not in ("", _link(f"{PROC}/self/ns/pid"))
+    return _read_link(f"{PROC}/{process.pid}/ns/pid") not in ("", _read_link(f"{PROC}/self/ns/pid"))
 
 
 def _serves_others(processes: Sequence[Process]) -> bool:
     for process in processes:
         with contextlib.suppress(OSError), os.scandir(f"{PROC}/{process.pid}/fd") as entries:
             name = read_text(f"{PROC}/{process.pid}/comm").strip()
-            if process.container or serves_others(name, (_link(entry.path) for entry in entries)):
+            if process.container or serves_others(name, (_read_link(entry.path) for entry in entries)):
                 return True
     return False
 
 
-def _link(path: str) -> str:
-    """Returns where a link of /proc leads; empty if it is gone."""
+def _read_link(path: str) -> str:
+    """Returns the target of a symlink in /proc, or an empty string if it can't be read."""
     with contextlib.suppress(OSError):
         return host_text(Path(path).readlink()).removesuffix(" (deleted)")
     return ""

@@ -1,5 +1,4 @@
-"""Predicts which units run replaced code after the pending upgrades, for `qd patch --dry-run`. Runs in a short-lived
-process."""
+"""Predicts the unit restarts that pending upgrades will need, for `qd patch --dry-run`. Runs in a short-lived process."""
 
 from __future__ import annotations
 
@@ -9,7 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from agent.core.lists.patches import PlannedRestart
 from agent.host.services.process_table import Process
-from agent.patches.manager import checked, run
+from agent.patches.manager import check_output, run
 from agent.patches.package_state import ForecastRequest
 from agent.patches.replaced_code import decide_restarts, loaded_files, processes_by_unit, stale_pids
 
@@ -17,8 +16,10 @@ LIST_FILES = {"apt": ("dpkg-query", "--listfiles"), "dnf": ("rpm", "--query", "-
 
 
 def forecast_restarts(request: ForecastRequest) -> list[PlannedRestart]:
-    """Returns the units that run replaced code already, or code of a pending package. Raises ManagerFailed, Refused or
-    Unreachable."""
+    """Returns the units that already run replaced code, or that run code of a package with a pending upgrade.
+
+    Raises ManagerFailed if a package query fails, and Refused or Unreachable if systemd doesn't respond.
+    """
     members = processes_by_unit()
     fixed_files = _package_files(request.manager, [each.name for each in request.packages if each.security])
     other_files = _package_files(
@@ -37,7 +38,7 @@ def _package_files(manager: str, packages: Sequence[str]) -> set[str]:
     command = LIST_FILES[manager]
     if manager == "apt":
         packages = _with_architecture(packages)
-    output = checked(command[0], run([*command, *packages]), ("dpkg-query:", "error:", "package "))
+    output = check_output(command[0], run([*command, *packages]), ("dpkg-query:", "error:", "package "))
     listed = [line.rpartition("/") for line in output.splitlines() if line.startswith("/")]
     resolved = {folder: os.path.realpath(folder or "/") for folder in {folder for folder, _, _ in listed}}
     return {f"{spelling}/{name}" for folder, _, name in listed for spelling in (folder, resolved[folder])}
@@ -45,8 +46,8 @@ def _package_files(manager: str, packages: Sequence[str]) -> set[str]:
 
 def _with_architecture(packages: Sequence[str]) -> list[str]:
     """Converts apt's package names to dpkg's. dpkg rejects a plain `libc6` that is installed for two architectures."""
-    done = run(["dpkg-query", "-Wf", "${db:Status-Abbrev}${binary:Package}\\n", *packages])
-    rows = checked("dpkg-query", done, ("dpkg-query:",)).splitlines()
+    result = run(["dpkg-query", "-Wf", "${db:Status-Abbrev}${binary:Package}\\n", *packages])
+    rows = check_output("dpkg-query", result, ("dpkg-query:",)).splitlines()
     # n: not installed; c: only the configuration is left.
     return [row[3:] for row in rows if row[1:2] not in "nc"]
 

@@ -1,5 +1,8 @@
-"""Decides which units a patch job may restart. A skipped unit only runs old code until the next reboot, but a wrong
-restart can disconnect a host, its VMs and containers, or its storage."""
+"""Decides which units a patch job may restart.
+
+The rules are cautious: a skipped unit only runs old code until the next reboot, but a wrong restart can disconnect a
+host, its VMs and containers, or its storage.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +91,7 @@ RESPONSE_TIMEOUT_S = 30.0
 
 
 def exclusion_reason(unit: str, never: Iterable[str] = ()) -> str | None:
-    """Returns why a unit's name excludes it from restarts, or None. `never`: patterns beside the built-in ones."""
+    """Returns why a unit's name excludes it from restarts, or None. `never` adds patterns to the built-in ones."""
     for group, patterns in NEVER.items():
         if matches_any(unit, patterns.split()):
             return group
@@ -98,15 +101,19 @@ def exclusion_reason(unit: str, never: Iterable[str] = ()) -> str | None:
 
 
 def serves_others(program: str, open_files: Iterable[str]) -> bool:
-    """Returns True for a process that runs guests, installs packages, or serves a mount, the network or a watchdog."""
+    """Returns True for a process that runs VMs or containers, installs packages, or provides a mount, network or
+    watchdog.
+    """
     return matches_any(program, SERVING_PROGRAMS) or any(
         file.startswith(SERVING_DEVICES) for file in open_files
     )
 
 
 def needrestart_exceptions(programs: Mapping[str, str]) -> set[str]:
-    """Returns the units that needrestart's configuration excludes from restarts, or all units if the configuration
-    is broken. `programs` maps each unit to its executable."""
+    """Returns the units that needrestart's configuration excludes from restarts, or all units if it is broken.
+
+    `programs` maps each unit to its executable.
+    """
     if not NEEDRESTART_SETTINGS.exists():
         return set()
     try:
@@ -141,8 +148,10 @@ async def reasons_to_spare(
 
 
 async def _why_pointless(manager: SystemdConnection, unit: str, pids: Collection[int]) -> str | None:
-    """Returns why restarting a unit is pointless: it is inactive, isn't started at boot, or the outdated `pids`
-    would survive. Returns None if a restart is useful."""
+    """Returns why restarting a unit is pointless, or None if a restart is useful.
+
+    A restart is pointless if the unit is inactive or isn't started at boot, or if the outdated `pids` would survive.
+    """
     path = await manager.load_unit(unit)
     state, kill_mode, main_pid = await manager.get_all(
         path, "Unit.ActiveState", "Service.KillMode", "Service.MainPID"
@@ -174,8 +183,7 @@ async def _has_boot_socket(manager: SystemdConnection, path: str) -> bool:
 async def _why_harmful(
     manager: SystemdConnection, unit: str, spared: Mapping[str, str], never: Sequence[str], seen: set[str]
 ) -> str | None:
-    """Returns why a restart would harm the unit or a dependent that systemd restarts with it; None if a restart is
-    safe."""
+    """Returns why a restart would harm the unit or a dependent that systemd restarts with it, or None if it is safe."""
     seen.add(unit)
     path = await manager.load_unit(unit)
     state, *dependents = await manager.get_all(
@@ -196,7 +204,7 @@ async def _why_harmful(
 
 
 async def _why_service_must_stay(manager: SystemdConnection, path: str, never: Sequence[str]) -> str | None:
-    """Returns the reason against a restart in a service's own names and properties, or None."""
+    """Returns why a service's names or systemd properties rule out a restart, or None. Ignores its dependents."""
     names, triggers, service_type, reload_result, *refusals = await manager.get_all(
         path,
         *("Unit.Names", "Unit.TriggeredBy", "Service.Type", "Service.ReloadResult"),

@@ -1,4 +1,4 @@
-"""Fetches the lists of a host's sources, and finds out for each source whether its list is current. All calls block."""
+"""Fetches the package lists, and tracks how current each repository's list is. All calls block."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import contextlib
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.patches.manager import Fetched, Manager
+from agent.patches.manager import FetchResult, Manager
 from agent.patches.package_state import ALL_SOURCES, REFRESH_FILE, FailedSource, Refresh, load, store
 from agent.process.event_log import wall_ms
 from discovery.wording import some_names
@@ -85,7 +85,7 @@ def _still_failed(last_refresh: Refresh, fetched_ms: dict[str, int]) -> list[Fai
     return [each for each in failed if each.name in latest_ms and latest_ms[each.name] <= last_refresh.at_ms]
 
 
-def refresh(manager: Manager, folder: Path) -> Fetched:
+def refresh(manager: Manager, folder: Path) -> FetchResult:
     """Fetches the package lists, and stores each source's success or failure in `folder`."""
     failing_since_ms = {each.name: each.since_ms for each in read_lists(manager, folder).failed}
     last_refresh = load(folder / REFRESH_FILE, Refresh) or Refresh(0, None)
@@ -105,7 +105,7 @@ def refresh(manager: Manager, folder: Path) -> Fetched:
         was_fetched = bool(success_ms) if name == ALL_SOURCES else name in success_ms
         failed.append(FailedSource(name, error, failing_since_ms.get(name, now_ms), was_fetched))
     # If any source responded, each source without an error counts as fetched.
-    if fetched.some:
+    if fetched.has_any_source:
         success_ms |= {name: now_ms for name in sources if name not in errors}
     all_fetched_ms = last_refresh.fetched_ms if errors else now_ms
     with contextlib.suppress(OSError):

@@ -63,7 +63,7 @@ class HostFailures:
         """Starts monitoring. `uptimes_ms` returns the uptimes of the mesh's other hosts."""
         if self._is_host:
             self._events.begin()
-            self._tasks.spawn(self._events.note_end(life))
+            self._tasks.spawn(self._events.record_shutdown(life))
             self._tasks.spawn(self._events.follow_boot(uptimes_ms))
             self._tasks.keep_running(self._watch_memory)
 

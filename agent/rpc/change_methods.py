@@ -90,7 +90,7 @@ class ChangeMethods:
         notes = []
         if query.nodes is None or id_text(self._context.id) in query.nodes:
             await self._check_now()
-            notes = self.tracker.left_out()
+            notes = self.tracker.limit_warnings()
         return Report(
             interleaved(await self.known_rows(query)), notes, more={"well": await self._is_healthy()}
         )

@@ -44,7 +44,7 @@ BROKEN_ONCE = {
     "agent.programs.engine:Engine.begin_daemons": "placement",
     "agent.programs.handlers.order_pickup:OrderPickup.admin_changed": "orders",
     "agent.programs.node_chains:NodeChains.follow_admin_chain": "chains",
-    "agent.host.vitals:VitalsSampler._look_at_disk": "vitals",
+    "agent.host.vitals:VitalsSampler._poll_disk": "vitals",
     "agent.mesh.federation.federation:Federation.start": "federation",
     "agent.mesh.inventory.inventory:Inventory.update_ended": "inventory",
     "agent.mesh.network.seeds:Seeds.start": "seeds",

@@ -75,7 +75,7 @@ sys.addaudithook(refuse_programs)
 
 from agent.core.lists.patches import Package
 from agent.patches import patch_main
-from agent.patches.manager import Fetched, ManagerFailed
+from agent.patches.manager import FetchResult, ManagerFailed
 from agent.patches.package_state import Plan
 
 class StandIn:
@@ -90,7 +90,7 @@ class StandIn:
 
     def refresh(self):
         print("fetched lists")
-        return Fetched(None, True)
+        return FetchResult(None, True)
 
     def plan(self, security):
         return Plan(packages=[Package("tea", "1", "2", security)])

@@ -34,7 +34,7 @@ from agent.core.lists.problem import CUT_OFF, DEAD
 from agent.core.lists.services import SERVICES, ListedService
 from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.safe_text import clean, elide, shorten
-from agent.host.changes.hint import BELONGS_MS
+from agent.host.changes.hint import RELATED_WINDOW_MS
 from agent.host.changes.problem_start import service_failed_ms
 from agent.process.event_log import wall_ms
 from agent.process.system.textfiles import strip_colours
@@ -137,7 +137,7 @@ class _Lookups:
 
     async def _recent_change(self) -> list[str]:
         began_ms = await self._failure_began_ms()
-        query = Query(nodes=(self._node_id,), since_ms=max(0, began_ms - BELONGS_MS), brief=True)
+        query = Query(nodes=(self._node_id,), since_ms=max(0, began_ms - RELATED_WINDOW_MS), brief=True)
         return change_lines(
             await self._rows(CHANGES, query), msgspec.structs.replace(self._alert, began_ms=began_ms)
         )

@@ -1,1 +1,1 @@
-"""Changes of a host: packages, files, units, boots, addresses, disks and images, as its agent notes them."""
+"""Tracks changes to a host: packages, files, units, boots, addresses, disks and container images."""

@@ -1,7 +1,8 @@
-"""Change of a host: its form in the node's journal, and its words for people. Pure."""
+"""Defines a change to a host, with its journal encoding and its display text. Pure."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -9,50 +10,63 @@ import msgspec
 
 from agent.core.lists.list_spec import Row
 
+logger = logging.getLogger(__name__)
+
+
 CHANGES_KIND = "host.changes"
-"""Kind of a journal record with some changes. Body: `{"changes": [Change as an array, …]}`."""
+"""Kind of the journal records that store changes. Body: `{"changes": [Change as an array, …]}`."""
 TEXT_MAX = 512
 CHANGES_PER_RECORD = 200
 ENABLED = "enabled for"
-"""Begin of the state of a unit that starts with a target."""
+"""Prefix of the state of an enabled systemd unit, as in `enabled for multi-user.target`."""
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True):
-    """One change. The order of the fields is the format: only append fields."""
+    """A change to a host, such as a package upgrade. Stored as an array, so new fields must be appended."""
 
     at_ms: int
     kind: str
     subject: str
-    """The package, the path of the file, the unit …"""
+    """Name of the changed item, such as a package name, file path or unit name."""
     before: str | None = None
-    """None for what did not exist."""
+    """The previous version or state; None if the subject is new."""
     after: str | None = None
-    """None for what is gone."""
+    """The new version or state; None if the subject was removed."""
     by: str | None = None
-    """The operator, for what came through Quarterdeck."""
+    """Name of the operator, if the change was made through Quarterdeck."""
     op: str | None = None
-    """The op of a command."""
+    """Name of the operation, such as `restart`, if the change is an operator's command."""
 
 
 def record_bodies(changes: Iterable[Change]) -> Iterator[dict[str, Any]]:
-    """Yields the bodies of the records that hold these changes."""
-    short = [
-        (c.at_ms, c.kind, c.subject[:TEXT_MAX], _shorten(c.before), _shorten(c.after), c.by) for c in changes
+    """Encodes changes as journal record bodies, in batches of CHANGES_PER_RECORD. Long texts are truncated."""
+    rows = [
+        (
+            change.at_ms,
+            change.kind,
+            change.subject[:TEXT_MAX],
+            _shorten(change.before),
+            _shorten(change.after),
+            change.by,
+        )
+        for change in changes
     ]
-    for start in range(0, len(short), CHANGES_PER_RECORD):
-        yield {"changes": msgspec.to_builtins(short[start : start + CHANGES_PER_RECORD])}
+    for start in range(0, len(rows), CHANGES_PER_RECORD):
+        yield {"changes": msgspec.to_builtins(rows[start : start + CHANGES_PER_RECORD])}
 
 
 def changes_in(body: Any) -> list[Change]:
-    """Returns the changes in the body of a record, without those that can't be read."""
+    """Decodes the changes in a journal record's body, and skips malformed entries."""
     rows = body.get("changes") if isinstance(body, dict) else None
-    found = []
-    for row in rows if isinstance(rows, list | tuple) else ():
+    if not isinstance(rows, list | tuple):
+        return []
+    changes = []
+    for row in rows:
         try:
-            found.append(msgspec.convert(row, Change))
+            changes.append(msgspec.convert(row, Change))
         except msgspec.ValidationError:
-            continue
-    return found
+            logger.debug("skipping a malformed change in the journal")
+    return changes
 
 
 def _shorten(text: str | None) -> str | None:
@@ -60,8 +74,10 @@ def _shorten(text: str | None) -> str | None:
 
 
 def text_of(change: Change) -> str:
-    """Returns the change in words: `libssl3 3.0.15 → 3.0.17`, `nginx 1.22 installed`, `/etc/hosts changed, 212 bytes`."""
-    subject, before, after = change.subject, change.before, change.after
+    """Describes a change, as in `libssl3 3.0.15 → 3.0.17`, `nginx 1.22 installed` or `/etc/hosts changed, 212 bytes`."""
+    subject = change.subject
+    before = change.before
+    after = change.after
     match change.kind:
         case "command":
             return subject
@@ -73,21 +89,22 @@ def text_of(change: Change) -> str:
             return f"{subject} started, kernel {after}"
         case "clock":
             return f"clock set from {before} to {after}"
-        case "package" if before is None or after is None or before == after:
-            how = "removed" if after is None else "reinstalled" if before == after else "installed"
-            return f"{subject} {after or before} {how}"
+        case "package" if after is None:
+            return f"{subject} {before} removed"
+        case "package" if before is None or before == after:
+            action = "installed" if before is None else "reinstalled"
+            return f"{subject} {after or before} {action}"
         case "address" | "disk" if before is None or after is None:
             return f"{subject} {'added' if before is None else 'removed'}, {after or before}"
         case "unit" if (after or before or "").startswith(ENABLED):
-            return (
-                f"{subject} {after}"
-                if after
-                else f"{subject} disabled{(before or '').removeprefix('enabled')}"
-            )
+            if after:
+                return f"{subject} {after}"
+            return f"{subject} disabled{(before or '').removeprefix('enabled')}"
         case "file" | "unit":
             if before is None or after is None:
                 return f"{subject} {'removed' if after is None else 'new'}, {after or before}"
-            return f"{subject} changed, {after if before == after else f'{before} → {after}'}"
+            difference = after if before == after else f"{before} → {after}"
+            return f"{subject} changed, {difference}"
     return f"{subject} {before} → {after}"
 
 

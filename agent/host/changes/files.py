@@ -1,4 +1,4 @@
-"""Changes of files from two states of a folder. Contents are never read. Pure."""
+"""Detects file changes by comparing two snapshots of a folder's metadata. File contents are never read. Pure."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from agent.host.changes.change import ENABLED, Change
 from agent.process.host_text import host_text
 
 SINGLE_MAX = 20
-"""Maximum of changes in one folder that are listed one by one."""
+"""Maximum number of changes in one folder that are listed individually."""
 UNIT_FOLDERS = re.compile(r"(.*/systemd/(?:system|user))(?:/(.+))?")
 UNIT = re.compile(r"[^/]+\.(?:service|socket|timer|mount|automount|swap|target|path|slice)")
-_PASSING = re.compile(
+_TRANSIENT = re.compile(
     r".*(?:~|\.(?:sw[a-z]|tmp|lock|bak|dpkg-(?:new|tmp|old)|(?:apk|ucf)-new|tmp\.\d+))|.*;[0-9a-f]{8}|[.#].*#|\.#.*|\.?4913|sed.{6}"
     r"|(?:passwd|shadow|group|gshadow|subuid|subgid)[-+]|\.pwd\.lock|ld\.so\.cache|mtab|adjtime|quarterdeck-trial\.service|\.nfs.*"
     r"|lrm_status|manager_status|\.(?:rrd|clusterlog|version|members|vmlist)"  # Proxmox's /etc/pve
 )
-"""Names of files that programs write for a moment, or by themselves again and again."""
+"""Matches the names of temporary files, and of files that programs rewrite constantly."""
 
 
 class FileState(msgspec.Struct, frozen=True, array_like=True):
-    """State of one file, as its folder and inode tell it."""
+    """The stat(2) fields that are compared to detect a change to a file."""
 
     mtime_ns: int
     size: int
@@ -32,16 +32,16 @@ class FileState(msgspec.Struct, frozen=True, array_like=True):
     uid: int
     gid: int
     ctime_ns: int = 0
-    """Tells of an edit that kept size and time. 0 in states that versions up to 0.3.0 stored."""
+    """Reveals an edit that preserved size and mtime. 0 in states stored by versions up to 0.3.0."""
 
 
 FolderState = Mapping[str, FileState]
 OwnerName = Callable[[int, int], str]
 
 
-def is_listed(name: str) -> bool:
-    """Returns True if changes of a file with this name are noted."""
-    return _PASSING.fullmatch(name) is None
+def is_tracked(name: str) -> bool:
+    """Returns True if changes to a file with this name are tracked, and False for temporary files."""
+    return _TRANSIENT.fullmatch(name) is None
 
 
 def compare_folder(
@@ -52,15 +52,18 @@ def compare_folder(
     gone_ms: int,
     owner: OwnerName,
 ) -> Iterator[Change]:
-    """Yields the changes in one folder. `changed_ms`: when each file changed; `gone_ms`: when the folder did, for files that
-    are gone. `owner(uid, gid)` names an owner. More than SINGLE_MAX changes are one change of the folder."""
+    """Yields the file changes between two snapshots of a folder. More than SINGLE_MAX are merged into one change.
+
+    `changed_ms` has the change time of each existing file, and `gone_ms` is the time to report for deleted files.
+    `owner(uid, gid)` formats an owner's name.
+    """
     names = sorted(
         name for name in before.keys() | after.keys() if _differ(before.get(name), after.get(name))
     )
     if len(names) > SINGLE_MAX:
-        last = max(changed_ms.get(name, gone_ms) for name in names)
+        latest_ms = max(changed_ms.get(name, gone_ms) for name in names)
         yield Change(
-            last,
+            latest_ms,
             "file",
             host_text(folder),
             f"{len(before)} files",
@@ -68,43 +71,51 @@ def compare_folder(
         )
         return
     for name in names:
-        old, new = before.get(name), after.get(name)
-        kind, subject, prefix = _subject(host_text(folder), host_text(name))
-        both = old is not None and new is not None
-        full = not both or (old and (old.mode, old.uid, old.gid)) != (new and (new.mode, new.uid, new.gid))
+        old = before.get(name)
+        new = after.get(name)
+        kind, subject, prefix = _classify(host_text(folder), host_text(name))
+        with_permissions = (
+            old is None or new is None or (old.mode, old.uid, old.gid) != (new.mode, new.uid, new.gid)
+        )
         yield Change(
             changed_ms.get(name, gone_ms),
             kind,
             subject,
-            None if old is None else _words(prefix, old, owner, full),
-            None if new is None else _words(prefix, new, owner, full),
+            None if old is None else _describe_state(prefix, old, owner, with_permissions),
+            None if new is None else _describe_state(prefix, new, owner, with_permissions),
         )
 
 
 def _differ(old: FileState | None, new: FileState | None) -> bool:
     if old is None or new is None or old.ctime_ns:
         return old != new
+    # The old state is from version 0.3.0 or earlier, which stored no ctime and didn't follow symlinks.
     is_now_followed = stat.S_ISLNK(old.mode) and not stat.S_ISLNK(new.mode)
     return not is_now_followed and old != msgspec.structs.replace(new, ctime_ns=0)
 
 
-def _subject(folder: str, name: str) -> tuple[str, str, str]:
-    """Returns kind and subject of a file, and what its states begin with. Every file of a unit belongs to that
-    unit."""
-    inside = UNIT_FOLDERS.fullmatch(folder)
-    if inside is not None:
-        below = inside[2] or ""
-        if not below and UNIT.fullmatch(name):
+def _classify(folder: str, name: str) -> tuple[str, str, str]:
+    """Returns (change kind, subject, prefix of the state text) for a file.
+
+    A systemd unit's file, drop-ins and enablement links are all reported as changes to that unit.
+    """
+    unit_folder = UNIT_FOLDERS.fullmatch(folder)
+    if unit_folder is not None:
+        subfolder = unit_folder[2] or ""
+        if not subfolder and UNIT.fullmatch(name):
             return "unit", name, ""
-        if below.endswith((".wants", ".requires")) and UNIT.fullmatch(name):
-            return "unit", name, f"{ENABLED} {below.rpartition('.')[0]}"
-        if below.endswith(".d") and UNIT.fullmatch(below[:-2]):
-            return "unit", below[:-2], f"{name}: "
+        if subfolder.endswith((".wants", ".requires")) and UNIT.fullmatch(name):
+            return "unit", name, f"{ENABLED} {subfolder.rpartition('.')[0]}"
+        if subfolder.endswith(".d") and UNIT.fullmatch(subfolder[:-2]):
+            return "unit", subfolder[:-2], f"{name}: "
     return "file", f"{folder.rstrip('/')}/{name}", ""
 
 
-def _words(prefix: str, state: FileState, owner: OwnerName, full: bool) -> str:
+def _describe_state(prefix: str, state: FileState, owner: OwnerName, with_permissions: bool) -> str:
     if prefix.startswith(ENABLED):
         return prefix
-    size = f"{prefix}{state.size:,} byte{'s' * (state.size != 1)}"
-    return f"{size}, {owner(state.uid, state.gid)}, mode {state.mode & 0o7777:o}" if full else size
+    plural = "" if state.size == 1 else "s"
+    size = f"{prefix}{state.size:,} byte{plural}"
+    if not with_permissions:
+        return size
+    return f"{size}, {owner(state.uid, state.gid)}, mode {state.mode & 0o7777:o}"

@@ -1,10 +1,11 @@
-"""Changes of files in whole folder trees. Only folders that the kernel reports are listed again."""
+"""Detects file changes in folder trees. After the first scan, only the folders that inotify reports are rescanned."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
 import grp
+import logging
 import os
 import pwd
 import stat
@@ -18,43 +19,48 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.host.changes.change import Change
-from agent.host.changes.files import FileState, compare_folder, is_listed
+from agent.host.changes.files import FileState, compare_folder, is_tracked
 from agent.process.host_text import host_text, restored_path, stored_path
 from agent.process.host_time import host_time_ms
 from agent.process.system.inotify import ATTRIBUTES, MASK, FileWatcher
 from agent.process.system.mounts import read_mounts
 from agent.process.system.path_calls import announce_path
 
+logger = logging.getLogger(__name__)
+
+
 FOLDERS_MAX = 5_000
 DEPTH_MAX = 20
-"""Levels of folders that are watched below a root. The time for a path grows with the square of its depth."""
+"""Maximum folder depth below a root. The time to resolve a path grows with the square of its depth."""
 ENTRIES_MAX = 10_000
-"""Entries of a folder up to which its files are watched. Each change there has all of them looked at."""
+"""Maximum number of entries in a folder whose files are tracked, because each change causes a stat of every entry."""
 LINKED_DEPTH = 2
-"""Levels of folders that are watched below a link to a folder."""
+"""Maximum folder depth that is watched below a symlink to a folder."""
 UNWATCHED_EVERY_S = 60.0
-"""Interval at which all folders are listed where the kernel can't watch them."""
+"""Interval of full rescans when inotify can't watch every folder."""
 SKIPPED = frozenset((".git", ".hg", ".svn", ".bzr"))
 
 Folders = dict[str, bytes]
-"""States of the files in each folder, encoded: thousands of objects would stay in the memory of an idle agent. Folders
-and files are named as `stored_path` has them."""
+"""MessagePack-encoded file states, by folder. Paths and names are in the form that `stored_path` returns.
+
+The states stay encoded because thousands of objects would increase the memory of an idle agent.
+"""
 
 _decoder = msgspec.msgpack.Decoder(dict[str, FileState])
 _STORED_NS = range(-(2**63), 2**64)
-"""Numbers that MessagePack has. tmpfs, XFS and Btrfs take times beyond them."""
+"""Range of MessagePack integers. Timestamps on tmpfs, XFS and Btrfs can exceed it."""
 LINKS_MAX = 40
-"""Links on one way, as in the kernel."""
-NOT_SETTINGS = (
+"""Maximum number of symlinks to follow in one path, as in the kernel."""
+UNFOLLOWED_FOLDERS = (
     *("/bin", "/sbin", "/lib", "/lib64", "/usr/bin", "/usr/sbin", "/usr/lib", "/usr/lib64", "/usr/libexec"),
     *("/usr/share", "/usr/include", "/usr/src", "/nix", "/gnu", "/snap"),
     *("/proc", "/sys", "/dev", "/run", "/var/log", "/var/cache", "/var/spool"),
 )
-"""Folders whose files change with a package, which is listed, or all the time."""
+"""Symlinks into these folders aren't followed: their files change constantly, or with a package that is reported anyway."""
 
 
 class Listing(NamedTuple):
-    """Files of a folder, with the time in milliseconds at which each changed, and the folders in it."""
+    """The result of scanning one folder: its files, their change times, and its subfolders."""
 
     files: dict[str, FileState]
     changed_ms: dict[str, int]
@@ -62,135 +68,182 @@ class Listing(NamedTuple):
     folder_changed_ms: int
     exists: bool = True
     linked_files: tuple[str, ...] = ()
-    """Files elsewhere whose state stands for a link in this folder."""
+    """Targets of this folder's symlinks. A change to a target is reported as a change to its symlink."""
     is_too_large: bool = False
-    """True if its files were left out."""
+    """True if the folder has more than ENTRIES_MAX entries, so its files were skipped."""
 
-    def known_before(self, since_ms: int) -> dict[str, FileState]:
-        """Returns the files as they may have been at an earlier time. One that changed later counts as new if its folder
-        changed, too."""
-        return {
-            name: state if self.changed_ms[name] < since_ms else replace(state, mtime_ns=0)
-            for name, state in self.files.items()
-            if self.changed_ms[name] < since_ms or self.folder_changed_ms < since_ms
-        }
+    def estimate_files_at(self, since_ms: int) -> dict[str, FileState]:
+        """Estimates the file states at `since_ms`, for a folder without a stored snapshot.
+
+        A file that changed later counts as new if the folder changed too, and otherwise as modified.
+        """
+        states = {}
+        for name, state in self.files.items():
+            if self.changed_ms[name] < since_ms:
+                states[name] = state
+            elif self.folder_changed_ms < since_ms:
+                states[name] = replace(state, mtime_ns=0)
+        return states
 
 
 class FolderTree:
-    """Files below some folders. The caller keeps their states, so that nothing of it stays in memory."""
+    """Watches the files below some root folders. The caller stores the file states, so they don't stay in memory."""
 
     def __init__(self, roots: Iterable[str]) -> None:
-        self._roots = list(dict.fromkeys(os.path.realpath(_visited(root)) for root in roots))
+        self._roots = list(dict.fromkeys(os.path.realpath(_announce(root)) for root in roots))
         self._watcher = FileWatcher(MASK | ATTRIBUTES)
         self._is_watched = True
         self._listed_at = float("-inf")
         self._missing: list[str] = []
         """Roots that don't exist yet."""
-        self._cut: dict[str, str] = {}
-        """Folders of which something is left out, with the reason."""
+        self._skip_reasons: dict[str, str] = {}
+        """The reason why a folder is only partly tracked, by folder."""
 
-    def left_out(self) -> list[str]:
-        """Returns a sentence for each limit that the folders exceed, with one of these folders."""
-        first = {why: folder for folder, why in sorted(self._cut.copy().items(), reverse=True)}
-        return [f"{host_text(folder)}: {why}" for why, folder in first.items()]
+    def limit_warnings(self) -> list[str]:
+        """Returns a warning for each exceeded limit on folder size, depth or count, with one affected folder as an
+        example.
+        """
+        example_folders = {
+            reason: folder for folder, reason in sorted(self._skip_reasons.copy().items(), reverse=True)
+        }
+        return [f"{host_text(folder)}: {reason}" for reason, folder in example_folders.items()]
 
     @property
     def missing_roots(self) -> list[str]:
         return self._missing
 
-    def has_news(self) -> bool:
-        """Returns False if the kernel watches all folders, and has seen no change."""
+    def may_have_changed(self) -> bool:
+        """Returns True if a rescan may be needed: inotify has pending events, or doesn't watch every folder."""
         return not self._is_watched or self._watcher.has_news()
 
     def changed_folders(self) -> set[str] | None:
-        """Returns the folders to list again; None for all."""
-        found = self._watcher.changed_folders()
+        """Returns the folders to rescan, or None if all of them need a rescan."""
+        changed = self._watcher.changed_folders()
         if not self._is_watched and time.monotonic() - self._listed_at >= UNWATCHED_EVERY_S:
             return None
-        return (
-            None
-            if found is None
-            else found | {root for root in self._missing if os.path.isdir(_visited(root))}  # noqa: PTH112
-        )
+        if changed is None:
+            return None
+        new_roots = {root for root in self._missing if os.path.isdir(_announce(root))}  # noqa: PTH112
+        return changed | new_roots
 
     def update(
-        self, known: Folders, changed: set[str] | None, since_ms: int | None, seen_ms: int
+        self, snapshots: Folders, changed: set[str] | None, since_ms: int | None, seen_ms: int
     ) -> Iterator[Change]:
-        """Yields what changed in these folders, or in all, and updates `known`. With `since_ms` nothing is known yet, and
-        only what changed after that time is a change. `seen_ms`: the time of the last look; the older files of a newly
-        linked folder are no change."""
-        all_known = list(map(restored_path, known))
-        waiting = deque(sorted(changed if changed is not None else {*self._roots, *all_known}, reverse=True))
-        known_inside: dict[str, set[str]] = {}
-        for folder in all_known:
-            known_inside.setdefault(folder.rpartition("/")[0], set()).add(folder)
+        """Rescans the `changed` folders (all if None), yields their file changes, and updates `snapshots` in place.
+
+        `since_ms` is set for the very first scan, which reports only files changed after that time. `seen_ms` is the
+        time of the previous scan: older files in a newly symlinked folder aren't reported.
+        """
+        stored_folders = list(map(restored_path, snapshots))
+        queue = deque(
+            sorted(changed if changed is not None else {*self._roots, *stored_folders}, reverse=True)
+        )
+        stored_subfolders = _group_by_parent(stored_folders)
         if changed is None:
-            self._listed_at, self._is_watched = time.monotonic(), True
-        seen, shares = set[str](), self._shares()
-        links = Links(self._roots, shares)
-        while waiting:
-            folder = waiting.pop()
+            self._listed_at = time.monotonic()
+            self._is_watched = True
+
+        seen = set[str]()
+        shares = self._shares()
+        links = LinkResolver(self._roots, shares)
+        while queue:
+            folder = queue.pop()
             key = stored_path(folder)
             if folder in seen:
                 continue
-            if why := self._why_left_out(folder, is_surplus=key not in known and len(known) >= FOLDERS_MAX):
-                known.pop(key, None)
-                self._cut[folder.rpartition("/")[0]] = why
+            is_surplus = key not in snapshots and len(snapshots) >= FOLDERS_MAX
+            reason = self._skip_reason(folder, is_surplus=is_surplus)
+            if reason:
+                snapshots.pop(key, None)
+                self._skip_reasons[folder.rpartition("/")[0]] = reason
                 continue
-            seen.add(folder)
-            self._cut.pop(folder, None)
-            real = links.resolve(folder)
-            depth = None if real == folder else links.depth_behind(folder)
-            if real is None or (depth is not None and links.target(folder) is None):
-                known.pop(key, None)
-                continue
-            announce_path(folder)
-            watched = self._watcher.watch([folder])  # before it is listed, so that nothing is missed
-            listing = _list_folder(folder, real, shares, links, depth)
-            watched = self._watcher.watch(listing.linked_files, folder) and watched
-            if changed is not None:
-                waiting += sorted(known_inside.get(folder, set()).difference(listing.folders))
-            if not listing.exists:
-                yield from _compare(folder, known.pop(key, b""), listing)
-                continue
-            self._is_watched = self._is_watched and watched
-            inner = [each for each in listing.folders if stored_path(each) not in known]
-            # Folders behind links come last, so that they can't crowd out the others.
-            if depth is None:
-                waiting.extend(inner)
-            else:
-                waiting.extendleft(reversed(inner))
-            if listing.is_too_large:
-                self._cut[folder] = (
-                    f"it has over {ENTRIES_MAX:,} entries, so changes to its files aren't tracked"
-                )
-                known.setdefault(key, b"")
-                continue
-            new_ms = seen_ms if since_ms is None and depth is not None and key not in known else since_ms
-            before = known.get(key, b"") if new_ms is None else _encode(listing.known_before(new_ms))
-            known[key] = _encode(listing.files)
-            if before != known[key]:
-                yield from _compare(folder, before, listing)
-        self._cut = {folder: why for folder, why in self._cut.items() if stored_path(folder) in known}
-        self._missing = [root for root in self._roots if stored_path(root) not in known]
 
-    def _why_left_out(self, folder: str, *, is_surplus: bool) -> str:
+            seen.add(folder)
+            self._skip_reasons.pop(folder, None)
+            real_path = links.resolve(folder)
+            link_depth = None if real_path == folder else links.depth_below_link(folder)
+            if real_path is None or (link_depth is not None and links.target(folder) is None):
+                # The folder is behind a symlink that must not be followed.
+                snapshots.pop(key, None)
+                continue
+
+            announce_path(folder)
+            is_watched = self._watcher.watch([folder])  # before it is listed, so that nothing is missed
+            listing = _list_folder(folder, real_path, shares, links, link_depth)
+            is_watched = self._watcher.watch(listing.linked_files, folder) and is_watched
+            if changed is not None:
+                # Visit subfolders that have disappeared, to report their files as removed.
+                queue += sorted(stored_subfolders.get(folder, set()).difference(listing.folders))
+            if not listing.exists:
+                yield from _compare(folder, snapshots.pop(key, b""), listing)
+                continue
+
+            self._is_watched = self._is_watched and is_watched
+            new_subfolders = [each for each in listing.folders if stored_path(each) not in snapshots]
+            # Folders behind links come last, so that they can't crowd out the others.
+            if link_depth is None:
+                queue.extend(new_subfolders)
+            else:
+                queue.extendleft(reversed(new_subfolders))
+
+            is_newly_linked = link_depth is not None and key not in snapshots
+            baseline_ms = seen_ms if since_ms is None and is_newly_linked else since_ms
+            yield from self._update_snapshot(snapshots, folder, listing, baseline_ms)
+
+        self._skip_reasons = {
+            folder: reason
+            for folder, reason in self._skip_reasons.items()
+            if stored_path(folder) in snapshots
+        }
+        self._missing = [root for root in self._roots if stored_path(root) not in snapshots]
+
+    def _update_snapshot(
+        self, snapshots: Folders, folder: str, listing: Listing, baseline_ms: int | None
+    ) -> Iterator[Change]:
+        """Stores a folder's new snapshot, and yields the changes since the old one, or since `baseline_ms` if set."""
+        key = stored_path(folder)
+        if listing.is_too_large:
+            logger.debug("skipping the files of a folder with over %s entries", ENTRIES_MAX)
+            self._skip_reasons[folder] = (
+                f"it has over {ENTRIES_MAX:,} entries, so changes to its files aren't tracked"
+            )
+            snapshots.setdefault(key, b"")
+            return
+
+        if baseline_ms is None:
+            before = snapshots.get(key, b"")
+        else:
+            before = _encode(listing.estimate_files_at(baseline_ms))
+        snapshots[key] = _encode(listing.files)
+        if before != snapshots[key]:
+            yield from _compare(folder, before, listing)
+
+    def _skip_reason(self, folder: str, *, is_surplus: bool) -> str:
         if is_surplus:
             return f"changes in some subfolders aren't tracked, because {FOLDERS_MAX:,} others are watched"
-        if all(
-            folder[len(root) :].count("/") > DEPTH_MAX for root in self._roots if is_inside(folder, (root,))
-        ):
+        depths = (folder[len(root) :].count("/") for root in self._roots if is_inside(folder, (root,)))
+        if all(depth > DEPTH_MAX for depth in depths):
             return f"changes in its subfolders aren't tracked, because they are over {DEPTH_MAX} levels deep"
         return ""
 
     def _shares(self) -> set[str]:
-        """Returns the network and FUSE mounts, except those that hold a root. They are left out, because one that hangs
-        would hold up all other changes."""
+        """Returns the network and FUSE mount points to skip, because a hung mount would block the whole scan.
+
+        A mount that contains a watched root is not skipped.
+        """
         served = {mount.path for mount in read_mounts() if mount.has_server}
         return {path for path in served if not any(is_inside(root, (path,)) for root in self._roots)}
 
 
-def _visited(folder: str) -> str:
+def _group_by_parent(folders: Iterable[str]) -> dict[str, set[str]]:
+    subfolders: dict[str, set[str]] = {}
+    for folder in folders:
+        subfolders.setdefault(folder.rpartition("/")[0], set()).add(folder)
+    return subfolders
+
+
+def _announce(folder: str) -> str:
+    """Returns `folder`, after recording it as the path to report if this thread hangs."""
     announce_path(folder)
     return folder
 
@@ -204,66 +257,87 @@ def _decode(encoded: bytes) -> dict[str, FileState]:
 
 
 def _compare(folder: str, before: bytes, listing: Listing) -> Iterator[Change]:
-    known = _decode(before) if before else {}
+    old_files = _decode(before) if before else {}
     return compare_folder(
-        folder, known, listing.files, listing.changed_ms, listing.folder_changed_ms, owner_name
+        folder, old_files, listing.files, listing.changed_ms, listing.folder_changed_ms, owner_name
     )
 
 
-def _list_folder(folder: str, real: str, shares: Container[str], links: Links, depth: int | None) -> Listing:
-    """Returns the content of a folder, whose path without links is `real`, and which is `depth` levels below a link. It
-    doesn't exist if it can't be read."""
+def _list_folder(
+    folder: str, real_path: str, shares: Container[str], links: LinkResolver, link_depth: int | None
+) -> Listing:
+    """Scans one folder. An unreadable folder is reported as nonexistent.
+
+    `real_path` is the folder with symlinks resolved. `link_depth` is its depth below a symlink, or None if there is
+    none.
+    """
     files: dict[str, FileState] = {}
-    changed: dict[str, int] = {}
-    folders, linked = [], []
+    file_times_ms: dict[str, int] = {}
+    folders = []
+    link_targets = []
     try:
         changed_ms = _folder_changed_ms(os.stat(folder))  # noqa: PTH116
         names = os.listdir(folder)  # noqa: PTH208 - each entry of scandir would keep its status
-        if is_too_large := len(names) > ENTRIES_MAX:
+        is_too_large = len(names) > ENTRIES_MAX
+        if is_too_large:
             with os.scandir(folder) as entries:
                 names = [entry.name for entry in entries if entry.is_dir(follow_symlinks=False)][:FOLDERS_MAX]
     except OSError:
         return Listing({}, {}, [], time.time_ns() // 1_000_000, exists=False)
+
     for name in sorted(names):
         path = os.path.join(folder, name)  # noqa: PTH118
-        if f"{real}/{name}" in shares or name in SKIPPED:
+        if f"{real_path}/{name}" in shares or name in SKIPPED:
             continue
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError):  # The entry may vanish during the scan.
             status = os.lstat(path)
             if stat.S_ISDIR(status.st_mode):
-                folders += [path] if depth != LINKED_DEPTH else []
+                if link_depth != LINKED_DEPTH:
+                    folders.append(path)
                 continue
-            if not is_listed(name):
+            if not is_tracked(name):
                 continue
+
             changed_ns = status.st_ctime_ns
-            if stat.S_ISLNK(status.st_mode) and (target := links.target(path)) is not None:
-                with contextlib.suppress(OSError):
-                    behind = os.stat(target)  # noqa: PTH116
-                    if stat.S_ISREG(behind.st_mode):
-                        status, changed_ns = behind, max(changed_ns, behind.st_ctime_ns)
-                        linked += [target] if os.access(target, os.R_OK) else []
-                    elif stat.S_ISDIR(behind.st_mode) and depth is None:
+            target = links.target(path) if stat.S_ISLNK(status.st_mode) else None
+            if target is not None:
+                with contextlib.suppress(OSError):  # A dangling symlink is tracked by its own status.
+                    target_status = os.stat(target)  # noqa: PTH116
+                    if stat.S_ISREG(target_status.st_mode):
+                        status = target_status
+                        changed_ns = max(changed_ns, target_status.st_ctime_ns)
+                        if os.access(target, os.R_OK):  # inotify needs read permission.
+                            link_targets.append(target)
+                    elif stat.S_ISDIR(target_status.st_mode) and link_depth is None:
                         folders.append(path)
-            mtime_ns, ctime_ns = (
-                at if at in _STORED_NS else at % 2**64 for at in (status.st_mtime_ns, changed_ns)
-            )
-            files[name] = FileState(
-                mtime_ns, status.st_size, status.st_mode, status.st_uid, status.st_gid, ctime_ns
-            )
-            changed[name] = host_time_ms(changed_ns, 10**9) or changed_ms
-    return Listing(files, changed, folders, changed_ms, linked_files=tuple(linked), is_too_large=is_too_large)
+            files[name] = _file_state(status, changed_ns)
+            file_times_ms[name] = host_time_ms(changed_ns, 10**9) or changed_ms
+    return Listing(
+        files, file_times_ms, folders, changed_ms, linked_files=tuple(link_targets), is_too_large=is_too_large
+    )
+
+
+def _file_state(status: os.stat_result, changed_ns: int) -> FileState:
+    """Converts a stat result, and wraps timestamps that MessagePack can't encode."""
+    mtime_ns = status.st_mtime_ns
+    if mtime_ns not in _STORED_NS:
+        mtime_ns %= 2**64
+    if changed_ns not in _STORED_NS:
+        changed_ns %= 2**64
+    return FileState(mtime_ns, status.st_size, status.st_mode, status.st_uid, status.st_gid, changed_ns)
 
 
 def _folder_changed_ms(status: os.stat_result) -> int:
-    """Returns when a file last came into a folder or left it. Programs can set the mtime to anything, but not the ctime."""
+    """Returns when an entry was last added to or removed from a folder. Uses ctime if the settable mtime is implausible."""
     at_ns = status.st_mtime_ns if 0 < status.st_mtime_ns <= status.st_ctime_ns else status.st_ctime_ns
     return host_time_ms(at_ns, 10**9) or time.time_ns() // 1_000_000
 
 
 @functools.lru_cache(maxsize=64)
 def owner_name(uid: int, gid: int) -> str:
-    """Returns `user:group`, with numbers for those without a name."""
-    user, group = str(uid), str(gid)
+    """Returns `user:group`. A user or group without a name is shown by its numeric id."""
+    user = str(uid)
+    group = str(gid)
     with contextlib.suppress(KeyError):
         user = pwd.getpwuid(uid).pw_name
     with contextlib.suppress(KeyError):
@@ -276,43 +350,56 @@ def is_inside(path: str, folders: Collection[str]) -> bool:
     return f"{path}/".startswith(tuple(f"{folder.rstrip('/')}/" for folder in folders))
 
 
-class Links:
-    """Resolves links in a watched folder, such as settings that are kept in a checkout below /srv.
+class LinkResolver:
+    """Resolves symlinks in watched folders, such as links from /etc to a checkout in /srv.
 
-    It never touches `shares`, the mounts that can hang."""
+    Never accesses the mount points in `shares`, because they can hang.
+    """
 
     def __init__(self, roots: Collection[str], shares: Collection[str]) -> None:
         self._roots = roots
         self._shares = shares
 
     def resolve(self, path: str) -> str | None:
-        """Returns a path without links; None if the way leads into a share, or in a circle."""
-        found, left, links = "", path.split("/")[::-1], 0
-        while left and links <= LINKS_MAX:
-            name = left.pop()
-            if name in ("", ".", ".."):
-                found = found.rpartition("/")[0] if name == ".." else found
+        """Returns `path` with symlinks resolved, or None if it leads into a network mount or a symlink loop."""
+        resolved = ""
+        remaining = path.split("/")[::-1]
+        link_count = 0
+        while remaining and link_count <= LINKS_MAX:
+            name = remaining.pop()
+            if name in ("", "."):
                 continue
-            if (step := f"{found}/{name}") in self._shares:
+            if name == "..":
+                resolved = resolved.rpartition("/")[0]
+                continue
+            step = f"{resolved}/{name}"
+            if step in self._shares:
                 return None
             try:
                 target = os.readlink(step)  # noqa: PTH115 - for each link in /etc
-            except OSError:
-                found = step
+            except OSError:  # not a symlink
+                resolved = step
                 continue
-            found, links = "" if target.startswith("/") else found, links + 1
-            left += target.split("/")[::-1]
-        return None if left else found or "/"
+            link_count += 1
+            if target.startswith("/"):
+                resolved = ""
+            remaining += target.split("/")[::-1]
+        return None if remaining else resolved or "/"
 
     def target(self, link: str) -> str | None:
-        """Returns what a link leads to, if changes there count as the link's. Files in a root have their own name."""
-        found = self.resolve(link)
-        if found is None or is_inside(found, (*self._roots, *NOT_SETTINGS)):
-            return None
-        return None if any(is_inside(root, (found,)) for root in self._roots) else found
+        """Returns a symlink's target if changes to the target should be reported under the link's name, or else None.
 
-    def depth_behind(self, folder: str) -> int | None:
-        """Returns how far a folder is below a link: 0 for the link itself, None if no link leads to it."""
+        Targets inside a watched root are excluded, because they are reported under their own name.
+        """
+        resolved = self.resolve(link)
+        if resolved is None or is_inside(resolved, (*self._roots, *UNFOLLOWED_FOLDERS)):
+            return None
+        return None if any(is_inside(root, (resolved,)) for root in self._roots) else resolved
+
+    def depth_below_link(self, folder: str) -> int | None:
+        """Returns a folder's depth below a symlink: 0 for the symlink itself, None if the path has no symlink."""
         path = PurePosixPath(folder)
-        direct = (at for at, each in enumerate((path, *path.parents)) if self.resolve(str(each)) == str(each))
-        return None if (first := next(direct, 0)) == 0 else first - 1
+        for levels_up, ancestor in enumerate((path, *path.parents)):
+            if self.resolve(str(ancestor)) == str(ancestor):
+                return levels_up - 1 if levels_up else None
+        return None

@@ -1,4 +1,4 @@
-"""Describes a change that came shortly before a problem. It may be the cause, or not. Pure."""
+"""Picks and describes the recent change that most likely caused a problem. The result is only a hint. Pure."""
 
 from __future__ import annotations
 
@@ -11,23 +11,28 @@ from discovery.wording import span_text
 
 NAMED_MAX = 3
 NAME_CHARS_MIN = 3
-BELONGS_MS = 900_000
-"""Time in which a change counts that has the name of the failed service, or is the file in its error."""
-JUST_BEFORE_MS, OTHER_FILE_MS = 60_000, 10_000
-"""Times in which a change counts that has nothing in common with the problem: one of the host, and a file, for a service."""
+RELATED_WINDOW_MS = 900_000
+"""Maximum time before a problem for a related change: one that names the failed service, or a file in its error."""
+UNRELATED_WINDOW_MS = 60_000
+"""Maximum time before a problem for an unrelated change to count as a possible cause."""
+UNRELATED_FILE_WINDOW_MS = 10_000
+"""Replaces UNRELATED_WINDOW_MS if a service failed and the change is to an unrelated file."""
 LATE_MS = 5_000
-"""Time by which a problem may seem earlier than a related change that is dated when it has finished."""
+"""Tolerance for changes that are timestamped on completion, and so may appear to follow the problem that they caused."""
 ROUNDED_MS = 500
-"""Time by which a problem may seem earlier than any related change, because failures are dated to the nearest second."""
+"""Tolerance for comparing change and failure times, because failure times are rounded to the second."""
 IMAGE_LATE_MS = 30_000
 """A new image is dated when the agent notices it, which can be this long after its container first crashed."""
-FOR_PEOPLE = re.compile(r"^/etc/(profile|bash|zsh|vim|nano|inputrc|motd|update-motd|issue|skel/|logrotate)")
-"""Files that no service reads."""
-OF_OTHER_TOOLS = re.compile(
+NON_SERVICE_FILES = re.compile(
+    r"^/etc/(profile|bash|zsh|vim|nano|inputrc|motd|update-motd|issue|skel/|logrotate)"
+)
+"""Matches configuration files that can't break a service, such as shell and editor settings."""
+HOUSEKEEPING_FILES = re.compile(
     r"/etc/(apt|dpkg|dnf|yum|logrotate|logcheck|cron|bash_completion|needrestart)[./]"
 )
 """Configuration of package managers and housekeeping tools."""
-NEEDS_NO_CHANGE = re.compile(r"no space left|already in use|out of memory", re.IGNORECASE)
+RESOURCE_ERROR = re.compile(r"no space left|already in use|out of memory", re.IGNORECASE)
+"""Matches errors that occur without any change to the host."""
 STORAGE_ERROR = re.compile(
     r"input/output|i/o error|no such (file|device)|read-only|\b(mount|disk)",
     re.IGNORECASE,
@@ -35,7 +40,7 @@ STORAGE_ERROR = re.compile(
 EXACTLY_DATED = ("file", "copy", "unit", "spec", "command")
 """Kinds of change that are dated when they take effect. A package is dated after its scripts have restarted services."""
 HARMLESS_OPS = ("tag", "cordon", "uncordon", "resume", "maintenance_exit", "confirm")
-"""Commands that change only what the mesh knows about a host, and stop nothing on the host."""
+"""Operations that only change a node's metadata in the mesh, and stop nothing on the host."""
 BOOKKEEPING = re.compile(
     r"([-~]|\.(new|old|bak|tmp|swp|lock|cache|(dpkg|ucf)-\w+|rpm(new|save)))$"
     r"|^/etc/(sub[ug]id|mailcap|\.updated|needrestart/conf\.d/quarterdeck\.conf)$"
@@ -43,24 +48,24 @@ BOOKKEEPING = re.compile(
 
 
 def hint_text(row: RelatedChange, before_ms: int) -> str:
-    """Returns `libssl3 3.0.15 → 3.0.17, 4 min before; also on web-2 and web-3, which are well`."""
-    what = f"command `{row.text}`" if row.kind == "command" else row.text
-    text = f"{what}, {span_text(before_ms)} before"
+    """Describes a change, as in `libssl3 3.0.15 → 3.0.17, 4 min before; also on web-2 and web-3, which are healthy`."""
+    description = f"command `{row.text}`" if row.kind == "command" else row.text
+    text = f"{description}, {span_text(before_ms)} before"
     if row.by:
         text += f", by {row.by}"
-    well = row.well_on
-    ill = row.ill_on
-    if well:
-        text += f"; also on {_list(well)}, which {'is' if len(well) == 1 else 'are'} healthy"
-    if ill:
-        text += f"; also on {_list(ill)}, which {'has' if len(ill) == 1 else 'have'} problems too"
+    healthy = row.well_on
+    unhealthy = row.ill_on
+    if healthy:
+        text += f"; also on {_join_names(healthy)}, which {'is' if len(healthy) == 1 else 'are'} healthy"
+    if unhealthy:
+        text += f"; also on {_join_names(unhealthy)}, which {'has' if len(unhealthy) == 1 else 'have'} problems too"
     return text
 
 
-def _belongs(row: RelatedChange, service: str, error: str) -> bool:
-    """Returns True if a change has the name of a service, as smb.conf has that of smbd, or is the file in its error."""
+def _is_related(row: RelatedChange, service: str, error: str) -> bool:
+    """Returns True if a change resembles the service's name (smb.conf for smbd), or is to a file that `error` mentions."""
     # Packages name these files after their service. A job such as logrotate does read its own.
-    other_tool = OF_OTHER_TOOLS.match(str(row.subject))
+    other_tool = HOUSEKEEPING_FILES.match(str(row.subject))
     if other_tool and not service.startswith(other_tool[1]):
         return str(row.subject) in error
     if service in row.affects:
@@ -95,18 +100,18 @@ def _has_word(text: str, word: str) -> bool:
     return re.search(rf"(?<![\w-]){re.escape(word)}(?![\w-])", text) is not None
 
 
-def _counts_for_ms(row: RelatedChange, service: str, error: str) -> int:
-    """Returns how long before a problem a change may be its cause, although they have nothing in common; -1: never."""
-    is_of_another = row.kind == "unit" or (bool(service) and row.kind in ("image", "agent"))
-    if is_of_another or FOR_PEOPLE.match(str(row.subject)) or NEEDS_NO_CHANGE.search(error):
+def _unrelated_window_ms(row: RelatedChange, service: str, error: str) -> int:
+    """Returns how long before a problem an unrelated change counts as a possible cause, or -1 if it never does."""
+    is_other_service = row.kind == "unit" or (bool(service) and row.kind in ("image", "agent"))
+    if is_other_service or NON_SERVICE_FILES.match(str(row.subject)) or RESOURCE_ERROR.search(error):
         return -1
     if row.kind == "command" and str(row.subject).startswith("start "):
         return -1  # Stopping or restarting one service often breaks another, but starting one rarely does.
     if row.kind == "disk":
         # USB sticks come and go, so an unrelated disk counts only if its loss fits the error.
         is_lost = row.to is None and not str(row.subject).startswith("/media/")
-        return JUST_BEFORE_MS if is_lost and STORAGE_ERROR.search(error) else -1
-    return OTHER_FILE_MS if service and row.kind == "file" else JUST_BEFORE_MS
+        return UNRELATED_WINDOW_MS if is_lost and STORAGE_ERROR.search(error) else -1
+    return UNRELATED_FILE_WINDOW_MS if service and row.kind == "file" else UNRELATED_WINDOW_MS
 
 
 def likely_cause(
@@ -117,31 +122,32 @@ def likely_cause(
     *,
     is_hardware: bool = False,
 ) -> str | None:
-    """Describes the likeliest cause of a problem that began at `at_ms`, or None.
+    """Describes the likeliest cause of a problem that began at `at_ms`. Returns None if no change qualifies.
 
-    A change that belongs to the service comes first; then the last one. A command counts only if nothing else changed: a
-    restart shows what an earlier change has broken.
+    Prefers changes related to the service, and then the latest change. A command is chosen only if nothing else
+    changed, because a restart usually just exposes what an earlier change broke.
     """
     if error == PAUSED_REASON:  # somebody did that on purpose
         return None
-    found = []
+    candidates = []
     for row in rows:
         if not row.text or is_bookkeeping(row) or _is_harmless(row):
             continue
-        belongs = _belongs(row, service, error)
+        is_related = _is_related(row, service, error)
         before_ms = at_ms - row.at_ms
-        if belongs:
+        if is_related:
             late_ms = _dating_error_ms(row.kind)
-            early_ms = BELONGS_MS
+            early_ms = RELATED_WINDOW_MS
         else:
             late_ms = 0
-            early_ms = JUST_BEFORE_MS if is_hardware else _counts_for_ms(row, service, error)
+            early_ms = UNRELATED_WINDOW_MS if is_hardware else _unrelated_window_ms(row, service, error)
         if early_ms >= 0 and -late_ms <= before_ms <= early_ms:
-            found.append(((row.kind != "command", belongs, row.at_ms), row))
-    if not found:
+            rank = (row.kind != "command", is_related, row.at_ms)
+            candidates.append((rank, row))
+    if not candidates:
         return None
-    last = max(found, key=lambda each: each[0])[1]
-    return hint_text(last, max(0, at_ms - last.at_ms))
+    _, best = max(candidates, key=lambda candidate: candidate[0])
+    return hint_text(best, max(0, at_ms - best.at_ms))
 
 
 def _is_harmless(row: RelatedChange) -> bool:
@@ -162,14 +168,12 @@ def may_precede(kind: object, at_ms: float, problem_ms: int) -> bool:
 
 
 def is_bookkeeping(row: RelatedChange) -> bool:
-    """Returns True for a file that programs write beside a real change: a backup, a lock, a cache."""
+    """Returns True if the changed file is a by-product of another change, such as a backup, lock or cache."""
     return row.kind == "file" and BOOKKEEPING.search(str(row.subject)) is not None
 
 
-def _list(names: Sequence[str]) -> str:
-    shown = (
-        list(names)
-        if len(names) <= NAMED_MAX
-        else [*names[: NAMED_MAX - 1], f"{len(names) - NAMED_MAX + 1} more"]
-    )
+def _join_names(names: Sequence[str]) -> str:
+    shown = list(names)
+    if len(names) > NAMED_MAX:
+        shown = [*names[: NAMED_MAX - 1], f"{len(names) - NAMED_MAX + 1} more"]
     return " and ".join(filter(None, (", ".join(shown[:-1]), shown[-1])))

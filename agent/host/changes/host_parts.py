@@ -1,8 +1,9 @@
-"""Addresses, disks and the boot of this host, and a cheap sign that one of them may have changed."""
+"""Reads this host's IP addresses, disks and boot identity, and cheaply detects when they may have changed."""
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import re
 import select
@@ -14,6 +15,10 @@ from agent.process.system.addresses import CONTAINER_BRIDGES, TEMPORARY, flagged
 from agent.process.system.interfaces import AddressWatch, interface_addresses
 from agent.process.system.mounts import MOUNTS, NETWORK_KINDS, read_mounts
 from agent.process.system.os_info import uptime_ms
+from discovery.error_log import log_and_ignore
+
+logger = logging.getLogger(__name__)
+
 
 CONTAINER_INTERFACES = re.compile(
     rf"{CONTAINER_BRIDGES.pattern}|(?:veth|cali|flannel|cilium|lxc|vnet|tap|tunl|kube-|nodelocaldns|ve-|vb-).*"
@@ -26,29 +31,29 @@ BLOCK = "/sys/block"
 
 
 def addresses() -> dict[str, str]:
-    """Returns the interface of each address of this host, without those of containers and those that change daily."""
-    passing = flagged_addresses(TEMPORARY)
-    found = {}
+    """Returns the interface name by IP address. Skips loopback, link-local, temporary and container addresses."""
+    temporary = flagged_addresses(TEMPORARY)
+    interfaces = {}
     for name, address in interface_addresses():
-        is_lasting = not (address.is_loopback or address.is_link_local or address in passing)
-        if is_lasting and CONTAINER_INTERFACES.fullmatch(name) is None:
-            found[str(address)] = name
-    return found
+        is_stable = not (address.is_loopback or address.is_link_local or address in temporary)
+        if is_stable and CONTAINER_INTERFACES.fullmatch(name) is None:
+            interfaces[str(address)] = name
+    return interfaces
 
 
 def disks(table: Path = MOUNTS) -> dict[str, str]:
-    """Returns the size of each disk, and the source of each mounted disk by its folder."""
-    found = {}
+    """Returns one dict that maps each disk's device path to its size, and each mount point to its device."""
+    descriptions = {}
     for name in _block_devices():
-        with contextlib.suppress(OSError, ValueError):
+        with log_and_ignore(logger, "reading the size of a disk", OSError, ValueError):
             sectors = int(Path(BLOCK, name, "size").read_text())
             if sectors:
-                found[f"/dev/{host_text(name)}"] = f"{sectors * 512 / 1e9:.0f} GB"
-    for place, kind, device, *_ in read_mounts(table):
+                descriptions[f"/dev/{host_text(name)}"] = f"{sectors * 512 / 1e9:.0f} GB"
+    for mount_point, kind, device, *_ in read_mounts(table):
         is_disk = device.startswith("/dev/") and not device.startswith("/dev/loop")
-        if (is_disk or kind in NETWORK_KINDS) and CONTAINER_MOUNTS.fullmatch(place) is None:
-            found[host_text(place)] = host_text(device)
-    return found
+        if (is_disk or kind in NETWORK_KINDS) and CONTAINER_MOUNTS.fullmatch(mount_point) is None:
+            descriptions[host_text(mount_point)] = host_text(device)
+    return descriptions
 
 
 def _block_devices() -> list[str]:
@@ -58,32 +63,33 @@ def _block_devices() -> list[str]:
 
 
 def boot() -> tuple[str, int]:
-    """Returns what is the same until the next boot, and the milliseconds since this one."""
-    first = stat_of(1)
-    return f"{boot_id()} {first.start if first else ''}", uptime_ms()
+    """Returns (an id that changes with each boot of the host or container, uptime in milliseconds)."""
+    init = stat_of(1)
+    return f"{boot_id()} {init.start if init else ''}", uptime_ms()
 
 
-class HostSigns:
-    """Signs of the kernel that addresses or disks changed. It only answers when asked, so it never wakes the process."""
+class InventoryWatch:
+    """Detects changes to addresses, mounts and block devices. It is polled, and so never wakes an idle process."""
 
     def __init__(self) -> None:
-        self._mounts = -1
+        self._mounts_fd = -1
         self._poll = select.poll()
         self._addresses = AddressWatch()
         self._devices = _block_devices()
-        with contextlib.suppress(OSError):
-            self._mounts = os.open(MOUNTS, os.O_RDONLY | os.O_CLOEXEC)
-            self._poll.register(self._mounts, select.POLLPRI | select.POLLERR)
+        with log_and_ignore(logger, "watching the mount table", OSError):
+            self._mounts_fd = os.open(MOUNTS, os.O_RDONLY | os.O_CLOEXEC)
+            self._poll.register(self._mounts_fd, select.POLLPRI | select.POLLERR)
 
     def changed(self) -> bool:
-        """Returns True if something may have changed since the last call."""
-        devices, before = _block_devices(), self._devices
+        """Returns True if an address, mount or block device may have changed since the previous call."""
+        devices = _block_devices()
+        before = self._devices
         self._devices = devices
-        mounted = self._mounts >= 0 and bool(self._poll.poll(0))
-        return self._addresses.has_changed() or mounted or devices != before
+        mounts_changed = self._mounts_fd >= 0 and bool(self._poll.poll(0))
+        return self._addresses.has_changed() or mounts_changed or devices != before
 
     def close(self) -> None:
-        if self._mounts >= 0:
-            os.close(self._mounts)
-            self._mounts = -1
+        if self._mounts_fd >= 0:
+            os.close(self._mounts_fd)
+            self._mounts_fd = -1
         self._addresses.close()

@@ -1,4 +1,4 @@
-"""Changes of packages from two lists of what is installed, for apk and rpm: neither has a log on every host. Pure."""
+"""Detects package changes by comparing lists of installed packages, for apk and rpm, which may have no log. Pure."""
 
 from __future__ import annotations
 
@@ -11,62 +11,85 @@ RPM_FORMAT = r"%{NAME}\t%{VERSION}-%{RELEASE}\t%{INSTALLTIME}\t%{ARCH}\n"
 """Format for `rpm -qa --queryformat`."""
 
 Packages = dict[str, tuple[str, int]]
-"""Version of each package, with the Unix time in seconds at which it was installed; 0 if that is unknown. A key is the
-package's name; those of rpm go on with architecture and version, behind tabs."""
+"""Maps each package to (version, Unix installation time in seconds or 0 if unknown).
+
+For apk the key is the package's name. For rpm it is name, architecture and version, separated by tabs.
+"""
 
 
 def apk_packages(lines: Iterable[str]) -> Packages:
     """Returns the packages in /lib/apk/db/installed."""
-    found: Packages = {}
+    packages: Packages = {}
     name = ""
     for line in lines:
         if line.startswith("P:"):
             name = line[2:].strip()
         elif line.startswith("V:") and name:
-            found[name] = (line[2:].strip(), 0)
+            packages[name] = (line[2:].strip(), 0)
             name = ""
-    return found
+    return packages
 
 
 def rpm_packages(lines: Iterable[str]) -> Packages:
-    """Returns the packages in an answer of rpm in RPM_FORMAT."""
-    found: Packages = {}
+    """Parses the output of `rpm -qa` in RPM_FORMAT."""
+    packages: Packages = {}
     for line in lines:
-        name, version, at, architecture, *_ = (*line.strip().split("\t"), "", "", "")
-        if name and version and name != "gpg-pubkey" and at.isdecimal():
-            found[f"{name}\t{architecture}\t{version}"] = version, (host_time_ms(at, 1) or 0) // 1000
-    return found
+        name, version, installed_at, architecture, *_ = (*line.strip().split("\t"), "", "", "")
+        if name and version and name != "gpg-pubkey" and installed_at.isdecimal():
+            packages[f"{name}\t{architecture}\t{version}"] = (
+                version,
+                (host_time_ms(installed_at, 1) or 0) // 1000,
+            )
+    return packages
 
 
 def compare_packages(before: Packages, after: Packages, now_ms: int) -> Iterator[Change]:
-    """Yields what was installed, upgraded and removed between two lists. A change of all architectures of a package is
-    listed once; any other names its architecture: `glibc.i686`."""
-    olds, news = _by_name(before), _by_name(after)
-    for name in sorted(olds.keys() | news.keys()):
-        old, new = olds.get(name, {}), news.get(name, {})
-        steps = {
-            each: _steps(old.get(each, {}), new.get(each, {})) for each in sorted(old.keys() | new.keys())
-        }
-        are_alike = len({tuple(step[:2] for step in some) for some in steps.values()}) == 1
-        for architecture in list(steps)[: 1 if are_alike else None]:
+    """Yields the installations, upgrades and removals between two package lists.
+
+    A change that is the same for all architectures is listed once. Otherwise the name has a suffix, as in `glibc.i686`.
+    """
+    old_by_name = _by_name(before)
+    new_by_name = _by_name(after)
+    for name in sorted(old_by_name.keys() | new_by_name.keys()):
+        old = old_by_name.get(name, {})
+        new = new_by_name.get(name, {})
+        changes_by_architecture = {}
+        distinct_changes = set()
+        for architecture in sorted(old.keys() | new.keys()):
+            changes = _version_changes(old.get(architecture, {}), new.get(architecture, {}))
+            changes_by_architecture[architecture] = changes
+            distinct_changes.add(tuple((old_version, new_version) for old_version, new_version, _ in changes))
+
+        are_alike = len(distinct_changes) == 1
+        for architecture, changes in changes_by_architecture.items():
             subject = name if are_alike else f"{name}.{architecture}"
-            for gone, came, at_s in steps[architecture]:
-                yield Change(min(at_s * 1000 or now_ms, now_ms), "package", subject, gone, came)
+            for old_version, new_version, at_s in changes:
+                yield Change(min(at_s * 1000 or now_ms, now_ms), "package", subject, old_version, new_version)
+            if are_alike:
+                break
 
 
 def _by_name(packages: Packages) -> dict[str, dict[str, dict[str, int]]]:
     """Returns the time of each installation by name, architecture and version."""
-    found: dict[str, dict[str, dict[str, int]]] = {}
+    times: dict[str, dict[str, dict[str, int]]] = {}
     for key, (version, at_s) in packages.items():
         name, architecture, *_ = (*key.split("\t"), "")
-        found.setdefault(name, {}).setdefault(architecture, {})[version] = at_s
-    return found
+        times.setdefault(name, {}).setdefault(architecture, {})[version] = at_s
+    return times
 
 
-def _steps(old: Mapping[str, int], new: Mapping[str, int]) -> list[tuple[str | None, str | None, int]]:
-    """Returns version before, version after and time of each change. Versions that are installed side by side, as those
-    of kernels, come and go one by one."""
-    gone, came = sorted(old.keys() - new.keys()), sorted(new.keys() - old.keys())
-    if gone and came and len(old) == len(new) == 1:
-        return [(gone[0], came[0], new[came[0]])]
-    return [*((None, version, new[version]) for version in came), *((version, None, 0) for version in gone)]
+def _version_changes(
+    old: Mapping[str, int], new: Mapping[str, int]
+) -> list[tuple[str | None, str | None, int]]:
+    """Returns (old version, new version, time) for each change to one package's installed versions.
+
+    Versions that are installed side by side, such as kernels, are reported as separate installations and removals.
+    """
+    removed = sorted(old.keys() - new.keys())
+    added = sorted(new.keys() - old.keys())
+    if removed and added and len(old) == len(new) == 1:
+        return [(removed[0], added[0], new[added[0]])]
+    return [
+        *((None, version, new[version]) for version in added),
+        *((version, None, 0) for version in removed),
+    ]

@@ -1,6 +1,6 @@
-"""Changes of packages as the logs of dpkg and pacman tell them. Pure.
+"""Parses package changes from the logs of dpkg and pacman. Pure.
 
-Both write local time. dpkg gives no time zone at all, so the caller's is used.
+Both log in local time. dpkg omits the time zone, so the caller's is used.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from agent.host.changes.change import Change
 
 _DPKG = re.compile(
     r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) (install|upgrade|remove|configure|status [a-z-]+)"
-    r" ([^ :]+)(:[^ ]+)? ([^ ]+)(?: ([^ ]+))?\s*"
+    r" (?P<name>[^ :]+)(:[^ ]+)? ([^ ]+)(?: (?P<new_version>[^ ]+))?\s*"
 )
 _DPKG_STARTUP = re.compile(r"[\d-]+ [\d:]+ startup .*")
 _SAME_RUN_MS = 600_000
-"""Time within which the same change of a package is that of another architecture."""
+"""Identical changes to several architectures of a package within this time are merged."""
 _PACMAN = re.compile(
     r"\[([^\]]+)\] \[ALPM\] (installed|upgraded|downgraded|reinstalled|removed) ([^ ]+) \((.+)\)\s*"
 )
@@ -31,7 +31,7 @@ Parser = Callable[[Iterable[str], tzinfo | None], Iterator[Change]]
 
 @dataclass
 class _Step:
-    """One action of dpkg on a package, with the last status that the package had in it."""
+    """One dpkg action on a package, such as `upgrade`, with the last status that dpkg logged during the action."""
 
     at_ms: int
     action: str
@@ -42,19 +42,20 @@ class _Step:
     status: str = ""
     version: str = ""
     ends_run: bool = True
+    """True if this was the last action of a dpkg run."""
 
     def change(self) -> Change | None:
-        """Returns what the step has changed; None if dpkg took it back, or has only configured the package."""
-        # dpkg names the version before also for a package that had only left its settings
+        """Returns the resulting change, or None if dpkg rolled the action back or only configured the package."""
+        # dpkg also logs an old version for a removed package whose configuration files remained.
         before = None if self.action == "install" or self.old == _NONE else self.old
         if self.status.startswith("half-") and (self.ends_run or self.action == "configure"):
             return Change(self.at_ms, "package", self.name, before, f"{self.version} ({self.status})")
         if self.action == "configure":
             return None
         if self.action == "remove":
-            return (
-                None if self.status == "installed" else Change(self.at_ms, "package", self.name, before, None)
-            )
+            if self.status == "installed":  # The removal was rolled back.
+                return None
+            return Change(self.at_ms, "package", self.name, before, None)
         is_settled = bool(self.status) and not self.status.startswith("half-")
         if is_settled and (self.version != self.new or self.status in ("not-installed", "config-files")):
             return None
@@ -62,53 +63,72 @@ class _Step:
 
 
 def dpkg_changes(lines: Iterable[str], zone: tzinfo | None = None) -> Iterator[Change]:
-    """Yields the changes in lines of dpkg.log. Without `zone` their times are local ones.
+    """Yields the package changes in lines of dpkg.log. `zone` defaults to the local time zone.
 
-    A step that failed and was taken back is none. A package that was left broken has that behind its version:
-    `2.0 (half-configured)`. A package of several architectures is listed once."""
-    found: list[Change] = []
-    last_of: dict[str, tuple[int, _Step]] = {}
+    Rolled-back actions are skipped. A package that was left broken has its status after the version, as in `2.0
+    (half-configured)`. A package with several architectures is listed once.
+    """
+    changes: list[Change] = []
+    latest: dict[str, tuple[int, _Step]] = {}  # (index in `changes`, step), by package name
     for step in _dpkg_steps(lines, zone):
-        if (change := step.change()) is None:
+        change = step.change()
+        if change is None:
             continue
-        if step.name in last_of and step.at_ms - last_of[step.name][1].at_ms <= _SAME_RUN_MS:
-            at, last = last_of[step.name]
-            if step.action == "configure" and found[at].after in (step.old, change.after):
-                found[at] = replace(found[at], after=change.after)
+
+        index, previous_step = latest.get(step.name, (0, None))
+        if previous_step is not None and step.at_ms - previous_step.at_ms <= _SAME_RUN_MS:
+            previous = changes[index]
+            if step.action == "configure" and previous.after in (step.old, change.after):
+                # A failed configuration amends the installation that it belongs to.
+                changes[index] = replace(previous, after=change.after)
                 continue
-            if last.architecture != step.architecture and replace(found[at], at_ms=step.at_ms) == change:
+            is_other_architecture = previous_step.architecture != step.architecture
+            if is_other_architecture and replace(previous, at_ms=step.at_ms) == change:
                 continue
-        last_of[step.name] = len(found), step
-        found.append(change)
-    yield from found
+        latest[step.name] = len(changes), step
+        changes.append(change)
+    yield from changes
 
 
 def _dpkg_steps(lines: Iterable[str], zone: tzinfo | None) -> Iterator[_Step]:
+    """Groups the lines of dpkg.log into steps: an action line, and the status lines that follow it."""
     step = None
     for line in lines:
-        if (found := _DPKG.fullmatch(line)) is None:
+        match = _DPKG.fullmatch(line)
+        if match is None:
             if step is not None and _DPKG_STARTUP.fullmatch(line):
                 yield step
                 step = None
-        elif found[2].startswith("status "):
-            if step is not None and (step.name, step.architecture) == (found[3], found[4]):
-                step.status, step.version = found[2].removeprefix("status "), found[5]
-        elif found[6] and (at_ms := _time_ms(found[1], zone)) is not None:
-            if step is not None:
-                step.ends_run = False
-                yield step
-            step = _Step(at_ms, found[2], found[3], found[4], found[5], found[6])
+            continue
+
+        timestamp, action, name, architecture, version, new_version = match.groups()
+        if action.startswith("status "):
+            if step is not None and (step.name, step.architecture) == (name, architecture):
+                step.status = action.removeprefix("status ")
+                step.version = version
+            continue
+
+        at_ms = _time_ms(timestamp, zone) if new_version else None
+        if at_ms is None:
+            continue
+        if step is not None:
+            step.ends_run = False
+            yield step
+        step = _Step(at_ms, action, name, architecture, version, new_version)
     if step is not None:
         yield step
 
 
 def without_last_package(lines: Iterable[str], held: list[str]) -> Iterator[str]:
-    """Yields lines of dpkg.log, and leaves in `held` those from the first step of the last package on. While dpkg runs,
-    their outcome is open."""
+    """Yields lines of dpkg.log, but moves the lines about the last package to `held`.
+
+    While dpkg is running, the outcome for that package isn't known yet.
+    """
     name = None
     for line in lines:
-        if (found := _DPKG.fullmatch(line)) is not None and found[6] and found[3] != name:
-            name = found[3]
+        match = _DPKG.fullmatch(line)
+        if match is not None and match["new_version"] and match["name"] != name:
+            name = match["name"]
             yield from held
             held.clear()
         held.append(line)
@@ -117,9 +137,14 @@ def without_last_package(lines: Iterable[str], held: list[str]) -> Iterator[str]
 def pacman_changes(lines: Iterable[str], zone: tzinfo | None = None) -> Iterator[Change]:
     """Yields the changes in lines of pacman.log. Versions before 5.2 wrote no time zone."""
     for line in lines:
-        if (found := _PACMAN.fullmatch(line)) is None or (at_ms := _time_ms(found[1], zone)) is None:
+        match = _PACMAN.fullmatch(line)
+        if match is None:
             continue
-        action, name, versions = found.groups()[1:]
+        timestamp, action, name, versions = match.groups()
+        at_ms = _time_ms(timestamp, zone)
+        if at_ms is None:
+            continue
+
         old, arrow, new = versions.partition(" -> ")
         if arrow:
             yield Change(at_ms, "package", name, old, new)

@@ -7,40 +7,43 @@ from collections.abc import Iterable, Mapping
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 
-AILING_STATES = frozenset(("backing_off", "crash_looping"))
-AILING_HEALTH = frozenset(("degraded", "unhealthy"))
+PROBLEM_STATES = frozenset(("backing_off", "crash_looping"))
+PROBLEM_HEALTH = frozenset(("degraded", "unhealthy"))
 SERVICE_SOURCES = frozenset(("unit", "container"))
 RECENT_MS = 120_000
-"""Age up to which a failure is a current problem, although its daemon runs again."""
+"""A failure this recent counts as a current problem, even if the daemon is running again."""
 PAUSE_MS = 1_800_000
-"""Longest time between two failures of the same problem: a crashing daemon is started again later each time."""
+"""Maximum gap between failures that count as one problem. It is long because restarts of a daemon back off."""
 
 
 def problem_began_ms(
     daemons: Iterable[Mapping[str, object]], failures: Iterable[Mapping[str, object]], now_ms: int
 ) -> int | None:
-    """Returns when the latest problem began, or None if the node is healthy. `daemons` and `failures` are its rows in
-    `qd daemons` and `qd failures`."""
-    times: dict[str, list[int]] = {}
-    began: list[int] = []
+    """Returns when a node's latest problem began, or None if the node is healthy.
+
+    `daemons` and `failures` are the node's rows of `qd daemons` and `qd failures`.
+    """
+    crashes_by_daemon: dict[str, list[int]] = {}
+    starts_ms: list[int] = []
     for failure in FAILURES.typed_rows(failures):
         if failure.source in SERVICE_SOURCES:
-            began.append(failure.at_ms)
+            starts_ms.append(failure.at_ms)
         elif failure.source == "daemon" or failure.action == "start_daemon":
-            times.setdefault(str(failure.target), []).append(failure.at_ms)
-    ailing = {
+            crashes_by_daemon.setdefault(str(failure.target), []).append(failure.at_ms)
+
+    unhealthy_since = {
         row.name: now_ms - (row.age_ms or 0)
         for row in DAEMONS.typed_rows(daemons)
-        if row.state in AILING_STATES or row.health in AILING_HEALTH
+        if row.state in PROBLEM_STATES or row.health in PROBLEM_HEALTH
     }
-    for name, failed in times.items():
-        if name in ailing or max(failed) >= now_ms - RECENT_MS:
-            began.append(min(first_of_series(failed), ailing.pop(name, now_ms)))
-    return max((*began, *ailing.values()), default=None)
+    for name, crashes_ms in crashes_by_daemon.items():
+        if name in unhealthy_since or max(crashes_ms) >= now_ms - RECENT_MS:
+            starts_ms.append(min(first_of_series(crashes_ms), unhealthy_since.pop(name, now_ms)))
+    return max((*starts_ms, *unhealthy_since.values()), default=None)
 
 
 def service_failed_ms(name: str, failures: Iterable[Mapping[str, object]], noticed_ms: int) -> int:
-    """Returns when a service began to fail, from its host's rows in `qd failures`; `noticed_ms` if they don't say."""
+    """Returns when a service began to fail according to the rows of `qd failures`, or `noticed_ms` if none matches."""
     crashes = []
     for failure in FAILURES.typed_rows(failures):
         if failure.target != name:
@@ -53,10 +56,10 @@ def service_failed_ms(name: str, failures: Iterable[Mapping[str, object]], notic
 
 
 def first_of_series(times_ms: Iterable[int], pause_ms: int = PAUSE_MS) -> int:
-    """Returns the first of the latest times between which no pause is longer than `pause_ms`."""
-    latest, *earlier = sorted(times_ms, reverse=True)
+    """Returns the start of the most recent run of timestamps with no gap longer than `pause_ms`."""
+    start_ms, *earlier = sorted(times_ms, reverse=True)
     for at_ms in earlier:
-        if latest - at_ms > pause_ms:
+        if start_ms - at_ms > pause_ms:
             break
-        latest = at_ms
-    return latest
+        start_ms = at_ms
+    return start_ms

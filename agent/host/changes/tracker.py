@@ -1,11 +1,13 @@
-"""Notes the changes of this node's host in the node's journal, of which three members have a copy.
+"""Records this host's changes in the node's journal, which three other members replicate.
 
-Of several nodes of a mesh on one host only one does. It looks when the other periodic work is done, too.
+If several nodes of a mesh share a host, only one records changes. Polls are aligned with the agent's other periodic
+work.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -22,25 +24,33 @@ from agent.process.system.disk_threads import run_on_disk
 from agent.process.system.path_calls import PathHangs, call_on_path
 from agent.process.ticker import due, is_node_idle
 
+logger = logging.getLogger(__name__)
+
+
 if TYPE_CHECKING:
     from agent.host.changes.host_watch import HostWatch
 
 T = TypeVar("T")
 
-LOOK_LIMIT_S = 120.0
-"""Time for one look, which may list all folders and ask rpm."""
+SCAN_TIMEOUT_S = 120.0
+"""Timeout of one scan, which may list all folders and run rpm."""
 STUCK_S = 40.0
 FIRST_CHECK_S = 3.0
-"""Delay after the start. By then the node knows the others on its host."""
-CHECK_EVERY_S, CALM_EVERY_S = 5.0, 7.5
-SOONEST = 0.1
-"""Minimum distance between two checks, as a share of the period. It is small, so that a late or long check doesn't delay the
-next one: a change has to be in the journal within 10 s."""
+"""Delay before the first check, so that the node has discovered the other nodes on its host."""
+CHECK_EVERY_S = 5.0
+IDLE_CHECK_EVERY_S = 7.5
+MIN_GAP_FRACTION = 0.1
+"""Minimum gap between two checks, as a fraction of the interval.
+
+The gap is small so that a late or slow check doesn't delay the next: a change must reach the journal within 10 s.
+"""
 
 
 class ChangeTracker:
-    """Tracks one host. `is_reporter()` is False while another node of the mesh does. `images()`: the image of each
-    container."""
+    """Polls this host for changes, and appends them to the journal.
+
+    `is_reporter()` is False while another node on the host does so. `images()` returns the image of each container.
+    """
 
     def __init__(
         self,
@@ -63,16 +73,16 @@ class ChangeTracker:
         await asyncio.sleep(FIRST_CHECK_S)
         clock = asyncio.get_running_loop().time
         while True:
-            next_at = due(clock(), CALM_EVERY_S if is_node_idle() else CHECK_EVERY_S, SOONEST)
-            if not is_node_idle() or self._may_have_news():
+            next_at = due(clock(), IDLE_CHECK_EVERY_S if is_node_idle() else CHECK_EVERY_S, MIN_GAP_FRACTION)
+            if not is_node_idle() or self._may_have_changed():
                 await self.check()
             self._checked_at = time.monotonic()
             await asyncio.sleep(next_at - clock())
 
-    def _may_have_news(self) -> bool:
+    def _may_have_changed(self) -> bool:
         if self._watch is None or self._lock.locked() or self._damper.is_due(wall_ms()):
             return True
-        return self._images() != self._seen_images or self._watch.may_have_news()
+        return self._images() != self._seen_images or self._watch.may_have_changed()
 
     async def check(self) -> None:
         """Writes the changes since the last check to the journal."""
@@ -81,51 +91,58 @@ class ChangeTracker:
                 self.close()
                 return
             from agent.host.changes.host_watch import (  # late: not needed at the start
-                ALL,
+                FULL_SCAN,
                 HostWatch,
                 version_text,
             )
 
             if self._watch is None:
-                me = self._context
-                file, version = me.place.path.parent / "host.state", version_text(me.build)
-                self._watch = await self._look(
-                    partial(HostWatch, file, agent=version, started_ms=me.start_ms)
+                logger.debug("starting to track changes, with a full scan")
+                context = self._context
+                file = context.place.path.parent / "host.state"
+                version = version_text(context.build)
+                self._watch = await self._run_in_thread(
+                    partial(HostWatch, file, agent=version, started_ms=context.start_ms)
                 )
-                news = ALL
+                scope = FULL_SCAN
             else:
-                news = await self._look(self._watch.news)
-            now_ms, images = wall_ms(), dict(self._images())
-            step = self._watch.clock_step()
-            found = [step] if step is not None else []
-            looks = bool(news) or images != self._seen_images
-            if looks:
-                found += await self._look(partial(self._watch.changes, news, images))
+                scope = await self._run_in_thread(self._watch.poll)
+
+            now_ms = wall_ms()
+            images = dict(self._images())
+            clock_step = self._watch.clock_step()
+            changes = [clock_step] if clock_step is not None else []
+            needs_scan = bool(scope) or images != self._seen_images
+            if needs_scan:
+                changes += await self._run_in_thread(partial(self._watch.changes, scope, images))
                 self._seen_images = images
-            if found or self._damper.is_due(now_ms):
-                for body in record_bodies(self._damper.take(found, now_ms)):
+
+            if changes or self._damper.is_due(now_ms):
+                logger.debug("detected %s changes", len(changes))
+                for body in record_bodies(self._damper.admit(changes, now_ms)):
                     self._context.journal.append(CHANGES_KIND, body)
-            if looks:
+            if needs_scan:
                 await run_on_disk(self._watch.save)
 
     def unread(self) -> list[UnreadSource]:
-        """Returns an entry while no change is noted."""
+        """Returns a monitoring gap if no check has finished for STUCK_S."""
         return unread_if_stuck("changes", self._checked_at, STUCK_S)
 
-    def left_out(self) -> list[str]:
-        """Returns a sentence for each limit beyond which changes of files aren't noted."""
-        return [] if self._watch is None else self._watch.left_out()
+    def limit_warnings(self) -> list[str]:
+        """Returns a warning for each exceeded limit that leaves files untracked."""
+        return [] if self._watch is None else self._watch.limit_warnings()
 
-    async def _look(self, work: Callable[[], T]) -> T:
-        """Returns the result of a look at the host's files. PathHangs; the next check then starts over."""
+    async def _run_in_thread(self, work: Callable[[], T]) -> T:
+        """Runs blocking file access in a thread. Raises PathHangs on a timeout; the next check then does a full scan."""
         try:
-            return await call_on_path("a watched folder", work, limit_s=LOOK_LIMIT_S)
+            return await call_on_path("a watched folder", work, limit_s=SCAN_TIMEOUT_S)
         except PathHangs:
+            logger.debug("a watched folder hangs, discarding the watches")
             self.close()
             raise
 
     def close(self) -> None:
-        """Gives the watches back to the kernel."""
+        """Stops watching the host, and releases the kernel's watches."""
         if self._watch is not None:
             self._watch.close()
             self._watch = None

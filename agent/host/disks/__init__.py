@@ -1,1 +1,1 @@
-"""File systems of this host: which there are, how full each is and will be, and what fills it."""
+"""Monitors this host's file systems: usage, forecasts, missing mounts and the largest folders."""

@@ -1,7 +1,8 @@
-"""Remembers the file systems and pools of a host, and says which of them are missing. Pure."""
+"""Decides whether a file system or storage pool that has disappeared counts as missing. Pure."""
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
@@ -13,76 +14,97 @@ from agent.core.lists.disks import WANTED_BY_FSTAB
 from agent.host.disks.file_systems import THIN_POOL, ZFS, FileSystem
 from agent.process.host_text import host_text
 
-BOOT_S = 300.0
-"""Time after a boot in which nothing goes missing."""
+logger = logging.getLogger(__name__)
+
+
+BOOT_GRACE_S = 300.0
+"""Grace period after a boot, during which nothing is newly reported as missing."""
 _CACHED_NAME = re.compile(rb"\x09\0\0\0name\0\0\0\0([^\0]+)")
-"""The string `name` in zpool.cache."""
+"""Matches a pool's `name` entry in the binary file zpool.cache."""
 
 
-class Seen(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A folder at which a file system was mounted, or a pool. It outlives the agent."""
+class KnownMount(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A mount point or storage pool that the agent has seen on this host. Persisted across restarts."""
 
     mount: str
     device: str
     kind: str
     boot: str
-    """The last boot in which it was there, or was looked for."""
+    """Id of the last boot in which the mount or pool was present or was checked."""
     is_pool: bool = False
     is_share: bool = False
     had_problem: bool = msgspec.field(default=False, name="had_trouble")
     was_imported: bool = False
-    """True for a pool that was there in that boot. The kernel never drops one by itself: it is exported or removed."""
+    """True if the pool was present during `boot`. If it disappears in the same boot, it was exported or removed on
+    purpose.
+    """
     is_cached: bool = False
-    """True for a pool that zpool.cache named."""
+    """True if the pool was listed in zpool.cache."""
     missing_ms: int = 0
-    """When it was found missing."""
+    """Time at which the mount or pool was first reported as missing; 0 if it isn't missing."""
 
 
-class Host(NamedTuple):
+class HostState(NamedTuple):
     """The state of the host, which decides if an absent file system counts as missing."""
 
     boot: str
     up_s: float
     wanted: Collection[str] | None = ()
-    """The folders that fstab wants mounted; None if it can't be read."""
+    """Mount points that fstab requires; None if fstab can't be read."""
     cached: Collection[str] = ()
     """The pools in zpool.cache."""
     cache_age_s: float = 0.0
     jobs: Mapping[str, str] = {}
-    """The units for which systemd has a job, with the state of that."""
+    """The state of each pending systemd job, by unit name."""
 
 
 def cached_pools(cache: bytes) -> set[str]:
-    """Returns the names in the bytes of zpool.cache."""
+    """Returns the pool names in the contents of zpool.cache."""
     return set(map(host_text, _CACHED_NAME.findall(cache)))
 
 
-def seen_now(
-    found: Iterable[tuple[FileSystem, bool]], pools: Collection[str], cached: Collection[str], boot: str
-) -> Iterator[tuple[str, Seen]]:
-    """Yields what has to be remembered of these file systems, by a key that outlasts a boot. The flag says that one has
-    a problem. `pools`: the names of the pools of ZFS."""
-    for each, has_problem in found:
-        seen = Seen(
-            host_text(each.path), host_text(each.device), host_text(each.kind), boot, had_problem=has_problem
+def current_records(
+    file_systems: Iterable[tuple[FileSystem, bool]],
+    pools: Collection[str],
+    cached: Collection[str],
+    boot: str,
+) -> Iterator[tuple[str, KnownMount]]:
+    """Yields (key, record) for each current mount point and pool. The keys are stable across reboots.
+
+    `file_systems` has pairs of (file system, has a problem). `pools` names the imported ZFS pools, and `cached` those
+    in zpool.cache.
+    """
+    for file_system, has_problem in file_systems:
+        seen = KnownMount(
+            host_text(file_system.path),
+            host_text(file_system.device),
+            host_text(file_system.kind),
+            boot,
+            had_problem=has_problem,
         )
-        if each.kind == THIN_POOL or (each.kind == ZFS and each.device in pools):
+        if file_system.kind == THIN_POOL or (file_system.kind == ZFS and file_system.device in pools):
             pool = replace(seen, is_pool=True, was_imported=True, is_cached=seen.device in cached)
-            yield pool_key(each.kind, each.device), pool
-        for mount in each.mounts:
-            if (path := host_text(mount.path)).startswith("/"):
-                yield path, replace(seen, mount=path, is_share=each.is_share)
+            yield pool_key(file_system.kind, file_system.device), pool
+        for mount in file_system.mounts:
+            path = host_text(mount.path)
+            if path.startswith("/"):
+                yield path, replace(seen, mount=path, is_share=file_system.is_share)
 
 
 def pool_key(kind: str, device: str) -> str:
     return host_text(f"{kind} {device}")
 
 
-def judge_absence(seen: Seen, host: Host, now_ms: int) -> Seen | None:
-    """Returns something that isn't there, with `missing_ms` if it is missing; None if nothing wants it any more."""
+def evaluate_absence(seen: KnownMount, host: HostState, now_ms: int) -> KnownMount | None:
+    """Returns the updated record of an absent mount or pool, or None if it was removed on purpose.
+
+    The record has `missing_ms` set once the absence counts as a problem.
+    """
     is_shutting_down = "shutdown.target" in host.jobs
     if is_shutting_down or (host.wanted is None and not seen.is_pool):
+        # No decision is possible: a shutdown unmounts everything, and only fstab shows if a mount is required.
         return seen
+
     if seen.is_pool:
         has_left_cache = seen.is_cached and seen.device not in host.cached
         if seen.boot != host.boot:
@@ -90,32 +112,41 @@ def judge_absence(seen: Seen, host: Host, now_ms: int) -> Seen | None:
             has_left_cache &= host.cache_age_s > host.up_s
             seen = replace(seen, boot=host.boot, was_imported=False, is_cached=seen.device in host.cached)
         if has_left_cache or seen.was_imported:
+            logger.debug("forgetting the pool %s, which was exported or removed", seen.mount)
             return None
     elif seen.mount not in (host.wanted or ()):
+        logger.debug("forgetting the mount %s, which fstab doesn't require", seen.mount)
         return None
-    if seen.missing_ms or host.up_s < BOOT_S or _is_on_its_way(seen, host.jobs):
+
+    if seen.missing_ms or host.up_s < BOOT_GRACE_S or _is_being_mounted(seen, host.jobs):
         return seen
+    logger.debug("%s is missing", seen.mount)
     return replace(seen, missing_ms=now_ms)
 
 
-def _is_on_its_way(seen: Seen, jobs: Mapping[str, str]) -> bool:
-    """Returns True while systemd mounts, checks or imports it. A mount that only waits for its disk is missing."""
+def _is_being_mounted(seen: KnownMount, jobs: Mapping[str, str]) -> bool:
+    """Returns True while systemd is mounting or checking the file system, or importing the pool.
+
+    A mount job that is only waiting for its device doesn't count.
+    """
     running = [unit for unit, state in jobs.items() if state == "running"]
     if seen.is_pool:
         return any(unit.startswith("zfs-import") for unit in running)
-    own = next((state for unit, state in jobs.items() if _folder_of(unit) == seen.mount), None)
-    return own == "running" or (own is not None and any(unit.startswith("systemd-fsck@") for unit in running))
+    mount_job = next((state for unit, state in jobs.items() if _mount_point_of(unit) == seen.mount), None)
+    if mount_job is None:
+        return False
+    return mount_job == "running" or any(unit.startswith("systemd-fsck@") for unit in running)
 
 
-def _folder_of(unit: str) -> str | None:
-    """Returns the folder of a mount unit."""
+def _mount_point_of(unit: str) -> str | None:
+    """Returns the mount point that a systemd mount unit's name encodes, or None for other units."""
     if not unit.endswith(".mount"):
         return None
     path = unit.removesuffix(".mount").replace("-", "/").encode()
-    return "/" + host_text(re.sub(rb"\\x([0-9a-f]{2})", lambda found: bytes([int(found[1], 16)]), path))
+    return "/" + host_text(re.sub(rb"\\x([0-9a-f]{2})", lambda match: bytes([int(match[1], 16)]), path))
 
 
-def why_missing(seen: Seen) -> str:
+def missing_reason(seen: KnownMount) -> str:
     if seen.kind == THIN_POOL:
         return "it was active before this boot; see `lvs`"
     if seen.is_pool:

@@ -1,4 +1,4 @@
-"""Reads what the kernel knows of the device or pool below a mount. That never touches a disk."""
+"""Reads the state of a mount's block device or ZFS pool from /sys and /proc, without accessing the disk."""
 
 from __future__ import annotations
 
@@ -8,20 +8,22 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.host.disk_lines import DiskLines
-from agent.host.sysfs import entries, read_word
+from agent.host.sysfs import read_sysfs, sorted_glob
 from agent.process.system.mounts import Mount
 
 ZFS_POOLS = "proc/spl/kstat/zfs"
-_OF_DISK = re.compile(r"/dev/((?:[shv]d|xvd|nvme|mmcblk)\w+)")
+_DISK_DEVICE = re.compile(r"/dev/((?:[shv]d|xvd|nvme|mmcblk)\w+)")
 
 
 class BlockState(NamedTuple):
+    """The kernel's error state for one mounted file system."""
+
     is_stopped: bool = False
-    """True if the kernel's log says that it has stopped the file system."""
+    """True if the kernel logged that it shut the file system down or made it read-only."""
     errors: int = 0
-    """Errors that ext4 has recorded since its last check, in whichever boot; of XFS, those in the kernel's log."""
+    """Error count: for ext4 since the last fsck, across reboots; for XFS from the kernel log."""
     mounting: str = ""
-    """Id of this mount of an ext4. It changes when that is unmounted and mounted again."""
+    """An id that changes each time an ext4 file system is mounted. Empty for other types."""
     stops_at_errors: bool = False
 
 
@@ -32,23 +34,25 @@ def block_state(root: Path, mount: Mount, log: DiskLines) -> BlockState:
             name = (root / "sys/dev/block" / mount.number).readlink().name
     if not name or not mount.kind.startswith("ext"):
         return BlockState(name in log.stopped, log.failed_reads[name])
+
     folder = root / "sys/fs/ext4" / name
-    errors = int(count) if (count := read_word(folder / "errors_count")).isdecimal() else 0
+    count = read_sysfs(folder / "errors_count")
+    errors = int(count) if count.isdecimal() else 0
     # The table of mounts leaves out the options that the superblock sets.
-    options = read_word(root / "proc/fs/ext4" / name / "options").split() if errors else ()
-    mounting = f"{mount.id} {read_word(folder / 'journal_task')}"
+    options = read_sysfs(root / "proc/fs/ext4" / name / "options").split() if errors else ()
+    mounting = f"{mount.id} {read_sysfs(folder / 'journal_task')}"
     return BlockState(name in log.stopped, errors, mounting, "errors=remount-ro" in options)
 
 
 def zfs_states(root: Path) -> dict[str, str]:
     """Returns the state of each pool that the kernel has imported, such as `ONLINE`."""
-    return {file.parent.name: read_word(file) for file in entries(root / ZFS_POOLS, "*/state")}
+    return {file.parent.name: read_sysfs(file) for file in sorted_glob(root / ZFS_POOLS, "*/state")}
 
 
-def has_lost_its_disk(root: Path, mount: Mount) -> bool:
-    """Returns True for a mount whose disk was unplugged. A btrfs that still takes writes has further disks."""
-    disk = _OF_DISK.fullmatch(mount.source)
+def is_disk_unplugged(root: Path, mount: Mount) -> bool:
+    """Returns True if a mount's disk was unplugged. A btrfs that is still writable has other disks, and doesn't count."""
+    disk = _DISK_DEVICE.fullmatch(mount.source)
     if disk is None or (mount.kind == "btrfs" and not mount.is_all_read_only):
         return False
-    known = root / "sys/class/block"
-    return not (known / disk[1]).exists() and known.is_dir() and any(known.iterdir())
+    devices = root / "sys/class/block"
+    return not (devices / disk[1]).exists() and devices.is_dir() and any(devices.iterdir())

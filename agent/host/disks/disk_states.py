@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -12,120 +13,170 @@ from agent.core.quantities import size_text
 from agent.host.disks.block_devices import BlockState
 from agent.host.disks.file_systems import THIN_POOL, FileSystem
 from agent.host.disks.forecast import DAY_S, Trend
-from agent.host.disks.space import Shortage, Space, rounded_up, shortage
+from agent.host.disks.space import Shortage, Space, round_up, shortage
 from agent.process.host_text import host_text
 from discovery.wording import counted, span_text
 
+logger = logging.getLogger(__name__)
 
-class Look(NamedTuple):
-    """One look at a file system. Without `space` it gave none, and `problem` says why."""
+
+class DiskSample(NamedTuple):
+    """One measurement of a file system. If `space` is None, the query failed and `problem` has the reason."""
 
     file_system: FileSystem
     space: Space | None
     problem: str = ""
     is_read_only: bool = False
     is_wanted_writable: bool = False
-    """True if fstab wants it writable."""
+    """True if fstab lists the file system without the `ro` option."""
     block: BlockState = BlockState()
 
 
-class DiskMemory(msgspec.Struct, array_like=True):
-    """All that the state of a file system depends on beside its last reading. It outlives the agent."""
+class DiskHistory(msgspec.Struct, array_like=True):
+    """The history that is needed to evaluate a file system's next measurement. Persisted across restarts."""
 
     state: str = OK
     since_ms: int = 0
     short: Shortage = Shortage()
+    """The resources that were low at the last measurement, for hysteresis."""
     writable_in: str = ""
-    """The boot in which it was last seen writable."""
+    """Id of the last boot in which the file system was writable."""
     trend: Trend = msgspec.field(default_factory=Trend)
     mounting: str = ""
-    """`BlockState.mounting`, with the boot."""
+    """The boot id plus `BlockState.mounting`. Changes whenever the file system is mounted again."""
     errors_before: int = 0
-    """`BlockState.errors` when the agent first saw it in this mounting."""
+    """The file system's error count when the agent first saw the current mount."""
     is_stopped: bool = False
-    """True if the kernel has stopped it in this mounting. Its log soon forgets that among the errors that follow."""
+    """True if the kernel has stopped the file system since it was mounted. Later errors soon displace that log line."""
     full_percent: float | None = None
-    """The `disk_full` by which `short` was decided."""
+    """The value of the `disk_full` setting with which `short` was computed."""
 
 
 class Disk(NamedTuple):
-    """The verdict on a file system. `level` is None unless it is local and can fill up."""
+    """The evaluated state of a file system. `level` is the used fraction; None unless it is local and can fill up."""
 
     row: ListedDisk
     since_ms: int
     level: float | None
 
 
-def judge(
-    look: Look, memory: DiskMemory, boot: str, now_ms: int, full_percent: float | None = None
+def evaluate_disk(
+    sample: DiskSample, history: DiskHistory, boot: str, now_ms: int, full_percent: float | None = None
 ) -> Disk | None:
-    """Returns the verdict on a file system, and updates its memory. None for one that can't fill up."""
-    file_system, space = look.file_system, look.space
-    is_stopped = _is_stopped(look, memory, boot)
-    is_read_only = is_stopped or (look.is_read_only and not file_system.is_share)
+    """Evaluates a file system's measurement, and updates `history`. Returns None for a read-only image or zero size."""
+    file_system = sample.file_system
+    space = sample.space
+    is_stopped = _is_stopped(sample, history, boot)
+    is_read_only = is_stopped or (sample.is_read_only and not file_system.is_share)
     if not is_read_only:
-        memory.writable_in = boot
-    was_writable = memory.writable_in == boot or look.is_wanted_writable
-    has_turned = is_stopped or (is_read_only and file_system.is_local and was_writable)
+        history.writable_in = boot
+
+    # Read-only is a problem only for a local file system that is supposed to be writable.
+    was_writable = history.writable_in == boot or sample.is_wanted_writable
+    became_read_only = is_stopped or (is_read_only and file_system.is_local and was_writable)
     is_image = file_system.is_image_if_read_only or not file_system.is_local
-    if (is_read_only and not has_turned and is_image) or (space is not None and space.used is None):
+    if is_image and is_read_only and not became_read_only:
         return None
+    if space is not None and space.used is None:
+        return None
+
     full_in_s = None
     if space is not None and not is_read_only:
-        if full_percent != memory.full_percent:
-            # Hysteresis must not keep a file system full that never reached the new threshold.
-            memory.short = memory.short._replace(space=False)
-            memory.full_percent = full_percent
-        memory.short = shortage(space, memory.short, full_percent)
-        memory.trend.add(now_ms // 1000, space.level)
-        full_in_s = memory.trend.full_in_s(now_ms // 1000, space.level)
+        _record_usage(history, space, now_ms, full_percent)
+        full_in_s = history.trend.full_in_s(now_ms // 1000, space.level)
+
+    state, reason = _decide_state(
+        sample,
+        history,
+        boot,
+        full_in_s,
+        is_stopped=is_stopped,
+        is_read_only=is_read_only,
+        became_read_only=became_read_only,
+    )
+    if state == OK and sample.block.errors:
+        reason = f"it has had {counted(sample.block.errors, 'error')}; see `dmesg`, and check it while it is unmounted"
+
+    if state != history.state or not 0 < history.since_ms <= now_ms:
+        logger.debug("%s: state %s -> %s", host_text(file_system.path), history.state, state)
+        history.state = state
+        history.since_ms = now_ms
+    can_fill_up = file_system.is_local and (became_read_only or not is_read_only)
+    level = space.level if space and can_fill_up else None
+    return Disk(_build_row(sample, state, reason, full_in_s), history.since_ms, level)
+
+
+def _decide_state(
+    sample: DiskSample,
+    history: DiskHistory,
+    boot: str,
+    full_in_s: float | None,
+    *,
+    is_stopped: bool,
+    is_read_only: bool,
+    became_read_only: bool,
+) -> tuple[str, str]:
+    """Returns (state, reason) for the most serious condition that applies to a file system."""
     if is_stopped:
-        state, reason = READ_ONLY, "the kernel has stopped it after errors; see `dmesg`"
-    elif space is None:
-        state, reason = HANGING, look.problem
-    elif has_turned:
-        why = "was writable before" if memory.writable_in == boot else "writable according to fstab"
-        state, reason = READ_ONLY, f"{why}; see `dmesg` for disk errors"
-    elif is_read_only:
-        state, reason = OK, "mounted read-only"
-    else:
-        state, reason = _by_space(space, memory.short, full_in_s, file_system.kind)
-    if state == OK and look.block.errors:
-        reason = f"it has had {counted(look.block.errors, 'error')}; see `dmesg`, and check it while it is unmounted"
-    if state != memory.state or not 0 < memory.since_ms <= now_ms:
-        memory.state, memory.since_ms = state, now_ms
-    row = ListedDisk(
+        return READ_ONLY, "the kernel has stopped it after errors; see `dmesg`"
+    if sample.space is None:
+        return HANGING, sample.problem
+    if became_read_only:
+        evidence = "was writable before" if history.writable_in == boot else "writable according to fstab"
+        return READ_ONLY, f"{evidence}; see `dmesg` for disk errors"
+    if is_read_only:
+        return OK, "mounted read-only"
+    return _state_from_usage(sample.space, history.short, full_in_s, sample.file_system.kind)
+
+
+def _record_usage(history: DiskHistory, space: Space, now_ms: int, full_percent: float | None) -> None:
+    """Updates the shortage flags and the usage trend in `history`."""
+    if full_percent != history.full_percent:
+        # Hysteresis must not keep a file system full that never reached the new threshold.
+        history.short = history.short._replace(space=False)
+        history.full_percent = full_percent
+    history.short = shortage(space, history.short, full_percent)
+    history.trend.add(now_ms // 1000, space.level)
+
+
+def _build_row(sample: DiskSample, state: str, reason: str, full_in_s: float | None) -> ListedDisk:
+    file_system = sample.file_system
+    space = sample.space
+    return ListedDisk(
         mount=host_text(file_system.path),
         device=host_text(file_system.device),
         fstype=host_text(file_system.kind),
         size_bytes=None if space is None else space.size_bytes,
         free_bytes=None if space is None else space.free_bytes,
-        used=_rounded(space.used if space else None),
-        inodes_used=_rounded(space.inodes_used if space else None),
+        used=_round_fraction(space.used if space else None),
+        inodes_used=_round_fraction(space.inodes_used if space else None),
         full_in_ms=None if full_in_s is None else round(full_in_s * 1000),
         state=state,
         reason=reason or None,
         share=file_system.is_share,
-        errors=look.block.errors or None,
+        errors=sample.block.errors or None,
         dataset_id=f"{space.id:x}" if space and space.id and file_system.is_dataset else None,
     )
-    counts = file_system.is_local and (has_turned or not is_read_only)
-    return Disk(row, memory.since_ms, space.level if space and counts else None)
 
 
-def _is_stopped(look: Look, memory: DiskMemory, boot: str) -> bool:
-    """Returns True if the kernel has stopped a file system, whatever its options say. Updates its memory."""
-    block = look.block
-    if (mounting := block.mounting and f"{boot} {block.mounting}") != memory.mounting or not mounting:
-        memory.mounting, memory.errors_before, memory.is_stopped = mounting, block.errors, False
-    memory.is_stopped |= block.is_stopped or (block.stops_at_errors and block.errors > memory.errors_before)
-    return memory.is_stopped or (look.space is not None and look.space.is_stopped)
+def _is_stopped(sample: DiskSample, history: DiskHistory, boot: str) -> bool:
+    """Returns True if the kernel has stopped a file system after errors, even if it is listed as `rw`. Updates `history`."""
+    block = sample.block
+    mounting = f"{boot} {block.mounting}" if block.mounting else ""
+    if not mounting or mounting != history.mounting:
+        # A new mount clears a stop. Without an id, a new mount can't be detected, so nothing is remembered.
+        history.mounting = mounting
+        history.errors_before = block.errors
+        history.is_stopped = False
+    history.is_stopped |= block.is_stopped or (block.stops_at_errors and block.errors > history.errors_before)
+    return history.is_stopped or (sample.space is not None and sample.space.is_stopped)
 
 
-def _by_space(space: Space, short: Shortage, full_in_s: float | None, kind: str) -> tuple[str, str]:
+def _state_from_usage(space: Space, short: Shortage, full_in_s: float | None, kind: str) -> tuple[str, str]:
+    """Returns (state, reason) for a writable file system."""
     free = f"{size_text(space.free_bytes)} of {size_text(space.size_bytes)} free"
-    used = f"{rounded_up(space.used or 0, 100)}% used, {free}"
-    inodes = f"{rounded_up(space.inodes_used or 0, 100)}% of its {'metadata' if kind == THIN_POOL else 'inodes'} used"
+    used = f"{round_up(space.used or 0, 100)}% used, {free}"
+    inodes = f"{round_up(space.inodes_used or 0, 100)}% of its {'metadata' if kind == THIN_POOL else 'inodes'} used"
     if short.inodes:
         return FULL, f"{used}, {inodes}" if short.space else f"{inodes}, {free}"
     if short.space:
@@ -135,20 +186,20 @@ def _by_space(space: Space, short: Shortage, full_in_s: float | None, kind: str)
     return OK, ""
 
 
-def _rounded(share: float | None) -> float | None:
-    return None if share is None else rounded_up(share, 10_000) / 10_000
+def _round_fraction(fraction: float | None) -> float | None:
+    return None if fraction is None else round_up(fraction, 10_000) / 10_000
 
 
 def problem_text(rows: Iterable[ListedDisk]) -> str:
-    """Returns the worst problem in a few words, for the reason of a node; empty without any."""
-    ailing = sorted((row for row in rows if row.state != OK), key=lambda row: STATES.index(row.state))
-    if not ailing:
+    """Summarizes the worst disk problem for the node's status. Returns an empty string if all disks are healthy."""
+    unhealthy = sorted((row for row in rows if row.state != OK), key=lambda row: STATES.index(row.state))
+    if not unhealthy:
         return ""
-    more = f", and {len(ailing) - 1} more" if ailing[1:] else ""
-    return f"{shortened(ailing[0].mount, 48)} {STATE_WORDS[ailing[0].state]}{more}"
+    more = f", and {len(unhealthy) - 1} more" if len(unhealthy) > 1 else ""
+    return f"{shorten_path(unhealthy[0].mount, 48)} {STATE_WORDS[unhealthy[0].state]}{more}"
 
 
-def shortened(path: str, most_bytes: int) -> str:
-    """Returns a path without its beginning, if it is too long."""
+def shorten_path(path: str, max_bytes: int) -> str:
+    """Truncates a path to `max_bytes` by replacing its beginning with an ellipsis."""
     encoded = path.encode()
-    return path if len(encoded) <= most_bytes else "…" + encoded[3 - most_bytes :].decode("utf-8", "ignore")
+    return path if len(encoded) <= max_bytes else "…" + encoded[3 - max_bytes :].decode("utf-8", "ignore")

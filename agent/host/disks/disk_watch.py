@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -15,13 +16,20 @@ from agent.core.lists.disks import OK, ListedDisk
 from agent.core.lists.listing import Query, Report, UnreadSource
 from agent.core.reading import Reading, unread_if_stuck
 from agent.host.disk_lines import DiskLines
-from agent.host.disks.block_devices import block_state, has_lost_its_disk, zfs_states
-from agent.host.disks.disk_states import Disk, DiskMemory, Look, judge, problem_text, shortened
-from agent.host.disks.file_systems import FileSystem, file_systems, is_ignored, takes_no_writes
-from agent.host.disks.fstab import FSTAB, Wanted, read_fstab
+from agent.host.disks.block_devices import block_state, is_disk_unplugged, zfs_states
+from agent.host.disks.disk_states import (
+    Disk,
+    DiskHistory,
+    DiskSample,
+    evaluate_disk,
+    problem_text,
+    shorten_path,
+)
+from agent.host.disks.file_systems import FileSystem, file_systems, is_ignored, is_mounted_read_only
+from agent.host.disks.fstab import FSTAB, FstabMounts, read_fstab
 from agent.host.disks.missing_watch import MissingWatch
-from agent.host.disks.space import Space, rounded_up
-from agent.host.disks.space_probes import Answer, SpaceProbes, Unknown
+from agent.host.disks.space import Space, round_up
+from agent.host.disks.space_probes import ProbeResult, SpaceProbes, Unknown
 from agent.host.disks.thin_pools import active_thin_pools
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
@@ -33,19 +41,28 @@ from agent.process.ticker import tick
 from discovery.errors import Refused
 from discovery.member import MOUNT_MAX_BYTES
 
-LOOK_EVERY_S = 30.0
+logger = logging.getLogger(__name__)
+
+
+POLL_INTERVAL_S = 30.0
 FRESH_S = 2.0
-"""Age of a look that is returned again."""
-ANSWER_WAIT_S, FIRST_WAIT_S = 1.0, 8.0
-"""Time for a new look when somebody asks. After that the last one is returned, if there is one."""
+"""Maximum age of a poll result that a request reuses."""
+RESPONSE_WAIT_S = 1.0
+"""Time that a request waits for a new poll before it gets the previous result."""
+FIRST_WAIT_S = 8.0
+"""Time that a request waits for the first poll."""
 STORE_EVERY_S = 3600.0
-MEMORY_FACT = "disks"
-MOUNTS, MOUNTS_OF_INIT = "proc/self/mountinfo", "proc/1/mountinfo"
+HISTORY_FACT = "disks"
+MOUNTS = "proc/self/mountinfo"
+MOUNTS_OF_INIT = "proc/1/mountinfo"
 
 
 class DiskWatch:
-    """`machine()` is that field of the rows. `on_problem` gets a few words about the worst file system when they change;
-    none when all are well. `root`: the folder with /proc, /sys, /dev and /etc."""
+    """Polls this host's file systems, and keeps the evaluated state of each.
+
+    `machine()` returns the `machine` field of the rows. `on_problem` receives a summary of the worst problem whenever
+    that changes, or an empty string on recovery. `root` is the folder that contains /proc, /sys, /dev and /etc.
+    """
 
     def __init__(
         self,
@@ -56,34 +73,35 @@ class DiskWatch:
         kernel: Callable[[], DiskLines] = DiskLines,
         root: Path = Path("/"),
     ) -> None:
-        self._kernel, self._root = kernel, root
+        self._kernel = kernel
+        self._root = root
         self._machine = machine
         self._journal = journal
         self._ignored = ignored
         self._full_percent: float | None = None
         self._on_problem = on_problem
-        self._memory = journal.get(MEMORY_FACT, {}, dict[str, DiskMemory])
+        self._histories = journal.get(HISTORY_FACT, {}, dict[str, DiskHistory])
         self._probes = SpaceProbes()
         self._tasks = Tasks("disks")
-        self._looking: asyncio.Task[None] | None = None
-        self._looked_at = self._stored_at = float("-inf")
+        self._poll_task: asyncio.Task[None] | None = None
+        self._polled_at = self._stored_at = float("-inf")
         self._stored: object = None
         self._table: tuple[bytes, list[str]] | None = None
-        self._folders = set[str]()
-        """All folders at which something is mounted."""
+        self._mount_points = set[str]()
+        """All current mount points."""
         self._mounts = Reading[list[FileSystem]]("mounts", [])
         self._readings: dict[str, Reading[Disk | None]] = {}
-        self._fstab = Reading[Wanted | None]("fstab", None)
+        self._fstab = Reading[FstabMounts | None]("fstab", None)
         self._missing = MissingWatch(journal, root, lambda *names: is_ignored(self._ignored, *names))
         self._problem = ""
         self.disks: list[Disk] = []
-        """The verdicts of the last look, the fullest first."""
+        """The results of the last poll, fullest first."""
 
     async def run(self) -> None:
-        """Looks as long as the node runs."""
+        """Polls the file systems until cancelled."""
         while True:
-            await asyncio.wait([self._look_soon()])
-            await tick(LOOK_EVERY_S)
+            await asyncio.wait([self._start_poll()])
+            await tick(POLL_INTERVAL_S)
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -93,88 +111,112 @@ class DiskWatch:
         """Applies the settings `ignore_disks` and `disk_full`."""
         if (ignored, full_percent) == (self._ignored, self._full_percent):
             return
+        logger.debug("the disk settings have changed")
         self._ignored = ignored
         self._full_percent = full_percent
         self._table = None
-        if self._looking is not None:
-            self._looking = self._tasks.spawn(self._look_after(self._looking))
+        if self._poll_task is not None:
+            self._poll_task = self._tasks.spawn(self._poll_after(self._poll_task))
 
-    async def _look_after(self, running: asyncio.Task[None]) -> None:
+    async def _poll_after(self, running: asyncio.Task[None]) -> None:
         await asyncio.wait([running])
-        await self._look()
+        await self._poll()
 
     def fullest(self) -> tuple[int, str] | None:
-        """Returns the permille in use of the fullest local file system, and its folder."""
-        if not self.disks or (level := self.disks[0].level) is None:
+        """Returns (permille used, mount point) of the fullest local file system, or None if there is none."""
+        level = self.disks[0].level if self.disks else None
+        if level is None:
             return None
-        return rounded_up(level, 1000), shortened(self.disks[0].row.mount, MOUNT_MAX_BYTES)
+        return round_up(level, 1000), shorten_path(self.disks[0].row.mount, MOUNT_MAX_BYTES)
 
     def problem_began_ms(self) -> int | None:
-        """Returns when the latest problem of a file system began; None if all are well."""
-        return max((each.since_ms for each in self.disks if each.row.state != OK), default=None)
+        """Returns when the most recent file system problem began, or None if all are healthy."""
+        return max((disk.since_ms for disk in self.disks if disk.row.state != OK), default=None)
 
     async def report(self, query: Query) -> Report[ListedDisk]:
-        """Returns the rows of this host. `brief`: only those that aren't `ok` or have errors, as of the last look. Raises
-        Refused before the first look has ended: no rows would end alerts."""
-        is_first = self._looked_at == float("-inf")
-        if is_first or (not query.brief and time.monotonic() - self._looked_at > FRESH_S):
-            await asyncio.wait([self._look_soon()], timeout=FIRST_WAIT_S if is_first else ANSWER_WAIT_S)
-        if self._looked_at == float("-inf"):
+        """Returns this host's rows of `qd disks`. A `brief` query gets only problems and errors, from the last poll.
+
+        Raises Refused if the first poll hasn't finished, because an empty list would resolve open alerts.
+        """
+        is_first = self._polled_at == float("-inf")
+        if is_first or (not query.brief and time.monotonic() - self._polled_at > FRESH_S):
+            await asyncio.wait([self._start_poll()], timeout=FIRST_WAIT_S if is_first else RESPONSE_WAIT_S)
+        if self._polled_at == float("-inf"):
+            logger.debug("refusing to list the disks: the first poll hasn't finished")
             raise Refused("busy", "the file systems have not responded yet; try again")
+
         now_ms = wall_ms()
-        listed = [each for each in self.disks if each.row.state != OK or each.row.errors or not query.brief]
+        listed = [disk for disk in self.disks if disk.row.state != OK or disk.row.errors or not query.brief]
         machine = self._machine() if listed else None
-        old = {reading.source: reading.ago_ms for reading in self._readings.values()}
+        stale_ms = {reading.source: reading.ago_ms for reading in self._readings.values()}
         rows = []
-        for each in listed:
-            ago_ms = old.get(each.row.mount)
-            since_ms = max(0, now_ms - each.since_ms - (ago_ms or 0))
-            rows.append(replace(each.row, since_ms=since_ms, machine=machine, ago_ms=ago_ms))
+        for disk in listed:
+            ago_ms = stale_ms.get(disk.row.mount)
+            since_ms = max(0, now_ms - disk.since_ms - (ago_ms or 0))
+            rows.append(replace(disk.row, since_ms=since_ms, machine=machine, ago_ms=ago_ms))
         return Report(rows, unread=self.unread())
 
     def unread(self) -> list[UnreadSource]:
-        found = [each for reading in self._readings.values() for each in reading.unread()]
+        """Returns the gaps in disk monitoring: failed reads, pending mounts, and a stuck poll."""
+        failed_reads = [each for reading in self._readings.values() for each in reading.unread()]
         return (
             self._mounts.unread()
             + self._fstab.unread()
-            + found
+            + failed_reads
             + self._missing.unread()
-            + unread_if_stuck("file systems", self._looked_at, 4 * LOOK_EVERY_S)
+            + unread_if_stuck("file systems", self._polled_at, 4 * POLL_INTERVAL_S)
         )
 
-    def _look_soon(self) -> asyncio.Task[None]:
-        if self._looking is None or self._looking.done():
-            self._looking = self._tasks.spawn(self._look())
-        return self._looking
+    def _start_poll(self) -> asyncio.Task[None]:
+        if self._poll_task is None or self._poll_task.done():
+            self._poll_task = self._tasks.spawn(self._poll())
+        return self._poll_task
 
-    async def _look(self) -> None:
-        pools = zfs_states(self._root) if (self._root / "dev/zfs").exists() else {}  # a guest can't ask them
+    async def _poll(self) -> None:
+        # A container sees its host's pools in /proc, but can't query them without /dev/zfs.
+        pools = zfs_states(self._root) if (self._root / "dev/zfs").exists() else {}
         self._read_mounts(sorted(pools))
-        unplugged = [each for each in self._mounts.value if has_lost_its_disk(self._root, each.mounts[0])]
+        unplugged = [each for each in self._mounts.value if is_disk_unplugged(self._root, each.mounts[0])]
         mounted = [each for each in self._mounts.value if each not in unplugged]
         thin = [each for each in active_thin_pools(self._root) if self._is_watched(each)]
-        answers = [each for each in await self._probes.ask([*mounted, *thin]) if self._is_watched(each[0])]
-        read_only = _read_only([each for each, _ in answers], self._root)
-        there = {
-            host_text(each) for each in self._folders - {m.path for each in unplugged for m in each.mounts}
-        }
-        if read_only or self._missing.lacks(there) or self._fstab.reason:
-            with self._fstab.attempt():  # after a failure the last known lines count
-                read = partial(read_fstab, self._root, self._folders)
+        probed = await self._probes.probe([*mounted, *thin])
+        results = [(each, result) for each, result in probed if self._is_watched(each)]
+
+        read_only = _find_read_only([each for each, _ in results], self._root)
+        unplugged_paths = {mount.path for each in unplugged for mount in each.mounts}
+        present = set(map(host_text, self._mount_points - unplugged_paths))
+        # fstab only matters for file systems that are read-only or gone. A failed read is retried.
+        if read_only or self._missing.has_absent_mount(present) or self._fstab.reason:
+            with self._fstab.attempt():  # After a failure, the previous contents apply.
+                read = partial(read_fstab, self._root, self._mount_points)
                 self._fstab.succeed(await call_on_path(self._root / FSTAB, read))
-        memories, judged = self._judge(answers, read_only)
-        wanted = None if self._fstab.value is None else set(map(host_text, self._fstab.value.always))
-        found = [(each, disk is not None and disk.row.state != OK) for each, disk in judged]
-        await self._missing.update(found, there, pools, wanted)
-        awaited = tuple(f" {mount}" for mount in self._missing.awaited())
-        self._memory = {key: each for key, each in self._memory.items() if key.endswith(awaited)} | memories
-        disks = [row for each, disk in judged if disk is not None for row in self._rows_of(each, disk)]
-        self.disks = sorted(
-            [*disks, *self._missing.disks()], key=lambda disk: 1.0 if disk.level is None else -disk.level
-        )
-        self._looked_at = time.monotonic()
+
+        histories, evaluated = self._evaluate(results, read_only)
+        required = None if self._fstab.value is None else set(map(host_text, self._fstab.value.always))
+        problem_flags = [(each, disk is not None and disk.row.state != OK) for each, disk in evaluated]
+        await self._missing.update(problem_flags, present, pools, required)
+        self._publish(histories, evaluated)
+
+    def _publish(
+        self, histories: dict[str, DiskHistory], evaluated: Sequence[tuple[FileSystem, Disk | None]]
+    ) -> None:
+        """Stores the results of a poll, and calls `on_problem` if the worst problem has changed."""
+        # An absent file system keeps its history, because it may return. Keys end with the mount point.
+        absent_suffixes = tuple(f" {mount}" for mount in self._missing.absent_mounts())
+        retained = {key: history for key, history in self._histories.items() if key.endswith(absent_suffixes)}
+        self._histories = retained | histories
+
+        disks = []
+        for file_system, disk in evaluated:
+            if disk is not None:
+                disks += self._rows_of(file_system, disk)
+        disks += self._missing.disks()
+        self.disks = sorted(disks, key=lambda disk: 1.0 if disk.level is None else -disk.level)
+        self._polled_at = time.monotonic()
         self._store()
-        if (problem := problem_text(disk.row for disk in self.disks)) != self._problem:
+
+        problem = problem_text(disk.row for disk in self.disks)
+        if problem != self._problem:
             self._problem = problem
             self._on_problem(problem)
 
@@ -182,64 +224,96 @@ class DiskWatch:
         return not is_ignored(self._ignored, file_system.path, file_system.device)
 
     def _read_mounts(self, pools: list[str]) -> None:
-        if not (table := read_table(self._root / MOUNTS)):
+        table = read_table(self._root / MOUNTS)
+        if not table:
             self._mounts.fail(f"/{MOUNTS} can't be read, so new mounts are not shown")
         elif (table, pools) != self._table:
-            self._table, mounts = (table, pools), parse_mounts(table)
-            self._folders = {each.path for each in visible_mounts(mounts)}
+            mounts = parse_mounts(table)
+            logger.debug("the mount table has changed: %s mounts", len(mounts))
+            self._table = (table, pools)
+            self._mount_points = {each.path for each in visible_mounts(mounts)}
             self._mounts.succeed(file_systems(mounts, self._ignored, pools))
         else:
             self._mounts.succeed(self._mounts.value)
 
-    def _judge(
-        self, answers: Sequence[tuple[FileSystem, Answer]], read_only: set[str]
-    ) -> tuple[dict[str, DiskMemory], list[tuple[FileSystem, Disk | None]]]:
-        """Returns the memories of these file systems, and the last verdict on each."""
-        before, self._readings, memories, judged = self._readings, {}, {}, []
-        writable, log, now_ms = (self._fstab.value or Wanted()).writable, self._kernel(), wall_ms()
-        for each, answer in answers:
-            key = host_text(f"{each.device} {each.path}")
-            memory = memories[key] = self._memory.get(key) or DiskMemory()
-            reading = self._readings[key] = before.get(key) or Reading(host_text(each.path), None)
-            if not isinstance(answer, Unknown):
-                space, problem = (answer, "") if isinstance(answer, Space) else (None, answer)
-                is_wanted = any(mount.path in writable for mount in each.mounts)
-                block = block_state(self._root, each.mounts[0], log)
-                look = Look(each, space, problem, each.path in read_only, is_wanted, block)
-                reading.succeed(judge(look, memory, boot_id(), now_ms, self._full_percent))
-            elif answer.why:
-                reading.fail(f"{reading.source} was not read: {answer.why}", is_absent=answer.is_absent)
-            else:  # it has just gone, or is closed to this agent
+    def _evaluate(
+        self, results: Sequence[tuple[FileSystem, ProbeResult]], read_only: set[str]
+    ) -> tuple[dict[str, DiskHistory], list[tuple[FileSystem, Disk | None]]]:
+        """Evaluates probe results. Returns (histories by device and path, pairs of file system and latest state)."""
+        previous_readings = self._readings
+        self._readings = {}
+        histories = {}
+        evaluated = []
+        writable = (self._fstab.value or FstabMounts()).writable
+        log = self._kernel()
+        now_ms = wall_ms()
+
+        for file_system, result in results:
+            key = host_text(f"{file_system.device} {file_system.path}")
+            history = histories[key] = self._histories.get(key) or DiskHistory()
+            reading = previous_readings.get(key)
+            if reading is None:
+                reading = Reading[Disk | None](host_text(file_system.path), None)
+            self._readings[key] = reading
+            if not isinstance(result, Unknown):
+                space = result if isinstance(result, Space) else None
+                problem = result if isinstance(result, str) else ""
+                is_wanted = any(mount.path in writable for mount in file_system.mounts)
+                block = block_state(self._root, file_system.mounts[0], log)
+                sample = DiskSample(
+                    file_system, space, problem, file_system.path in read_only, is_wanted, block
+                )
+                reading.succeed(evaluate_disk(sample, history, boot_id(), now_ms, self._full_percent))
+            elif result.reason:
+                reading.fail(f"{reading.source} was not read: {result.reason}", is_absent=result.is_absent)
+            else:  # The mount has just disappeared, or the agent lacks permission.
                 reading.succeed(None)
-            judged.append((each, reading.value))
-        return memories, judged
+            evaluated.append((file_system, reading.value))
+        return histories, evaluated
 
     def _rows_of(self, file_system: FileSystem, disk: Disk) -> list[Disk]:
-        """Returns its row. A further folder of it that was missing has one for a while, as evidence for its alert's end."""
-        folders = (host_text(each.path) for each in file_system.mounts[1:] if disk.row.state == OK)
-        back = [disk._replace(row=replace(disk.row, mount=at)) for at in folders if self._missing.is_back(at)]
-        return [disk, *back]
+        """Returns a file system's row, plus one for each secondary mount point that has recently stopped being missing.
+
+        The extra rows let the alerts about those mount points resolve.
+        """
+        rows = [disk]
+        if disk.row.state == OK:
+            for mount in file_system.mounts[1:]:
+                path = host_text(mount.path)
+                if self._missing.has_recently_returned(path):
+                    rows.append(disk._replace(row=replace(disk.row, mount=path)))
+        return rows
 
     def _store(self) -> None:
-        """Stores the memory when a state has changed. The trends can wait."""
+        """Writes the histories to the journal when a state changes. Usage trends alone are written once an hour."""
         states = [
-            (key, e.state, e.short, e.writable_in, e.mounting, e.full_percent)
-            for key, e in self._memory.items()
+            (key, history.state, history.short, history.writable_in, history.mounting, history.full_percent)
+            for key, history in self._histories.items()
         ]
-        if states != self._stored or self._looked_at - self._stored_at >= STORE_EVERY_S:
-            self._stored, self._stored_at = states, self._looked_at
-            self._journal.set(MEMORY_FACT, self._memory or None)
+        if states != self._stored or self._polled_at - self._stored_at >= STORE_EVERY_S:
+            self._stored = states
+            self._stored_at = self._polled_at
+            self._journal.set(HISTORY_FACT, self._histories or None)
 
 
-def _read_only(mounted: Sequence[FileSystem], root: Path) -> set[str]:
-    """Returns the folders of the file systems that take no writes."""
-    suspects = [each for each in mounted if takes_no_writes(each, ())]
-    found = {each.path for each in suspects if all(mount.is_all_read_only for mount in each.mounts)}
-    if len(found) < len(suspects) and (table := read_table(root / MOUNTS_OF_INIT)):
-        of_init: dict[str, list[Mount]] = {}
-        for mount in parse_mounts(table):
-            of_init.setdefault(mount.number, []).append(mount)
-        for each in suspects:
-            if takes_no_writes(each, [seen for own in each.mounts for seen in of_init.pop(own.number, ())]):
-                found.add(each.path)
-    return found
+def _find_read_only(mounted: Sequence[FileSystem], root: Path) -> set[str]:
+    """Returns the mount points of the file systems that are read-only for the host, not just in the agent's sandbox."""
+    suspects = [each for each in mounted if is_mounted_read_only(each, ())]
+    paths = {each.path for each in suspects if all(mount.is_all_read_only for mount in each.mounts)}
+    if len(paths) == len(suspects):
+        return paths
+
+    # The other suspects have a writable superblock, so the mounts of process 1 decide.
+    table = read_table(root / MOUNTS_OF_INIT)
+    if not table:
+        return paths
+    init_mounts: dict[str, list[Mount]] = {}
+    for mount in parse_mounts(table):
+        init_mounts.setdefault(mount.number, []).append(mount)
+    for file_system in suspects:
+        seen_by_init: list[Mount] = []
+        for mount in file_system.mounts:
+            seen_by_init += init_mounts.pop(mount.number, ())
+        if is_mounted_read_only(file_system, seen_by_init):
+            paths.add(file_system.path)
+    return paths

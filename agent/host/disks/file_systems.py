@@ -1,4 +1,4 @@
-"""Finds the file systems that can fill up in a table of mounts, each once. Pure."""
+"""Reduces a mount table to the distinct file systems that can fill up. Pure."""
 
 from __future__ import annotations
 
@@ -10,20 +10,21 @@ from typing import NamedTuple
 from agent.process.host_text import host_text
 from agent.process.system.mounts import NETWORK_KINDS, Mount, visible_mounts
 
-ZFS, THIN_POOL = "zfs", "lvm-thin"
-_WITHOUT_SPACE = frozenset((
+ZFS = "zfs"
+THIN_POOL = "lvm-thin"
+_PSEUDO_KINDS = frozenset((
     "autofs", "binfmt_misc", "bpf", "cgroup", "cgroup2", "configfs", "cpuset", "debugfs", "devpts", "devtmpfs", "efivarfs",
     "fusectl", "fuse.lxcfs", "fuse.gvfsd-fuse", "fuse.portal", "hugetlbfs", "mqueue", "nfsd", "nsfs", "proc", "pstore",
     "ramfs", "rpc_pipefs", "securityfs", "selinuxfs", "sysfs", "tracefs",
 ))  # fmt: skip
-"""Kinds that are never asked. A question to `autofs` would mount something."""
-_IMAGES = frozenset(
+"""Pseudo file system types, which are never queried. Querying `autofs` would trigger a mount."""
+_IMAGE_KINDS = frozenset(
     ("composefs", "cramfs", "erofs", "fuse.snapfuse", "fuse.squashfuse", "iso9660", "squashfs")
 )
-_LAYERS = frozenset(("aufs", "fuse.fuse-overlayfs", "overlay", "shiftfs"))
-"""Kinds that show the space of another file system."""
+_OVERLAY_KINDS = frozenset(("aufs", "fuse.fuse-overlayfs", "overlay", "shiftfs"))
+"""Overlay file system types, which report the space of an underlying file system."""
 _SYSTEM = re.compile(r"/(?:run|dev|sys|proc)(?:/|$)")
-_OF_CONTAINERS = re.compile(
+_CONTAINER_PATH = re.compile(
     r"(?:/var/lib/(?:docker|containers|containerd|kubelet|lxc|lxd|incus|machines|rancher)"
     r"|/var/snap/(?:lxd/common/lxd|docker/common/var-lib-docker)|.*/\.local/share/(?:containers|docker))"
     r"/(?P<below>.+)|.*/[0-9a-f]{64}(?:/.*)?",
@@ -31,17 +32,17 @@ _OF_CONTAINERS = re.compile(
 )
 _LAYER = re.compile(r"/[0-9a-f]{64}(?:-init)?$")
 _STORE = re.compile(r"(?:storage-pools/)?[^/]+")
-"""Folders of a container engine at which people mount a disk for it."""
+"""Matches the subfolders of a container engine's data folder where administrators mount dedicated storage."""
 
 
 class FileSystem(NamedTuple):
-    """One file system, or one pool of ZFS or LVM. It goes by the first of its `mounts`."""
+    """A file system, ZFS pool or LVM thin pool with all its mounts. The first mount provides its name."""
 
     mounts: tuple[Mount, ...]
     may_hang: bool
-    """True if a server answers for it, or for a folder above it."""
+    """True if the file system is on or below a network or FUSE mount, so that a query can block forever."""
     is_dataset: bool = False
-    """True for a part of a pool of ZFS that has a row of its own."""
+    """True for a ZFS dataset that is listed separately from its pool."""
 
     @property
     def path(self) -> str:
@@ -53,12 +54,12 @@ class FileSystem(NamedTuple):
 
     @property
     def device(self) -> str:
-        """Its device, the name of its pool, or its server and folder."""
+        """The device path, the ZFS pool or dataset name, or the network source such as `server:/export`."""
         return self.mounts[0].source if self.is_dataset else _device(self.mounts[0])
 
     @property
     def is_share(self) -> bool:
-        """True if it is on another machine, so that other hosts may have it, too."""
+        """True for a network file system, which other hosts may mount too."""
         return _is_share(self.mounts[0])
 
     @property
@@ -67,11 +68,11 @@ class FileSystem(NamedTuple):
 
     @property
     def is_image_if_read_only(self) -> bool:
-        return self.kind in _LAYERS or self.kind == "udf" or self.device.startswith("/dev/loop")
+        return self.kind in _OVERLAY_KINDS or self.kind == "udf" or self.device.startswith("/dev/loop")
 
     @property
-    def places(self) -> list[str]:
-        """The folders to ask for its space. Each dataset of ZFS knows only its own share of the pool."""
+    def probe_paths(self) -> list[str]:
+        """The mount points to query for space. ZFS needs one per dataset, because each reports only its own usage."""
         if self.kind != ZFS:
             return [self.path]
         folders = {each.source: each.path for each in self.mounts[::-1] if each.path.startswith("/")}
@@ -79,40 +80,55 @@ class FileSystem(NamedTuple):
 
     @property
     def server(self) -> str:
-        """The machine that serves it; without one its own folder."""
+        """The server's name for a network file system, and otherwise the mount point."""
         return re.split("[:/]", self.device.lstrip("/"))[0] if self.is_share else self.path
 
 
-def pool_of(mount: Mount) -> tuple[str, str]:
-    """Returns what is the same for all mounts that draw on one space. The subvolumes of btrfs have one number."""
+def storage_key(mount: Mount) -> tuple[str, str]:
+    """Returns a key that is equal for mounts which share the same storage. btrfs subvolumes have one device number."""
     return (ZFS, _device(mount)) if mount.kind == ZFS else ("", mount.number)
 
 
 def file_systems(
     table: Sequence[Mount], ignored: Sequence[str] = (), zfs_pools: Iterable[str] = ()
 ) -> list[FileSystem]:
-    """Returns the file systems that can fill up. `ignored`: patterns for the folders or devices of those to leave out.
-    One of `zfs_pools` that has no folder, as one with only volumes, goes by its name."""
+    """Returns the file systems that can fill up, except those whose mount point or device matches `ignored`.
+
+    A pool in `zfs_pools` without a mount point, such as one with only volumes, is listed under its name.
+    """
     mounts = visible_mounts(table)
-    served = {each.path for each in mounts if each.has_server and each.kind != "autofs"} - {"/"}
-    pools: dict[tuple[str, str], list[Mount]] = {}
-    shares: dict[str, tuple[str, str]] = {}
-    of_system = {each.number for each in mounts if each.kind == "tmpfs" and _SYSTEM.match(each.path)}
-    counted = list(filter(_counts, mounts))
-    numbers = {each.number for each in counted}
-    counted += [each for each in mounts if each.number not in numbers and _is_disk_of_volume(each)]
-    for mount in sorted(counted, key=_main_first):
-        if mount.number in of_system and mount.root != "/":  # as a sandbox hides folders with parts of /run
-            continue
-        pool = shares.setdefault(mount.source, pool_of(mount)) if _is_share(mount) else pool_of(mount)
-        pools.setdefault(pool, []).append(mount)
+    groups = _group_by_storage(mounts)
     for name in zfs_pools:
-        pools.setdefault((ZFS, name), [Mount(name, ZFS, name)])
-    found = (
-        FileSystem(tuple(each), each[0].has_server or _is_below(each[0].path, served))
-        for each in pools.values()
-    )
-    return [each for each in found if not is_ignored(ignored, each.path, each.device)]
+        groups.setdefault((ZFS, name), [Mount(name, ZFS, name)])
+
+    server_paths = {mount.path for mount in mounts if mount.has_server and mount.kind != "autofs"} - {"/"}
+    monitored = []
+    for group in groups.values():
+        primary = group[0]
+        may_hang = primary.has_server or _is_below(primary.path, server_paths)
+        file_system = FileSystem(tuple(group), may_hang)
+        if not is_ignored(ignored, file_system.path, file_system.device):
+            monitored.append(file_system)
+    return monitored
+
+
+def _group_by_storage(mounts: Sequence[Mount]) -> dict[tuple[str, str], list[Mount]]:
+    """Groups the monitored mounts that share the same storage. Each group starts with its primary mount."""
+    system_tmpfs = {mount.number for mount in mounts if mount.kind == "tmpfs" and _SYSTEM.match(mount.path)}
+    monitored = list(filter(_is_monitored, mounts))
+    numbers = {mount.number for mount in monitored}
+    monitored += [mount for mount in mounts if mount.number not in numbers and _is_container_volume(mount)]
+
+    groups: dict[tuple[str, str], list[Mount]] = {}
+    keys_by_share: dict[str, tuple[str, str]] = {}
+    for mount in sorted(monitored, key=_primary_mount_order):
+        if mount.number in system_tmpfs and mount.root != "/":
+            continue  # Sandboxes hide folders by mounting parts of /run over them.
+        key = storage_key(mount)
+        if _is_share(mount):
+            key = keys_by_share.setdefault(mount.source, key)
+        groups.setdefault(key, []).append(mount)
+    return groups
 
 
 def is_ignored(ignored: Iterable[str], *names: str) -> bool:
@@ -122,32 +138,37 @@ def is_ignored(ignored: Iterable[str], *names: str) -> bool:
     return any(name == pattern or fnmatchcase(name, pattern) for pattern in patterns for name in shown)
 
 
-def takes_no_writes(file_system: FileSystem, seen_by_init: Sequence[Mount]) -> bool:
-    """Returns True if a file system is read-only. `seen_by_init`: its mounts as process 1 has them, which count because a
-    sandbox shows the agent read-only mounts of sound file systems."""
+def is_mounted_read_only(file_system: FileSystem, seen_by_init: Sequence[Mount]) -> bool:
+    """Returns True if all mounts of a file system are read-only.
+
+    `seen_by_init` has its mounts in the namespace of process 1. They take precedence, because the agent's sandbox may
+    mount a healthy file system read-only.
+    """
     return all(each.is_read_only for each in seen_by_init or file_system.mounts)
 
 
-def _counts(mount: Mount) -> bool:
-    if mount.kind in _IMAGES or (mount.kind == ZFS and "@" in mount.source):
+def _is_monitored(mount: Mount) -> bool:
+    """Returns False for images, snapshots, pseudo file systems, and mounts that belong to a single container."""
+    if mount.kind in _IMAGE_KINDS or (mount.kind == ZFS and "@" in mount.source):
         return False
     if mount.path == "/":
         return True
-    if mount.kind in _WITHOUT_SPACE or mount.kind in _LAYERS or _SYSTEM.match(mount.path):
+    if mount.kind in _PSEUDO_KINDS or mount.kind in _OVERLAY_KINDS or _SYSTEM.match(mount.path):
         return False
-    if (found := _OF_CONTAINERS.fullmatch(mount.path)) is not None:
-        return mount.kind != "tmpfs" and _STORE.fullmatch(found["below"] or "") is not None
+    match = _CONTAINER_PATH.fullmatch(mount.path)
+    if match is not None:
+        return mount.kind != "tmpfs" and _STORE.fullmatch(match["below"] or "") is not None
     return True
 
 
-def _is_disk_of_volume(mount: Mount) -> bool:
+def _is_container_volume(mount: Mount) -> bool:
     """Returns True for a block device below a container engine's folder, unless it is the layer of one container."""
-    found = _OF_CONTAINERS.fullmatch(mount.path)
-    is_volume = found is not None and not _LAYER.search(mount.path) and not _SYSTEM.match(mount.path)
-    return is_volume and mount.source.startswith("/dev/") and mount.kind not in _IMAGES
+    match = _CONTAINER_PATH.fullmatch(mount.path)
+    is_volume = match is not None and not _LAYER.search(mount.path) and not _SYSTEM.match(mount.path)
+    return is_volume and mount.source.startswith("/dev/") and mount.kind not in _IMAGE_KINDS
 
 
-def _main_first(mount: Mount) -> tuple[bool, bool, int, int, str]:
+def _primary_mount_order(mount: Mount) -> tuple[bool, bool, int, int, str]:
     depth_in_pool = mount.source.count("/") if mount.kind == ZFS else 0
     return mount.path != "/", mount.root != "/", depth_in_pool, mount.path.count("/"), mount.id.zfill(12)
 

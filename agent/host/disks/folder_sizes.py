@@ -1,6 +1,7 @@
-"""Adds up what fills a folder. Runs in a process of its own, see `folder_walks`.
+"""Computes the disk usage of a folder's entries, like `du`. Runs in a child process that `folder_walks` starts.
 
-It goes by the table of mounts, and never touches the folder of another file system: that may hang, or mount something.
+Mount points of other file systems are taken from the mount table and never accessed, because that could hang or trigger
+an automount.
 """
 
 from __future__ import annotations
@@ -18,45 +19,57 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from agent.core.lists.disks import DELETED, FILE, FOLDER, ListedEntry
-from agent.host.disks.file_systems import pool_of
+from agent.host.disks.file_systems import storage_key
 from agent.host.disks.walk_request import Sizes, SizesRequest
 from agent.process.host_text import host_text
 from agent.process.system.mounts import Mount, read_mounts, visible_mounts
 
 BLOCK_BYTES = 512
 TURN_ENTRIES = 200
-"""Entries that are counted in one folder before the next gets its turn, so that a walk that is cut short has seen all."""
+"""Number of entries scanned in one subfolder before switching to the next, so that a timed-out scan covers them all."""
 MANY_FILES = 1000
-"""From this number on, the folder with the most files is listed however small it is: it may have taken the inodes."""
-MOSTLY, MOSTLY_DEPTH = 0.7, 4
-_BYTE = re.compile(r"\\x([89a-f][0-9a-f])")
+"""The folder with the most files is always listed if it has at least this many, because it may be exhausting the inodes."""
+DOMINANT_FRACTION = 0.7
+"""Fraction of a folder's size that a subfolder must hold to be named as the main contributor."""
+DOMINANT_DEPTH = 4
+"""Maximum depth at which such a subfolder is searched for."""
+_ESCAPED_BYTE = re.compile(r"\\x([89a-f][0-9a-f])")
 _DELETED = " (deleted)"
 
 
 def read_sizes(request: SizesRequest) -> Sizes:
-    """Returns the largest entries of a folder, as far as they are counted within the time limit."""
-    ends_at, top = time.monotonic() + request.limit_s, request.path
+    """Returns the largest entries of a folder. Sizes are partial if the scan reaches its time limit."""
+    deadline = time.monotonic() + request.limit_s
+    top = request.path
     try:
-        if _BYTE.search(top) and not os.path.lexists(top):  # as `host_text` has shown it
-            top = _BYTE.sub(lambda found: chr(0xDC00 + int(found[1], 16)), top)
+        if _ESCAPED_BYTE.search(top) and not os.path.lexists(top):
+            # Undo the hex escapes with which `host_text` displays names that aren't UTF-8.
+            top = _ESCAPED_BYTE.sub(lambda match: chr(0xDC00 + int(match[1], 16)), top)
         top = os.path.realpath(top, strict=True)
-        if not stat.S_ISDIR((status := os.lstat(top)).st_mode):
+        status = os.lstat(top)
+        if not stat.S_ISDIR(status.st_mode):
             return Sizes([_entry(top, BLOCK_BYTES * status.st_blocks, FILE)])
         walk = _Walk(top, request.most)
         deleted = list(_deleted_files(top, walk.numbers, time.monotonic() + request.limit_s / 4))
-        walk.run(ends_at)
+        walk.run(deadline)
     except OSError as error:
         return Sizes(error=error.strerror or str(error))
-    found = sorted([*walk.entries(), *deleted], key=lambda row: (-(row.size_bytes or 0), row.path))
-    most_files = max([MANY_FILES, *(row.files or 0 for row in found)])
-    shown = [
-        row
-        for at, row in enumerate(found)
-        if at < request.most or row.kind == DELETED or row.files == most_files
-    ][: 2 * request.most]
+
+    rows = sorted([*walk.entries(), *deleted], key=lambda row: (-(row.size_bytes or 0), row.path))
+    shown = _select_rows(rows, request.most)
     rest_bytes = walk.total_bytes - sum(row.size_bytes or 0 for row in shown if row.kind != DELETED)
     rest = walk.count - sum(row.kind != DELETED for row in shown)
     return Sizes(shown, rest, rest_bytes, walk.unreadable, not walk.is_complete)
+
+
+def _select_rows(largest_first: list[ListedEntry], limit: int) -> list[ListedEntry]:
+    """Returns the first `limit` rows, plus up to as many for deleted files and for the folder with the most files."""
+    max_files = max([MANY_FILES, *(row.files or 0 for row in largest_first)])
+    selected = []
+    for rank, row in enumerate(largest_first):
+        if rank < limit or row.kind == DELETED or row.files == max_files:
+            selected.append(row)
+    return selected[: 2 * limit]
 
 
 def _entry(path: str, size: int, kind: str, held_by: str | None = None) -> ListedEntry:
@@ -64,98 +77,117 @@ def _entry(path: str, size: int, kind: str, held_by: str | None = None) -> Liste
 
 
 class _Walk:
-    """Counts all that is below one folder. A file with several names counts once."""
+    """A time-limited scan of the disk usage below one folder. Hard-linked files count once."""
 
-    def __init__(self, top: str, most: int) -> None:
-        self._top, self._most = top, most
-        self._elsewhere, self.numbers = _borders(top, visible_mounts(read_mounts()))
-        self._linked = set[tuple[int, int]]()
+    def __init__(self, top: str, limit: int) -> None:
+        self._top = top
+        self._limit = limit
+        self._skipped_mounts, self.numbers = _scan_boundaries(top, visible_mounts(read_mounts()))
+        self._hard_links = set[tuple[int, int]]()
         self._files: list[tuple[int, str]] = []
         """A heap of the largest files in the top folder."""
         self._sizes = Counter[str]()
-        """Size of the folders down to MOSTLY_DEPTH, without those of them that are listed too."""
+        """Bytes per folder down to DOMINANT_DEPTH, excluding subfolders that have their own entry."""
         self._counts = Counter[str]()
-        """Number of the entries below each folder in the top one."""
-        self._turns = deque[tuple[str, Iterator[None]]]()
+        """Recursive number of entries in each top-level subfolder."""
+        self._scans = deque[tuple[str, Iterator[None]]]()
+        """The unfinished (top-level subfolder, scan) pairs, which run round-robin."""
         self._partial = set[str]()
         self.count = self.total_bytes = self.unreadable = 0
         self.is_complete = False
 
-    def run(self, ends_at: float) -> None:
-        """Raises OSError if the top folder can't be read."""
+    def run(self, deadline: float) -> None:
+        """Scans until done, or until the monotonic `deadline`. Raises OSError if the top folder can't be read."""
         with os.scandir(self._top) as entries:
-            for entry, size, is_folder in self._sized(entries):
+            for entry, size, is_folder in self._stat_entries(entries):
                 self.count += 1
                 self.total_bytes += size
                 if is_folder:
                     self._sizes[entry.path] += size
-                    self._turns.append((entry.path, self._count_below(entry.path)))
+                    self._scans.append((entry.path, self._count_below(entry.path)))
+                elif len(self._files) < self._limit:
+                    heapq.heappush(self._files, (size, entry.path))
                 else:
-                    keep = heapq.heappush if len(self._files) < self._most else heapq.heappushpop
-                    keep(self._files, (size, entry.path))
-                if time.monotonic() >= ends_at:
+                    heapq.heappushpop(self._files, (size, entry.path))
+                if time.monotonic() >= deadline:
                     return
-        while self._turns and time.monotonic() < ends_at:
-            if next(self._turns[0][1], "done"):
-                self._turns.popleft()
-            else:
-                self._turns.rotate(-1)
-        self.is_complete = not self._turns
 
-    def _count_below(self, first: str) -> Iterator[None]:
-        """Yields at the end of each turn. Only a huge folder stays open between turns."""
-        waiting, counted = [(first, first, 1)], 0
-        while waiting:
-            folder, account, depth = waiting.pop()
+        while self._scans and time.monotonic() < deadline:
+            _, scan = self._scans[0]
+            if next(scan, "done") == "done":
+                self._scans.popleft()
+            else:
+                self._scans.rotate(-1)
+        self.is_complete = not self._scans
+
+    def _count_below(self, subfolder: str) -> Iterator[None]:
+        """Adds up one top-level subfolder, and yields regularly so that other scans can run.
+
+        Yields between folders, so that no file descriptor stays open, except within a huge folder.
+        """
+        stack = [(subfolder, subfolder, 1)]
+        turn_count = 0
+        while stack:
+            folder, charged_folder, depth = stack.pop()
             try:
                 with os.scandir(folder) as entries:
-                    for at, (entry, size, is_folder) in enumerate(self._sized(entries), 1):
-                        own = entry.path if is_folder and depth < MOSTLY_DEPTH else account
-                        self._sizes[own] += size
+                    for position, (entry, size, is_folder) in enumerate(self._stat_entries(entries), 1):
+                        charge_to = entry.path if is_folder and depth < DOMINANT_DEPTH else charged_folder
+                        self._sizes[charge_to] += size
                         self.total_bytes += size
-                        waiting += [(entry.path, own, depth + 1)] * is_folder
-                        self._counts[first] += 1
-                        counted += 1
-                        if at % (50 * TURN_ENTRIES) == 0:
+                        if is_folder:
+                            stack.append((entry.path, charge_to, depth + 1))
+                        self._counts[subfolder] += 1
+                        turn_count += 1
+                        if position % (50 * TURN_ENTRIES) == 0:
                             yield
             except FileNotFoundError:
                 pass
             except OSError:
                 self.unreadable += 1
-                self._partial.add(first)
-            if (counted := counted + 1) >= TURN_ENTRIES:
-                counted = 0
+                self._partial.add(subfolder)
+            turn_count += 1
+            if turn_count >= TURN_ENTRIES:
+                turn_count = 0
                 yield
 
-    def _sized(self, entries: Iterator[os.DirEntry[str]]) -> Iterator[tuple[os.DirEntry[str], int, bool]]:
-        """Yields each entry on this file system with its own size, and True for a folder."""
+    def _stat_entries(
+        self, entries: Iterator[os.DirEntry[str]]
+    ) -> Iterator[tuple[os.DirEntry[str], int, bool]]:
+        """Yields (entry, allocated bytes, is a folder) for the entries that are on the scanned file system."""
         for entry in entries:
-            if entry.path in self._elsewhere:
+            if entry.path in self._skipped_mounts:
                 continue
             try:
                 status = entry.stat(follow_symlinks=False)
             except FileNotFoundError:
                 continue
-            is_folder, inode = stat.S_ISDIR(status.st_mode), (status.st_dev, status.st_ino)
-            size = 0 if inode in self._linked else BLOCK_BYTES * status.st_blocks
+            is_folder = stat.S_ISDIR(status.st_mode)
+            inode = (status.st_dev, status.st_ino)
+            size = 0 if inode in self._hard_links else BLOCK_BYTES * status.st_blocks
             if status.st_nlink > 1 and not is_folder:
-                self._linked.add(inode)
+                self._hard_links.add(inode)
             yield entry, size, is_folder
 
     def entries(self) -> Iterator[ListedEntry]:
-        sizes, below = self._sizes.copy(), dict[str, list[str]]()
+        """Yields the largest top-level folders and files, and the folder with the most entries."""
+        sizes = self._sizes.copy()
+        children = dict[str, list[str]]()
+        # Longer paths come first, so a folder's total is complete before it is added to its parent.
         for folder in sorted(sizes, key=len, reverse=True):
-            above = folder.rpartition("/")[0] or "/"
-            below.setdefault(above, []).append(folder)
-            sizes[above] += sizes[folder]
-        partial = self._partial | {folder for folder, _ in self._turns}
-        largest = heapq.nlargest(self._most, below.get(self._top, ()), key=sizes.__getitem__)
+            parent = folder.rpartition("/")[0] or "/"
+            children.setdefault(parent, []).append(folder)
+            sizes[parent] += sizes[folder]
+
+        partial = self._partial | {folder for folder, _ in self._scans}
+        largest = heapq.nlargest(self._limit, children.get(self._top, ()), key=sizes.__getitem__)
         for folder in {*largest, *(folder for folder, _ in self._counts.most_common(1))}:
             mostly = folder
-            while (next_one := max(below.get(mostly, ()), key=sizes.__getitem__, default="")) and (
-                sizes[next_one] >= MOSTLY * sizes[folder] > 0
-            ):
-                mostly = next_one
+            while mostly in children and sizes[folder] > 0:
+                largest_child = max(children[mostly], key=sizes.__getitem__)
+                if sizes[largest_child] < DOMINANT_FRACTION * sizes[folder]:
+                    break
+                mostly = largest_child
             inner = host_text(mostly) if mostly != folder else None
             yield replace(
                 _entry(folder, sizes[folder], FOLDER),
@@ -166,39 +198,46 @@ class _Walk:
         yield from (_entry(path, size, FILE) for size, path in self._files)
 
 
-def _borders(top: str, mounts: list[Mount]) -> tuple[set[str], set[str]]:
-    """Returns the folders at which a walk ends, and the numbers of the file systems that it covers. It enters the other
-    datasets and subvolumes of a pool, but nothing twice."""
-    above = [each for each in mounts if Path(top).is_relative_to(each.path)]
-    if not above:
+def _scan_boundaries(top: str, mounts: list[Mount]) -> tuple[set[str], set[str]]:
+    """Returns (mount points to skip, device numbers to cover) for a scan of `top`.
+
+    The scan enters other ZFS datasets and btrfs subvolumes of the same pool, but never the same data twice.
+    """
+    enclosing = [each for each in mounts if Path(top).is_relative_to(each.path)]
+    if not enclosing:
         return {each.path for each in mounts}, set()
-    entered = [own := max(above, key=lambda each: len(each.path))]
+    own = max(enclosing, key=lambda each: len(each.path))
+    entered = [own]
     for mount in sorted(mounts, key=lambda each: len(each.root)):
         is_in_pool = (
-            own.kind in ("zfs", "btrfs") and pool_of(mount) == pool_of(own) and "@" not in mount.source
+            own.kind in ("zfs", "btrfs")
+            and storage_key(mount) == storage_key(own)
+            and "@" not in mount.source
         )
-        if is_in_pool and not any(
+        if not is_in_pool:
+            continue
+        is_covered = any(
             each.number == mount.number and Path(mount.root).is_relative_to(each.root) for each in entered
-        ):
+        )
+        if not is_covered:
             entered.append(mount)
     return {each.path for each in mounts} - {each.path for each in entered}, {each.number for each in entered}
 
 
-def _deleted_files(top: str, numbers: set[str], ends_at: float) -> Iterator[ListedEntry]:
-    """Yields the files that were below a folder, and keep their space because a process has them open."""
+def _deleted_files(top: str, numbers: set[str], deadline: float) -> Iterator[ListedEntry]:
+    """Yields the deleted files below `top` that still use space, because a process has them open."""
     seen = set[tuple[int, int]]()
     for link in _open_files():
-        if time.monotonic() >= ends_at:
+        if time.monotonic() >= deadline:
             return
         with contextlib.suppress(OSError):
             path = os.readlink(link)  # noqa: PTH115
             if not path.endswith(_DELETED) or not path.startswith(top.rstrip("/") + "/"):
                 continue
             process = link.parent.parent
-            mount = re.search(
-                r"mnt_id:\s*(\d+)", (process / "fdinfo" / link.name).read_text("ascii", "replace")
-            )
-            if not mount or not _is_on(mount[1], numbers, process):
+            fdinfo = (process / "fdinfo" / link.name).read_text("ascii", "replace")
+            mount = re.search(r"mnt_id:\s*(\d+)", fdinfo)
+            if not mount or not _is_on_devices(mount[1], numbers, process):
                 continue
             status = link.stat()
             if status.st_blocks and not status.st_nlink and (status.st_dev, status.st_ino) not in seen:
@@ -209,12 +248,13 @@ def _deleted_files(top: str, numbers: set[str], ends_at: float) -> Iterator[List
                 )
 
 
-def _is_on(mount_id: str, numbers: set[str], process: Path) -> bool:
-    """Returns True if a mount of a process is one of these file systems. A sandbox has mounts of its own."""
+def _is_on_devices(mount_id: str, numbers: set[str], process: Path) -> bool:
+    """Returns True if a mount id in the process's own mount namespace refers to one of the device `numbers`."""
     return any(each.id == mount_id and each.number in numbers for each in read_mounts(process / "mountinfo"))
 
 
 def _open_files() -> Iterator[Path]:
     for process in Path("/proc").iterdir():
-        with contextlib.suppress(OSError):
-            yield from list((process / "fd").iterdir()) if process.name.isdigit() else ()
+        if process.name.isdigit():
+            with contextlib.suppress(OSError):
+                yield from list((process / "fd").iterdir())

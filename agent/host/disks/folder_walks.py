@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -21,103 +22,123 @@ from agent.process.tasks import Tasks
 from discovery.errors import Refused
 from discovery.wording import counted
 
+logger = logging.getLogger(__name__)
+
+
 READER = Reader("agent.host.disks.folder_sizes:read_sizes", SizesRequest, Sizes)
-START_S = 6
-"""Time for the process to start and to answer, on top of its walk."""
+STARTUP_TIMEOUT_S = 6
+"""Time allowed for the child process to start and respond, in addition to the scan itself."""
 WALKS_MAX = 4
-KEPT_S, KEPT_WAIT_S = 120.0, 2.5
-"""Age after which the walk for an alert is repeated, and the time that an alert waits for it."""
+CACHE_MAX_AGE_S = 120.0
+"""Maximum age of the cached scan that an alert uses."""
+CACHE_WAIT_S = 2.5
+"""Time that an alert's request waits for a running scan."""
 NO_FOLDER = "no_folder"
 
 
 class FolderWalks:
-    """The walks of one node. Those of full file systems begin before their alert fires, which can't wait for them."""
+    """Runs disk usage scans for `qd du`. Full file systems are scanned in advance, because alerts can't wait for a scan."""
 
     def __init__(self, disks: DiskWatch, name: str, max_role: str) -> None:
         self._disks = disks
-        self._name, self._max_role = name, max_role
+        self._name = name
+        self._max_role = max_role
         self._running = 0
         self._tasks = Tasks("disks")
-        self._kept: dict[str, tuple[float, asyncio.Task[Sizes]]] = {}
-        """The last walk of each full file system, with its beginning."""
-        self._known: dict[str, Sizes] = {}
-        self._turn = asyncio.Lock()
+        self._background_walks: dict[str, tuple[float, asyncio.Task[Sizes]]] = {}
+        """The (start time, task) of the latest scan of each full file system, by mount point."""
+        self._cache: dict[str, Sizes] = {}
+        self._background_lock = asyncio.Lock()
 
     async def close(self) -> None:
         await self._tasks.close()
 
     def prepare_alerts(self) -> None:
-        """Begins the walk of each local file system that has become full. Called only when somebody asks about them."""
+        """Starts a background scan of each local file system that has become full. Called only when disks are listed."""
         rows = (each.row for each in self._disks.disks if each.row.mount.startswith("/"))
         full = {row.mount for row in rows if row.state == FULL and not row.share}
-        self._kept = {path: walk for path, walk in self._kept.items() if path in full or not walk[1].done()}
-        self._known = {path: sizes for path, sizes in self._known.items() if path in self._kept}
+        self._background_walks = {
+            path: (began_at, task)
+            for path, (began_at, task) in self._background_walks.items()
+            if path in full or not task.done()
+        }
+        self._cache = {path: sizes for path, sizes in self._cache.items() if path in self._background_walks}
         if role_suffices(self._max_role, DU.role):
-            for path in full - self._kept.keys():
-                self._begin(path)
+            for path in full - self._background_walks.keys():
+                self._start_background_walk(path)
 
     async def report(self, query: Query) -> Report[ListedEntry]:
-        """Returns the largest entries of `query.path`; with `brief` at once, as far as they are known. Raises Refused."""
-        if not (path := query.path):
+        """Returns the largest entries of `query.path`. A `brief` query uses the cached scan, and may get no rows.
+
+        Raises Refused if the request isn't allowed, the path can't be read, or too many scans are running.
+        """
+        path = query.path
+        if not path:
             return Report([])
         require_max_role(self._name, self._max_role, DU.role)
-        self._check(path)
-        sizes = await (
-            self._kept_sizes(path) if query.brief else self._new_sizes(path, query.limit or ENTRIES)
-        )
+        self._check_path(path)
+        if query.brief:
+            sizes = await self._cached_sizes(path)
+        else:
+            sizes = await self._new_sizes(path, query.limit or ENTRIES)
         if sizes.error:
             raise Refused(NO_FOLDER, f"{path}: {sizes.error}; `qd disks` lists its file systems")
         return Report([replace(row, folder=path) for row in sizes.entries], _notes(sizes))
 
-    def _check(self, path: str) -> None:
+    def _check_path(self, path: str) -> None:
         if not path.startswith("/") or "\0" in path:
             raise Refused(NO_FOLDER, f"{path!r}: not an absolute path; start it with /")
-        above = [each.row for each in self._disks.disks if Path(path).is_relative_to(each.row.mount)]
-        if above and (disk := max(above, key=lambda row: len(row.mount))).state == HANGING:
+        enclosing = [each.row for each in self._disks.disks if Path(path).is_relative_to(each.row.mount)]
+        disk = max(enclosing, key=lambda row: len(row.mount), default=None)
+        if disk is not None and disk.state == HANGING:
+            logger.debug("refusing a scan: %s hangs", disk.mount)
             raise Refused(NO_FOLDER, f"{disk.mount}: {disk.reason}; check its mount")
 
-    async def _new_sizes(self, path: str, most: int) -> Sizes:
+    async def _new_sizes(self, path: str, limit: int) -> Sizes:
         if self._running >= WALKS_MAX:
+            logger.debug("refusing a scan: %s are running", self._running)
             raise Refused(
                 "busy", f"{WALKS_MAX} other folders are being scanned; try again in {WALK_LIMIT_S} s"
             )
         self._running += 1
         try:
-            return await _walk(path, most)
+            return await _walk(path, limit)
         finally:
             self._running -= 1
 
-    async def _kept_sizes(self, path: str) -> Sizes:
-        began_at, walk = self._kept.get(path) or self._begin(path)
-        if walk.done() and time.monotonic() - began_at > KEPT_S:
-            _, walk = self._begin(path)
-        await asyncio.wait([walk], timeout=KEPT_WAIT_S)
-        return self._known.get(path, Sizes())
+    async def _cached_sizes(self, path: str) -> Sizes:
+        began_at, walk = self._background_walks.get(path) or self._start_background_walk(path)
+        if walk.done() and time.monotonic() - began_at > CACHE_MAX_AGE_S:
+            _, walk = self._start_background_walk(path)
+        await asyncio.wait([walk], timeout=CACHE_WAIT_S)
+        return self._cache.get(path, Sizes())
 
-    def _begin(self, path: str) -> tuple[float, asyncio.Task[Sizes]]:
+    def _start_background_walk(self, path: str) -> tuple[float, asyncio.Task[Sizes]]:
         async def walk() -> Sizes:
-            async with self._turn:
-                self._known[path] = await _walk(path, ENTRIES)
-            return self._known[path]
+            async with self._background_lock:
+                self._cache[path] = await _walk(path, ENTRIES)
+            return self._cache[path]
 
-        self._kept[path] = time.monotonic(), self._tasks.spawn(walk())
-        return self._kept[path]
+        logger.debug("starting a background scan of disk usage")
+        self._background_walks[path] = time.monotonic(), self._tasks.spawn(walk())
+        return self._background_walks[path]
 
 
 async def with_containers(
     report: Report[ListedEntry], container_at: Callable[[str], Awaitable[str | None]]
 ) -> Report[ListedEntry]:
-    """Names the container that owns each entry, because engines name their folders by id."""
+    """Returns the report with each entry's container name added, because container engines name their folders by id."""
     rows = [replace(row, container=await container_at(row.mostly or row.path)) for row in report.rows]
     return report._replace(rows=rows)
 
 
-async def _walk(path: str, most: int) -> Sizes:
+async def _walk(path: str, limit: int) -> Sizes:
     try:
         return await READER.run(
-            SizesRequest(path, min(most, ENTRIES_MAX), WALK_LIMIT_S), WALK_LIMIT_S + START_S
+            SizesRequest(path, min(limit, ENTRIES_MAX), WALK_LIMIT_S), WALK_LIMIT_S + STARTUP_TIMEOUT_S
         )
     except ReaderFailed as error:
+        logger.debug("the scan of disk usage failed: %s", type(error).__name__)
         return Sizes(error=str(error))
 
 

@@ -1,8 +1,8 @@
-"""Says when a file system will be full. Pure.
+"""Predicts when a file system will be full. Pure.
 
-Growth counts only if it was steady: it is measured over three steps of time, and the slowest is the pace. So one large file
-raises no forecast. Short steps find a runaway log, and don't look far ahead. A level that the file system has come back
-from in the last week is taken for the work of a job that cleans up after itself.
+Only steady growth counts: the rate is the slowest of three consecutive intervals, so a single large file causes no
+forecast. Short intervals catch a runaway log, but aren't extrapolated far. Usage that stays near a peak from which the
+file system recovered in the last week is attributed to a job that cleans up after itself.
 """
 
 from __future__ import annotations
@@ -14,11 +14,12 @@ import msgspec
 
 from agent.host.disks.space import FULL_FROM
 
-HOUR_S, DAY_S = 3600, 86_400
+HOUR_S = 3600
+DAY_S = 86_400
 
 
 class Window(NamedTuple):
-    """`ahead_s`: how far growth over three steps of `step_s` is trusted."""
+    """A time scale for forecasts: usage is sampled every `step_s`, and extrapolated by at most `ahead_s`."""
 
     step_s: int
     ahead_s: int
@@ -33,42 +34,48 @@ WINDOWS = (
 )
 STEPS = 3
 SHORT_S = HOUR_S
-"""Steps below this length fit into one run of a nightly job."""
-SHORT_FROM, SHORT_FROM_ON_FIRST_DAY = 0.6, 0.8
-"""Levels from which short steps count. On its first day nobody knows how far the nightly jobs go."""
-CLEANED, MARGIN = 0.02, 0.05
-"""A fall that counts as a clean-up; and the share by which the next run of the job may be larger."""
+"""Sampling intervals below this count as short: one run of a nightly job can look like steady growth."""
+SHORT_MIN_LEVEL = 0.6
+"""Minimum used fraction for a forecast from short intervals."""
+SHORT_MIN_LEVEL_FIRST_DAY = 0.8
+"""Replaces SHORT_MIN_LEVEL on the first day of monitoring, when the peaks of nightly jobs are still unknown."""
+CLEANUP_DROP = 0.02
+"""Drop in the used fraction that counts as a clean-up."""
+PEAK_MARGIN = 0.05
+"""Fraction of the capacity by which usage may exceed a recent peak and still count as usual."""
 PEAK_DAYS = 8
 
 Point = tuple[int, float]
-"""A Unix time in seconds, and the used share."""
+"""A usage sample: (Unix time in seconds, used fraction)."""
 
 
 class Trend(msgspec.Struct, array_like=True):
-    """The past of one file system, as far as a forecast needs it."""
+    """The usage history of one file system, from which its forecast is computed."""
 
     points: list[list[Point]] = []
-    """For each window, the ends of its last steps."""
+    """The most recent samples for each entry of WINDOWS."""
     first_s: int = 0
     highest: float = 0.0
-    """The highest level since the last clean-up."""
+    """The highest used fraction since the last clean-up."""
     peaks: dict[int, float] = {}
-    """For each recent day, the highest level that was cleaned up."""
+    """The highest used fraction that was followed by a clean-up, by day since the epoch."""
 
     def add(self, now_s: int, level: float) -> None:
+        """Records a sample. `level` is the used fraction of the file system."""
         if len(self.points) != len(WINDOWS) or any(not each or now_s < each[-1][0] for each in self.points):
-            self.points, self.first_s = (
-                [[(now_s, level)] for _ in WINDOWS],
-                now_s,
-            )  # new, or the clock was set back
+            # This is the first sample, or the clock was set back.
+            self.points = [[(now_s, level)] for _ in WINDOWS]
+            self.first_s = now_s
         for window, points in zip(WINDOWS, self.points, strict=True):
             if now_s - points[-1][0] >= window.step_s - 2:
                 points[:] = [*points[-STEPS:], (now_s, level)]
+
         today = now_s // DAY_S
         if self.peaks:
             self.peaks = {day: peak for day, peak in self.peaks.items() if 0 <= today - day < PEAK_DAYS}
-        if level < self.highest - CLEANED:
-            if self.highest < FULL_FROM:  # else somebody has made room, and the cause may come back
+        if level < self.highest - CLEANUP_DROP:
+            # A drop from a full disk is no routine peak: somebody freed space, and the cause may return.
+            if self.highest < FULL_FROM:
                 self.peaks[today] = max(self.highest, self.peaks.get(today, 0.0))
                 self.highest = level
             elif level < FULL_FROM:
@@ -77,15 +84,15 @@ class Trend(msgspec.Struct, array_like=True):
 
     def full_in_s(self, now_s: int, level: float) -> float | None:
         """Returns the time until the file system is full; None unless it grows steadily."""
-        is_usual = bool(self.peaks) and level <= max(self.peaks.values()) + MARGIN
-        short_from = SHORT_FROM if now_s - self.first_s >= DAY_S else SHORT_FROM_ON_FIRST_DAY
+        is_usual = bool(self.peaks) and level <= max(self.peaks.values()) + PEAK_MARGIN
+        short_min_level = SHORT_MIN_LEVEL if now_s - self.first_s >= DAY_S else SHORT_MIN_LEVEL_FIRST_DAY
         for window, points in zip(WINDOWS, self.points, strict=False):
             if len(points) <= STEPS or (is_usual and window.step_s < DAY_S):
                 continue
-            if window.step_s < SHORT_S and level < short_from:
+            if window.step_s < SHORT_S and level < short_min_level:
                 continue
             steps = (*pairwise(points), (points[-2], (now_s, level)))
-            pace = min((to - start) / max(1, to_s - start_s) for (start_s, start), (to_s, to) in steps)
-            if pace > 0 and (1 - level) / pace <= window.ahead_s:
-                return (1 - level) / pace
+            rate = min((end - start) / max(1, end_s - start_s) for (start_s, start), (end_s, end) in steps)
+            if rate > 0 and (1 - level) / rate <= window.ahead_s:
+                return (1 - level) / rate
         return None

@@ -1,8 +1,8 @@
-"""Finds the file systems and pools that this host has had, and lacks now."""
+"""Detects file systems and storage pools that were present on this host and have disappeared."""
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import time
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
@@ -10,7 +10,15 @@ from pathlib import Path
 from agent.chain.journal.journal import Journal
 from agent.core.lists.disks import MISSING, ListedDisk
 from agent.core.lists.listing import UnreadSource
-from agent.host.disks.absences import Host, Seen, cached_pools, judge_absence, pool_key, seen_now, why_missing
+from agent.host.disks.absences import (
+    HostState,
+    KnownMount,
+    cached_pools,
+    current_records,
+    evaluate_absence,
+    missing_reason,
+    pool_key,
+)
 from agent.host.disks.disk_states import Disk
 from agent.host.disks.file_systems import ZFS, FileSystem
 from agent.host.services.systemd.systemd_dbus import find_bus, open_systemd
@@ -18,71 +26,120 @@ from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
 from agent.process.system.os_info import uptime_ms
 from agent.process.system.path_calls import call_on_path
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, Unreachable
+
+logger = logging.getLogger(__name__)
+
 
 FACT = "seen disks"
 ZFS_CACHE = "etc/zfs/zpool.cache"
-BACK_S = 600.0
+RECENT_RETURN_S = 600.0
 
 
 class MissingWatch:
-    """`is_ignored(mount, device)`: True if a setting leaves it out."""
+    """Remembers the host's mounts and pools, and reports those that go missing.
+
+    `is_ignored(mount, device)` returns True for a file system that the settings exclude.
+    """
 
     def __init__(self, journal: Journal, root: Path, is_ignored: Callable[[str, str], bool]) -> None:
-        self._journal, self._cache_file, self._is_ignored = journal, root / ZFS_CACHE, is_ignored
-        self._seen = journal.get(FACT, {}, dict[str, Seen])
-        self._absent: list[Seen] = []
-        self._cache: tuple[set[str], float] = set(), 0.0
-        self._back_at: dict[str, float] = {}
+        self._journal = journal
+        self._cache_file = root / ZFS_CACHE
+        self._is_ignored = is_ignored
+        self._seen = journal.get(FACT, {}, dict[str, KnownMount])
+        self._absent: list[KnownMount] = []
+        self._cached_pools = set[str]()
+        self._cache_mtime_s = 0.0
+        self._returned_at: dict[str, float] = {}
 
-    def lacks(self, there: Collection[str]) -> bool:
-        """Returns True if a folder that was mounted is not among these."""
-        return any(key not in there and not each.is_pool for key, each in self._seen.items())
+    def has_absent_mount(self, mount_points: Collection[str]) -> bool:
+        """Returns True if a previously seen mount point is not in `mount_points`."""
+        return any(key not in mount_points and not each.is_pool for key, each in self._seen.items())
 
     async def update(
         self,
-        found: Sequence[tuple[FileSystem, bool]],
-        there: Collection[str],
+        file_systems: Sequence[tuple[FileSystem, bool]],
+        mount_points: Collection[str],
         pools: Collection[str],
-        wanted: Collection[str] | None,
+        required: Collection[str] | None,
     ) -> None:
-        """Takes a look. `found` and `pools` are as for `seen_now`, `wanted` as in `Host`. `there`: all folders at which
-        something is mounted."""
+        """Compares the current mounts and pools with the remembered ones, and stores the result.
+
+        `file_systems` has pairs of (file system, has a problem), and `pools` names the imported ZFS pools. `required`
+        has the mount points that fstab requires, or is None if fstab is unreadable.
+        """
         if pools or any(each.is_pool and each.kind == ZFS for each in self._seen.values()):
-            with contextlib.suppress(OSError):  # then the last known names count
-                self._cache = await call_on_path(self._cache_file, self._read_cache)
-        seen = dict(seen_now(found, pools, self._cache[0], boot_id()))
-        present = {*seen, *there, *(pool_key(ZFS, name) for name in pools)}
+            # After a failure, the previous names apply.
+            with log_and_ignore(logger, "reading zpool.cache", OSError):
+                self._cached_pools, self._cache_mtime_s = await call_on_path(
+                    self._cache_file, self._read_cache
+                )
+
+        seen = dict(current_records(file_systems, pools, self._cached_pools, boot_id()))
+        present = {*seen, *mount_points, *(pool_key(ZFS, name) for name in pools)}
         absent = {
             key: each
             for key, each in self._seen.items()
             if key not in present and not self._is_ignored(each.mount, each.device)
         }
-        is_open = any(not e.missing_ms and (e.is_pool or e.mount in (wanted or ())) for e in absent.values())
-        jobs = await _systemd_jobs() if is_open else {}
-        host = Host(boot_id(), uptime_ms() / 1000, wanted, self._cache[0], time.time() - self._cache[1], jobs)
-        judged = {key: kept for key, each in absent.items() if (kept := judge_absence(each, host, wall_ms()))}
-        lost_pools = {each.device for each in judged.values() if each.is_pool}
+        expected = await self._evaluate_absent(absent, required)
+
+        # A lost pool is reported once, without its datasets.
+        lost_pools = {each.device for each in expected.values() if each.is_pool}
         self._absent = [
-            e for e in judged.values() if e.is_pool or e.device.partition("/")[0] not in lost_pools
+            each
+            for each in expected.values()
+            if each.is_pool or each.device.partition("/")[0] not in lost_pools
         ]
-        self._back_at = {key: at for key, at in self._back_at.items() if time.monotonic() - at < BACK_S}
-        self._back_at |= {
-            key: time.monotonic() for key, e in self._seen.items() if e.missing_ms and key in seen
-        }
-        if seen | judged != self._seen:
-            self._seen = seen | judged
+        self._record_returns(seen)
+        if seen | expected != self._seen:
+            self._seen = seen | expected
             self._journal.set(FACT, self._seen or None)
 
-    def is_back(self, folder: str) -> bool:
-        """Returns True for a while after something was missing there."""
-        return folder in self._back_at
+    async def _evaluate_absent(
+        self, absent: dict[str, KnownMount], required: Collection[str] | None
+    ) -> dict[str, KnownMount]:
+        """Returns the updated records of the absent mounts and pools, except those that were removed on purpose."""
+        may_become_missing = any(
+            not each.missing_ms and (each.is_pool or each.mount in (required or ()))
+            for each in absent.values()
+        )
+        jobs = await _systemd_jobs() if may_become_missing else {}
+        host = HostState(
+            boot_id(),
+            uptime_ms() / 1000,
+            required,
+            self._cached_pools,
+            time.time() - self._cache_mtime_s,
+            jobs,
+        )
+        expected = {}
+        for key, record in absent.items():
+            updated = evaluate_absence(record, host, wall_ms())
+            if updated is not None:
+                expected[key] = updated
+        return expected
 
-    def awaited(self) -> set[str]:
-        """Returns the folders and pools that aren't there, and may come back."""
+    def _record_returns(self, present: Collection[str]) -> None:
+        self._returned_at = {
+            key: at for key, at in self._returned_at.items() if time.monotonic() - at < RECENT_RETURN_S
+        }
+        for key, record in self._seen.items():
+            if record.missing_ms and key in present:
+                logger.debug("%s is no longer missing", record.mount)
+                self._returned_at[key] = time.monotonic()
+
+    def has_recently_returned(self, folder: str) -> bool:
+        """Returns True if a missing mount point reappeared within the last RECENT_RETURN_S."""
+        return folder in self._returned_at
+
+    def absent_mounts(self) -> set[str]:
+        """Returns the mount points and pools that are absent but still expected."""
         return {each.mount for each in self._absent}
 
     def disks(self) -> list[Disk]:
+        """Returns an entry of `qd disks` for each missing mount or pool."""
         return [
             Disk(
                 ListedDisk(
@@ -90,7 +147,7 @@ class MissingWatch:
                     device=each.device,
                     fstype=each.kind,
                     state=MISSING,
-                    reason=why_missing(each),
+                    reason=missing_reason(each),
                     share=each.is_share,
                 ),
                 each.missing_ms,
@@ -101,15 +158,18 @@ class MissingWatch:
         ]
 
     def unread(self) -> list[UnreadSource]:
-        """Returns what isn't missing yet. The alert about one that had a problem has to outlast that time."""
+        """Returns a monitoring gap for each absent mount that doesn't count as missing yet.
+
+        The gap keeps an existing alert about that mount open in the meantime.
+        """
         waiting = (each for each in self._absent if not each.missing_ms)
         return [
-            UnreadSource(e.mount, f"{e.mount} is not mounted yet", is_absent=not e.had_problem)
-            for e in waiting
+            UnreadSource(record.mount, f"{record.mount} is not mounted yet", is_absent=not record.had_problem)
+            for record in waiting
         ]
 
     def _read_cache(self) -> tuple[set[str], float]:
-        """Returns the names in zpool.cache, and when it was written. ZFS removes the file with the last pool."""
+        """Returns (pool names, mtime) of zpool.cache. ZFS deletes the file when the last pool is removed."""
         try:
             return cached_pools(self._cache_file.read_bytes()), self._cache_file.stat().st_mtime
         except FileNotFoundError:
@@ -117,9 +177,10 @@ class MissingWatch:
 
 
 async def _systemd_jobs() -> dict[str, str]:
-    """Returns no job if systemd doesn't answer, so that this hides no missing disk."""
-    with contextlib.suppress(Refused, Unreachable, OSError):
-        if (bus := await find_bus(own=False)) is not None:
+    """Returns the state of each systemd job, by unit. Empty if systemd doesn't respond, so no missing disk is hidden."""
+    with log_and_ignore(logger, "listing the systemd jobs", Refused, Unreachable, OSError):
+        bus = await find_bus(own=False)
+        if bus is not None:
             async with open_systemd(bus) as manager:
                 return await manager.jobs()
     return {}

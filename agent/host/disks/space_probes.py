@@ -1,8 +1,8 @@
-"""Asks file systems for their space, without ever waiting long for one.
+"""Queries the free space of file systems, without blocking on one that hangs.
 
-A thread asks those of this host's own disks. All that can hang is asked by a program: a thread that waits for a FUSE
-server can't even be killed, and would keep the agent from ending. A program that hangs is left to wait, and no second one is
-started, so nothing piles up, and its answer tells that the mount is back.
+Local disks are queried in a thread. Mounts that can hang are queried by a `stat` process, because a thread that waits
+for a FUSE server can't be killed and would keep the agent from exiting. A hung process is left running and no second
+one is started, so processes don't pile up, and its exit shows that the mount has recovered.
 """
 
 from __future__ import annotations
@@ -10,12 +10,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import logging
 import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from agent.host.disks.datasets import ZFS_LIST, names_to_list, parse_limits, parts_of
+from agent.host.disks.datasets import ZFS_LIST, names_to_list, parse_limits, split_pool
 from agent.host.disks.file_systems import THIN_POOL, ZFS, FileSystem
 from agent.host.disks.space import Space
 from agent.host.disks.thin_pools import DM_STATUS, parse_thin_pools
@@ -24,178 +25,225 @@ from agent.process.program import Program
 from agent.process.run_program import START_ERRORS, run_to_end
 from agent.process.system.path_calls import ANSWER_LIMIT_S, PathHangs, announce_path, call_on_path
 from agent.process.tasks import Tasks
+from discovery.error_log import log_and_ignore
+
+logger = logging.getLogger(__name__)
+
 
 STAT = ("stat", "-f", "-c", "%S %b %f %a %c %d", "--")
-"""Works with coreutils and BusyBox."""
-TOGETHER_LIMIT_S = 2.0
-"""Time for one question about many mounts. After it each is asked by itself."""
+"""Command that prints a file system's block and inode counts. Works with coreutils and BusyBox."""
+BATCH_TIMEOUT_S = 2.0
+"""Timeout for querying several mounts with one command. After a timeout, each mount is queried separately."""
 WAIT_MAX_S = 86_400.0
 WAITING_PER_SERVER = 4
-POOLS_EVERY_S, POOL_CHANGE = 300.0, 0.002
-"""`zfs` runs at this interval, and when the free space of a dataset has changed by this share of its size."""
-ZFS_LATE_S, DMSETUP_LIMIT_S = 60.0, 10.0
-NO_ANSWER = "does not answer"
-_NOT_OURS = (errno.EACCES, errno.EPERM, errno.ENOENT, errno.ENOTDIR)
-"""Errors of a mount that the agent may not read, or that has just gone."""
+POOLS_EVERY_S = 300.0
+"""Maximum interval between two runs of `zfs list`."""
+POOL_CHANGE = 0.002
+"""`zfs list` also runs when a dataset's free space has changed by this fraction of its size."""
+ZFS_LATE_S = 60.0
+DMSETUP_TIMEOUT_S = 10.0
+NO_RESPONSE = "does not answer"
+_INACCESSIBLE = (errno.EACCES, errno.EPERM, errno.ENOENT, errno.ENOTDIR)
+"""Error numbers for a mount that the agent may not read, or that has just been unmounted."""
 
 
 class Unknown(NamedTuple):
-    """The answer for a mount that could not be asked. That is no fault of the mount."""
+    """The result for a mount that could not be queried, for a reason that doesn't indicate a problem with the mount."""
 
-    why: str
+    reason: str
     is_absent: bool = False
-    """True if this agent could never read it. That is only a note."""
+    """True if this agent can never query the mount. That is shown as a note, not as a failure."""
 
 
-Answer = Space | Unknown | str
-"""A text says why a mount has given no space."""
+ProbeResult = Space | Unknown | str
+"""The result of a space query. A string is the error of a mount that hangs or fails."""
 
 
 class SpaceProbes:
-    """Holds the questions that are still open."""
+    """Queries the space of file systems, and keeps track of the queries that are still hanging."""
 
     def __init__(self) -> None:
         self._tasks = Tasks("disks")
-        self._open: dict[str, asyncio.Task[Answer]] = {}
+        self._pending: dict[str, asyncio.Task[ProbeResult]] = {}
         self._failed = set[str]()
-        """Folders that gave no space at the last time."""
+        """Mount points whose last `stat` command failed or hung."""
         self._stuck = set[str]()
-        """Folders on this host's own disks at which a thread has hung."""
-        self._servers: dict[str, asyncio.Semaphore] = {}
+        """Local mount points on which a thread has hung. They are queried by a process from then on."""
+        self._server_semaphores: dict[str, asyncio.Semaphore] = {}
         self._limits: dict[str, Space] | None = None
-        """The last answer of `zfs`."""
-        self._zfs_asked: tuple[float, dict[str, Space]] = (float("-inf"), {})
-        """The time when `zfs` was last started, and the space of the datasets then."""
-        self._zfs: asyncio.Task[None] | None = None
+        """The space of each pool and dataset from the last `zfs list`; None until the first run ends."""
+        self._zfs_started_at = float("-inf")
+        self._spaces_at_zfs_start: dict[str, Space] = {}
+        """The space of each ZFS mount point when `zfs list` was last started."""
+        self._zfs_task: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
         await self._tasks.close()
 
-    async def ask(self, file_systems: Sequence[FileSystem]) -> list[tuple[FileSystem, Answer]]:
-        """Returns an answer for each file system, and for each part of a pool of ZFS, within a few seconds."""
-        places = {place: each for each in file_systems if each.kind != THIN_POOL for place in each.places}
-        for gone in self._open.keys() - places.keys():
-            self._open.pop(gone).cancel()
-        self._stuck &= places.keys()
-        near = [place for place, each in places.items() if not each.may_hang and place not in self._stuck]
-        found = await self._ask_in_thread(near)
-        if far := {place: each.server for place, each in places.items() if place not in found}:
-            found |= await self._ask_by_program(far)
-        if pools := [each for each in file_systems if each.kind == ZFS]:
-            await self._ask_zfs(pools, found)
-        found |= await _ask_thin_pools([each for each in file_systems if each.kind == THIN_POOL])
-        others = ((each, found[each.path]) for each in file_systems if each.kind != ZFS)
-        return [*others, *(part for pool in pools for part in self._parts(pool, found))]
+    async def probe(self, file_systems: Sequence[FileSystem]) -> list[tuple[FileSystem, ProbeResult]]:
+        """Returns the space or error of each file system within a few seconds. ZFS pools are split by dataset quota."""
+        by_path: dict[str, FileSystem] = {}
+        for file_system in file_systems:
+            if file_system.kind != THIN_POOL:
+                by_path |= dict.fromkeys(file_system.probe_paths, file_system)
+        for unmounted in self._pending.keys() - by_path.keys():
+            self._pending.pop(unmounted).cancel()
+        self._stuck &= by_path.keys()
 
-    async def _ask_in_thread(self, places: Sequence[str]) -> dict[str, Answer]:
-        found: dict[str, Answer] = {}
+        safe_paths = [path for path, each in by_path.items() if not each.may_hang and path not in self._stuck]
+        results = await self._probe_in_thread(safe_paths)
+        remaining = {path: each.server for path, each in by_path.items() if path not in results}
+        if remaining:
+            results |= await self._probe_with_stat(remaining)
 
-        def ask_each() -> None:
-            for place in places:
-                announce_path(place)
-                found[place] = _space_at(place)
+        zfs_pools = [each for each in file_systems if each.kind == ZFS]
+        if zfs_pools:
+            await self._refresh_zfs(zfs_pools, results)
+        results |= await _probe_thin_pools([each for each in file_systems if each.kind == THIN_POOL])
+
+        pairs = [(each, results[each.path]) for each in file_systems if each.kind != ZFS]
+        for pool in zfs_pools:
+            pairs += self._zfs_results(pool, results)
+        return pairs
+
+    async def _probe_in_thread(self, paths: Sequence[str]) -> dict[str, ProbeResult]:
+        results: dict[str, ProbeResult] = {}
+
+        def probe_each() -> None:
+            for path in paths:
+                announce_path(path)
+                results[path] = _space_at(path)
 
         try:
-            if places:
-                await call_on_path("the space of disks", ask_each)
+            if paths:
+                await call_on_path("the space of disks", probe_each)
         except PathHangs:
-            self._stuck.update(places[len(found) :][:1])
-        except OSError:  # no thread can be started
-            pass
-        return found.copy()
+            logger.debug("a local disk hangs, falling back to stat processes")
+            # The thread hangs on the first path without a result.
+            self._stuck.update(paths[len(results) :][:1])
+        except OSError as error:  # no thread can be started
+            logger.debug("querying disks in a thread failed: %s", type(error).__name__)
+        return results.copy()
 
-    async def _ask_by_program(self, servers: dict[str, str]) -> dict[str, Answer]:
-        """`servers`: the server of each folder."""
-        found: dict[str, Answer] = {}
-        if len(sound := [place for place in servers if place not in self._failed]) > 1:
-            with contextlib.suppress(*START_ERRORS):
-                spaces = _spaces(await _output((*STAT, *sound), TOGETHER_LIMIT_S))
-                found = dict(zip(sound, spaces, strict=True)) if len(spaces) == len(sound) else {}
-        self._servers = {
-            server: self._servers.get(server) or asyncio.Semaphore(WAITING_PER_SERVER)
+    async def _probe_with_stat(self, servers: dict[str, str]) -> dict[str, ProbeResult]:
+        """Queries mount points with `stat` processes. `servers` maps each mount point to its file server."""
+        results: dict[str, ProbeResult] = {}
+        healthy = [path for path in servers if path not in self._failed]
+        if len(healthy) > 1:
+            with log_and_ignore(logger, "querying several mounts at once", *START_ERRORS):
+                spaces = _parse_stat(await _output((*STAT, *healthy), BATCH_TIMEOUT_S))
+                if len(spaces) == len(healthy):
+                    results = dict(zip(healthy, spaces, strict=True))
+
+        # Each remaining mount gets its own process, unless an earlier one is still hanging.
+        self._server_semaphores = {
+            server: self._server_semaphores.get(server) or asyncio.Semaphore(WAITING_PER_SERVER)
             for server in servers.values()
         }
-        new = {
-            place: self._tasks.spawn(_ask_one(place, self._servers[server]))
-            for place, server in servers.items()
-            if place not in found and (place not in self._open or self._open[place].done())
+        started = {
+            path: self._tasks.spawn(_stat_one(path, self._server_semaphores[server]))
+            for path, server in servers.items()
+            if path not in results and (path not in self._pending or self._pending[path].done())
         }
-        self._open |= new
-        if new:
-            await asyncio.wait(new.values(), timeout=ANSWER_LIMIT_S)
-        for place, task in list(self._open.items()):
-            found[place] = self._open.pop(place).result() if task.done() else NO_ANSWER
-        self._failed = {place for place, answer in found.items() if not isinstance(answer, Space)}
-        return found
+        self._pending |= started
+        if started:
+            await asyncio.wait(started.values(), timeout=ANSWER_LIMIT_S)
 
-    async def _ask_zfs(self, pools: Sequence[FileSystem], found: Mapping[str, Answer]) -> None:
-        """Has the pools listed if they may have changed. Only `zfs` knows that of one without a folder."""
-        asked_at, before = self._zfs_asked
-        spaces = {at: space for pool in pools for at in pool.places if isinstance(space := found[at], Space)}
-        has_changed = any(not pool.places for pool in pools) or any(
-            at not in before or abs(now.free_bytes - before[at].free_bytes) > POOL_CHANGE * now.size_bytes
-            for at, now in spaces.items()
+        for path, task in list(self._pending.items()):
+            results[path] = self._pending.pop(path).result() if task.done() else NO_RESPONSE
+        self._failed = {path for path, result in results.items() if not isinstance(result, Space)}
+        return results
+
+    async def _refresh_zfs(self, pools: Sequence[FileSystem], results: Mapping[str, ProbeResult]) -> None:
+        """Runs `zfs list` if its last output is old, or if the pools' usage may have changed."""
+        previous = self._spaces_at_zfs_start
+        spaces = {}
+        for pool in pools:
+            for path in pool.probe_paths:
+                result = results[path]
+                if isinstance(result, Space):
+                    spaces[path] = result
+
+        # Only `zfs list` shows the usage of a pool without a mount point.
+        has_unmounted_pool = any(not pool.probe_paths for pool in pools)
+        has_changed = any(
+            path not in previous
+            or abs(space.free_bytes - previous[path].free_bytes) > POOL_CHANGE * space.size_bytes
+            for path, space in spaces.items()
         )
-        is_due = has_changed or time.monotonic() - asked_at >= POOLS_EVERY_S
-        if is_due and (not self._zfs or self._zfs.done()):
-            self._zfs_asked, self._zfs = (time.monotonic(), spaces), self._tasks.spawn(self._list(pools))
-            await asyncio.wait([self._zfs], timeout=TOGETHER_LIMIT_S)
+        is_due = has_unmounted_pool or has_changed or time.monotonic() - self._zfs_started_at >= POOLS_EVERY_S
+        if is_due and (not self._zfs_task or self._zfs_task.done()):
+            self._zfs_task = self._tasks.spawn(self._run_zfs_list(pools))
+            self._zfs_started_at = time.monotonic()
+            self._spaces_at_zfs_start = spaces
+            await asyncio.wait([self._zfs_task], timeout=BATCH_TIMEOUT_S)
 
-    async def _list(self, pools: Sequence[FileSystem]) -> None:
+    async def _run_zfs_list(self, pools: Sequence[FileSystem]) -> None:
         try:
             self._limits = parse_limits(await _output((*ZFS_LIST, *names_to_list(pools)), WAIT_MAX_S))
-        except START_ERRORS:  # a guest sees datasets, and has no `zfs`
+        except START_ERRORS as error:  # A container may have datasets, but no `zfs` command.
+            logger.debug("listing the ZFS datasets failed: %s", type(error).__name__)
             self._limits = self._limits or {}
 
-    def _parts(self, pool: FileSystem, found: Mapping[str, Answer]) -> Iterator[tuple[FileSystem, Answer]]:
+    def _zfs_results(
+        self, pool: FileSystem, results: Mapping[str, ProbeResult]
+    ) -> Iterator[tuple[FileSystem, ProbeResult]]:
+        """Yields the results for a ZFS pool and its datasets, combining `zfs list` with the mount points' `results`."""
         unanswered = Unknown("`zfs list` has not answered")
         if self._limits is None:
             yield pool, unanswered
             return
-        is_running = self._zfs is not None and not self._zfs.done()
-        is_late = is_running and time.monotonic() - self._zfs_asked[0] > ZFS_LATE_S
-        for part in parts_of(pool, self._limits):
-            own = [found[place] for place in part.places]
-            listed = self._limits.get(part.device)
-            if problem := next((each for each in own if isinstance(each, str)), None):
-                yield part, problem
+        is_running = self._zfs_task is not None and not self._zfs_task.done()
+        is_late = is_running and time.monotonic() - self._zfs_started_at > ZFS_LATE_S
+        for file_system in split_pool(pool, self._limits):
+            mount_results = [results[path] for path in file_system.probe_paths]
+            first = mount_results[0] if mount_results else None
+            problem = next((each for each in mount_results if isinstance(each, str)), None)
+            listed = self._limits.get(file_system.device)
+            if problem:
+                yield file_system, problem
+            elif listed is None and first is not None:
+                yield file_system, first
             elif listed is None:
-                yield part, own[0] if own else Unknown("`zfs list` doesn't name it", is_absent=True)
+                yield file_system, Unknown("`zfs list` doesn't name it", is_absent=True)
+            elif is_late:
+                yield file_system, unanswered
             else:
-                known_id = own[0].id if own and isinstance(own[0], Space) else 0
-                yield part, unanswered if is_late else listed._replace(id=known_id)
+                yield file_system, listed._replace(id=first.id if isinstance(first, Space) else 0)
 
 
-async def _ask_thin_pools(pools: Sequence[FileSystem]) -> dict[str, Answer]:
+async def _probe_thin_pools(pools: Sequence[FileSystem]) -> dict[str, ProbeResult]:
     try:
-        output = await _output((*DM_STATUS, "--target", "thin-pool"), DMSETUP_LIMIT_S) if pools else ""
+        output = await _output((*DM_STATUS, "--target", "thin-pool"), DMSETUP_TIMEOUT_S) if pools else ""
     except START_ERRORS as error:
+        logger.debug("querying the thin pools failed: %s", type(error).__name__)
         output = str(error) or "no answer"
     spaces = parse_thin_pools(output, pools)
     unknown = Unknown(f"`dmsetup status`: {output.strip()[:80] or 'not listed'}", is_absent=os.geteuid() != 0)
     return {pool.path: spaces.get(pool.path, unknown) for pool in pools}
 
 
-def _space_at(place: str) -> Answer:
-    """Blocks. Unlike `statvfs` of the path, this mounts nothing if an automount has just expired."""
-    simulated = machine().disk_space(place)
+def _space_at(path: str) -> ProbeResult:
+    """Returns the space of the file system at `path`. Blocks. Uses O_PATH, so that an expired automount stays unmounted."""
+    simulated = machine().disk_space(path)
     if simulated is not None:
         size_bytes, used_bytes = simulated
         return Space(size_bytes, used_bytes, size_bytes - used_bytes)
     try:
-        folder = os.open(place, os.O_PATH | os.O_CLOEXEC)
+        folder = os.open(path, os.O_PATH | os.O_CLOEXEC)
         try:
-            disk, is_stopped = os.fstatvfs(folder), _gives_errors(folder)
+            disk = os.fstatvfs(folder)
+            is_stopped = _has_io_error(folder)
         finally:
             os.close(folder)
     except OSError as error:
-        return _of_error(str(error.strerror))
+        return _result_from_error(str(error.strerror))
     space = Space.of(disk.f_frsize, disk.f_blocks, disk.f_bfree, disk.f_bavail, disk.f_files, disk.f_ffree)
     return space._replace(is_stopped=is_stopped, id=disk.f_fsid)
 
 
-def _gives_errors(folder: int) -> bool:
-    """Returns True for the top folder of an XFS that has shut down. The kernel answers this from memory."""
+def _has_io_error(folder: int) -> bool:
+    """Returns True if fstat on an open mount point fails with EIO, as after an XFS shutdown. Causes no disk I/O."""
     try:
         os.fstat(folder)
     except OSError as error:
@@ -203,31 +251,35 @@ def _gives_errors(folder: int) -> bool:
     return False
 
 
-async def _ask_one(place: str, turn: asyncio.Semaphore) -> Answer:
+async def _stat_one(path: str, semaphore: asyncio.Semaphore) -> ProbeResult:
     try:
-        async with turn:
-            output = await _output((*STAT, place), WAIT_MAX_S)
+        async with semaphore:
+            output = await _output((*STAT, path), WAIT_MAX_S)
     except START_ERRORS as error:
-        return NO_ANSWER if type(error) is TimeoutError else Unknown(f"`stat` can't be started: {error}")
-    return spaces[0] if (spaces := _spaces(output)) else _of_error(output.strip().rpartition(": ")[2])
+        logger.debug("running stat failed: %s", type(error).__name__)
+        return NO_RESPONSE if type(error) is TimeoutError else Unknown(f"`stat` can't be started: {error}")
+    spaces = _parse_stat(output)
+    if spaces:
+        return spaces[0]
+    return _result_from_error(output.strip().rpartition(": ")[2])
 
 
-async def _output(words: Sequence[str], timeout_s: float) -> str:
+async def _output(argv: Sequence[str], timeout_s: float) -> str:
     path = f"{os.environ.get('PATH', '')}:{os.defpath}:/usr/sbin:/sbin".lstrip(":")
-    program = Program(words, {"PATH": path, "LC_ALL": "C"}, "/")
+    program = Program(argv, {"PATH": path, "LC_ALL": "C"}, "/")
     return (await run_to_end(program, timeout_s, keep_bytes=1 << 20))[1]
 
 
-def _spaces(output: str) -> list[Space]:
-    """Returns the spaces in the output of STAT, without its errors."""
-    found = []
+def _parse_stat(output: str) -> list[Space]:
+    """Parses the output of STAT into one Space per line, and skips error messages."""
+    spaces = []
     for line in output.splitlines():
         with contextlib.suppress(ValueError, TypeError):
-            found.append(Space.of(*map(int, line.split())))
-    return found
+            spaces.append(Space.of(*map(int, line.split())))
+    return spaces
 
 
-def _of_error(text: str) -> Answer:
-    if text in map(os.strerror, _NOT_OURS):
+def _result_from_error(text: str) -> ProbeResult:
+    if text in map(os.strerror, _INACCESSIBLE):
         return Unknown("")
-    return f"{NO_ANSWER}: {text[:80].lower()}" if text else Unknown("`stat` gave no answer")
+    return f"{NO_RESPONSE}: {text[:80].lower()}" if text else Unknown("`stat` gave no answer")

@@ -1,4 +1,4 @@
-"""Reads the thin pools of LVM from the kernel. LVM's own commands would scan the disks, and wake them."""
+"""Reads LVM thin pools from the device mapper. LVM's own commands would scan the disks, and wake them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from agent.host.disks.space import Space
 from agent.process.system.mounts import Mount
 
 DM_STATUS = ("dmsetup", "status", "--noflush")
-"""Without this option a thin pool writes its metadata for each question."""
+"""Command that prints the device mapper's status. Without `--noflush`, each run makes thin pools write their metadata."""
 _DATA = "_tdata"
 _STATUS = re.compile(
     r"^(?P<name>\S+?)(?:-tpool)?: \d+ (?P<sectors>\d{1,18}) thin-pool "
@@ -22,13 +22,13 @@ _STATUS = re.compile(
 
 
 def group_and_volume(mapped: str) -> tuple[str, str]:
-    """Returns the names in that of a mapped device: `my--group-root` is the volume `root` of `my-group`."""
+    """Splits a device mapper name into (volume group, logical volume): `my--group-root` gives `my-group` and `root`."""
     group, _, volume = mapped.replace("--", "\0").partition("-")
     return group.replace("\0", "-"), volume.replace("\0", "-")
 
 
 def active_thin_pools(root: Path) -> list[FileSystem]:
-    """Returns the pools; none in a container, which has no mapped devices of its own."""
+    """Returns the active LVM thin pools. The list is empty in a container, which has no mapped devices."""
     names = []
     with contextlib.suppress(OSError):
         data = (each.name for each in (root / "dev/mapper").iterdir() if each.name.endswith(_DATA))
@@ -38,11 +38,12 @@ def active_thin_pools(root: Path) -> list[FileSystem]:
 
 
 def parse_thin_pools(output: str, pools: Collection[FileSystem]) -> dict[str, Space]:
-    """Returns the space of these pools in the output of DM_STATUS, by their names. The metadata counts as inodes."""
-    paths, found = {Path(pool.device).name: pool.path for pool in pools}, {}
+    """Parses the output of DM_STATUS into the space of each pool, by name. Metadata usage is reported as inodes."""
+    paths = {Path(pool.device).name: pool.path for pool in pools}
+    spaces = {}
     for status in _STATUS.finditer(output):
         size = int(status["sectors"]) * 512
-        if status["mode"] is None:
+        if status["mode"] is None:  # The status is `Fail` or `Error`.
             space = Space(size, size, 0, is_stopped=True)
         else:
             used_metadata, metadata, used, blocks = map(int, status.groups()[2:6])
@@ -50,5 +51,5 @@ def parse_thin_pools(output: str, pools: Collection[FileSystem]) -> dict[str, Sp
                 size // blocks, blocks, blocks - used, blocks - used, metadata, metadata - used_metadata
             )
         if status["name"] in paths:
-            found[paths[status["name"]]] = space._replace(is_stopped=status["mode"] in (None, "ro"))
-    return found
+            spaces[paths[status["name"]]] = space._replace(is_stopped=status["mode"] in (None, "ro"))
+    return spaces

@@ -1,4 +1,4 @@
-"""The question to the process that adds up a folder, and its answer."""
+"""The request and response of the child process that scans a folder's disk usage. A released wire format."""
 
 from __future__ import annotations
 
@@ -10,19 +10,20 @@ from agent.core.lists.disks import ListedEntry
 class SizesRequest(msgspec.Struct, frozen=True):
     path: str
     most: int
-    """Number of entries to list."""
+    """Maximum number of entries to list."""
     limit_s: float
+    """Time after which the scan stops and returns partial sizes."""
 
 
 class Sizes(msgspec.Struct, frozen=True):
-    """The largest entries of a folder, the largest first, and all that is missing in them."""
+    """The result of a disk usage scan: the largest entries in descending order, and totals for the rest."""
 
     entries: list[ListedEntry] = []
     rest: int = 0
-    """Number of the smaller entries."""
+    """Number of entries that are too small to be listed."""
     rest_bytes: int = 0
     unreadable: int = 0
     """Number of the folders that could not be read."""
     stopped_early: bool = False
     error: str = ""
-    """Why the folder itself could not be read."""
+    """The error message if the requested folder itself could not be read."""

@@ -1,1 +1,1 @@
-"""Drives, RAID arrays, pools and sensors of this host. The agent runs `monitor`; all else runs in a reader's process."""
+"""Monitors this host's drives, RAID arrays, pools and sensors. `monitor` runs in the agent, and reads in a child process."""

@@ -1,4 +1,4 @@
-"""Judges the arrays of Linux's software RAID by /proc/mdstat and sysfs. Blocks."""
+"""Evaluates the health of Linux software RAID (md) arrays from /proc/mdstat and sysfs. Blocks."""
 
 from __future__ import annotations
 
@@ -6,22 +6,20 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from msgspec.structs import astuple
-
+from agent.host.hardware.indicators import MDSTAT
 from agent.host.hardware.members import Member, MemberCounts
-from agent.host.hardware.readings import STOPPED, Device, KnownArray, Verdict
-from agent.host.hardware.signs import MDSTAT
-from agent.host.sysfs import entries, read_word
+from agent.host.hardware.readings import STOPPED, Device, HealthState, KnownArray
+from agent.host.sysfs import read_sysfs, sorted_glob
 from discovery.wording import some_names
 
 _HEAD = re.compile(r"^(md\S*) *: *(.*)\n?((?:[ \t]+\S.*\n?)*)", re.MULTILINE)
 _MEMBER = re.compile(r"(\S+)\[\d+\]((?:\([A-Z]\))*)")
 _LEVEL = re.compile(r"\b(raid\d+|linear|multipath)\b")
 _SLOTS = re.compile(r"\[(\d{1,6})/(\d{1,6})\]")
-_WORK = re.compile(r"(recovery|resync|reshape|check|repair) *= *(?:([\d.]+)%|[A-Z]+)")
+_SYNC = re.compile(r"(recovery|resync|reshape|check|repair) *= *(?:([\d.]+)%|[A-Z]+)")
 _CONTAINER = re.compile(r"super external:(?![/-])")
-"""The container of a firmware RAID, which is always inactive. Its arrays have `external:/md127/0`."""
-_WORK_WORDS = {
+"""Matches a firmware RAID's metadata container, which is always inactive. Its arrays have `external:/md127/0`."""
+_SYNC_LABELS = {
     "recovery": "rebuilding",
     "resync": "resyncing",
     "reshape": "reshaping",
@@ -31,22 +29,30 @@ _WORK_WORDS = {
 
 
 def read_arrays(root: Path, known: dict[str, KnownArray], counts: MemberCounts) -> Iterator[Device]:
-    """Yields each array with its verdict, and updates `known`. A check or a resync is no problem."""
-    for name, head, details in _HEAD.findall(read_word(root / MDSTAT)):
-        folder, level, slots = root / "sys/block" / name / "md", _LEVEL.search(head), _SLOTS.search(details)
-        uuid = read_word(folder / "uuid") if read_word(folder / "uuid").strip("0-") else ""
-        wanted, working = (int(slots[1]), int(slots[2])) if slots else (0, 0)
-        key, is_taken = uuid or name, any(each.first_name == name for each in known.values())
-        first_name, most, whole_with = astuple(known.get(key, KnownArray(key if is_taken else name, 0)))
-        most, work = min(wanted, max(most, working)), _WORK.search(details)
-        known[key] = KnownArray(first_name, most, working if working == wanted else whole_with)
-        if work and 0 < whole_with <= working and "(F)" not in head:  # it grows by a further member
-            wanted = working
-        if level and level[1] == "raid1" and _has_spare_slots(wanted, most):
-            wanted = min(wanted, max(most, working + head.count("(F)")))
-        state, reasons = _judge(head, details, (wanted, working) if slots else None)
-        if work is not None:
-            reasons.append(f"{_WORK_WORDS[work[1]]}, {work[2]} %" if work[2] else f"{work[1]} pending")
+    """Yields the health of each array, and updates the arrays' history in `known`. A check or resync counts as healthy."""
+    for name, head, details in _HEAD.findall(read_sysfs(root / MDSTAT)):
+        folder = root / "sys/block" / name / "md"
+        level = _LEVEL.search(head)
+        slots = _SLOTS.search(details)
+        sync = _SYNC.search(details)
+        uuid = read_sysfs(folder / "uuid")
+        if not uuid.strip("0-"):
+            uuid = ""
+        expected = int(slots[1]) if slots else 0
+        working = int(slots[2]) if slots else 0
+        failed_count = head.count("(F)")
+
+        history = _update_history(known, uuid or name, name, expected, working)
+        if sync and 0 < history.whole_with <= working and not failed_count:
+            expected = working  # The array is growing by a new member, and has lost none.
+        if level and level[1] == "raid1" and _has_spare_slots(expected, history.most_members):
+            expected = min(expected, max(history.most_members, working + failed_count))
+
+        state, reasons = _evaluate_array(head, details, (expected, working) if slots else None)
+        if sync is not None:
+            action, percent = sync.groups()
+            reasons.append(f"{_SYNC_LABELS[action]}, {percent} %" if percent else f"{action} pending")
+        is_stopped = state == "failing" and not head.startswith("active")
         array = Device(
             "raid",
             name,
@@ -54,37 +60,62 @@ def read_arrays(root: Path, known: dict[str, KnownArray], counts: MemberCounts) 
             "; ".join(reasons) or None,
             model=level[1] if level else None,
             serial=uuid or None,
-            faults=(STOPPED,) * (state == "failing" and not head.startswith("active")),
-            first_name=None if first_name == name else first_name,
+            faults=(STOPPED,) if is_stopped else (),
+            first_name=None if history.first_name == name else history.first_name,
         )
-        yield counts.judged(array, _members(folder), wanted - working if slots else head.count("(F)"))
+        lost = expected - working if slots else failed_count
+        yield counts.evaluate(array, _members(folder), lost)
 
 
-def _has_spare_slots(slots: int, most_members: int) -> bool:
-    """Returns True for a mirror with slots that were never filled. A NAS makes that of its system for its largest model."""
-    return slots - most_members >= 2 and (most_members >= 2 or slots >= 8)
+def _update_history(
+    known: dict[str, KnownArray], key: str, name: str, slots: int, working: int
+) -> KnownArray:
+    """Records an array's current member counts in `known`, and returns the new entry."""
+    # A reboot can renumber arrays, so the name may already identify another array.
+    is_name_taken = any(each.first_name == name for each in known.values())
+    previous = known.get(key, KnownArray(key if is_name_taken else name, 0))
+    known[key] = KnownArray(
+        first_name=previous.first_name,
+        most_members=min(slots, max(previous.most_members, working)),
+        whole_with=working if working == slots else previous.whole_with,
+    )
+    return known[key]
+
+
+def _has_spare_slots(slots: int, max_members: int) -> bool:
+    """Returns True if a mirror has slots that were never filled. NAS vendors size the system array for their largest
+    model.
+    """
+    return slots - max_members >= 2 and (max_members >= 2 or slots >= 8)
 
 
 def _members(folder: Path) -> Iterator[Member]:
-    """Yields the members that work, with the errors of reading that the array has corrected."""
-    for member in entries(folder, "dev-*"):
-        if "in_sync" in read_word(member / "state") and (errors := read_word(member / "errors")).isdecimal():
-            yield Member(member.name.removeprefix("dev-"), int(errors), key=read_word(member / "slot"))
+    """Yields the array's in-sync members, each with its count of corrected read errors."""
+    for member in sorted_glob(folder, "dev-*"):
+        if "in_sync" not in read_sysfs(member / "state"):
+            continue
+        errors = read_sysfs(member / "errors")
+        if errors.isdecimal():
+            yield Member(member.name.removeprefix("dev-"), int(errors), key=read_sysfs(member / "slot"))
 
 
-def _judge(head: str, details: str, slots: tuple[int, int] | None) -> tuple[Verdict, list[str]]:
-    """`slots`: the members that it should have, and those that work."""
+def _evaluate_array(head: str, details: str, slots: tuple[int, int] | None) -> tuple[HealthState, list[str]]:
+    """Returns (state, reasons) for an entry of /proc/mdstat. `slots` is (expected members, working members), if listed."""
     failed = sorted(member for member, flags in _MEMBER.findall(head) if "(F)" in flags)
-    named = [f"{some_names(failed)} failed"] if failed else []
-    word = head.partition(" ")[0]
-    if word == "inactive" and _CONTAINER.search(details):
-        return "warning" if failed else "ok", ["container of a firmware RAID", *named]
-    if word in ("inactive", "broken"):
-        return "failing", [word, *named]
-    if word != "active" or (slots is None and re.search(r"\braid(1|4|5|6|10)\b", head)):
+    failures = [f"{some_names(failed)} failed"] if failed else []
+    activity = head.partition(" ")[0]
+    if activity == "inactive" and _CONTAINER.search(details):
+        return "warning" if failed else "ok", ["container of a firmware RAID", *failures]
+    if activity in ("inactive", "broken"):
+        return "failing", [activity, *failures]
+    if activity != "active" or (slots is None and re.search(r"\braid(1|4|5|6|10)\b", head)):
         return "unknown", ["its lines in /proc/mdstat can't be read"]
-    if slots is not None and slots[1] < slots[0]:
-        return "failing", [f"degraded: {slots[1]} of {slots[0]} members working", *named]
-    if failed:  # without slots it has no redundancy
-        return ("warning", [f"complete, but {named[0]}"]) if slots else ("failing", named)
+
+    if slots is None:  # The array has no redundancy.
+        return "failing" if failed else "ok", failures
+    expected, working = slots
+    if working < expected:
+        return "failing", [f"degraded: {working} of {expected} members working", *failures]
+    if failed:
+        return "warning", [f"complete, but {failures[0]}"]
     return "ok", []

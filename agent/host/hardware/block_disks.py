@@ -1,4 +1,4 @@
-"""Lists the disks that the kernel has, and what each is used for. That touches none of them. Blocks."""
+"""Lists the disks in sysfs and what each is used for, without accessing the disks themselves. Blocks."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from agent.host.disks.block_devices import zfs_states
 from agent.host.hardware.drive_reports import VIRTUAL
-from agent.host.hardware.signs import BTRFS, DISK
-from agent.host.sysfs import entries, read_word
+from agent.host.hardware.indicators import BTRFS, DISK
+from agent.host.sysfs import read_sysfs, sorted_glob
 from agent.process.system.mounts import Mount, read_mounts
 
 
@@ -26,67 +26,71 @@ class BlockDisk(NamedTuple):
 
 
 def disk_name(node: str) -> str | None:
-    """Returns the name for a disk of /sys/block; None for all else, such as an array or a partition."""
-    found = DISK.fullmatch(node)
-    return found and f"/dev/{found['nvme'] or node}"
+    """Returns smartctl's device path for an entry of /sys/block, or None if the entry isn't a whole disk."""
+    match = DISK.fullmatch(node)
+    return match and f"/dev/{match['nvme'] or node}"
 
 
 def block_disk(root: Path, node: str) -> BlockDisk:
     folder = root / "sys/block" / node
-    model = read_word(folder / "device/model") or read_word(folder / "device/name")
+    model = read_sysfs(folder / "device/model") or read_sysfs(folder / "device/name")
     is_usb = re.search(r"/usb\d+/", str(folder.resolve())) is not None
     is_virtual = node.startswith(("vd", "xvd")) or VIRTUAL.search(
-        f"{read_word(folder / 'device/vendor')} {model}"
+        f"{read_sysfs(folder / 'device/vendor')} {model}"
     )
-    is_stick = is_usb and read_word(folder / "removable") == "1"
-    serial = _udev(root, folder).get("ID_SERIAL_SHORT") or read_word(folder / "device/serial")
+    is_stick = is_usb and read_sysfs(folder / "removable") == "1"
+    serial = _udev_properties(root, folder).get("ID_SERIAL_SHORT") or read_sysfs(folder / "device/serial")
     return BlockDisk(
         disk_name(node) or f"/dev/{node}", folder, model, serial, is_usb, not (is_virtual or is_stick)
     )
 
 
 def block_disks(root: Path) -> Iterator[BlockDisk]:
-    """Yields the disks of this host. A container sees those of its host only in /sys."""
-    for folder in entries(root / "sys/block", "*"):
+    """Yields the disks that have a node in /dev. This excludes the host's disks that a container sees in /sys."""
+    for folder in sorted_glob(root / "sys/block", "*"):
         if disk_name(folder.name) and (root / "dev" / folder.name).exists():
             yield block_disk(root, folder.name)
 
 
 def btrfs_mounts(root: Path, folder: Path) -> list[Mount]:
-    """Returns the mounts of a file system of /sys/fs/btrfs. They have a number that no device has."""
-    members = {each.name for each in entries(folder / "devices", "*")}
+    """Returns the mounts of the btrfs in `folder` of /sys/fs/btrfs. Matches by name, as btrfs device numbers are virtual."""
+    members = {each.name for each in sorted_glob(folder / "devices", "*")}
     mounts = (each for each in read_mounts(root / "proc/self/mountinfo") if each.kind == "btrfs")
     return [each for each in mounts if (root / each.source.lstrip("/")).resolve().name in members]
 
 
-def _udev(root: Path, folder: Path) -> Mapping[str, str]:
-    """Returns what udev has read of a device when it came."""
-    text = read_word(root / f"run/udev/data/b{read_word(folder / 'dev')}")
+def _udev_properties(root: Path, folder: Path) -> Mapping[str, str]:
+    """Returns the properties that udev cached when the device was attached."""
+    text = read_sysfs(root / f"run/udev/data/b{read_sysfs(folder / 'dev')}")
     return dict(re.findall(r"^E:(\w+)=(.*)", text, re.MULTILINE))
 
 
-class Uses:
-    """Says what the disks hold."""
+class DiskUses:
+    """Finds the file systems, swap areas, pools and volumes that are stored on a disk."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
         self._mounts = read_mounts(root / "proc/self/mountinfo")
-        self._swaps = re.findall(r"^/dev/(\S+)", read_word(root / "proc/swaps"), re.MULTILINE)
+        self._swaps = re.findall(r"^/dev/(\S+)", read_sysfs(root / "proc/swaps"), re.MULTILINE)
         self._pools = zfs_states(root)
 
     def of(self, folder: Path) -> set[str]:
-        """Returns what lies on top of a device of sysfs: a folder for each file system, `swap`, or the name of a pool or of
-        a volume that isn't mounted."""
-        found = {"swap"} if folder.name in self._swaps else set()
-        number, udev = read_word(folder / "dev"), _udev(self._root, folder)
+        """Returns the uses of the block device at a sysfs path, including those of its partitions and stacked devices.
+
+        Each use is a mount point, `swap`, a pool name, or the name of an unmounted volume.
+        """
+        uses = {"swap"} if folder.name in self._swaps else set()
+        number = read_sysfs(folder / "dev")
+        udev = _udev_properties(self._root, folder)
         mounts = [each for each in self._mounts if each.number == number]
-        for member in entries(self._root / BTRFS, f"*/devices/{folder.name}"):
+        for member in sorted_glob(self._root / BTRFS, f"*/devices/{folder.name}"):
             mounts += btrfs_mounts(self._root, member.parents[1])
-        found |= {each.path for each in mounts[:1]}
+        if mounts:
+            uses.add(mounts[0].path)
         if udev.get("ID_FS_TYPE") == "zfs_member" and udev.get("ID_FS_LABEL") in self._pools:
-            found.add(udev["ID_FS_LABEL"])
-        for partition in entries(folder, "*/partition"):
-            found |= self.of(partition.parent)
-        for holder in entries(folder / "holders", "*"):
-            found |= self.of(self._root / "sys/block" / holder.name) or {holder.name}
-        return found
+            uses.add(udev["ID_FS_LABEL"])
+        for partition in sorted_glob(folder, "*/partition"):
+            uses |= self.of(partition.parent)
+        for holder in sorted_glob(folder / "holders", "*"):
+            uses |= self.of(self._root / "sys/block" / holder.name) or {holder.name}
+        return uses

@@ -1,4 +1,4 @@
-"""Adds to the verdicts on drives what depends on their use: the kernel's errors, and whether their loss matters. Blocks."""
+"""Adds kernel I/O errors to the health of drives that are in use, and marks the drives whose loss matters. Blocks."""
 
 from __future__ import annotations
 
@@ -10,57 +10,70 @@ from msgspec.structs import replace
 
 from agent.host.disks.fstab import read_fstab
 from agent.host.hardware import logged_errors
-from agent.host.hardware.block_disks import BlockDisk, Uses, block_disks, disk_name
+from agent.host.hardware.block_disks import BlockDisk, DiskUses, block_disks, disk_name
 from agent.host.hardware.readings import Device, Drive, Hardware, HardwareRequest
 from agent.process.host_text import host_text
 from discovery.wording import some_names
 
 
-def with_use(found: Hardware, request: HardwareRequest, now_ms: int) -> Hardware:
+def apply_disk_use(hardware: Hardware, request: HardwareRequest, now_ms: int) -> Hardware:
+    """Returns `hardware` with each drive's `is_needed` updated, and with the kernel's I/O errors applied."""
     root = Path(request.root)
-    uses, disks, held = Uses(root), dict[str, BlockDisk](), dict[str, set[str]]()
-    for disk in block_disks(root):  # an NVMe drive may be several
+    uses = DiskUses(root)
+    disks = dict[str, BlockDisk]()
+    contents = dict[str, set[str]]()
+    for disk in block_disks(root):  # An NVMe drive has one block device per namespace.
         disks.setdefault(disk.name, disk)
-        held.setdefault(disk.name, set()).update(uses.of(disk.folder))
-    found = replace(found, known=_with_need(found, disks, held, root))
+        contents.setdefault(disk.name, set()).update(uses.of(disk.folder))
+    hardware = replace(hardware, known=_mark_needed_drives(hardware, disks, contents, root))
     if request.drives == "none":
-        return found
-    in_use = [name for name in disks if held[name]]
+        return hardware
+
+    in_use = [name for name in disks if contents[name]]
     logged = {
-        key: each for key, each in found.past.logged.items() if logged_errors.with_errors(each, (), now_ms)
+        key: each for key, each in hardware.past.logged.items() if logged_errors.with_errors(each, (), now_ms)
     }
-    devices = list(found.devices)
+    devices = list(hardware.devices)
     for name, disk in disks.items():
-        key, counts = disk.serial or name, name in in_use or name in found.past.in_use
-        new = [each for each in request.errors if counts and disk_name(each.disk) == name]
-        if (errors := logged_errors.with_errors(logged.get(key), new, now_ms)) is None:
+        key = disk.serial or name
+        # A failing disk may have been unmounted since the previous reading.
+        was_in_use = name in in_use or name in hardware.past.in_use
+        new_errors = [each for each in request.errors if was_in_use and disk_name(each.disk) == name]
+        errors = logged_errors.with_errors(logged.get(key), new_errors, now_ms)
+        if errors is None:
             continue
         logged[key] = errors
-        if (
-            row := next((each for each in devices if (each.kind, each.name) == ("drive", name)), None)
-        ) is None:
-            devices.append(row := Device("drive", name, "unknown", model=disk.model or None, at_ms=now_ms))
-        judged = logged_errors.judged(row, errors, now_ms)
-        holds = f"; it holds {host_text(some_names(sorted(held[name]), 3))}" * bool(held[name])
-        devices[devices.index(row)] = replace(judged, reason=f"{judged.reason}{holds}")
-    return replace(found, devices=devices, past=replace(found.past, logged=logged, in_use=in_use))
+
+        device = next((each for each in devices if (each.kind, each.name) == ("drive", name)), None)
+        if device is None:
+            device = Device("drive", name, "unknown", model=disk.model or None, at_ms=now_ms)
+            devices.append(device)
+        updated = logged_errors.apply_errors(device, errors, now_ms)
+        if contents[name]:
+            names = host_text(some_names(sorted(contents[name]), 3))
+            updated = replace(updated, reason=f"{updated.reason}; it holds {names}")
+        devices[devices.index(device)] = updated
+    return replace(hardware, devices=devices, past=replace(hardware.past, logged=logged, in_use=in_use))
 
 
-def _with_need(
-    found: Hardware, disks: Mapping[str, BlockDisk], held: Mapping[str, set[str]], root: Path
+def _mark_needed_drives(
+    hardware: Hardware, disks: Mapping[str, BlockDisk], contents: Mapping[str, set[str]], root: Path
 ) -> list[Drive]:
-    """Returns the drives with `is_needed`. `qd disks` reports the loss of what fstab names, an array or pool that of its
-    member, and a USB disk is there to be unplugged."""
-    named = frozenset[str]()
-    if found.known:
+    """Returns the drives with `is_needed` set on those whose loss nothing else would report.
+
+    `qd disks` already reports lost fstab mounts, and arrays and pools report lost members. USB disks are expected to be
+    unplugged.
+    """
+    fstab_paths = frozenset[str]()
+    if hardware.known:
         with contextlib.suppress(OSError):
-            named = read_fstab(root, set().union(*held.values())).named
-    is_reported = any(each.kind in ("raid", "pool") and each.state == "failing" for each in found.devices)
+            fstab_paths = read_fstab(root, set().union(*contents.values())).named
+    is_reported = any(each.kind in ("raid", "pool") and each.state == "failing" for each in hardware.devices)
 
     def is_needed(drive: Drive) -> bool:
         if drive.missed_until_ms or drive.name not in disks:
             return drive.is_needed and not is_reported
-        uses = held[drive.name]
-        return bool(uses) and uses.isdisjoint(named) and not disks[drive.name].is_usb
+        uses = contents[drive.name]
+        return bool(uses) and uses.isdisjoint(fstab_paths) and not disks[drive.name].is_usb
 
-    return [replace(drive, is_needed=is_needed(drive)) for drive in found.known]
+    return [replace(drive, is_needed=is_needed(drive)) for drive in hardware.known]

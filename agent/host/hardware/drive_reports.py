@@ -1,19 +1,19 @@
-"""Reads the output of `smartctl --json`, and judges a drive by its own verdict and by counts that grow. Pure.
+"""Parses `smartctl --json`, and evaluates a drive from its SMART status and growing error counters. Pure.
 
-The exit status of smartctl is a set of bits, of which most tell of a drive's past, so only the report counts. Raw values of
-other attributes than these mean something else for each maker."""
+smartctl's exit status is ignored, because most of its bits describe past events. Only a few attributes are used,
+because the raw values of the others are vendor-specific.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from agent.host.hardware.readings import DAY_MS, Count, Device, Drive, Verdict
+from agent.host.hardware.readings import DAY_MS, Count, Device, Drive, HealthState
 from agent.host.temperature import PLAUSIBLE_C
 from agent.process.host_text import host_json
 from discovery.wording import span_text
@@ -24,23 +24,24 @@ VIRTUAL = re.compile(
     r"|Linode|LIO-ORG|iSCSI|scsi_debug|Alibaba Cloud|^(HC|DO|SCW) +(Volume|b_ssd|sbs)",
     re.IGNORECASE,
 )
-"""Makers and models of disks that a hypervisor or a server makes up."""
+"""Matches the vendor or model of virtual and network-attached disks."""
 _ASLEEP = re.compile(r"Device is in .*(STANDBY|LOW POWER)", re.IGNORECASE)
-_UNANSWERED = "Device is in SLEEP"
-"""smartctl says this whenever its question for the power mode has failed."""
+_POWER_MODE_UNKNOWN = "Device is in SLEEP"
+"""The message that smartctl prints whenever its query of the power mode fails."""
 _ATTRIBUTES = {
     5: ("Realloc|Retired", "replaced sectors"),
     187: ("Uncorrect", "uncorrectable errors"),
     197: ("Pending_Sector", "pending sectors"),
     198: ("Uncorrect", "unreadable sectors"),
 }
-"""Counted attributes of ATA by their id, with a part of their name: some makers use the id for something else."""
+"""The (name pattern, label) of each ATA error counter, by id. The name is checked because some vendors reuse ids."""
 _UNREADABLE = ("pending sectors", "unreadable sectors")
-"""Counts of sectors whose data is lost now. They fall when the sectors are overwritten."""
+"""Labels of the counters of currently unreadable sectors. These counters fall when the sectors are overwritten."""
 _LIFE_LEFT = re.compile("Wear_Leveling_Count|Media_Wearout_Indicator|SSD_Life_Left|Percent_Lifetime_Remain")
-"""Attributes of SSDs whose value falls from 100."""
-_TOO_HOT, _UNRELIABLE = "its temperature is beyond its limit", "it is no longer reliable"
-_OWN_VERDICT = "the drive itself reports a failure"
+"""Matches the SSD attributes that give the remaining life as a value that falls from 100."""
+_TOO_HOT = "its temperature is beyond its limit"
+_UNRELIABLE = "it is no longer reliable"
+_SMART_FAILED = "the drive itself reports a failure"
 _NVME_WARNINGS = (
     "its spare blocks are nearly used up",
     _TOO_HOT,
@@ -48,7 +49,7 @@ _NVME_WARNINGS = (
     "it has become read-only",
     "the backup of its cache has failed",
 )
-"""Bits of the critical warning, lowest first."""
+"""The meaning of each bit of NVMe's `critical_warning` field, lowest bit first."""
 
 
 class _Message(Struct):
@@ -60,7 +61,7 @@ class _Program(Struct):
     messages: list[_Message] = []
 
 
-class Found(Struct, frozen=True):
+class ScannedDrive(Struct, frozen=True):
     """A drive in the output of `smartctl --scan`."""
 
     name: str
@@ -69,7 +70,7 @@ class Found(Struct, frozen=True):
 
     @property
     def label(self) -> str:
-        """Its name; behind a RAID controller several drives have one device."""
+        """The drive's display name. Includes the type behind a RAID controller, where drives share one device path."""
         return self.name if "," not in self.type else f"{self.name} [{self.type}]"
 
 
@@ -112,7 +113,7 @@ class SmartReport(Struct):
     """The keys of smartctl's output that are used."""
 
     smartctl: _Program = msgspec.field(default_factory=_Program)
-    devices: list[Found] = []
+    devices: list[ScannedDrive] = []
     model_name: str | None = None
     scsi_model_name: str | None = None
     serial_number: str | None = None
@@ -136,46 +137,45 @@ class SmartReport(Struct):
 
     @property
     def error(self) -> str:
-        if any(_UNANSWERED in m.string for m in self.smartctl.messages):
+        if any(_POWER_MODE_UNKNOWN in m.string for m in self.smartctl.messages):
             return "the drive doesn't report its power mode"
         return next((m.string for m in self.smartctl.messages if m.severity == "error"), "")[:TEXT_CHARS]
 
     @property
     def wear(self) -> int | None:
-        """Percentage of its rated life that is used."""
+        """Percentage of the SSD's rated life that is used, or None if unknown."""
         table = self.ata_smart_attributes.table
-        of_sata = (
+        sata_wear = (
             100 - each.value for each in table if _LIFE_LEFT.search(each.name) and 0 <= each.value <= 100
         )
-        used = next(of_sata, self.nvme_smart_health_information_log.percentage_used)
+        used = next(sata_wear, self.nvme_smart_health_information_log.percentage_used)
         return used if 0 <= (used or 0) <= 255 else None
 
 
 class Unreadable(Exception):
-    """Raised if a program gave nothing that can be judged. Its text is the reason, for people."""
+    """Raised if a tool such as smartctl produces no usable output. The message is shown to the operator."""
 
 
 def parse_report(output: bytes) -> SmartReport:
-    """Returns the report in smartctl's output. Raises Unreadable."""
+    """Decodes smartctl's JSON output. Raises Unreadable if the output is invalid."""
     try:
         return msgspec.convert(host_json(output), SmartReport)
     except (ValueError, msgspec.ValidationError):
-        too_old = b"UNRECOGNIZED OPTION" in output
-        raise Unreadable(
-            "smartctl is too old; install smartmontools 7.0 or later"
-            if too_old
-            else "smartctl's output can't be read"
-        ) from None
+        if b"UNRECOGNIZED OPTION" in output:
+            raise Unreadable("smartctl is too old; install smartmontools 7.0 or later") from None
+        raise Unreadable("smartctl's output can't be read") from None
 
 
-def _counts(report: SmartReport) -> Iterator[tuple[str, int]]:
+def _error_counters(report: SmartReport) -> Iterator[tuple[str, int]]:
+    """Yields (label, value) for each ATA, NVMe or SCSI error counter in the report."""
     for attribute in report.ata_smart_attributes.table:
-        pattern, word = _ATTRIBUTES.get(attribute.id, ("", ""))
-        if word and re.search(pattern, attribute.name):
-            # Some drives pack more figures into the value; smartctl then prints `0 (2000 0)` or `0/0`.
+        pattern, label = _ATTRIBUTES.get(attribute.id, ("", ""))
+        if label and re.search(pattern, attribute.name):
+            # Some drives pack several numbers into the value; smartctl then prints `0 (2000 0)` or `0/0`.
             packed = re.match(r"(\d{1,15})[ /]", attribute.raw.string)
-            yield word, int(packed[1]) if packed else attribute.raw.value
-    if (errors := report.nvme_smart_health_information_log.media_errors) is not None:
+            yield label, int(packed[1]) if packed else attribute.raw.value
+    errors = report.nvme_smart_health_information_log.media_errors
+    if errors is not None:
         yield "media errors", errors
     if report.scsi_grown_defect_list is not None:
         yield "grown defects", report.scsi_grown_defect_list
@@ -186,82 +186,90 @@ def _counts(report: SmartReport) -> Iterator[tuple[str, int]]:
         )
 
 
-def drive_of(name: str, report: SmartReport, now_ms: int) -> Drive:
-    """Returns the figures in a report, without a past."""
-    log, celsius = report.nvme_smart_health_information_log, report.temperature.current
+def drive_from_report(name: str, report: SmartReport, now_ms: int) -> Drive:
+    """Converts a smartctl report into a Drive whose counters have no history yet."""
+    log = report.nvme_smart_health_information_log
+    celsius = report.temperature.current
     complaints = [text for bit, text in enumerate(_NVME_WARNINGS) if log.critical_warning >> bit & 1]
     failed = (each.name[:40] for each in report.ata_smart_attributes.table if each.when_failed == "now")
     return Drive(
-        name,
-        now_ms,
-        report.model,
-        (report.serial_number or "")[:TEXT_CHARS] or None,
-        report.smart_status.passed,
-        (*complaints, *(f"{attribute} is below its limit" for attribute in failed))[:4],
-        {word: Count(value) for word, value in _counts(report) if 0 <= value < 2**63},
-        celsius if celsius and PLAUSIBLE_C[0] < celsius < PLAUSIBLE_C[1] else None,
-        report.wear,
+        name=name,
+        at_ms=now_ms,
+        model=report.model,
+        serial=(report.serial_number or "")[:TEXT_CHARS] or None,
+        passed=report.smart_status.passed,
+        complaints=(*complaints, *(f"{attribute} is below its limit" for attribute in failed))[:4],
+        counts={label: Count(value) for label, value in _error_counters(report) if 0 <= value < 2**63},
+        temperature=celsius if celsius and PLAUSIBLE_C[0] < celsius < PLAUSIBLE_C[1] else None,
+        wear=report.wear,
         is_solid=report.rotation_rate == 0,
     )
 
 
-def earlier_of(drive: Drive, known: Sequence[Drive]) -> Drive | None:
-    """Returns the last figures of the same drive. A reboot may have given it another name, and its name to another drive."""
+def find_previous(drive: Drive, known: Sequence[Drive]) -> Drive | None:
+    """Returns the previous record of the same drive. Matches by model and serial, because a reboot can swap names."""
     same = [each for each in known if (each.model, each.serial) == (drive.model, drive.serial)]
     by_serial = same[0] if len(same) == 1 and drive.serial else None
     return next((each for each in same if each.name == drive.name), by_serial)
 
 
-def with_past(drive: Drive, earlier: Drive | None) -> Drive:
-    """Returns a drive whose counts tell if they have grown. A count that is seen for the first time has not."""
+def with_history(drive: Drive, earlier: Drive | None) -> Drive:
+    """Returns the drive with its counters' growth since `earlier` recorded. A new counter doesn't count as growth."""
     counts = dict(earlier.counts if earlier else {})
-    for word, now in drive.counts.items():
-        counts[word] = counts.get(word, now).then(now.value, drive.at_ms, DAY_MS)
+    for label, count in drive.counts.items():
+        counts[label] = counts.get(label, count).advance(count.value, drive.at_ms, DAY_MS)
     return replace(drive, counts=counts)
 
 
-class _Judgement(NamedTuple):
-    state: Verdict
-    reasons: list[str]
+def _describe_counters(drive: Drive, now_ms: int) -> tuple[list[str], list[str]]:
+    """Returns (texts for the counters that grew within a day, texts for the other non-zero counters and for wear)."""
+    growth = []
+    steady = []
+    for label, count in drive.counts.items():
+        if count.growth(now_ms, DAY_MS):
+            growth.append(f"{label} grew from {count.before:,} to {count.value:,} within {span_text(DAY_MS)}")
+        elif count.value:
+            noun = label.removesuffix("s") if count.value == 1 else label
+            steady.append(f"{count.value:,} {noun}")
+    if drive.wear:
+        steady.append(f"{drive.wear} % of its rated life used")
+    return growth, steady
 
 
-def _judge(drive: Drive, now_ms: int) -> _Judgement:
-    grown = {word: count for word, count in drive.counts.items() if count.growth(now_ms, DAY_MS)}
-    growth = [
-        f"{word} grew from {count.before:,} to {count.value:,} within {span_text(DAY_MS)}"
-        for word, count in grown.items()
-    ]
-    unreadable = [count for word, count in drive.counts.items() if word in _UNREADABLE and count.value]
-    steady = [
-        f"{count.value:,} {word.removesuffix('s') if count.value == 1 else word}"
-        for word, count in drive.counts.items()
-        if count.value and word not in grown
-    ]
-    steady += [f"{drive.wear} % of its rated life used"] if drive.wear else []
-    # smartctl calls both a failure. But heat passes, and a drive may work for years past its rated writes.
-    is_worn = _UNRELIABLE in drive.complaints and (drive.wear or 0) >= 100
-    mild = {_TOO_HOT: _TOO_HOT} | ({_UNRELIABLE: "it is past its rated writes"} if is_worn else {})
-    warnings = [mild[each] for each in drive.complaints if each in mild]
-    if drive.passed is False and not 0 < len(warnings) == len(drive.complaints):
-        return _Judgement("failing", [_OWN_VERDICT, *growth, *steady, *drive.complaints])
+def _evaluate_health(drive: Drive, now_ms: int) -> tuple[HealthState, list[str]]:
+    """Returns (health state, reasons) for a drive's SMART data."""
+    growth, steady = _describe_counters(drive, now_ms)
+    unreadable = [count for label, count in drive.counts.items() if label in _UNREADABLE and count.value]
+
+    # smartctl reports heat and wear as failures. But heat passes, and a drive may work for years past its rated writes.
+    warnings = []
+    for complaint in drive.complaints:
+        if complaint == _TOO_HOT:
+            warnings.append(_TOO_HOT)
+        elif complaint == _UNRELIABLE and (drive.wear or 0) >= 100:
+            warnings.append("it is past its rated writes")
+    has_only_warnings = bool(warnings) and len(warnings) == len(drive.complaints)
+
+    if drive.passed is False and not has_only_warnings:
+        return "failing", [_SMART_FAILED, *growth, *steady, *drive.complaints]
     if growth or any(count.grew_at_ms for count in unreadable):
-        return _Judgement("failing", [*growth, *steady])
+        return "failing", [*growth, *steady]
     if warnings or unreadable:
-        return _Judgement("warning", [*warnings, *steady])
+        return "warning", [*warnings, *steady]
     if drive.passed is None:
-        why = "no health status: SMART is off, or its controller or enclosure doesn't pass it on"
-        return _Judgement("unknown", [why, *steady])
-    return _Judgement("ok", steady)
+        reason = "no health status: SMART is off, or its controller or enclosure doesn't pass it on"
+        return "unknown", [reason, *steady]
+    return "ok", steady
 
 
-def device_of(drive: Drive, now_ms: int, remark: str = "") -> Device:
-    """Returns the verdict on a drive. A `remark` says why its figures are old; its temperature is left out then."""
-    state, reasons = _judge(drive, now_ms)
+def evaluate_drive(drive: Drive, now_ms: int, remark: str = "") -> Device:
+    """Evaluates a drive's health. `remark` explains why the data is stale; if it is set, the temperature is omitted."""
+    state, reasons = _evaluate_health(drive, now_ms)
     reason = "; ".join(filter(None, (*reasons, remark))) or None
     celsius = None if remark else drive.temperature
-    faults = ("own verdict",) * (_OWN_VERDICT in reasons)
-    has_lapsed = any(each.grew_at_ms and each.value > each.before for each in drive.counts.values())
-    lapse = "no new errors for a day" if has_lapsed and state != "failing" else None
+    faults = ("own verdict",) if _SMART_FAILED in reasons else ()
+    has_ever_grown = any(each.grew_at_ms and each.value > each.before for each in drive.counts.values())
+    lapse = "no new errors for a day" if has_ever_grown and state != "failing" else None
     return Device(
         "drive",
         drive.name,

@@ -1,7 +1,8 @@
-"""Finds the drives of this host, and asks those that are awake. Blocks.
+"""Finds this host's drives, and queries the SMART data of those that are awake. Blocks.
 
-`smartctl -n standby` leaves a sleeping disk alone, but not in every USB enclosure. And each question sets back the timer
-after which a disk falls asleep. So the kernel's count of traffic decides which disks with a motor are asked."""
+`smartctl -n standby` doesn't wake a sleeping disk, except in some USB enclosures. But every query resets the disk's
+spin-down timer, so the kernel's I/O counters decide which rotating disks are queried.
+"""
 
 from __future__ import annotations
 
@@ -18,20 +19,24 @@ from msgspec.structs import replace
 from agent.core.noisy_units import matches_any
 from agent.host.hardware import drive_reports as reports
 from agent.host.hardware.block_disks import BlockDisk, block_disk, block_disks
-from agent.host.hardware.drive_reports import VIRTUAL, Found, Unreadable
-from agent.host.hardware.programs import output_of
+from agent.host.hardware.drive_reports import VIRTUAL, ScannedDrive, Unreadable
+from agent.host.hardware.indicators import traffic_of
+from agent.host.hardware.programs import run_tool
 from agent.host.hardware.readings import DAY_MS, Device, Drive, Hardware, HardwareRequest
-from agent.host.hardware.signs import traffic_of
-from agent.host.sysfs import read_word
+from agent.host.sysfs import read_sysfs
 
-AT_ONCE = 16
-LEFT_ALONE_MS = 6 * 3_600_000
-"""Time for which a disk without traffic isn't asked. The longest timer of ATA is five and a half hours."""
-MISSED_MS, REMEMBERED_MS = 7 * DAY_MS, 30 * DAY_MS
-"""Time for which a drive that has gone keeps its row, unless a new one comes; and for which its counts outlast that."""
+PARALLEL_QUERIES = 16
+IDLE_QUERY_INTERVAL_MS = 6 * 3_600_000
+"""Minimum interval between queries of an idle disk. ATA's longest spin-down timer is five and a half hours."""
+VANISHED_LISTED_MS = 7 * DAY_MS
+"""Time for which a vanished drive stays listed, unless a new drive appears."""
+COUNTER_RETENTION_MS = 30 * DAY_MS
+"""Time for which a vanished drive's counters are retained after it is no longer listed."""
 GONE = "gone: smartctl no longer finds it"
 GONE_OR_RENAMED = "gone, or not yet queried under a new name"
-NOT_ASKED = "not queried since it got this name, so that it can sleep"
+NOT_QUERIED = "not queried since it got this name, so that it can sleep"
+ASLEEP = "asleep, and not woken"
+USB_IDLE = "a USB disk is queried only while in use, so that it can sleep"
 NO_SMARTCTL = "smartctl is not on the agent's PATH; install smartmontools"
 NO_RIGHTS = "the agent's user can't query the drive (permission denied); run the agent as root"
 NOT_FOUND = "smartctl can't detect the device type; set `drive_types` in config.toml"
@@ -39,181 +44,239 @@ MEMORY_CARD = "a memory card doesn't report its health, so only errors in the ke
 _DENIED = re.compile("Permission denied|not permitted", re.IGNORECASE)
 
 
-class _Answer(NamedTuple):
-    """One drive: its row, unless it is virtual; its new figures; the disk whose traffic is awaited."""
+class _DriveResult(NamedTuple):
+    """The result of querying or skipping one drive."""
 
     device: Device | None
+    """The drive's health; None for a virtual disk."""
     drive: Drive | None = None
+    """The new SMART data, if any was read."""
     waits_for: str | None = None
+    """The disk's name in /sys/block, if the query is postponed until the disk has I/O."""
 
 
-def read_drives(request: HardwareRequest, now_ms: int, until: float) -> Hardware:
-    """Returns the drives. Those that haven't answered at the monotonic time `until` are unknown."""
-    real = {each.name: each for each in block_disks(Path(request.root)) if each.is_real}
+def read_drives(request: HardwareRequest, now_ms: int, deadline: float) -> Hardware:
+    """Returns the health of all drives. A drive that hasn't responded by the monotonic `deadline` is `unknown`."""
+    physical = {disk.name: disk for disk in block_disks(Path(request.root)) if disk.is_real}
     try:
-        found = _with_types(_scan(), real.values(), request.drive_types)
+        scanned = _apply_drive_types(_scan(), physical.values(), request.drive_types)
     except Unreadable as error:
-        names = {
-            *real,
-            *(
-                drive.name
-                for drive in request.known
-                if shutil.which("smartctl") and not drive.missed_until_ms
-            ),
-        }
-        unknown = [_unaskable(name, str(error), now_ms) for name in sorted(names)]
-        devices = [_still_failing(each, request.known) or each for each in unknown]
-        return Hardware([*devices, *_gone(request.known, now_ms)], request.known)
-    pool = ThreadPoolExecutor(AT_ONCE)
-    asked: dict[str, Future[_Answer]] = {
-        each.label: pool.submit(_read_drive, each, request, now_ms)
-        for each in found
-        if not matches_any(each.label, request.ignored)
-    }
-    done, _ = wait(asked.values(), max(0.0, until - time.monotonic()))
-    pool.shutdown(wait=False, cancel_futures=True)
-    answers = [
-        future.result()
-        if future in done
-        else _Answer(Device("drive", name, "unknown", "no response in time", at_ms=now_ms))
-        for name, future in asked.items()
+        return _report_failed_scan(physical, request.known, str(error), now_ms)
+
+    results = _read_in_parallel(scanned, request, now_ms, deadline)
+    undetected = sorted(physical.keys() - {each.name for each in scanned})
+    results += [
+        _DriveResult(_unknown_device(name, NOT_FOUND, now_ms, physical[name].model)) for name in undetected
     ]
-    skipped = sorted(real.keys() - {each.name for each in found})
-    answers += [_Answer(_unaskable(name, NOT_FOUND, now_ms, real[name].model)) for name in skipped]
-    judged = [
-        reports.earlier_of(a.drive, request.known) for a in answers if a.drive and a.drive.passed is not None
-    ]
-    unjudged = [drive for drive in request.known if drive not in judged]
-    answers = [
-        answer._replace(device=failing, drive=None)
-        if answer.device and (failing := _still_failing(answer.device, unjudged))
-        else answer
-        for answer in answers
-    ]
-    new = [answer.drive for answer in answers if answer.drive is not None]
-    kept = list(_not_read(request.known, new, {*skipped, *(each.label for each in found)}, now_ms))
-    renamed = {drive.name for drive in request.known} - {drive.name for drive in kept}
-    devices = [
-        # A drive that wasn't asked must not get the verdict on the one that had its name before the boot.
-        Device("drive", device.name, "unknown", NOT_ASKED, at_ms=now_ms)
-        if drive is None and device.serial and device.name in renamed
-        else device
-        for device, drive, _ in answers
-        if device is not None
-    ]
+    results = list(_preserve_failures(results, request.known))
+
+    fresh = [result.drive for result in results if result.drive is not None]
+    present_names = {*undetected, *(each.label for each in scanned)}
+    retained = list(_retain_unread(request.known, fresh, present_names, now_ms))
+    renamed = {drive.name for drive in request.known} - {drive.name for drive in retained}
+    devices = []
+    for device, drive, _ in results:
+        if device is None:
+            continue
+        if drive is None and device.serial and device.name in renamed:
+            # A skipped drive must not inherit the health of the drive that had its name before the boot.
+            device = Device("drive", device.name, "unknown", NOT_QUERIED, at_ms=now_ms)
+        devices.append(device)
     return Hardware(
-        [*devices, *_gone(kept, now_ms)],
-        sorted([*new, *kept], key=lambda drive: drive.name),
-        [answer.waits_for for answer in answers if answer.waits_for],
+        devices=[*devices, *_vanished_devices(retained, now_ms)],
+        known=sorted([*fresh, *retained], key=lambda drive: drive.name),
+        waiting=[result.waits_for for result in results if result.waits_for],
     )
 
 
-def _not_read(known: Sequence[Drive], read: Sequence[Drive], found: set[str], now_ms: int) -> Iterator[Drive]:
-    """Yields the known drives that gave no figures this time. `found`: the names in the scan."""
-    earlier, taken = [reports.earlier_of(drive, known) for drive in read], {drive.name for drive in read}
+def _report_failed_scan(disk_names: Iterable[str], known: list[Drive], reason: str, now_ms: int) -> Hardware:
+    """Returns every drive as `unknown` with the given reason, except that failing drives stay failing."""
+    names = set(disk_names)
+    if shutil.which("smartctl"):
+        names.update(drive.name for drive in known if not drive.missed_until_ms)
+    unknown = [_unknown_device(name, reason, now_ms) for name in sorted(names)]
+    devices = [_still_failing(device, known) or device for device in unknown]
+    return Hardware([*devices, *_vanished_devices(known, now_ms)], known)
+
+
+def _read_in_parallel(
+    scanned: Iterable[ScannedDrive], request: HardwareRequest, now_ms: int, deadline: float
+) -> list[_DriveResult]:
+    pool = ThreadPoolExecutor(PARALLEL_QUERIES)
+    futures: dict[str, Future[_DriveResult]] = {
+        each.label: pool.submit(_read_drive, each, request, now_ms)
+        for each in scanned
+        if not matches_any(each.label, request.ignored)
+    }
+    done, _ = wait(futures.values(), max(0.0, deadline - time.monotonic()))
+    pool.shutdown(wait=False, cancel_futures=True)
+
+    results = []
+    for name, future in futures.items():
+        if future in done:
+            results.append(future.result())
+        else:
+            results.append(
+                _DriveResult(Device("drive", name, "unknown", "no response in time", at_ms=now_ms))
+            )
+    return results
+
+
+def _preserve_failures(results: Sequence[_DriveResult], known: Sequence[Drive]) -> Iterator[_DriveResult]:
+    """Yields the results, with the previous state restored for failing drives that now report no SMART status."""
+    superseded = [
+        reports.find_previous(drive, known) for _, drive, _ in results if drive and drive.passed is not None
+    ]
+    without_status = [drive for drive in known if drive not in superseded]
+    for result in results:
+        failing = _still_failing(result.device, without_status) if result.device else None
+        yield result._replace(device=failing, drive=None) if failing else result
+
+
+def _retain_unread(
+    known: Sequence[Drive], fresh: Sequence[Drive], present_names: set[str], now_ms: int
+) -> Iterator[Drive]:
+    """Yields the records to retain for the `known` drives that have no `fresh` data, and marks vanished drives."""
+    previous_records = [reports.find_previous(drive, known) for drive in fresh]
+    fresh_names = {drive.name for drive in fresh}
     for drive in known:
-        if drive in earlier:
+        if drive in previous_records:
             continue
-        if drive.name in found - taken:
+        if drive.name in present_names - fresh_names:
             yield replace(drive, missed_until_ms=0)
             continue
-        until_ms = drive.missed_until_ms or now_ms + MISSED_MS
-        if None in earlier:  # a new drive has come in its place
+        until_ms = drive.missed_until_ms or now_ms + VANISHED_LISTED_MS
+        if None in previous_records:  # A new drive has appeared, presumably as the replacement.
             until_ms = min(until_ms, now_ms)
-        name = "" if drive.name in taken else drive.name  # its serial number finds it again
-        if (name or drive.serial) and now_ms < until_ms + REMEMBERED_MS:
+        # If another drive now has the name, only the serial number identifies this one.
+        name = "" if drive.name in fresh_names else drive.name
+        if (name or drive.serial) and now_ms < until_ms + COUNTER_RETENTION_MS:
             yield replace(drive, name=name, missed_until_ms=until_ms)
 
 
-def _gone(known: Sequence[Drive], now_ms: int) -> Iterator[Device]:
-    """Yields the drives that are missed. One that was failing stays so; a sound one may have been pulled."""
+def _vanished_devices(known: Sequence[Drive], now_ms: int) -> Iterator[Device]:
+    """Yields the recently vanished drives. Failing ones stay failing; others are `unknown`, as they may have been
+    removed.
+    """
     for drive in known:
         if now_ms < drive.missed_until_ms:
-            why = GONE if drive.name else GONE_OR_RENAMED
-            last = reports.device_of(replace(drive, name=drive.name or drive.serial or ""), drive.at_ms, why)
-            yield last if last.state == "failing" else replace(last, state="unknown", reason=why)
+            reason = GONE if drive.name else GONE_OR_RENAMED
+            last = reports.evaluate_drive(
+                replace(drive, name=drive.name or drive.serial or ""), drive.at_ms, reason
+            )
+            yield last if last.state == "failing" else replace(last, state="unknown", reason=reason)
 
 
 def _still_failing(device: Device, known: Sequence[Drive]) -> Device | None:
-    """Returns the last verdict on a drive that was failing and gives none now: that is no recovery."""
+    """Returns a drive's previous state if it was failing and is now unknown, which is no recovery. Otherwise returns
+    None.
+    """
     last = next((drive for drive in known if drive.name == device.name), None)
     if last is None or device.state != "unknown" or device.serial not in (None, last.serial):
         return None
-    before = reports.device_of(last, last.at_ms, f"now: {device.reason}")
+    before = reports.evaluate_drive(last, last.at_ms, f"now: {device.reason}")
     return before if before.state == "failing" else None
 
 
-def _scan() -> list[Found]:
-    """Returns the drives that smartctl finds. Unlike `--scan-open`, this touches none. Raises Unreadable."""
+def _scan() -> list[ScannedDrive]:
+    """Returns the drives from `smartctl --scan`, which opens none of them. Raises Unreadable if smartctl fails."""
     if shutil.which("smartctl") is None:
         raise Unreadable(NO_SMARTCTL)
-    return reports.parse_report(output_of("smartctl", "--scan", "--json").text).devices
+    return reports.parse_report(run_tool("smartctl", "--scan", "--json").text).devices
 
 
-def _with_types(found: list[Found], disks: Iterable[BlockDisk], drive_types: Sequence[str]) -> list[Found]:
-    """Returns the drives of the scan, and those for which the setting has a type."""
-    given = [
-        Found(disk.name, type=kind)
-        for disk in disks
-        for pattern, _, kind in (each.rpartition("=") for each in drive_types)
-        if matches_any(disk.name, [pattern]) or matches_any(disk.model, [pattern])
-    ]
-    return [*given, *(each for each in found if each.name not in {own.name for own in given})]
+def _apply_drive_types(
+    scanned: list[ScannedDrive], disks: Iterable[BlockDisk], drive_types: Sequence[str]
+) -> list[ScannedDrive]:
+    """Returns the scanned drives, with additions and overrides from the `PATTERN=TYPE` entries of `drive_types`."""
+    configured = []
+    for disk in disks:
+        for entry in drive_types:
+            pattern, _, drive_type = entry.rpartition("=")
+            if matches_any(disk.name, [pattern]) or matches_any(disk.model, [pattern]):
+                configured.append(ScannedDrive(disk.name, type=drive_type))
+    configured_names = {each.name for each in configured}
+    return [*configured, *(each for each in scanned if each.name not in configured_names)]
 
 
-def _unaskable(name: str, why: str, now_ms: int, model: str = "") -> Device:
+def _unknown_device(name: str, reason: str, now_ms: int, model: str = "") -> Device:
     return Device(
-        "drive", name, "unknown", MEMORY_CARD if "mmcblk" in name else why, model=model or None, at_ms=now_ms
+        "drive",
+        name,
+        "unknown",
+        MEMORY_CARD if "mmcblk" in name else reason,
+        model=model or None,
+        at_ms=now_ms,
     )
 
 
-def _read_drive(found: Found, request: HardwareRequest, now_ms: int) -> _Answer:
-    name, node = found.label, Path(found.name).name
+def _read_drive(scanned: ScannedDrive, request: HardwareRequest, now_ms: int) -> _DriveResult:
+    """Queries one drive, unless it is virtual or offline, or a query would keep it from sleeping."""
+    name = scanned.label
+    node = Path(scanned.name).name
     block = block_disk(Path(request.root), f"{node}n1" if node.startswith("nvme") else node)
-    disk, model = block.folder, block.model
-    if name == found.name and not block.is_real:
-        return _Answer(None)
-    if read_word(disk / "device/state") in ("offline", "dead"):
-        return _Answer(_unaskable(name, "the kernel has taken it offline", now_ms, model))
+    disk = block.folder
+    model = block.model
+    is_behind_controller = name != scanned.name
+    if not is_behind_controller and not block.is_real:
+        return _DriveResult(None)
+    if read_sysfs(disk / "device/state") in ("offline", "dead"):
+        return _DriveResult(_unknown_device(name, "the kernel has taken it offline", now_ms, model))
     last = next((drive for drive in request.known if drive.name == name), None)
-    traffic = traffic_of(disk) if name == found.name else ""
+    traffic = "" if is_behind_controller else traffic_of(disk)
 
-    def unasked(remark: str) -> Device:
+    def last_known_state(remark: str) -> Device:
         if last is None:
             return Device("drive", name, "unknown", remark, model=model or None, at_ms=now_ms)
-        return reports.device_of(last, now_ms, remark)
+        return reports.evaluate_drive(last, now_ms, remark)
 
-    if read_word(disk / "queue/rotational") == "1" and not (last and last.is_solid):
-        if read_word(disk / "device/power/runtime_status") == "suspended":
-            return _Answer(unasked("asleep, and not woken"))
-        if block.is_usb and disk.name not in request.busy:
-            return _Answer(
-                unasked("a USB disk is queried only while in use, so that it can sleep"), waits_for=disk.name
-            )
-        if (
-            request.drives == "used"
-            and last
-            and last.traffic == traffic
-            and not any(each.disk == disk.name for each in request.errors)
-            and now_ms - last.at_ms < LEFT_ALONE_MS
-        ):
-            return _Answer(unasked("not in use, so it is left to fall asleep"))
-    # The scan calls each SATA disk `scsi`; without a type smartctl finds out itself.
-    kind = () if found.type in ("", "scsi", "ata") else ("-d", found.type)
+    skip_reason = _skip_reason(block, last, traffic, request, now_ms)
+    if skip_reason is not None:
+        waits_for = disk.name if skip_reason == USB_IDLE else None
+        return _DriveResult(last_known_state(skip_reason), waits_for=waits_for)
+
     try:
-        words = ("--json", "-n", "standby", "-i", "-H", "-A", "-l", "error", *kind, found.name)
-        report = reports.parse_report(output_of("smartctl", *words).text)
+        report = _run_smartctl(scanned)
     except Unreadable as error:
-        return _Answer(Device("drive", name, "unknown", str(error), model=model or None, at_ms=now_ms))
+        return _DriveResult(Device("drive", name, "unknown", str(error), model=model or None, at_ms=now_ms))
     if report.is_asleep:
-        return _Answer(unasked("asleep, and not woken"))
+        return _DriveResult(last_known_state(ASLEEP))
     if VIRTUAL.search(report.model or ""):
-        return _Answer(None)
-    drive = replace(reports.drive_of(name, report, now_ms), traffic=traffic)
+        return _DriveResult(None)
+
+    drive = replace(reports.drive_from_report(name, report, now_ms), traffic=traffic)
     if drive.passed is None and not drive.counts and report.error:
-        why_not = NO_RIGHTS if _DENIED.search(report.error) else report.error
-        return _Answer(
-            Device("drive", name, "unknown", why_not, model=drive.model or model or None, at_ms=now_ms)
+        reason = NO_RIGHTS if _DENIED.search(report.error) else report.error
+        return _DriveResult(
+            Device("drive", name, "unknown", reason, model=drive.model or model or None, at_ms=now_ms)
         )
-    drive = reports.with_past(drive, reports.earlier_of(drive, request.known))
-    return _Answer(reports.device_of(drive, now_ms), drive)
+    drive = reports.with_history(drive, reports.find_previous(drive, request.known))
+    return _DriveResult(reports.evaluate_drive(drive, now_ms), drive)
+
+
+def _skip_reason(
+    block: BlockDisk, last: Drive | None, traffic: str, request: HardwareRequest, now_ms: int
+) -> str | None:
+    """Returns why a rotating disk must not be queried now, so that it can sleep. Returns None if a query is allowed."""
+    disk = block.folder
+    is_rotating = read_sysfs(disk / "queue/rotational") == "1" and not (last and last.is_solid)
+    if not is_rotating:
+        return None
+    if read_sysfs(disk / "device/power/runtime_status") == "suspended":
+        return ASLEEP
+    if block.is_usb and disk.name not in request.busy:
+        return USB_IDLE  # Some enclosures wake the disk despite `-n standby`.
+
+    is_idle = last is not None and last.traffic == traffic and now_ms - last.at_ms < IDLE_QUERY_INTERVAL_MS
+    has_errors = any(error.disk == disk.name for error in request.errors)
+    if request.drives == "used" and is_idle and not has_errors:
+        return "not in use, so it is left to fall asleep"
+    return None
+
+
+def _run_smartctl(scanned: ScannedDrive) -> reports.SmartReport:
+    """Returns a drive's SMART report. Raises Unreadable if smartctl produces none."""
+    # The scan labels every SATA disk `scsi`. Without `-d`, smartctl detects the real type.
+    type_options = () if scanned.type in ("", "scsi", "ata") else ("-d", scanned.type)
+    options = ("--json", "-n", "standby", "-i", "-H", "-A", "-l", "error", *type_options)
+    return reports.parse_report(run_tool("smartctl", *options, scanned.name).text)

@@ -1,11 +1,12 @@
-"""Keeps the last verdicts on this host's hardware, and decides when to read it again.
+"""Caches the health of this host's hardware, and schedules new readings.
 
-A host without real drives, smartctl, arrays and pools is read only when somebody asks."""
+A host without physical drives, smartctl, arrays or pools is read only on request.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import logging
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -20,16 +21,16 @@ from agent.core.lists.hardware import READ_LIMIT_S, STATES, ListedHardware
 from agent.core.lists.listing import Query, Report, UnreadSource
 from agent.core.reading import NEVER, Reading, unread_if_stuck
 from agent.host.disk_lines import DiskError, DiskLines
-from agent.host.hardware.readings import Device, Hardware, HardwareRequest, is_left_alone
-from agent.host.hardware.signs import (
+from agent.host.hardware.indicators import (
     DISK,
     disk_nodes,
+    find_state_files,
     has_disks,
     mounted_devices,
-    read_signs,
-    sign_files,
+    read_state_files,
     traffic_of,
 )
+from agent.host.hardware.readings import Device, Hardware, HardwareRequest, is_sleep_reason
 from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
 from agent.process.reader import Reader, ReaderFailed
@@ -38,24 +39,28 @@ from agent.process.system.path_calls import call_on_path, which
 from agent.process.system.small_files import write_file
 from agent.process.tasks import Tasks
 from agent.process.ticker import tick
+from discovery.error_log import log_and_ignore
+
+logger = logging.getLogger(__name__)
+
 
 READER = Reader("agent.host.hardware.read_host:read_host", HardwareRequest, Hardware, is_heavy=False)
 FIRST_S = 3.0
-SIGNS_EVERY_S = 30.0
+POLL_INTERVAL_S = 30.0
 FIND_EVERY_S = 300.0
 """Interval of the search for new arrays, pools and programs."""
 DRIVES_EVERY_S = 1800.0
 RETRY_S = 300.0
 FAILING_EVERY_S = 60.0
-"""Interval of the readings while a pool is failing, because ZFS gives no sign of a further member that fails."""
+"""Interval between readings while a ZFS pool is failing, because the pool's state doesn't show further failed members."""
 STUCK_S = 180.0
 FRESH_S = 60.0
-"""Age up to which a reading of arrays, pools and sensors is given to somebody who asks."""
-ANSWER_S = 3.0
-"""Time for which a question without `refresh` waits for a reading."""
+"""Maximum age of a reading of arrays, pools and sensors that a request reuses."""
+RESPONSE_WAIT_S = 3.0
+"""Time that a request without `refresh` waits for a reading."""
 UNHEALTHY_STATES = ("failing", "warning")
-PLACE = "/sys or a folder of PATH"
-_SHOWN = (
+PATH_DESCRIPTION = "/sys or a folder of PATH"
+_ROW_FIELDS = (
     "kind",
     "name",
     "state",
@@ -71,18 +76,22 @@ _SHOWN = (
 Drives = Literal["none", "used", "all"]
 
 
-class _Signs(NamedTuple):
-    """Values that are cheap to read. A change starts the reader of hardware."""
+class _Indicators(NamedTuple):
+    """Values that are cheap to poll. A change in any of them triggers a full hardware reading."""
 
     states: Sequence[str] = ()
     disks: Sequence[str] = ()
     traffic: Mapping[str, str] = {}
-    """Of the disks that can only be asked right after they had some."""
+    """I/O counters of the disks that may only be queried while active, by disk name."""
 
 
 class HardwareMonitor:
-    """Hardware of one host. `file` keeps verdicts and counts over a restart. `on_change` gets a phrase about what is
-    failing, or an empty one. `ignored`: patterns of names that are left out. `machine()` is that field of the rows."""
+    """Monitors this host's drives, arrays, pools and sensors, and serves the rows of `qd hardware`.
+
+    `file` persists states and counters across restarts. `ignored` has name patterns of devices to skip. `machine()`
+    returns the `machine` field of the rows. `on_change` receives a summary of the failing devices, or an empty string
+    on recovery.
+    """
 
     def __init__(
         self,
@@ -94,19 +103,20 @@ class HardwareMonitor:
         drive_types: Sequence[str] = (),
         kernel: Callable[[], DiskLines] = DiskLines,
     ) -> None:
-        self._drive_types, self._kernel = tuple(drive_types), kernel
+        self._drive_types = tuple(drive_types)
+        self._kernel = kernel
         self._file = file
         self._ignored = tuple(ignored)
         self._machine = machine
         self._on_change = on_change
         self._root = root
         self._hardware = Reading[Hardware | None]("hardware", None)
-        self._signs = Reading[None]("arrays and pools", None)
+        self._indicators = Reading[None]("arrays and pools", None)
         self._tasks = Tasks("hardware")
         self._lock = asyncio.Lock()
-        self._asked: asyncio.Task[None] | None = None
-        self._drives_at = NEVER
-        self._phrase = ""
+        self._requested_reading: asyncio.Task[None] | None = None
+        self._drives_read_at = NEVER
+        self._summary = ""
         self._is_enabled = asyncio.Event()
         if "*" not in self._ignored:
             self._is_enabled.set()
@@ -117,13 +127,14 @@ class HardwareMonitor:
             return
         self._ignored = tuple(ignored)
         if "*" in self._ignored:
+            logger.debug("all hardware is ignored, pausing the monitor")
             self._is_enabled.clear()
-            self._signs = Reading[None](self._signs.source, None)  # a paused poll isn't stuck
-            self._hardware.succeed(self._found)
+            self._indicators = Reading[None](self._indicators.source, None)  # a paused poll isn't stuck
+            self._hardware.succeed(self._latest)
         else:
             self._is_enabled.set()
-        self._drives_at = NEVER
-        self._asked = None
+        self._drives_read_at = NEVER
+        self._requested_reading = None
         if self._hardware.value is not None:
             self._hardware.value = self._without_ignored(self._hardware.value)
             self._publish()
@@ -140,172 +151,214 @@ class HardwareMonitor:
         await self._is_enabled.wait()
         self._publish()
         await asyncio.sleep(FIRST_S)
-        files, has_programs, find_at = list[Path](), False, 0.0
-        last = _Signs()
+        files = list[Path]()
+        has_disks_or_tools = False
+        find_at = 0.0
+        last = _Indicators()
         while True:
             await self._is_enabled.wait()
-            with self._signs.attempt():
+            with self._indicators.attempt():
                 if time.monotonic() >= find_at:
-                    files, has_programs = await call_on_path(PLACE, self._find)
+                    files, has_disks_or_tools = await call_on_path(PATH_DESCRIPTION, self._discover)
                     find_at = time.monotonic() + FIND_EVERY_S
-                is_watched = (
-                    has_programs
-                    or bool(files)
-                    or any(e.state in UNHEALTHY_STATES for e in self._found.devices)
-                )
-                before, last = (
-                    last,
-                    await call_on_path(PLACE, partial(self._look, files)) if is_watched else _Signs(),
-                )
-                self._signs.succeed(None)
-                busy = [disk for disk, now in last.traffic.items() if before.traffic.get(disk, now) != now]
-                is_due = is_watched and time.monotonic() - self._drives_at >= DRIVES_EVERY_S
-                if busy or is_due or last.disks != before.disks or self._has_news_in_log():
-                    await self._read("used", busy)
-                elif last.states != before.states or self._is_due_as_failing():
-                    await self._read("none")
-            await tick(SIGNS_EVERY_S)
+                has_problem = any(device.state in UNHEALTHY_STATES for device in self._latest.devices)
+                is_watched = has_disks_or_tools or bool(files) or has_problem
 
-    def _find(self) -> tuple[list[Path], bool]:
-        return sign_files(self._root), bool(which("smartctl") or which("zpool") or has_disks(self._root))
+                previous = last
+                last = (
+                    await call_on_path(PATH_DESCRIPTION, partial(self._read_indicators, files))
+                    if is_watched
+                    else _Indicators()
+                )
+                self._indicators.succeed(None)
+                await self._read_if_needed(previous, last, is_watched=is_watched)
+            await tick(POLL_INTERVAL_S)
 
-    def _look(self, files: list[Path]) -> _Signs:
-        root, found = self._root, self._found
-        is_needed = any(drive.is_needed for drive in found.known)  # no longer, once it is unmounted
-        states = [*read_signs(files), *(mounted_devices(root) if is_needed else ())]
-        return _Signs(
-            states, disk_nodes(root), {disk: traffic_of(root / "sys/block" / disk) for disk in found.waiting}
+    async def _read_if_needed(self, previous: _Indicators, current: _Indicators, *, is_watched: bool) -> None:
+        """Reads the hardware if an indicator has changed or a periodic reading is due."""
+        busy = [
+            disk
+            for disk, traffic in current.traffic.items()
+            if previous.traffic.get(disk, traffic) != traffic
+        ]
+        is_due = is_watched and time.monotonic() - self._drives_read_at >= DRIVES_EVERY_S
+        if busy or is_due or current.disks != previous.disks or self._has_new_io_errors():
+            await self._read(drives="used", busy=busy)
+        elif current.states != previous.states or self._is_failing_pool_due():
+            await self._read(drives="none")
+
+    def _discover(self) -> tuple[list[Path], bool]:
+        """Returns (state files of arrays and pools, True if the host has disks, smartctl or zpool). Blocks."""
+        return find_state_files(self._root), bool(
+            which("smartctl") or which("zpool") or has_disks(self._root)
+        )
+
+    def _read_indicators(self, files: list[Path]) -> _Indicators:
+        root = self._root
+        hardware = self._latest
+        # Unmounting a drive clears its `is_needed`, so mount changes must trigger a reading.
+        is_needed = any(drive.is_needed for drive in hardware.known)
+        states = [*read_state_files(files), *(mounted_devices(root) if is_needed else ())]
+        return _Indicators(
+            states,
+            disk_nodes(root),
+            {disk: traffic_of(root / "sys/block" / disk) for disk in hardware.waiting},
         )
 
     def _new_errors(self) -> list[DiskError]:
-        boot, number = self._found.log_read
+        boot, number = self._latest.log_read
         return self._kernel().errors_after(number if boot == boot_id() else -1)
 
-    def _has_news_in_log(self) -> bool:
-        """Returns True if a disk has given errors. Those of one that is failing already wait a while."""
-        failing = tuple(each.name for each in self._found.devices if each.state == "failing")
+    def _has_new_io_errors(self) -> bool:
+        """Returns True if new I/O errors in the kernel log call for a reading. Already failing disks wait for RETRY_S."""
+        failing = tuple(each.name for each in self._latest.devices if each.state == "failing")
         errors = [each for each in self._new_errors() if DISK.fullmatch(each.disk)]
         is_due = time.monotonic() - self._hardware.tried_at >= RETRY_S
-        is_new = not self._hardware.reason and any(not f"/dev/{e.disk}".startswith(failing) for e in errors)
+        is_new = not self._hardware.reason and any(
+            not f"/dev/{error.disk}".startswith(failing) for error in errors
+        )
         return is_new or (is_due and bool(errors))
 
-    def _is_due_as_failing(self) -> bool:
-        is_failing = any(each.model == "zfs" and each.state == "failing" for each in self._found.devices)
+    def _is_failing_pool_due(self) -> bool:
+        is_failing = any(each.model == "zfs" and each.state == "failing" for each in self._latest.devices)
         return is_failing and time.monotonic() - self._hardware.tried_at >= FAILING_EVERY_S
 
     async def rows(self, query: Query) -> Report[ListedHardware]:
-        """Lists the hardware, worst first. A brief list has only what is known to be failing or to have a warning."""
+        """Returns the rows of `qd hardware`, worst first. A `brief` query gets only cached failures and warnings."""
         unread = []
         if not query.brief and "*" not in self._ignored:
-            if query.refresh:
-                reading = self._tasks.spawn(self._read("all"))
-            elif self._asked is not None and not (self._asked.done() and self._is_old()):
-                reading = self._asked
-            else:
-                is_due = time.monotonic() - self._drives_at >= DRIVES_EVERY_S
-                reading = self._asked = self._tasks.spawn(self._read("used" if is_due else "none"))
-            await asyncio.wait([reading], timeout=READ_LIMIT_S if query.refresh else ANSWER_S)
+            reading = self._reading_for(query)
+            await asyncio.wait([reading], timeout=READ_LIMIT_S if query.refresh else RESPONSE_WAIT_S)
             if not reading.done() and (query.refresh or self._hardware.tried_at == NEVER):
                 unread.append(UnreadSource("hardware", "its hardware is still being read; try again"))
-        now_ms, machine = wall_ms(), self._machine()
+        now_ms = wall_ms()
+        machine = self._machine()
         rows = [
             ListedHardware(
-                **{key: getattr(each, key) for key in _SHOWN},
-                age_ms=max(0, now_ms - each.at_ms),
-                since_ms=max(0, now_ms - each.since_ms),
+                **{key: getattr(device, key) for key in _ROW_FIELDS},
+                age_ms=max(0, now_ms - device.at_ms),
+                since_ms=max(0, now_ms - device.since_ms),
                 machine=machine,
                 ago_ms=self._hardware.ago_ms,
             )
-            for each in sorted(self._found.devices, key=lambda each: STATES.index(each.state))
-            if not query.brief or each.state in UNHEALTHY_STATES
+            for device in sorted(self._latest.devices, key=lambda device: STATES.index(device.state))
+            if not query.brief or device.state in UNHEALTHY_STATES
         ]
-        return Report(rows, unread=[*unread, *self._hardware.unread(), *self._signs.unread()])
+        return Report(rows, unread=[*unread, *self._hardware.unread(), *self._indicators.unread()])
+
+    def _reading_for(self, query: Query) -> asyncio.Task[None]:
+        """Returns the reading that a request should wait for. Reuses a running or recent one, unless `refresh` is set."""
+        if query.refresh:
+            return self._tasks.spawn(self._read(drives="all"))
+        if self._requested_reading is None or (self._requested_reading.done() and self._is_old()):
+            is_due = time.monotonic() - self._drives_read_at >= DRIVES_EVERY_S
+            self._requested_reading = self._tasks.spawn(self._read(drives="used" if is_due else "none"))
+        return self._requested_reading
 
     def unread(self) -> list[UnreadSource]:
-        """Returns what can't be judged. A drive that only sleeps is left out."""
-        now_ms, found = wall_ms(), [*self._hardware.unread(), *self._signs.unread()]
-        lost = {
+        """Returns the gaps in hardware monitoring: failed readings, and devices of unknown health that aren't just
+        asleep.
+        """
+        now_ms = wall_ms()
+        gaps = [*self._hardware.unread(), *self._indicators.unread()]
+        # A drive is expected to respond if it has reported a SMART status before or, if it is gone, was in use.
+        expected_drives = {
             drive.name or drive.serial
-            for drive in self._found.known
+            for drive in self._latest.known
             if (drive.is_needed if drive.missed_until_ms else drive.passed is not None)
         }
-        for each in self._found.devices:
-            if each.state == "unknown" and each.reason and not is_left_alone(each.reason):
-                is_lost = each.kind != "drive" or each.name in lost
-                since_ms = max(0, now_ms - each.since_ms)
-                found.append(UnreadSource(each.name, each.reason, since_ms, is_absent=not is_lost))
-        return found + unread_if_stuck("arrays and pools", self._signs.tried_at, STUCK_S)
+        for device in self._latest.devices:
+            if device.state == "unknown" and device.reason and not is_sleep_reason(device.reason):
+                is_lost = device.kind != "drive" or device.name in expected_drives
+                since_ms = max(0, now_ms - device.since_ms)
+                gaps.append(UnreadSource(device.name, device.reason, since_ms, is_absent=not is_lost))
+        return gaps + unread_if_stuck("arrays and pools", self._indicators.tried_at, STUCK_S)
 
     def names(self) -> list[str]:
-        return [each.name for each in self._found.devices]
+        return [device.name for device in self._latest.devices]
 
     def _is_old(self) -> bool:
         return time.monotonic() - self._hardware.tried_at >= FRESH_S
 
     def problem_began_ms(self) -> int | None:
         """Returns when the latest of the failing devices was first seen failing."""
-        return max((each.since_ms for each in self._found.devices if each.state == "failing"), default=None)
+        return max(
+            (device.since_ms for device in self._latest.devices if device.state == "failing"), default=None
+        )
 
     @property
-    def _found(self) -> Hardware:
+    def _latest(self) -> Hardware:
+        """The latest reading, which is loaded from the state file on first use."""
         if self._hardware.value is None:
             try:
                 stored = msgspec.json.decode(self._file.read_bytes(), type=Hardware)
-            except (OSError, msgspec.DecodeError):
+            except (OSError, msgspec.DecodeError) as error:
+                logger.debug(
+                    "no usable hardware state (%s), starting with an empty one", type(error).__name__
+                )
                 stored = Hardware()
             self._hardware.value = self._without_ignored(stored)
         return self._hardware.value
 
     async def _read(self, drives: Drives, busy: Sequence[str] = ()) -> None:
+        """Reads the hardware in a child process, and publishes and stores the result. `drives` selects the drives."""
         async with self._lock:
-            last = self._found
+            last = self._latest
             errors = [] if drives == "none" else self._new_errors()
             root = os.fspath(self._root)
             request = HardwareRequest(
                 drives, last.known, list(busy), self._ignored, root, last.past, errors, self._drive_types
             )
+            logger.debug("reading the hardware (drives: %s, new I/O errors: %s)", drives, len(errors))
             try:
-                found = await READER.run(request, READ_LIMIT_S)
+                hardware = await READER.run(request, READ_LIMIT_S)
             except ReaderFailed as error:
+                logger.debug("reading the hardware failed, so the previous states remain")
                 self._hardware.fail(f"its hardware could not be read: {error}")
-                self._drives_at = max(self._drives_at, time.monotonic() - DRIVES_EVERY_S + RETRY_S)
+                self._drives_read_at = max(self._drives_read_at, time.monotonic() - DRIVES_EVERY_S + RETRY_S)
                 return
+
             if drives == "none":
-                kept = [each for each in last.devices if each.kind == "drive"]
-                found = replace(found, devices=[*kept, *found.devices], waiting=last.waiting)
+                previous_drives = [each for each in last.devices if each.kind == "drive"]
+                hardware = replace(
+                    hardware, devices=[*previous_drives, *hardware.devices], waiting=last.waiting
+                )
             elif request.ignored == self._ignored:  # otherwise another reading is due
-                self._drives_at = time.monotonic()
-            named = {(each.kind, each.name) for each in found.devices}
-            late = [
+                self._drives_read_at = time.monotonic()
+            # Devices whose reading timed out keep their previous state.
+            reported = {(each.kind, each.name) for each in hardware.devices}
+            timed_out = [
                 each
                 for each in last.devices
-                if each.kind in found.late and (each.kind, each.name) not in named
+                if each.kind in hardware.late and (each.kind, each.name) not in reported
             ]
             log_read = (boot_id(), max(each.number for each in errors)) if errors else last.log_read
-            devices = with_since([*found.devices, *late], last.devices, wall_ms())
-            found = self._without_ignored(replace(found, devices=devices, late=[], log_read=log_read))
-            self._hardware.succeed(found)
+            devices = with_since([*hardware.devices, *timed_out], last.devices, wall_ms())
+            hardware = self._without_ignored(replace(hardware, devices=devices, late=[], log_read=log_read))
+
+            self._hardware.succeed(hardware)
             self._publish()
-            if _lasting(found) != _lasting(last):
-                with contextlib.suppress(OSError):  # the node's state says what is wrong with its disk
-                    await run_on_disk(write_file, self._file, msgspec.json.encode(found), durable=True)
+            if _persistent_fields(hardware) != _persistent_fields(last):
+                # The node's own status already reports an unwritable disk.
+                with log_and_ignore(logger, "saving the hardware state", OSError):
+                    await run_on_disk(write_file, self._file, msgspec.json.encode(hardware), durable=True)
 
     def _publish(self) -> None:
-        names = [each.name for each in self._found.devices if each.state == "failing"]
-        phrase = (
-            f"{names[0]} and {len(names) - 1} more are failing"
-            if names[1:]
-            else f"{names[0]} is failing"
-            if names
-            else ""
-        )
-        if phrase != self._phrase:
-            self._phrase = phrase
-            self._on_change(phrase)
+        names = [each.name for each in self._latest.devices if each.state == "failing"]
+        if not names:
+            summary = ""
+        elif len(names) == 1:
+            summary = f"{names[0]} is failing"
+        else:
+            summary = f"{names[0]} and {len(names) - 1} more are failing"
+        if summary != self._summary:
+            logger.debug("%s devices are failing", len(names))
+            self._summary = summary
+            self._on_change(summary)
 
 
 def with_since(devices: Sequence[Device], before: Sequence[Device], now_ms: int) -> list[Device]:
-    """Returns the devices with the time at which each came into its state."""
+    """Returns the devices with `since_ms` set: carried over from `before` if the state is unchanged, or else `now_ms`."""
 
     def key(device: Device) -> tuple[str | None, ...]:
         return device.kind, device.serial or device.name, device.state
@@ -314,8 +367,11 @@ def with_since(devices: Sequence[Device], before: Sequence[Device], now_ms: int)
     return [replace(each, since_ms=since.get(key(each), now_ms)) for each in devices]
 
 
-def _lasting(found: Hardware) -> object:
-    """Returns the part of a reading that is worth a write to the disk."""
-    failing = [(each.kind, each.name) for each in found.devices if each.state == "failing"]
-    drives = [(e.name, e.serial, e.passed, e.counts, e.missed_until_ms, e.is_needed) for e in found.known]
-    return failing, drives, found.past
+def _persistent_fields(hardware: Hardware) -> object:
+    """Returns the fields of a reading whose change requires rewriting the state file."""
+    failing = [(each.kind, each.name) for each in hardware.devices if each.state == "failing"]
+    drives = [
+        (drive.name, drive.serial, drive.passed, drive.counts, drive.missed_until_ms, drive.is_needed)
+        for drive in hardware.known
+    ]
+    return failing, drives, hardware.past

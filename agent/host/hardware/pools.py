@@ -1,4 +1,4 @@
-"""Judges pools: those of ZFS by `zpool status`, those of btrfs by sysfs. Blocks."""
+"""Evaluates the health of ZFS pools from `zpool status`, and of btrfs file systems from sysfs. Blocks."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from agent.host.disks.block_devices import zfs_states
 from agent.host.hardware.block_disks import btrfs_mounts
 from agent.host.hardware.drive_reports import TEXT_CHARS, Unreadable
+from agent.host.hardware.indicators import BTRFS
 from agent.host.hardware.members import Member, MemberCounts
-from agent.host.hardware.programs import output_of
-from agent.host.hardware.readings import STOPPED, Device, Verdict, lost_members
-from agent.host.hardware.signs import BTRFS
-from agent.host.sysfs import entries, read_word
+from agent.host.hardware.programs import run_tool
+from agent.host.hardware.readings import STOPPED, Device, HealthState, lost_members
+from agent.host.sysfs import read_sysfs, sorted_glob
 from agent.process.host_text import host_text
 from discovery.wording import some_names
 
@@ -28,112 +28,136 @@ _NO_ZFS = re.compile("no pools available|modules (are not|cannot be)|/dev/zfs an
 
 
 def read_zfs_pools(root: Path, counts: MemberCounts) -> list[Device]:
-    """Returns the pools of ZFS. Where zpool tells nothing, the states that the kernel shows count."""
+    """Returns the health of each ZFS pool. Falls back to the pool states in /proc if `zpool status` fails."""
     in_kernel = {host_text(name): state for name, state in zfs_states(root).items()}
     try:
-        if shutil.which("zpool") is None:
-            if not in_kernel or not (root / "dev/zfs").exists():  # a container sees the pools of its host
-                return []
-            raise Unreadable("zpool is not on the agent's PATH")
-        output = output_of("zpool", "status", "-p")
-        complaint = host_text(output.errors or output.text).strip()
-        if (pools := list(parse_zpool_status(host_text(output.text), counts, root))) or not (
-            in_kernel or output.status or complaint
-        ):
-            return pools
-        if not in_kernel and _NO_ZFS.search(complaint):
-            return []
-        raise Unreadable(
-            f"zpool: {complaint.splitlines()[0][:TEXT_CHARS]}"
-            if output.status and complaint
-            else "zpool's output can't be read"
-        )
+        return _run_zpool_status(root, counts, has_pools=bool(in_kernel))
     except Unreadable as error:
-        return [
-            Device("pool", name, "failing", f"{state.lower()}; {error}", model="zfs")
-            if state in BAD_STATES
-            else Device("pool", name, "unknown", str(error), model="zfs")
-            for name, state in (in_kernel or {"zfs": ""}).items()
-        ]
+        pools = []
+        for name, state in (in_kernel or {"zfs": ""}).items():
+            if state in BAD_STATES:
+                pools.append(Device("pool", name, "failing", f"{state.lower()}; {error}", model="zfs"))
+            else:
+                pools.append(Device("pool", name, "unknown", str(error), model="zfs"))
+        return pools
+
+
+def _run_zpool_status(root: Path, counts: MemberCounts, *, has_pools: bool) -> list[Device]:
+    """Returns the pools from `zpool status`, or raises Unreadable. `has_pools` is True if the kernel lists any."""
+    if shutil.which("zpool") is None:
+        if not has_pools or not (root / "dev/zfs").exists():  # A container sees its host's pools in /proc.
+            return []
+        raise Unreadable("zpool is not on the agent's PATH")
+
+    output = run_tool("zpool", "status", "-p")
+    pools = list(parse_zpool_status(host_text(output.text), counts, root))
+    if pools:
+        return pools
+
+    message = host_text(output.errors or output.text).strip()
+    is_silent_success = not output.status and not message
+    if not has_pools and (is_silent_success or _NO_ZFS.search(message)):
+        return []
+    if output.status and message:
+        raise Unreadable(f"zpool: {message.splitlines()[0][:TEXT_CHARS]}")
+    raise Unreadable("zpool's output can't be read")
 
 
 def parse_zpool_status(text: str, counts: MemberCounts, root: Path) -> Iterator[Device]:
-    """Yields each pool with its verdict. A scrub is no problem, and a pool can be online with a member that failed."""
+    """Yields the health of each pool. A scrub counts as healthy, and an online pool may still have a failed member."""
     for block in re.split(r"^ *pool: *", text, flags=re.MULTILINE)[1:]:
         name = block.partition("\n")[0].strip()
         lines = _MEMBER.findall(block.partition("config:")[2])
-        members, failed = [], []
-        for each, word, read, written, checksums in lines:
-            if each == name or _GROUP.fullmatch(each):
+        members = []
+        failed = []
+        for member, member_state, read, written, checksums in lines:
+            if member == name or _GROUP.fullmatch(member):
                 continue
-            is_unplugged = counts.is_unplugged(name, each, _has_device(root, each))
-            if word in BAD_STATES:
-                failed.append(f"{each} is {word.lower()}")
-            elif word == "ONLINE" and is_unplugged:  # an idle pool doesn't notice that
-                failed.append(f"{each} {UNPLUGGED}")
-            elif word == "ONLINE":
-                members.append(Member(each, _figure(read) + _figure(written), _figure(checksums)))
+            is_unplugged = counts.is_unplugged(name, member, _has_device(root, member))
+            if member_state in BAD_STATES:
+                failed.append(f"{member} is {member_state.lower()}")
+            elif member_state == "ONLINE" and is_unplugged:  # an idle pool doesn't notice that
+                failed.append(f"{member} {UNPLUGGED}")
+            elif member_state == "ONLINE":
+                members.append(
+                    Member(member, _parse_count(read) + _parse_count(written), _parse_count(checksums))
+                )
         failed = list(dict.fromkeys(failed))
-        state, reasons, faults = _judge_zfs(block, failed)
-        if work := re.search(r"\b(scrub|resilver)\b.* in progress", block):
-            done = re.search(r"([\d.]+)% done", block)
-            reasons.append(
-                ("scrubbing" if work[1] == "scrub" else "rebuilding") + (f", {done[1]} %" if done else "")
-            )
+
+        state, reasons, faults = _evaluate_zfs(block, failed)
+        scan = re.search(r"\b(scrub|resilver)\b.* in progress", block)
+        if scan:
+            activity = "scrubbing" if scan[1] == "scrub" else "rebuilding"
+            progress = re.search(r"([\d.]+)% done", block)
+            reasons.append(f"{activity}, {progress[1]} %" if progress else activity)
         pool = Device("pool", name, state, "; ".join(reasons) or None, model="zfs", faults=faults)
-        yield counts.judged(pool, members, len(failed), f"zpool clear {name}")
+        yield counts.evaluate(pool, members, len(failed), f"zpool clear {name}")
 
 
 def _has_device(root: Path, member: str) -> bool:
-    folders = (root / "dev", root / "dev/mapper", *entries(root / "dev/disk", "by-*"))
+    folders = (root / "dev", root / "dev/mapper", *sorted_glob(root / "dev/disk", "by-*"))
     return "/" not in member and any((folder / member).exists() for folder in folders)
 
 
-def _figure(text: str) -> int:
-    """Returns a count of zpool, also one like `1.2K`."""
-    found = re.fullmatch(r"(\d{1,18}(?:\.\d+)?)([KMGT]?)", text)
-    return round(float(found[1]) * 1024 ** " KMGT".index(found[2] or " ")) if found else 0
+def _parse_count(text: str) -> int:
+    """Parses an error count of `zpool status`, which may be abbreviated as in `1.2K`. Returns 0 if malformed."""
+    match = re.fullmatch(r"(\d{1,18}(?:\.\d+)?)([KMGT]?)", text)
+    if match is None:
+        return 0
+    number, suffix = match.groups()
+    factor: int = 1024 ** " KMGT".index(suffix or " ")
+    return round(float(number) * factor)
 
 
-def _judge_zfs(block: str, failed: list[str]) -> tuple[Verdict, list[str], tuple[str, ...]]:
+def _evaluate_zfs(block: str, failed: list[str]) -> tuple[HealthState, list[str], tuple[str, ...]]:
+    """Returns (state, reasons, faults) for one pool's block of `zpool status`. `failed` describes its failed members."""
     state = "".join(re.findall(r"^ *state: *(\S+)", block, re.MULTILINE)[:1])
-    lost = re.findall(r"^errors: *(\d+ data errors)", block, re.MULTILINE)
-    reasons, faults = [*([some_names(failed)] if failed else []), *lost], ("data lost",) * bool(lost)
+    data_errors = re.findall(r"^errors: *(\d+ data errors)", block, re.MULTILINE)
+    reasons = [some_names(failed)] if failed else []
+    reasons += data_errors
+    faults: tuple[str, ...] = ("data lost",) if data_errors else ()
+
     if state in BAD_STATES:
-        return "failing", [state.lower(), *reasons], faults + (STOPPED,) * (state != "DEGRADED")
+        if state != "DEGRADED":
+            faults += (STOPPED,)
+        return "failing", [state.lower(), *reasons], faults
     if state != "ONLINE":
         return "unknown", ["zpool's output can't be read"], ()
     is_unplugged = any(each.endswith(UNPLUGGED) for each in failed)
-    return "failing" if lost or is_unplugged else "warning" if failed else "ok", reasons, faults
+    if data_errors or is_unplugged:
+        return "failing", reasons, faults
+    return "warning" if failed else "ok", reasons, faults
 
 
 def read_btrfs_pools(root: Path, counts: MemberCounts) -> Iterator[Device]:
-    """Yields the file systems of btrfs that have several devices, or errors. Linux shows these since 5.14."""
-    for folder in (each.parent for each in entries(root / BTRFS, "*/devinfo")):
-        members = entries(folder / "devinfo", "*")
-        missing = [each for each in members if read_word(each / "missing") == "1"]
+    """Yields the health of each btrfs file system that has several devices or any errors. Needs Linux 5.14 or later."""
+    for folder in (each.parent for each in sorted_glob(root / BTRFS, "*/devinfo")):
+        members = sorted_glob(folder / "devinfo", "*")
+        missing = [each for each in members if read_sysfs(each / "missing") == "1"]
         # A disk that is unplugged from a mounted file system doesn't count as missing, and only its link breaks.
-        unplugged = [each.name for each in entries(folder / "devices", "*") if not each.exists()]
+        unplugged = [each.name for each in sorted_glob(folder / "devices", "*") if not each.exists()]
         if len(unplugged) == len(members):
-            continue  # `qd disks` has it as missing, unless it may be unplugged
+            continue  # `qd disks` reports the file system as missing, if it is required.
+
         lost = [*(f"device {each.name}" for each in missing), *unplugged]
         reason = f"degraded: it lacks {some_names(lost)}, of {len(members)} devices" if lost else None
-        name = read_word(folder / "label") or folder.name
+        name = read_sysfs(folder / "label") or folder.name
         pool = Device("pool", name, "failing" if lost else "ok", reason, model="btrfs")
         present = [_btrfs_member(each) for each in members if each not in missing]
-        judged = counts.judged(pool, present, len(missing), "btrfs device stats -z")
-        if judged.state != "ok" and (mounts := btrfs_mounts(root, folder)):
-            at = host_text(mounts[0].path)
-            judged = replace(
-                judged,
-                reason=f"{judged.reason}; mounted at {at}",
-                read_only_at=at if mounts[0].is_all_read_only else None,
+        evaluated = counts.evaluate(pool, present, len(missing), "btrfs device stats -z")
+        mounts = btrfs_mounts(root, folder) if evaluated.state != "ok" else []
+        if mounts:
+            mount_point = host_text(mounts[0].path)
+            evaluated = replace(
+                evaluated,
+                reason=f"{evaluated.reason}; mounted at {mount_point}",
+                read_only_at=mount_point if mounts[0].is_all_read_only else None,
             )
-        if members[1:] or judged.reason or counts.had_errors(pool):
-            yield replace(judged, faults=max(judged.faults, lost_members(len(lost)), key=len))
+        if len(members) > 1 or evaluated.reason or counts.had_errors(pool):
+            yield replace(evaluated, faults=max(evaluated.faults, lost_members(len(lost)), key=len))
 
 
 def _btrfs_member(folder: Path) -> Member:
-    counts = re.findall(r"^(\w+)_errs (\d{1,18})", read_word(folder / "error_stats"), re.MULTILINE)
+    counts = re.findall(r"^(\w+)_errs (\d{1,18})", read_sysfs(folder / "error_stats"), re.MULTILINE)
     errors = sum(int(count) for kind, count in counts if kind in ("write", "read", "flush"))
     return Member(f"device {folder.name}", errors, sum(int(count) for _, count in counts) - errors)

@@ -1,4 +1,4 @@
-"""Runs smartctl and zpool, which hang when a disk does. Blocks."""
+"""Runs tools such as smartctl and zpool with a timeout, because they hang when a disk hangs. Blocks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from agent.host.hardware.drive_reports import Unreadable
 
-PROGRAM_LIMIT_S = 12.0
+PROGRAM_TIMEOUT_S = 12.0
 
 
 class Output(NamedTuple):
@@ -17,21 +17,24 @@ class Output(NamedTuple):
     errors: bytes
 
 
-def output_of(*words: str) -> Output:
-    """Runs a program. Raises Unreadable. It doesn't wait for one that it had to kill: a disk can hold that for good."""
+def run_tool(*argv: str) -> Output:
+    """Runs a program, and returns its status and output. Raises Unreadable if it can't start or times out.
+
+    A killed program isn't waited for, because a hung disk can block its exit forever.
+    """
     try:
         process = subprocess.Popen(
-            words,
+            argv,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             env={**os.environ, "LC_ALL": "C", "NO_COLOR": "1"},
         )
     except OSError as error:
-        raise Unreadable(f"{words[0]} can't be run: {error.strerror}") from error
+        raise Unreadable(f"{argv[0]} can't be run: {error.strerror}") from error
     try:
-        text, errors = process.communicate(timeout=PROGRAM_LIMIT_S)
+        text, errors = process.communicate(timeout=PROGRAM_TIMEOUT_S)
     except subprocess.TimeoutExpired:
         process.kill()
-        raise Unreadable(f"{words[0]} did not respond within {PROGRAM_LIMIT_S:g} s") from None
+        raise Unreadable(f"{argv[0]} did not respond within {PROGRAM_TIMEOUT_S:g} s") from None
     return Output(process.returncode, text, errors)

@@ -1,4 +1,4 @@
-"""The question to the reader of hardware, and its answer."""
+"""The request and response of the child process that reads the hardware. A released wire and storage format."""
 
 from __future__ import annotations
 
@@ -16,22 +16,23 @@ DAY_MS = 24 * 3_600_000
 WEEK_MS = 7 * DAY_MS
 NO_NEW_ERRORS = "no new errors for a week"
 STOPPED = "stopped"
-Verdict = Literal["ok", "warning", "failing", "unknown"]
+HealthState = Literal["ok", "warning", "failing", "unknown"]
 
 
 class Count(msgspec.Struct, frozen=True, array_like=True):
-    """A count of defects or errors. If it has grown, `before` is the count before that, and `grew_at_ms` says when."""
+    """An error counter. `before` is its value before the latest series of increases, which ended at `grew_at_ms`."""
 
     value: int
     before: int = 0
     grew_at_ms: int = 0
 
     def growth(self, now_ms: int, span_ms: int) -> int:
-        """Returns by how much it has grown, if it last did so within that time."""
-        return max(0, self.value - self.before) if 0 < self.grew_at_ms > now_ms - span_ms else 0
+        """Returns the counter's latest increase, or 0 if it hasn't grown within the last `span_ms`."""
+        is_recent = self.grew_at_ms > 0 and self.grew_at_ms > now_ms - span_ms
+        return max(0, self.value - self.before) if is_recent else 0
 
-    def then(self, value: int, now_ms: int, span_ms: int) -> Count:
-        """Returns it after a new reading. Growth adds up while it is never `span_ms` apart."""
+    def advance(self, value: int, now_ms: int, span_ms: int) -> Count:
+        """Returns the counter updated to `value`. Increases that are less than `span_ms` apart accumulate."""
         if value > self.value:
             return Count(value, self.before if self.growth(now_ms, span_ms) else self.value, now_ms)
         return Count(value, self.before, self.grew_at_ms) if value else Count(0)
@@ -42,66 +43,69 @@ class Device(msgspec.Struct, frozen=True, omit_defaults=True):
 
     kind: Literal["drive", "raid", "pool", "sensor"]
     name: str
-    state: Verdict
+    state: HealthState
     reason: str | None = None
     temperature: float | None = None
     model: str | None = None
     serial: str | None = None
     at_ms: int = 0
     since_ms: int = 0
-    """When it was first seen in this state."""
+    """Time at which the device was first seen in its current state."""
     faults: tuple[str, ...] = ()
-    """As `Problem.worse`."""
+    """Labels of distinct faults, such as `data lost`. A new label means that the problem got worse; see `Problem.worse`."""
     lapse: str | None = None
-    """Set if its errors count no longer, only because time has passed."""
+    """A note such as `no new errors for a week`, if earlier errors have expired without a repair."""
     first_name: str | None = None
-    """Of an array that a boot has renamed."""
+    """The original name of an array that was renamed by a reboot."""
     read_only_at: str | None = None
-    """The folder of a btrfs that takes no writes."""
+    """The mount point of a btrfs file system that has become read-only."""
 
     def is_among(self, patterns: Sequence[str]) -> bool:
-        """Returns True if a pattern matches its name, or is its serial number. A boot may give a drive another name."""
+        """Returns True if a pattern matches the device's name or equals its serial number, which survives a renaming."""
         return self.serial in patterns or matches_any(self.name, patterns)
 
 
-def is_left_alone(reason: str) -> bool:
-    """Returns True if a drive has no verdict only because it isn't to be woken."""
+def is_sleep_reason(reason: str) -> bool:
+    """Returns True if `reason` says that a drive wasn't queried so that it can sleep."""
     return "sleep" in reason
 
 
 def lost_members(count: int) -> tuple[str, ...]:
-    """Returns the `faults` of an array or pool that lacks so many members."""
+    """Returns one fault label per lost member of an array or pool: `1 member lost`, `2 members lost` and so on."""
     return tuple(f"{counted(lost, 'member')} lost" for lost in range(1, min(count, LOST_MAX) + 1))
 
 
 class Drive(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The last figures that a drive gave. They outlast its sleep, a reading that fails, and the agent."""
+    """A drive's latest SMART data. Retained while the drive sleeps or can't be read, and across agent restarts."""
 
     name: str
     at_ms: int
     model: str | None = None
     serial: str | None = None
     passed: bool | None = None
-    """Its own verdict."""
+    """The drive's overall SMART self-assessment; None if it reports none."""
     complaints: tuple[str, ...] = ()
-    """Its reasons for a bad verdict."""
+    """Descriptions of the drive's NVMe critical warnings and failed ATA attributes."""
     counts: dict[str, Count] = {}
-    """By what is counted, in words."""
+    """Error counters by label, such as `pending sectors`."""
     temperature: float | None = None
     wear: int | None = None
-    """Percentage of its rated life that is used."""
+    """Percentage of the SSD's rated life that is used."""
     is_solid: bool = False
-    """True if it says that it has no motor."""
+    """True if the drive reports that it is solid-state."""
     traffic: str = ""
-    """Sectors that the kernel had read and written by then."""
+    """The kernel's counts of sectors read and written at `at_ms`, for detecting an idle drive."""
     missed_until_ms: int = 0
-    """If it has gone: the time until which it keeps its row."""
+    """Time until which a vanished drive stays listed; 0 if the drive is present."""
     is_needed: bool = False
-    """True if it holds something whose loss nothing else reports."""
+    """True if the drive is in use, and no check of mounts, arrays or pools would report its loss."""
 
 
 class LoggedErrors(msgspec.Struct, frozen=True, array_like=True):
-    """The last error of a disk in the kernel's log. `is_failing`: they came in two different minutes of a day."""
+    """A disk's latest I/O error in the kernel log.
+
+    `what` is the kernel's description. `is_failing` is True after errors in two different minutes within a day.
+    """
 
     what: str
     at_ms: int
@@ -109,33 +113,37 @@ class LoggedErrors(msgspec.Struct, frozen=True, array_like=True):
 
 
 class KnownArray(msgspec.Struct, frozen=True, array_like=True):
+    """The history of a RAID array, which distinguishes lost members from unused or newly added slots."""
+
     first_name: str
     most_members: int
+    """The highest number of working members seen so far."""
     whole_with: int = 0
-    """The number of its members when none was last lacking."""
+    """The number of members when the array was last complete."""
 
 
 class Past(msgspec.Struct, frozen=True, omit_defaults=True):
-    """All that verdicts depend on, beside the figures of drives."""
+    """History that is carried from one hardware reading to the next, apart from the drives' SMART data."""
 
     counts: dict[str, Count] = {}
-    """The errors of the members of arrays and pools."""
+    """Error counters of the members of arrays and pools."""
     arrays: dict[str, KnownArray] = {}
-    """By UUID."""
+    """The history of each RAID array, by UUID or else by name."""
     logged: dict[str, LoggedErrors] = {}
-    """By the serial number of the disk, or its name."""
+    """The latest kernel I/O error of each disk, by serial number or else by name."""
     in_use: list[str] = []
-    """Names of the disks that held something. One that fails may be unmounted before the next reading."""
+    """Names of the disks that were in use. Remembered because a failing disk may be unmounted before the next reading."""
 
 
 class HardwareRequest(msgspec.Struct, frozen=True):
-    """Asks for arrays, pools and sensors, and perhaps for drives."""
+    """Input of a hardware reading. Arrays, pools and sensors are always read, and drives optionally."""
 
     drives: Literal["none", "used", "all"] = "none"
-    """`used`: not those that may be about to fall asleep."""
+    """The drives to query. `used` skips idle rotating disks, so that they can spin down."""
     known: list[Drive] = []
+    """The drives' SMART data from earlier readings."""
     busy: list[str] = []
-    """Disks of `Hardware.waiting` that had traffic just now, so that they are awake."""
+    """The disks in `Hardware.waiting` that have just had I/O, and are therefore awake."""
     ignored: tuple[str, ...] = ()
     root: str = "/"
     """The folder with /proc, /sys and /dev."""
@@ -146,14 +154,15 @@ class HardwareRequest(msgspec.Struct, frozen=True):
 
 
 class Hardware(msgspec.Struct, frozen=True, omit_defaults=True):
-    """All that a host has found."""
+    """The result of a hardware reading: the health of each device, and the history for the next reading."""
 
     devices: list[Device] = []
     known: list[Drive] = []
+    """The latest SMART data of each drive."""
     waiting: list[str] = []
-    """Disks, as /sys/block names them, that can only be asked right after they had traffic."""
+    """Names in /sys/block of the disks whose query is postponed until they have I/O."""
     late: list[str] = []
-    """Kinds of devices, other than drives, of which some gave no answer in time."""
+    """The device kinds, other than drives, whose reading timed out."""
     past: Past = msgspec.field(default_factory=Past)
     log_read: tuple[str, int] = ("", -1)
-    """The boot, and the last record of the kernel's log that `past` has."""
+    """The (boot id, sequence number) of the last kernel log record that `past` includes."""

@@ -1,2 +1,4 @@
-"""Entry points of `agent.patches` in short-lived processes. Agents start them by name, also older ones that still run
-after their files were replaced, so these names stay."""
+"""Entry points for the child processes of `agent.patches`.
+
+These modules must keep their names: an older agent that is still running after an upgrade starts them by name.
+"""

@@ -75,7 +75,7 @@ class RecordedHost:
         monkeypatch.setattr(missing_watch, "_systemd_jobs", lambda: asyncio.sleep(0, {}))
         for module in (disk_watch, missing_watch, monitor):
             monkeypatch.setattr(module, "boot_id", lambda: self._boot)
-        for name in ("FIRST_WAIT_S", "TOGETHER_LIMIT_S", "DMSETUP_LIMIT_S"):
+        for name in ("FIRST_WAIT_S", "BATCH_TIMEOUT_S", "DMSETUP_TIMEOUT_S"):
             monkeypatch.setattr(disk_watch if name == "FIRST_WAIT_S" else space_probes, name, 60)
 
     async def rows(self, record: Record) -> dict[str, Any]:
@@ -83,7 +83,7 @@ class RecordedHost:
         self._show(record)
         lines = DiskLines()
         for head, _, text in (each.partition(";") for each in record["log"]):
-            lines.take(int(head.split(",")[1]), self._began_ms + int(head.split(",")[2]) // 1000, text)
+            lines.add_line(int(head.split(",")[1]), self._began_ms + int(head.split(",")[2]) // 1000, text)
         disks = disk_watch.DiskWatch(self._facts, (), str, lambda text: None, lambda: lines, self._root)
         hardware = monitor.HardwareMonitor(
             self._folder / "hardware.json", (), str, lambda text: None, self._root, kernel=lambda: lines

@@ -38,7 +38,7 @@ def test_memory_that_is_cache_is_not_in_use(tmp_path: Path) -> None:
     stat = f"anon 1\nactive_file {200 * MIB}\ninactive_file {100 * MIB}\nslab 9\n"
     files = {"a/memory.max": 400 * MIB, "a/memory.current": 340 * MIB, "a/memory.stat": stat}
     (found,) = memory_limits(*tree(tmp_path, "0::/a\n", files))
-    assert (found.most, found.used) == (400 * MIB, 40 * MIB)
+    assert (found.maximum, found.used) == (400 * MIB, 40 * MIB)
 
 
 def test_memory_of_the_fullest_surrounding_group_counts(tmp_path: Path) -> None:
@@ -71,8 +71,8 @@ def test_version_1_is_read_even_with_the_path_of_the_host(tmp_path: Path) -> Non
         "cpuacct/cpuacct.usage": 3_000_000,
     }
     place = tree(tmp_path, own, files)
-    assert [(m.most, m.used) for m in memory_limits(*place)] == [(256 * MIB, 128 * MIB)]
-    assert [(c.most, c.used) for c in cpu_limits(*place)] == [(500, 3_000)]
+    assert [(m.maximum, m.used) for m in memory_limits(*place)] == [(256 * MIB, 128 * MIB)]
+    assert [(c.maximum, c.used) for c in cpu_limits(*place)] == [(500, 3_000)]
     assert capacity(*place) == (500, 256)
 
 

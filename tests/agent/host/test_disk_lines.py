@@ -24,22 +24,22 @@ from agent.host.disk_lines import DiskLines
 )
 def test_only_errors_of_reading_and_writing_count(line: str, disks: list[str]) -> None:
     lines = DiskLines()
-    lines.take(7, 0, line)
+    lines.add_line(7, 0, line)
     assert [each.disk for each in lines.errors_after(6)] == disks and not lines.errors_after(7)
 
 
 def test_flood_keeps_the_last_error_of_two_minutes() -> None:
     lines = DiskLines()
     for second in range(150):
-        lines.take(second, second * 1000, "I/O error, dev sda, sector 8")
+        lines.add_line(second, second * 1000, "I/O error, dev sda, sector 8")
     assert [each.number for each in lines.errors_after(-1)] == [119, 149]
 
 
 def test_errors_of_xfs_count_until_it_is_mounted_anew() -> None:
     lines = DiskLines()
-    lines.take(
+    lines.add_line(
         1, 0, 'XFS (dm-0): metadata I/O error in "xfs_btree_read_buf_block" at daddr 0x20 len 8 error 5'
     )
     assert lines.failed_reads == {"dm-0": 1} and not lines.stopped
-    lines.take(2, 0, "XFS (dm-0): Mounting V5 Filesystem")
+    lines.add_line(2, 0, "XFS (dm-0): Mounting V5 Filesystem")
     assert not lines.failed_reads

@@ -26,7 +26,7 @@ def test_only_a_boot_without_a_shutdown_is_a_failure(tmp_path: Path, monkeypatch
             events.begin()
             if ends:
                 life.request_stop("signal")
-                await events.note_end(life)
+                await events.record_shutdown(life)
             assert all(FAILURES.parse_one(row) for row in events.rows())
             return len(events.rows())
 
@@ -45,7 +45,7 @@ def test_boot_has_its_outage_if_the_clock_is_right(
         up_ms[0] = FIRST_WAIT_MS  # ends the watch
         return others_ms
 
-    monkeypatch.setattr(host_events, "LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr(host_events, "POLL_INTERVAL_S", 0.0)
     monkeypatch.setattr(host_events, "uptime_ms", lambda: up_ms[0])
     monkeypatch.setattr(host_events, "is_clock_synchronised", lambda: is_synchronised)
     with Journal(tmp_path / "journal.db", NODE) as journal:

@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 from agent.host.changes.change import Change, record_bodies
 from agent.host.changes.folder_tree import owner_name
 from agent.host.changes.host_parts import disks
-from agent.host.changes.host_watch import ALL, HostWatch, News, read_new
+from agent.host.changes.host_watch import FULL_SCAN, HostWatch, ScanScope, read_new
 from agent.host.changes.package_lists import apk_packages, compare_packages, rpm_packages
 from agent.host.changes.package_logs import dpkg_changes, pacman_changes
 from agent.host.control_groups import memory_limits
@@ -68,7 +68,7 @@ def test_file_is_listed_when_it_comes_changes_and_goes(folder: bytes, name: byte
             """Looks as a new agent does, which knows only what the last one stored."""
             watch = HostWatch(top / "state", agent="1", started_ms=0, folders=(str(etc),))
             with contextlib.closing(watch):
-                found = watch.changes(News(None, False, False), {})
+                found = watch.changes(ScanScope(None, False, False), {})
                 watch.save()
             assert_sendable(list(record_bodies(found)))
             assert all(began_ms - 2000 <= change.at_ms <= wall_ms() for change in found)
@@ -94,18 +94,18 @@ def test_folders_that_are_shown_alike_are_watched_apart(tmp_path: Path) -> None:
         folder.mkdir(parents=True)
     watch = HostWatch(tmp_path / "state", agent="1", started_ms=2**50, folders=(str(etc),))
 
-    def look(news: News) -> list[tuple[str, bool]]:
+    def look(news: ScanScope) -> list[tuple[str, bool]]:
         found = watch.changes(news, {})
         watch.save()
         return [(change.subject, change.after is not None) for change in found if change.kind == "file"]
 
     with contextlib.closing(watch):
-        assert look(ALL) == []
+        assert look(FULL_SCAN) == []
         for folder in folders:
             (folder / "a").touch()
-            assert look(watch.news()) == [(f"{etc}/caf\\xe9/a", True)]
+            assert look(watch.poll()) == [(f"{etc}/caf\\xe9/a", True)]
         folders[0].rename(tmp_path / "elsewhere")
-        assert look(watch.news()) == [(f"{etc}/caf\\xe9/a", False)]
+        assert look(watch.poll()) == [(f"{etc}/caf\\xe9/a", False)]
 
 
 @given(odd_names, odd_lines)
@@ -211,7 +211,7 @@ def test_limit_of_a_control_group_counts_whatever_its_name(name: bytes) -> None:
         (top / "own").write_bytes(b"0::/%b\n" % name)
         (top / os.fsdecode(name)).mkdir()
         (top / os.fsdecode(name) / "memory.max").write_text("4096\n")
-        assert [limit.most for limit in memory_limits(top, top / "own")] == [4096]
+        assert [limit.maximum for limit in memory_limits(top, top / "own")] == [4096]
 
 
 @given(odd_names)

@@ -1,6 +1,6 @@
 """Fakes of the programs, systemd and /proc that `agent.patches` uses. They need neither root nor D-Bus."""
 
-from agent.patches.manager import Finished
+from agent.patches.manager import ProgramResult
 
 RUNNING_KERNEL = "6.1.0-9-amd64"
 MAIN_PID = 100
@@ -32,7 +32,7 @@ class FakePrograms:
                 self._rules.remove(rule)
             if isinstance(output, Exception):
                 raise output
-            return Finished(status, output)
+            return ProgramResult(status, output)
         raise AssertionError(f"unexpected command: {argv}")
 
 

@@ -11,7 +11,7 @@ import pytest
 from agent.core.lists.patches import Package
 from agent.patches import apt
 from agent.patches.apt import Apt
-from agent.patches.manager import Fetched, ManagerFailed
+from agent.patches.manager import FetchResult, ManagerFailed
 from agent.patches.package_state import Plan
 
 MAIN = "http://deb.test stable"
@@ -33,7 +33,7 @@ def test_locked_command_is_repeated_once_the_lock_is_free(apt_host, lock_error, 
         "os.lockf", Mock(side_effect=[OSError(errno.EAGAIN, ""), OSError(errno.EACCES, ""), last])
     )
     apt_host.on("update", lock_error, 100, once=True)
-    assert Apt().refresh() == Fetched(None, True)
+    assert Apt().refresh() == FetchResult(None, True)
     assert (len(apt_host.changes), clock.elapsed_s) == (2, 3)
     assert os.lockf.call_args.args[1] == os.F_TEST
 
@@ -90,7 +90,7 @@ def test_update_with_errors_has_failed_despite_exit_status_0(apt_host, output, s
     apt_host.on("update", output)
     fetched = Apt().refresh()
     assert fetched.error.startswith("apt-get update: ")
-    assert (fetched.some, list(fetched.failed)) == (some, failed)
+    assert (fetched.has_any_source, list(fetched.failed)) == (some, failed)
 
 
 def test_excluded_source_is_hidden_from_every_later_command(apt_host, tmp_path):

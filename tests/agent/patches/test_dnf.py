@@ -9,7 +9,7 @@ import pytest
 from agent.core.lists.patches import Package
 from agent.patches import dnf
 from agent.patches.dnf import Dnf
-from agent.patches.manager import Fetched, ManagerFailed
+from agent.patches.manager import FetchResult, ManagerFailed
 from agent.patches.package_state import Plan
 
 PENDING = [Package("libssl", "1-1", "2-1", True), Package("web", "1-1", "2-1", False)]
@@ -93,15 +93,15 @@ def test_lists_are_the_newest_of_each_enabled_repository(dnf_host, tmp_path):
 @pytest.mark.parametrize(
     ("repositories", "output", "status", "fetched"),
     [
-        ("a A\n", ">>> Curl error on one mirror", 0, Fetched(None, True)),
+        ("a A\n", ">>> Curl error on one mirror", 0, FetchResult(None, True)),
         (
             "a A\n",
             "Ignoring repositories",
             0,
-            Fetched("dnf: Ignoring repositories", False, {"a": "Ignoring repositories"}),
+            FetchResult("dnf: Ignoring repositories", False, {"a": "Ignoring repositories"}),
         ),
-        ("a A\nb B\n", "Error: only once", 1, Fetched(None, True)),
-        ("", "", 1, Fetched("dnf: exit 1", False)),
+        ("a A\nb B\n", "Error: only once", 1, FetchResult(None, True)),
+        ("", "", 1, FetchResult("dnf: exit 1", False)),
     ],
 )
 def test_failed_fetch_is_repeated_per_repository_if_there_are_several(

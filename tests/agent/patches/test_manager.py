@@ -7,7 +7,14 @@ from pathlib import Path
 import pytest
 
 from agent.core.lists.patches import Package
-from agent.patches.manager import Finished, ManagerFailed, by_priority, checked, error_line, run
+from agent.patches.manager import (
+    ManagerFailed,
+    ProgramResult,
+    check_output,
+    error_line,
+    run,
+    sort_by_priority,
+)
 
 
 @pytest.mark.real_time
@@ -59,7 +66,7 @@ def test_missing_or_killed_program_is_a_failure(tmp_path):
     with pytest.raises(ManagerFailed, match="absent: No such file"):
         run([str(tmp_path / "absent")])
     with pytest.raises(ManagerFailed, match="dpkg: exit -9"):
-        checked("dpkg", Finished(-9, ""), ())
+        check_output("dpkg", ProgramResult(-9, ""), ())
 
 
 @pytest.mark.parametrize(
@@ -84,4 +91,4 @@ def test_fixes_come_first_and_new_packages_last():
         Package("c", "1", "2", False),
         Package("a", None, "2", False),
     ]
-    assert by_priority(reversed(ordered)) == ordered
+    assert sort_by_priority(reversed(ordered)) == ordered

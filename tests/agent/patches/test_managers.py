@@ -4,7 +4,7 @@ import pytest
 
 from agent.core.lists.patches import Package
 from agent.patches import apt, dnf, reading
-from agent.patches.manager import Finished, ManagerFailed, error_line
+from agent.patches.manager import ManagerFailed, ProgramResult, error_line
 from agent.patches.package_state import LISTS_MAX_AGE_MS, PackageState, Plan
 
 SIMULATION = """\
@@ -144,7 +144,11 @@ def test_interrupted_dpkg_is_completed_by_the_upgrade_and_not_by_the_download(mo
 
     def run(words, show):
         programs.append(words[0])
-        return Finished(0, "") if "dpkg" in programs else Finished(100, f"{apt.INTERRUPTED}, you must …")
+        return (
+            ProgramResult(0, "")
+            if "dpkg" in programs
+            else ProgramResult(100, f"{apt.INTERRUPTED}, you must …")
+        )
 
     monkeypatch.setattr(apt, "run", run)
     for download_only in (True, False):
@@ -180,12 +184,14 @@ def dnf_5(down):
 
     def run(words, show=False):
         if "repolist" in words:
-            return Finished(0, "repo id   repo name\nfedora    Fedora 44\nupdates   Fedora 44 - Updates\n")
+            return ProgramResult(
+                0, "repo id   repo name\nfedora    Fedora 44\nupdates   Fedora 44 - Updates\n"
+            )
         asked = {word.removeprefix("--repo=") for word in words if word.startswith("--repo=")}
         if not (asked or down) & down:
-            return Finished(0, "Repositories loaded.\nMetadata cache created.\n")
+            return ProgramResult(0, "Repositories loaded.\nMetadata cache created.\n")
         error = "Updating and loading repositories:\n>>> Curl error (7): Could not connect to server\n"
-        return Finished(int(dnf.STRICT in words), error)
+        return ProgramResult(int(dnf.STRICT in words), error)
 
     return run
 
@@ -196,7 +202,7 @@ def dnf_5(down):
 def test_repository_of_dnf_5_that_is_down_is_an_error_with_its_name(monkeypatch, down, some):
     monkeypatch.setattr(dnf, "run", dnf_5(down))
     fetched = dnf.Dnf().refresh()
-    assert (set(fetched.failed), fetched.some, "Could not connect" in str(fetched.error)) == (
+    assert (set(fetched.failed), fetched.has_any_source, "Could not connect" in str(fetched.error)) == (
         down,
         some,
         bool(down),
@@ -213,7 +219,7 @@ def test_amazon_linux_is_locked_to_its_release_unless_it_follows_the_latest(tmp_
 
 def test_old_kernel_stays_if_apt_would_remove_something_else_with_it(monkeypatch):
     monkeypatch.setattr(
-        apt, "run", lambda words: Finished(0, "Purg linux-image-6.1.0-9-amd64 [1]\nPurg driver [1]\n")
+        apt, "run", lambda words: ProgramResult(0, "Purg linux-image-6.1.0-9-amd64 [1]\nPurg driver [1]\n")
     )
     with pytest.raises(ManagerFailed, match="would also remove or install driver"):
         apt.Apt().remove(["linux-image-6.1.0-9-amd64"])

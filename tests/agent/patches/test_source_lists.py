@@ -4,7 +4,7 @@ import pytest
 
 from agent.core.lists.patches import Package
 from agent.patches import reading, source_lists
-from agent.patches.manager import Fetched
+from agent.patches.manager import FetchResult
 from agent.patches.package_state import (
     ALL_SOURCES,
     LISTS_MAX_AGE_MS,
@@ -49,7 +49,7 @@ class Sources:
         return self.plan
 
     def refresh(self):
-        return Fetched("error" if self.down else None, True, dict.fromkeys(self.down, "key expired"))
+        return FetchResult("error" if self.down else None, True, dict.fromkeys(self.down, "key expired"))
 
     def fetch(self, *down, after_ms=1000):
         self.down, self.now_ms = down, self.now_ms + after_ms
@@ -130,14 +130,14 @@ def test_fetch_advances_only_the_times_of_sources_that_responded(sources):
     assert stored() == Refresh(3001, 2000, "error", {"main": 3001, "security": 2000}, [failed], True)
     assert sources.state().sources == {"main": 3001, "security": 2000}
     del sources.arrived["security"]
-    sources.refresh = lambda: Fetched("offline", False)
+    sources.refresh = lambda: FetchResult("offline", False)
     sources.fetch()
     failed = FailedSource(ALL_SOURCES, "offline", 4002, True)
     assert stored() == Refresh(4002, 2000, "offline", {"main": 3001}, [failed], True)
 
 
 def test_error_without_a_source_lasts_until_any_list_arrives(sources):
-    sources.refresh = lambda: Fetched("error", True)
+    sources.refresh = lambda: FetchResult("error", True)
     sources.fetch()
     assert sources.state().failed_sources == [FailedSource(ALL_SOURCES, "error", 2000, False)]
     sources.arrived["main"] = sources.now_ms

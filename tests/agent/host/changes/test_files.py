@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.host.changes.change import Change
-from agent.host.changes.files import SINGLE_MAX, FileState, compare_folder, is_listed
+from agent.host.changes.files import SINGLE_MAX, FileState, compare_folder, is_tracked
 
 OLD = FileState(1, 812, 0o100644, 0, 0)
 
@@ -61,8 +61,10 @@ def test_files_that_programs_write_for_a_moment_are_left_out() -> None:
         ".#x",
         "sedAbC123",
     )
-    assert not any(map(is_listed, passing))
-    assert all(map(is_listed, ("web.conf", "passwd", "hosts", "resolv.conf", "sed.conf", "x.conf.dpkg-dist")))
+    assert not any(map(is_tracked, passing))
+    assert all(
+        map(is_tracked, ("web.conf", "passwd", "hosts", "resolv.conf", "sed.conf", "x.conf.dpkg-dist"))
+    )
 
 
 def test_state_of_0_3_0_without_a_ctime_is_no_change() -> None:

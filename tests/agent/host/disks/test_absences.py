@@ -7,17 +7,17 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from agent.host.disks.absences import Host, Seen, judge_absence
+from agent.host.disks.absences import HostState, KnownMount, evaluate_absence
 from agent.host.disks.fstab import read_fstab
 
-DATA = Seen("/srv/my-data", "/dev/sdb1", "ext4", "before")
-POOL = Seen("/tank", "tank", "zfs", "before", is_pool=True, was_imported=True, is_cached=True)
-HOST = Host("now", 600, {DATA.mount}, {"tank"}, 9000)
+DATA = KnownMount("/srv/my-data", "/dev/sdb1", "ext4", "before")
+POOL = KnownMount("/tank", "tank", "zfs", "before", is_pool=True, was_imported=True, is_cached=True)
+HOST = HostState("now", 600, {DATA.mount}, {"tank"}, 9000)
 UNIT = r"srv-my\x2ddata.mount"
 
 
-def verdict(seen: Seen, **changed: object) -> str:
-    found = judge_absence(seen, HOST._replace(**changed), 5)
+def verdict(seen: KnownMount, **changed: object) -> str:
+    found = evaluate_absence(seen, HOST._replace(**changed), 5)
     return "forgotten" if found is None else "missing" if found.missing_ms else "awaited"
 
 
@@ -40,7 +40,7 @@ def test_file_system_is_missing_once_nothing_is_about_to_mount_it(changed: dict,
 
 
 def test_what_was_missing_stays_so_over_a_boot() -> None:
-    assert judge_absence(replace(DATA, missing_ms=3), HOST._replace(up_s=9), 5).missing_ms == 3
+    assert evaluate_absence(replace(DATA, missing_ms=3), HOST._replace(up_s=9), 5).missing_ms == 3
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def test_what_was_missing_stays_so_over_a_boot() -> None:
         (replace(POOL, was_imported=False), {"boot": "before", "cached": ()}, "forgotten"),
     ],
 )
-def test_pool_is_missing_unless_it_was_exported(seen: Seen, changed: dict, expected: str) -> None:
+def test_pool_is_missing_unless_it_was_exported(seen: KnownMount, changed: dict, expected: str) -> None:
     assert verdict(seen, **changed) == expected
 
 

@@ -11,8 +11,8 @@ from agent.core.formatting import fill, load_share
 from agent.core.lists.disks import ListedDisk, disk_problems
 from agent.core.lists.problem import Rank
 from agent.host.disks.block_devices import BlockState
-from agent.host.disks.datasets import parse_limits, parts_of
-from agent.host.disks.disk_states import DiskMemory, Look, judge, problem_text, shortened
+from agent.host.disks.datasets import parse_limits, split_pool
+from agent.host.disks.disk_states import DiskHistory, DiskSample, evaluate_disk, problem_text, shorten_path
 from agent.host.disks.file_systems import FileSystem
 from agent.host.disks.forecast import DAY_S, HOUR_S, Trend
 from agent.host.disks.space import GIB, Space
@@ -27,14 +27,18 @@ def space(used: float, gib: int = 100, inodes: float = 0.0) -> Space:
     return Space(gib * GIB, taken, gib * GIB - taken, 1000, round(1000 * (1 - inodes)))
 
 
-def rows(*readings: Look, boot: str = "a", memory: DiskMemory | None = None) -> list[ListedDisk | None]:
-    memory = memory or DiskMemory()
-    found = (judge(each, memory, boot, 1000 * (BEGIN_S + 30 * at)) for at, each in enumerate(readings))
+def rows(
+    *readings: DiskSample, boot: str = "a", memory: DiskHistory | None = None
+) -> list[ListedDisk | None]:
+    memory = memory or DiskHistory()
+    found = (
+        evaluate_disk(each, memory, boot, 1000 * (BEGIN_S + 30 * at)) for at, each in enumerate(readings)
+    )
     return [each.row if each else None for each in found]
 
 
 def states(*spaces: Space) -> str:
-    return " ".join(row.state for row in rows(*(Look(DATA, each) for each in spaces)) if row)
+    return " ".join(row.state for row in rows(*(DiskSample(DATA, each) for each in spaces)) if row)
 
 
 def test_disk_is_full_from_90_percent_until_below_85() -> None:
@@ -43,7 +47,7 @@ def test_disk_is_full_from_90_percent_until_below_85() -> None:
 
 
 def test_disk_full_replaces_the_space_rule_and_raising_it_resolves_at_once() -> None:
-    memory = DiskMemory()
+    memory = DiskHistory()
     for reading, percent, state in (
         (space(0.96), None, "full"),
         (space(0.96), 97, "ok"),
@@ -54,7 +58,9 @@ def test_disk_full_replaces_the_space_rule_and_raising_it_resolves_at_once() -> 
         (space(0.01), 1, "full"),
         (space(0.0), 1, "ok"),
     ):
-        assert judge(Look(DATA, reading), memory, "a", 1000 * BEGIN_S, percent).row.state == state
+        assert (
+            evaluate_disk(DiskSample(DATA, reading), memory, "a", 1000 * BEGIN_S, percent).row.state == state
+        )
 
 
 def test_large_disk_is_full_only_with_little_room() -> None:
@@ -76,20 +82,23 @@ def test_blocks_kept_for_root_count_as_df_counts_them() -> None:
 
 @pytest.mark.parametrize(("used", "text"), [(0.90002, "91%"), (0.93, "93%"), (0.999, "100%")])
 def test_percent_is_rounded_up_as_by_df(used: float, text: str) -> None:
-    (row,) = rows(Look(DATA, Space(100_000, round(used * 100_000), round((1 - used) * 100_000))))
+    (row,) = rows(DiskSample(DATA, Space(100_000, round(used * 100_000), round((1 - used) * 100_000))))
     assert row and str(row.reason).startswith(text) and fill(row.used) == load_share("disk", row.used) == text
 
 
 def test_reason_says_what_is_short() -> None:
-    (no_space,), (no_inodes,) = rows(Look(DATA, space(0.95))), rows(Look(DATA, space(0.5, inodes=1.0)))
+    (no_space,), (no_inodes,) = (
+        rows(DiskSample(DATA, space(0.95))),
+        rows(DiskSample(DATA, space(0.5, inodes=1.0))),
+    )
     assert no_space and no_space.reason == "95% used, 5.0G of 100.0G free"
     assert no_inodes and no_inodes.reason == "100% of its inodes used, 50.0G of 100.0G free"
 
 
 def test_disk_that_was_writable_in_this_boot_is_read_only_also_for_the_next_agent() -> None:
-    memory, stopped = DiskMemory(), Look(DATA, space(0.5), is_read_only=True)
-    rows(Look(DATA, space(0.5)), memory=memory)
-    memory = msgspec.json.decode(msgspec.json.encode(memory), type=DiskMemory)
+    memory, stopped = DiskHistory(), DiskSample(DATA, space(0.5), is_read_only=True)
+    rows(DiskSample(DATA, space(0.5)), memory=memory)
+    memory = msgspec.json.decode(msgspec.json.encode(memory), type=DiskHistory)
     (same_boot,), (next_boot,) = rows(stopped, memory=memory), rows(stopped, boot="b", memory=memory)
     (by_fstab,) = rows(stopped._replace(is_wanted_writable=True))
     assert [row and row.state for row in (same_boot, next_boot, by_fstab)] == ["read_only", "ok", "read_only"]
@@ -97,13 +106,19 @@ def test_disk_that_was_writable_in_this_boot_is_read_only_also_for_the_next_agen
 
 @pytest.mark.parametrize("mount", [Mount("/", "overlay", "composefs"), Mount("/mnt", "ext4", "/dev/loop3")])
 def test_read_only_image_is_left_out(mount: Mount) -> None:
-    assert rows(Look(FileSystem((mount,), may_hang=False), space(1.0), is_read_only=True)) == [None]
+    assert rows(DiskSample(FileSystem((mount,), may_hang=False), space(1.0), is_read_only=True)) == [None]
 
 
 def test_only_local_disks_that_can_fill_up_count_for_the_host() -> None:
     share = FileSystem((Mount("/nas", "nfs4", "nas:/all"),), may_hang=True)
-    readings = Look(share, space(1.0), is_read_only=True), Look(DATA, space(1.0), is_read_only=True)
-    found = [judge(each, DiskMemory(), "a", 1) for each in (*readings, Look(DATA, space(0.2, inodes=0.5)))]
+    readings = (
+        DiskSample(share, space(1.0), is_read_only=True),
+        DiskSample(DATA, space(1.0), is_read_only=True),
+    )
+    found = [
+        evaluate_disk(each, DiskHistory(), "a", 1)
+        for each in (*readings, DiskSample(DATA, space(0.2, inodes=0.5)))
+    ]
     assert [each and (each.row.state, each.level) for each in found] == [
         ("full", None),
         ("ok", None),
@@ -118,30 +133,30 @@ def test_dataset_with_a_limit_has_a_row_beside_its_pool_and_in_a_guest_each_has_
     listed = "".join(f"{name} {each}\n" for name, each in zip(names, figures, strict=True))
     limits = parse_limits(f"{listed}odd - 5 1 0 0\n".replace(" ", "\t"))
     assert limits == {"tank": Space(1000, 950, 50), "tank/a": Space(100, 95, 5), "tank/b": Space(10, 8, 2)}
-    parts = [(each.path, each.device) for each in parts_of(pool, limits)]
+    parts = [(each.path, each.device) for each in split_pool(pool, limits)]
     assert parts == [("/tank/c", "tank"), ("/tank/a", "tank/a"), ("/tank/b", "tank/b")]
-    assert [each.device for each in parts_of(pool, {})] == [*names[1:]]
+    assert [each.device for each in split_pool(pool, {})] == [*names[1:]]
 
 
 def test_dataset_has_one_cause_on_its_host_and_in_its_guest() -> None:
     causes = []
     for node, folder in (("host", "/rpool/subvol-7"), ("guest", "/")):
         dataset = FileSystem((Mount(folder, "zfs", "rpool/subvol-7"),), may_hang=False, is_dataset=True)
-        (row,) = rows(Look(dataset, space(0.99)._replace(id=77)))
+        (row,) = rows(DiskSample(dataset, space(0.99)._replace(id=77)))
         causes.append({*next(disk_problems(msgspec.structs.replace(row, node_id=node))).causes})
     assert len(causes[0] & causes[1]) == 1
 
 
 def test_errors_of_ext4_stop_it_only_if_they_grew_in_this_mounting_and_its_options_say_so() -> None:
     def after(*blocks: BlockState) -> list[str]:
-        return [row.state for row in rows(*(Look(DATA, space(0.1), block=each) for each in blocks))]
+        return [row.state for row in rows(*(DiskSample(DATA, space(0.1), block=each) for each in blocks))]
 
     old = BlockState(errors=3, mounting="a", stops_at_errors=True)
     more = old._replace(errors=4)
     assert after(old, more, more._replace(mounting="b")) == ["ok", "read_only", "ok"]
     assert after(old, more._replace(stops_at_errors=False)) == ["ok", "ok"]
     assert after(old._replace(is_stopped=True), old) == ["read_only"] * 2, "the log may forget it"
-    (row,) = rows(Look(DATA, space(0.1), block=old))
+    (row,) = rows(DiskSample(DATA, space(0.1), block=old))
     assert next(disk_problems(row)).rank == Rank.NOTE and "3 errors" in row.reason
 
 
@@ -151,7 +166,7 @@ def test_trouble_names_the_worst() -> None:
         for mount, state in (("/", "ok"), ("/a", "full"), ("/b", "hanging"))
     ]
     assert (problem_text(found), problem_text(found[:1])) == ("/b hangs, and 1 more", "")
-    assert shortened("/mnt/" + "é" * 20, 10) == "…ééé"
+    assert shorten_path("/mnt/" + "é" * 20, 10) == "…ééé"
 
 
 def forecasts(level: Callable[[int], float], for_s: int, every_s: int = 60) -> dict[int, float]:

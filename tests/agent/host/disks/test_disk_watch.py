@@ -48,7 +48,12 @@ def watch(
     def ours(*given: Any) -> list[FileSystem]:
         return [each for each in file_systems(*given) if each.path.startswith(f"{tmp_path}/")]
 
-    for name, value in {"file_systems": ours, "FRESH_S": -1, "ANSWER_WAIT_S": 60, "FIRST_WAIT_S": 60}.items():
+    for name, value in {
+        "file_systems": ours,
+        "FRESH_S": -1,
+        "RESPONSE_WAIT_S": 60,
+        "FIRST_WAIT_S": 60,
+    }.items():
         monkeypatch.setattr(disk_watch, name, value)
     monkeypatch.setattr(
         "agent.host.disks.file_systems._SYSTEM", re.compile("/proc")
@@ -149,7 +154,7 @@ def test_shares_are_asked_together_and_pools_by_zfs(tmp_path: Path, monkeypatch:
     )
     zfs.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    for limit in ("TOGETHER_LIMIT_S", "ANSWER_LIMIT_S"):
+    for limit in ("BATCH_TIMEOUT_S", "ANSWER_LIMIT_S"):
         monkeypatch.setattr(space_probes, limit, 60)
     shares = [
         FileSystem((Mount(path, "nfs4", f"nas:{path}"),), True) for path in ("/", str(tmp_path), "/gone")
@@ -157,9 +162,9 @@ def test_shares_are_asked_together_and_pools_by_zfs(tmp_path: Path, monkeypatch:
     pools = file_systems([Mount("/usr", "zfs", "tank/usr")], (), ("tank", "vms"))
     assert [each.path for each in pools] == ["/usr", "vms"]
 
-    async def ask() -> list[list[space_probes.Answer]]:
+    async def ask() -> list[list[space_probes.ProbeResult]]:
         probes = space_probes.SpaceProbes()
-        return [[answer for _, answer in await probes.ask([*shares, *pools])] for _ in range(2)]
+        return [[answer for _, answer in await probes.probe([*shares, *pools])] for _ in range(2)]
 
     for root, own, gone, tank, vms in asyncio.run(ask()):
         for answer, path in ((root, "/"), (own, tmp_path)):
@@ -177,7 +182,7 @@ def test_rows_stay_while_the_mounts_or_their_space_can_not_be_read(
     (tmp_path / "proc/self").mkdir(parents=True)
     (table := tmp_path / "proc/self/mountinfo").write_text(f"30 1 0:99 / {tmp_path} rw - nfs4 nas:/data rw\n")
     monkeypatch.setattr("agent.host.disks.file_systems._SYSTEM", re.compile("/proc"))
-    for name, value in {"FRESH_S": -1, "ANSWER_WAIT_S": 60, "FIRST_WAIT_S": 60}.items():
+    for name, value in {"FRESH_S": -1, "RESPONSE_WAIT_S": 60, "FIRST_WAIT_S": 60}.items():
         monkeypatch.setattr(disk_watch, name, value)
 
     async def main() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.host.disks.file_systems import FileSystem, file_systems, takes_no_writes
+from agent.host.disks.file_systems import FileSystem, file_systems, is_mounted_read_only
 from agent.process.system.mounts import Mount
 
 CONTAINER = "ab" * 32
@@ -78,7 +78,7 @@ def test_pool_of_zfs_is_one_file_system() -> None:
     _, tank = host(
         "/ ext4 /dev/sda1 8:1", "/a zfs tank/a 0:3", "/mnt/tank zfs tank 0:2", "/b zfs tank/a 0:3 /b"
     )
-    assert (tank.path, tank.device, sorted(tank.places)) == ("/mnt/tank", "tank", ["/a", "/mnt/tank"])
+    assert (tank.path, tank.device, sorted(tank.probe_paths)) == ("/mnt/tank", "tank", ["/a", "/mnt/tank"])
 
 
 def test_ignored_file_system_is_left_out_with_all_its_mounts() -> None:
@@ -104,4 +104,6 @@ def test_shares_and_what_is_below_them_may_hang() -> None:
 def test_read_only_mount_of_a_sandbox_does_not_count() -> None:
     writable = Mount("/", "ext4", "/dev/sda1")
     sandboxed = FileSystem((writable._replace(is_read_only=True),), may_hang=False)
-    assert not takes_no_writes(sandboxed, [writable]) and takes_no_writes(sandboxed, sandboxed.mounts)
+    assert not is_mounted_read_only(sandboxed, [writable]) and is_mounted_read_only(
+        sandboxed, sandboxed.mounts
+    )

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from agent.host.disks import folder_sizes
-from agent.host.disks.folder_sizes import _borders, read_sizes
+from agent.host.disks.folder_sizes import _scan_boundaries, read_sizes
 from agent.host.disks.walk_request import Sizes, SizesRequest
 from agent.process.system.mounts import Mount
 
@@ -82,4 +82,4 @@ def test_walk_enters_the_subvolumes_of_its_pool_and_nothing_twice() -> None:
         Mount("/srv/ops", "btrfs", "/dev/a", "0:1", "/@home/ops"),
         Mount("/data", "btrfs", "/dev/b", "0:2"),
     ]
-    assert _borders("/", mounts) == ({"/srv/ops", "/data"}, {"0:1"})
+    assert _scan_boundaries("/", mounts) == ({"/srv/ops", "/data"}, {"0:1"})

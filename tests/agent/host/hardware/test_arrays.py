@@ -83,8 +83,8 @@ def test_member_is_judged_by_the_errors_of_a_week(counts: list[tuple[int, int]],
     known, found = {}, []
     for turn, (errors, checksums) in enumerate(counts):
         judge = MemberCounts(known, 1 + 4 * turn * DAY_MS)
-        pool = judge.judged(
-            Device("pool", "tank", "ok"), [Member("sda", errors, checksums)], clear="zpool clear"
+        pool = judge.evaluate(
+            Device("pool", "tank", "ok"), [Member("sda", errors, checksums)], clear_command="zpool clear"
         )
         known = judge.counts
         found.append("lapsed" if pool.lapse else pool.state)

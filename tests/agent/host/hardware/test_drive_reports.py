@@ -10,7 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.host.hardware.drive_reports import DAY_MS, Unreadable, device_of, drive_of, parse_report, with_past
+from agent.host.hardware.drive_reports import (
+    DAY_MS,
+    Unreadable,
+    drive_from_report,
+    evaluate_drive,
+    parse_report,
+    with_history,
+)
 from agent.host.hardware.readings import Drive
 from tests.agent.host.hardware.fake_host import ata
 
@@ -19,7 +26,9 @@ NVME = "nvme_smart_health_information_log"
 
 
 def drive(report: object, at_ms: int = 1, earlier: Drive | None = None) -> Drive:
-    return with_past(drive_of("/dev/sda", parse_report(json.dumps(report).encode()), at_ms), earlier)
+    return with_history(
+        drive_from_report("/dev/sda", parse_report(json.dumps(report).encode()), at_ms), earlier
+    )
 
 
 def attribute(number: int, name: str, value: int, text: str) -> dict[str, Any]:
@@ -76,20 +85,20 @@ def attribute(number: int, name: str, value: int, text: str) -> dict[str, Any]:
 def test_drive_is_judged_by_its_own_verdict_and_its_counts_are_shown(
     report: object, state: str, reason: str | None
 ) -> None:
-    device = device_of(drive(report), 1)
+    device = evaluate_drive(drive(report), 1)
     assert (device.state, device.reason) == (state, reason)
 
 
 def test_drive_without_a_verdict_is_unknown() -> None:
-    assert device_of(drive(ata(passed=None)), 1).state == "unknown"
+    assert evaluate_drive(drive(ata(passed=None)), 1).state == "unknown"
 
 
 def test_count_that_grew_is_failing_for_a_day_after_its_last_growth() -> None:
     grown = drive(ata(9), 3000, drive(ata(8), 2000, drive(ata(5), 1000)))
     same = drive(ata(9), DAY_MS, grown)
-    assert device_of(same, DAY_MS + 2999).reason == "replaced sectors grew from 5 to 9 within 24 h"
-    assert [device_of(same, DAY_MS + ms).state for ms in (2999, 3000)] == ["failing", "ok"]
-    assert device_of(same, 2 * DAY_MS).lapse == "no new errors for a day"
+    assert evaluate_drive(same, DAY_MS + 2999).reason == "replaced sectors grew from 5 to 9 within 24 h"
+    assert [evaluate_drive(same, DAY_MS + ms).state for ms in (2999, 3000)] == ["failing", "ok"]
+    assert evaluate_drive(same, 2 * DAY_MS).lapse == "no new errors for a day"
 
 
 def test_unreadable_sectors_that_grew_are_failing_until_they_are_gone() -> None:
@@ -98,12 +107,12 @@ def test_unreadable_sectors_that_grew_are_failing_until_they_are_gone() -> None:
         found = drive(
             attribute(197, "Current_Pending_Sector", count, str(count)), 1 + 2 * day * DAY_MS, found
         )
-        states.append(device_of(found, found.at_ms).state)
+        states.append(evaluate_drive(found, found.at_ms).state)
     assert states == ["ok", "failing", "failing", "failing", "ok", "ok"]
 
 
 def test_count_that_falls_back_is_no_growth() -> None:
-    assert device_of(drive(ata(0), 3, drive(ata(1), 2, drive(ata(0)))), 3).state == "ok"
+    assert evaluate_drive(drive(ata(0), 3, drive(ata(1), 2, drive(ata(0)))), 3).state == "ok"
 
 
 @given(
@@ -112,4 +121,4 @@ def test_count_that_falls_back_is_no_growth() -> None:
 )
 def test_odd_value_gives_a_verdict_or_is_unreadable(key: str, value: object) -> None:
     with contextlib.suppress(Unreadable):
-        assert device_of(drive(ata() | {key: value}), 1).state == "ok"
+        assert evaluate_drive(drive(ata() | {key: value}), 1).state == "ok"

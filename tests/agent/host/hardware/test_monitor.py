@@ -29,7 +29,7 @@ class ReaderHere:
 def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeHost:
     made = FakeHost(tmp_path)
     monkeypatch.setenv("PATH", str(made.bin))
-    for name, value in (("READER", ReaderHere()), ("FIRST_S", 0), ("SIGNS_EVERY_S", 0.01)):
+    for name, value in (("READER", ReaderHere()), ("FIRST_S", 0), ("POLL_INTERVAL_S", 0.01)):
         monkeypatch.setattr(monitor, name, value)
     return made
 
@@ -114,7 +114,7 @@ def test_failing_array_stays_while_mdstat_hangs_or_the_reader_fails(
         await watched.rows(Query(refresh=True))
         (mdstat := host.root / "proc/mdstat").unlink()
         os.mkfifo(mdstat)
-        monkeypatch.setattr("agent.host.hardware.read_host.LIMIT_S", 0.5)
+        monkeypatch.setattr("agent.host.hardware.read_host.TIMEOUT_S", 0.5)
         writer = os.open(mdstat, os.O_RDWR)
         try:
             await watched.rows(Query(refresh=True))

@@ -15,10 +15,10 @@ from agent.host.hardware.drives import (
     GONE,
     GONE_OR_RENAMED,
     MEMORY_CARD,
-    MISSED_MS,
     NO_RIGHTS,
     NO_SMARTCTL,
     NOT_FOUND,
+    VANISHED_LISTED_MS,
     read_drives,
 )
 from agent.host.hardware.read_host import read_host
@@ -131,12 +131,12 @@ def test_errors_in_the_log_count_for_a_week_after_the_last(days: tuple[float, ..
     errors = [DiskError("vda", "I/O error", round(day * DAY_MS), 1) for day in days]
     known = logged_errors.with_errors(None, errors, errors[-1].at_ms)
     drive = Device("drive", "/dev/vda", "unknown")
-    found = [logged_errors.judged(drive, known, known.at_ms + later * DAY_MS) for later in (0, 6, 7)]
+    found = [logged_errors.apply_errors(drive, known, known.at_ms + later * DAY_MS) for later in (0, 6, 7)]
     assert [each.state for each in found] == states.split() and found[-1].lapse == "no new errors for a week"
 
 
 def test_program_that_hangs_gives_unknown(host: FakeHost, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(programs, "PROGRAM_LIMIT_S", 0.05)
+    monkeypatch.setattr(programs, "PROGRAM_TIMEOUT_S", 0.05)
     host.program("zpool", "#!/bin/sh\nexec /bin/sleep 60")
     host.write({"proc/spl/kstat/zfs/tank/state": "SUSPENDED", "proc/spl/kstat/zfs/boot/state": "ONLINE"})
     why = "zpool did not respond within 0.05 s"
@@ -182,7 +182,9 @@ def test_drive_that_has_gone_keeps_its_row_for_a_week_or_until_a_new_one_comes(h
         found = read(host, found)
         assert verdicts(found) == {"/dev/sda": ("ok", None), **gone}
     assert list(verdicts(read(host, found, ignored=("S1", "S2")))) == ["/dev/sdc"]
-    later = read_drives(HardwareRequest("all", found.known, root=str(host.root)), wall_ms() + MISSED_MS, 1e9)
+    later = read_drives(
+        HardwareRequest("all", found.known, root=str(host.root)), wall_ms() + VANISHED_LISTED_MS, 1e9
+    )
     assert list(verdicts(later)) == ["/dev/sda"]
     host.drives(sda=ata(serial="S2"), sdb=ata(serial="new"))
     assert list(verdicts(read(host, read(host, found)))) == ["/dev/sda", "/dev/sdb"]
