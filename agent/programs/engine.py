@@ -25,7 +25,7 @@ from agent.mesh.network.connections import ConnectionPool
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from agent.process.stack_trace import location_of
-from agent.process.system.interpreter import replaced_python
+from agent.process.system.interpreter import replaced_python_warning
 from agent.process.tasks import Tasks, cause_text
 from agent.programs.adoption import ServiceAdoption, ServiceManagers
 from agent.programs.backoff_store import BackoffStore
@@ -302,7 +302,7 @@ class Engine:
         folders = full_folders(self.loop.state)
         if folders and not self._disk_checks:
             self._disk_checks.spawn(self._publish_freed_disks(folders))
-        problem = self._context.place.problem() or replaced_python()
+        problem = self._context.place.problem() or replaced_python_warning()
         disk_full = self._context.host_settings.tolerated_disk_permille
         self.publish_nowait(
             SelfHealth(cpu=vitals.cpu, mem=vitals.mem, disk=vitals.disk, problem=problem, disk_full=disk_full)

@@ -33,7 +33,7 @@ def running_python() -> AgentPython:
     return AgentPython(".".join(map(str, sys.version_info[:3])), path, is_bundled)
 
 
-def replaced_python() -> str:
+def replaced_python_warning() -> str:
     """Returns a warning if an upgrade removed or replaced this Python, so that the agent can't restart; else ""."""
     with contextlib.suppress(OSError):
         if os.path.samefile(sys.executable, "/proc/self/exe") and os.path.exists(os.__file__):  # noqa: PTH110, PTH121

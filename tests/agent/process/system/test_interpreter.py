@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from agent.process.system.interpreter import BUNDLED_MARKER, replaced_python, running_python
+from agent.process.system.interpreter import BUNDLED_MARKER, replaced_python_warning, running_python
 
 
 def test_agent_notices_when_its_python_is_replaced_or_gone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert replaced_python() == ""
+    assert replaced_python_warning() == ""
     own, next_one = (f"python3.{sys.version_info[1] + more}" for more in (0, 1))
     for name in (own, next_one):
         (tmp_path / name).touch()
@@ -22,8 +22,8 @@ def test_agent_notices_when_its_python_is_replaced_or_gone(
     for target, works in ((own, True), (next_one, False), ("python3.2", False)):
         link.unlink(missing_ok=True)
         link.symlink_to(target)
-        assert (replaced_python() == "") is works, target
-    assert "run `qd deploy --python bundled " in replaced_python()
+        assert (replaced_python_warning() == "") is works, target
+    assert "run `qd deploy --python bundled " in replaced_python_warning()
 
 
 def test_python_that_was_brought_is_known_by_its_mark(
