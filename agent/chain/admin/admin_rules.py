@@ -493,7 +493,7 @@ def _apply_own_state(state: Folded, event: AdminEvent) -> None:
     node = id_text(event.position.node)
     outcome = event.fields.get("state")
     reason = event.fields.get("reason")
-    if event.verb != "maintenance" or outcome not in MAINTENANCE_STATES:
+    if event.verb != "maintenance" or not isinstance(outcome, str) or outcome not in MAINTENANCE_STATES:
         raise VoidRecord("malformed", "not a valid record of a node about itself")
     state.nodes[node] = msgspec.structs.replace(
         state.nodes.get(node, Desired()),

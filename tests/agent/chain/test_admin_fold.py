@@ -665,3 +665,8 @@ def test_fork_in_the_trimmed_records_needs_a_refold_and_voids_the_checkpoint() -
     fold.add_fork(A.id, 2)
     assert fold.needs_refold
     assert fold.checkpoint() is None
+
+
+def test_maintenance_state_that_is_not_a_string_is_void() -> None:
+    report = event(C, 1, Stamp(NOW_MS, 0), own_body("maintenance", state=["recovery"]), OWN)
+    assert list(map(str, verdicts(folded([report])))) == ["malformed"]
