@@ -165,7 +165,7 @@ def unused_number(now_ms: int) -> int:
     return max(0, now_ms // 60_000 - EPOCH_MINUTE) * NUMBERS_PER_MINUTE
 
 
-def resumes(record: Record) -> bool:
+def resolves_fork(record: Record) -> bool:
     """Returns True if the record resumes a forked journal, which resolves all earlier forks."""
     return _lost_numbers(record) is not None and (record.body or {}).get(FORKED) is True
 
@@ -274,7 +274,7 @@ class _Verifier:
         if self.frozen_at is not None and record.id >= self.frozen_at:
             # A frozen feed accepts only the signed record that resumes a journal above both branches.
             is_above = self.feed.is_journal and record.id > max(self.frozen_at, self.head.id)
-            if not (is_above and resumes(record) and self._is_signed(digest, sig)):
+            if not (is_above and resolves_fork(record) and self._is_signed(digest, sig)):
                 raise _StopReading
             self.frozen_at = None
         if record.id <= self.head.id:

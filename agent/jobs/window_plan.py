@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agent.chain.admin.admin_rules import JOBS_KEPT
+from agent.chain.admin.admin_rules import JOBS_MAX
 from agent.chain.admin.admin_state import Job
 from agent.core.lists.jobs import WINDOW_CLOSED
 from agent.core.ops.job_args import HOSTS_MAX, SHORT_CHARS, JobArgs, PatchArgs, Window
@@ -49,7 +49,7 @@ def missed_start(entry: PatchSpec, since_ms: int, jobs: Collection[Job], now_ms:
     """Returns the start time of the entry's most recently closed patch window if that window has no job, else None.
     Windows before `since_ms`, when the entry took effect, are ignored."""
     start_ms = last_time(entry.schedule, entry.timezone, now_ms - window_ms(entry))
-    if len(jobs) >= JOBS_KEPT:  # the list is full, so the job of an older window may have been dropped
+    if len(jobs) >= JOBS_MAX:  # the list is full, so the job of an older window may have been dropped
         since_ms = max(since_ms, min(job.at_ms for job in jobs))
     if start_ms is None or start_ms < since_ms:
         return None

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from agent.chain.journal.journal import Journal
-from agent.chain.journal.load_records import FIGURES_KEY, sample_of
+from agent.chain.journal.load_records import METRICS_KEY, sample_of
 from agent.chain.journal.load_rollup import HOUR_MS, ROLLUP_KIND, Rollup, extend_rollup, parse_rollup
 from agent.chain.journal.postmortem import DAEMON_KIND, VITALS_KIND, Scalar, fold_postmortem
 from agent.chain.record import FAILURE_KIND_PREFIX, Failed
@@ -85,7 +85,7 @@ class HistoryWriter:
         body: dict[str, object] = {
             key: None if value is None else value / 1000 for key, value in shares.items()
         }
-        body[FIGURES_KEY] = [_mean(values) for values in zip(*map(metrics_of, self._unstored), strict=True)]
+        body[METRICS_KEY] = [_mean(values) for values in zip(*map(metrics_of, self._unstored), strict=True)]
         self._unstored.clear()
         body |= self.collect_usage()
         running, total = self._counts()
@@ -104,7 +104,7 @@ class HistoryWriter:
             times_ms = []
             loads = []
             newest = None
-            for record in self._journal.each_of_tail(count):
+            for record in self._journal.iter_tail(count):
                 times_ms.append(record.emitted_at_ms)
                 if record.kind == VITALS_KIND:
                     loads.append(sample_of(record))
@@ -141,7 +141,7 @@ class HistoryWriter:
         removed = self._daemons.keys() - present
         if complete and not self._has_checked_history:
             self._has_checked_history = True
-            stored = fold_postmortem(self._journal.each_of_tail(MAX_RECORDS_READ)).daemons
+            stored = fold_postmortem(self._journal.iter_tail(MAX_RECORDS_READ)).daemons
             removed |= {daemon["name"] for daemon in stored} - present
         for name in sorted(removed):
             self._daemons.pop(name, None)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 import msgspec
 
 from agent.chain.journal.load_records import Sample, Source, newest_ms, samples
-from agent.chain.journal.load_rollup import STEPS_MOST, LoadSpread, read_loads
+from agent.chain.journal.load_rollup import STEPS_MAX, LoadResampler, read_loads
 from agent.chain.replication.feed_store import FeedStore
 from agent.chain.verify import NODE_CHAIN, Feed
 from agent.context.node_context import NodeContext
@@ -160,7 +160,7 @@ async def _read_history(
     source: Source, feed: Feed, query: HistoryQuery, shift_ms: int, holder: str | None
 ) -> History:
     from_ms, to_ms = query.from_ms + shift_ms, query.to_ms + shift_ms
-    spread = LoadSpread(from_ms, to_ms, query.steps)
+    spread = LoadResampler(from_ms, to_ms, query.steps)
     for part in read_loads(source, feed.chain, feed.writer, feed.base, feed.head, from_ms, to_ms):
         if part is None:
             await asyncio.sleep(0)
@@ -171,7 +171,7 @@ async def _read_history(
         "node_id": query.node,
         "from_replica": holder,
         "last_ms": None if last_ms is None else last_ms - shift_ms,
-        "course": msgspec.to_builtins(spread.course(shift_ms)),
+        "course": msgspec.to_builtins(spread.time_series(shift_ms)),
     }
 
 
@@ -185,6 +185,6 @@ def _checked(query: HistoryQuery) -> HistoryQuery:
         int(query.node, 16)
     except ValueError as error:
         raise RemoteError(f"history: {error}") from error
-    if not 0 < query.to_ms - query.from_ms <= HISTORY_MAX_MS or not 0 < query.steps <= STEPS_MOST:
-        raise RemoteError(f"history: at most a year in at most {STEPS_MOST} steps expected")
+    if not 0 < query.to_ms - query.from_ms <= HISTORY_MAX_MS or not 0 < query.steps <= STEPS_MAX:
+        raise RemoteError(f"history: at most a year in at most {STEPS_MAX} steps expected")
     return query

@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from functools import lru_cache, partial
 
-from agent.chain.admin.admin_rules import SPECS_KEPT
+from agent.chain.admin.admin_rules import SPECS_MIN
 from agent.chain.admin.admin_state import Spec
 from agent.context.node_context import NodeContext
 from agent.core.api.specs import SpecContent, SpecTextRequest
@@ -80,7 +80,7 @@ class SpecMethods:
         )  # each spec is compared with both its neighbours
         until = time.monotonic() + COMPARE_S
         for at in range(len(specs) - 1, -1, -1):
-            if at == 0 and len(specs) >= SPECS_KEPT:
+            if at == 0 and len(specs) >= SPECS_MIN:
                 break  # the one before may be too old to be listed
             spec = specs[at]
             before = next((each for each in reversed(specs[:at]) if not each.undone), None)

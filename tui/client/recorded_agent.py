@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from agent.chain.journal.load_rollup import LoadSpread, Part, values_of
+from agent.chain.journal.load_rollup import LoadInterval, LoadResampler, values_of
 from agent.core.api.audit import AUDIT, AuditResponse
 from agent.core.api.events import (
     EVENTS,
@@ -209,10 +209,10 @@ class RecordedLink:
         samples = [] if row is None else samples_of(row)
         if row is None or not samples:
             raise Refused("not_held", "the file has no load history for this node")
-        spread = LoadSpread(incident.from_ms, incident.to_ms, steps)
+        spread = LoadResampler(incident.from_ms, incident.to_ms, steps)
         for sample in samples:
-            spread.add(Part(sample[0] - SAMPLE_MS, sample[0], values_of(sample)))
-        course: LoadSeries = msgspec.to_builtins(spread.course())
+            spread.add(LoadInterval(sample[0] - SAMPLE_MS, sample[0], values_of(sample)))
+        course: LoadSeries = msgspec.to_builtins(spread.time_series())
         last_ms = samples[-1][0]
         return {
             "node_id": row["node_id"],

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
-from agent.chain.admin.genesis import first_state
+from agent.chain.admin.genesis import initial_state
 from agent.core.lists.operators import roster_lines
 from agent.core.ops.message import ROLES
 from agent.core.ops.operators_file import Line, parse_operators
@@ -94,7 +94,7 @@ def predict_access(
 
 def _first_lines(genesis: str) -> list[str]:
     try:
-        return [grant.line for grant in first_state(genesis).roster.values()]
+        return [grant.line for grant in initial_state(genesis).roster.values()]
     except LocalError as error:
         logger.debug("the host's genesis is invalid: %s", error)
         return []

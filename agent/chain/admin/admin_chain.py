@@ -35,7 +35,7 @@ from agent.chain.admin.admin_record import ADMIN, OP, OWN, RESULT, AdminEvent
 from agent.chain.admin.admin_rules import VoidReason
 from agent.chain.admin.admin_state import AdminState, Revocation, Spec
 from agent.chain.admin.checkpoints import CheckpointStore, StoredCheckpoint
-from agent.chain.admin.size_limit import check_room, size_warning
+from agent.chain.admin.size_limit import check_size_limit, size_warning
 from agent.chain.admin.windows import WINDOW
 from agent.chain.hlc import HybridClock, Position, next_stamp, parse_stamp, stamp_after
 from agent.chain.record import DISPATCHED, Record, record_hash
@@ -65,7 +65,7 @@ QUIET_S = 0.1
 VERIFIED_NOTE = "admin checked"
 
 
-class Commits(Protocol):
+class Committer(Protocol):
     """The methods of `Replicator` that this module uses."""
 
     clock: HybridClock
@@ -81,7 +81,7 @@ class AdminChain:
     def __init__(
         self,
         store: FeedStore,
-        commits: Commits,
+        commits: Committer,
         identity: Identity,
         mesh: str,
         genesis: str | list[str],
@@ -342,7 +342,7 @@ class AdminChain:
         if refusal is not None:
             logger.debug("op %s (%s): refused with %s", op.op_id, op.verb, refusal.code)
             raise refusal
-        check_room(op.verb, self._size() + len(message) + len(content or b""), self._limit_bytes)
+        check_size_limit(op.verb, self._size() + len(message) + len(content or b""), self._limit_bytes)
         return await self._commits.commit(ADMIN, OP, self._with_order_stamp(body), timeout_s=timeout_s)
 
     async def commit_own_state(self, verb: str, **fields: Any) -> Any:
@@ -351,7 +351,7 @@ class AdminChain:
         The size limit applies only to patch windows, because all other such records result from an accepted op.
         """
         if verb == WINDOW:
-            check_room(verb, self._size(), self._limit_bytes)
+            check_size_limit(verb, self._size(), self._limit_bytes)
         return await self._commits.commit(
             ADMIN, OWN, self._with_order_stamp(admin_record.own_body(verb, **fields))
         )

@@ -26,8 +26,8 @@ import msgspec
 
 from agent.chain.admin.admin_record import AdminEvent
 from agent.chain.admin.admin_rules import Rules, VoidReason, VoidRecord
-from agent.chain.admin.admin_state import AdminState, Folded, Revocation, genesis_roster
-from agent.chain.admin.genesis import first_state, saved_rows
+from agent.chain.admin.admin_state import AdminState, FoldState, Revocation, genesis_roster
+from agent.chain.admin.genesis import initial_state, saved_rows
 from agent.chain.hlc import BEGINNING, Position, is_too_far_ahead, stamp_after
 from agent.core.ops.message import VERBS, ulid_bytes
 from discovery.errors import Refused
@@ -49,7 +49,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
     count: int
     end: Position
-    state: Folded
+    state: FoldState
     ids: bytes = b""
     """Ids of the valid ops, 16 bytes each, sorted."""
     tops: dict[int, int] = {}
@@ -71,7 +71,7 @@ class _Snapshot(NamedTuple):
 
     event_index: int
     end: Position
-    state: Folded
+    state: FoldState
 
     @property
     def is_final(self) -> bool:
@@ -98,7 +98,7 @@ class AdminFold:
     ) -> None:
         self._genesis = genesis
         self._snapshot_interval = checkpoint_every
-        base = base or Checkpoint(0, BEGINNING, first_state(genesis))
+        base = base or Checkpoint(0, BEGINNING, initial_state(genesis))
         self._trimmed_count = base.count
         """Number of records that are part of the state but no longer in memory."""
         self._highest_numbers = dict(base.tops)
@@ -360,7 +360,7 @@ class AuthorityCheck:
         self.cuts = dict(cuts)
         self.forks = dict(forks)
         self.end = BEGINNING
-        self.state = first_state(genesis)
+        self.state = initial_state(genesis)
         self.state.cuts |= cuts
         self._rules = Rules(forks)
         self._ids = _OpIds(b"")
@@ -438,7 +438,7 @@ def _check_order_stamp(event: AdminEvent, previous: Position) -> None:
         raise VoidRecord("out_of_place", "the command before it is missing")
 
 
-def _is_unaffected_by_cuts(end: Position, state: Folded, cuts: Mapping[str, Revocation]) -> bool:
+def _is_unaffected_by_cuts(end: Position, state: FoldState, cuts: Mapping[str, Revocation]) -> bool:
     """Returns True if no revocation that is new to `state` has its cutoff before the position `end`."""
     return all(end <= cut.upto for key, cut in cuts.items() if state.cuts.get(key) != cut)
 

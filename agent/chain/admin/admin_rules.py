@@ -18,7 +18,7 @@ from agent.chain.admin.admin_state import (
     Desired,
     Drain,
     Ended,
-    Folded,
+    FoldState,
     Grant,
     Job,
     LockOut,
@@ -28,7 +28,7 @@ from agent.chain.admin.admin_state import (
     Spec,
     parse_grant,
 )
-from agent.chain.admin.orders import Order, waiting_for, with_end, with_order
+from agent.chain.admin.orders import Order, waiting_for, with_order, with_result
 from agent.chain.admin.secrets import Contact, Secret, past_limit
 from agent.chain.admin.windows import WINDOW, WindowRecord, window_id
 from agent.chain.hlc import FUTURE_MAX_MS, Position
@@ -64,12 +64,12 @@ MAINTENANCE_STATES = frozenset(
 ACKS_MAX = 2_000
 SILENCES_MAX = 256
 FORGOTTEN_MESHES_MAX = 2_000
-SPECS_KEPT = 50
+SPECS_MIN = 50
 """Minimum number of recent specs in the history, regardless of their age."""
-SPECS_KEPT_MS = 90 * 24 * 3_600_000
+SPEC_RETENTION_MS = 90 * 24 * 3_600_000
 """Retention time of the spec history."""
 SPECS_MAX = 1_000
-JOBS_KEPT = 50
+JOBS_MAX = 50
 """Number of recent jobs that the state retains."""
 EVERY_INCARNATION = 2**62
 """The highest incarnation. A stolen node stays forgotten, however often it restarts."""
@@ -99,7 +99,7 @@ class Rules:
         self.forks: dict[int, int] = dict(forks or {})
         self._lines: dict[str, Line] = {}
 
-    def fold(self, state: Folded, event: AdminEvent, applied_ids: Container[str]) -> None:
+    def fold(self, state: FoldState, event: AdminEvent, applied_ids: Container[str]) -> None:
         """Applies a record to the state, or raises VoidRecord without changing anything.
 
         `applied_ids` contains the ids of the earlier valid ops.
@@ -121,7 +121,7 @@ class Rules:
             for key in event.keys:
                 state.last[key] = position
 
-    def _authorize(self, state: Folded, event: AdminEvent, op: Op, applied_ids: Container[str]) -> None:
+    def _authorize(self, state: FoldState, event: AdminEvent, op: Op, applied_ids: Container[str]) -> None:
         """Raises VoidRecord if the op is a replay or outside its validity period, or its key is revoked or lacks the
         role.
         """
@@ -139,7 +139,7 @@ class Rules:
             raise VoidRecord("not_yet", "committed before it was issued")
         self._check_role(state, event, op)
 
-    def _check_role(self, state: Folded, event: AdminEvent, op: Op) -> None:
+    def _check_role(self, state: FoldState, event: AdminEvent, op: Op) -> None:
         """Raises VoidRecord unless the roster allows the op, or the op's target has committed the op itself."""
         is_committed_by_target = not op.mesh_wide and op.message.target == id_text(event.position.node)
         try:
@@ -156,7 +156,7 @@ class Rules:
                 "role", f"{op.verb} needs role {op.role}, {operator.comment} has {operator.role}"
             )
 
-    def _apply_op(self, state: Folded, event: AdminEvent, op: Op, applied_ids: Container[str]) -> None:
+    def _apply_op(self, state: FoldState, event: AdminEvent, op: Op, applied_ids: Container[str]) -> None:
         """Applies an authorized op to the state. Raises VoidRecord if the op conflicts with the state."""
         by = event.by or event.fingerprint or ""
         args = op.args
@@ -211,7 +211,7 @@ class Rules:
             case OrderArgs():
                 state.orders = with_order(state.orders, op_id, Order(args, by, at_ms, signer))
             case OrderRef():
-                orders = with_end(state.orders, args.order, "withdrawn", f"by {by}")
+                orders = with_result(state.orders, args.order, "withdrawn", f"by {by}")
                 if orders is None:
                     raise VoidRecord("ended", f"order {args.order} is not pending")
                 state.orders = orders
@@ -224,7 +224,7 @@ class Rules:
                 options = {"deadline_ms": op.deadline_ms, "reason": op.reason, "for_ms": op.for_ms}
                 _change_desired(state, event, target, op.verb, options, by, op_id)
 
-    def _grant(self, state: Folded, event: AdminEvent, args: GrantLine, by: str) -> None:
+    def _grant(self, state: FoldState, event: AdminEvent, args: GrantLine, by: str) -> None:
         try:
             grant, _ = parse_grant(args.line, by=by, at_ms=event.dated_ms, op_id=event.op_id)
         except LocalError as error:
@@ -244,7 +244,7 @@ class Rules:
             raise VoidRecord("last_admin", "no operator with the role admin would be left")
         state.roster = roster
 
-    def _revoke(self, state: Folded, event: AdminEvent, args: Revoke, by: str) -> None:
+    def _revoke(self, state: FoldState, event: AdminEvent, args: Revoke, by: str) -> None:
         key = args.fingerprint
         position = event.position
         upto = position
@@ -286,7 +286,7 @@ def _is_revocation_of(cut: Revocation, event: AdminEvent) -> bool:
     return isinstance(args, Revoke) and (args.fingerprint, event.op_id) == (cut.fingerprint, cut.op_id)
 
 
-def _update_stopped_services(state: Folded, event: AdminEvent, op: Op, service: str, by: str) -> None:
+def _update_stopped_services(state: FoldState, event: AdminEvent, op: Op, service: str, by: str) -> None:
     """Marks a service as stopped on the op's target if the verb is `stop`. Any other verb clears the mark."""
     desired = state.nodes.get(op.message.target, Desired())
     stopped = dict(desired.stopped)
@@ -296,17 +296,17 @@ def _update_stopped_services(state: Folded, event: AdminEvent, op: Op, service: 
     state.nodes[op.message.target] = msgspec.structs.replace(desired, stopped=stopped, changed=event.position)
 
 
-def _forget_node(state: Folded, node: str, ended: Ended, by: str) -> None:
+def _forget_node(state: FoldState, node: str, ended: Ended, by: str) -> None:
     # Stopped daemons keep their placement. Clearing `stopped` lets other nodes run them.
     desired = state.nodes.get(node, Desired())
     state.nodes[node] = msgspec.structs.replace(desired, stopped={}, ended=ended)
     state.jobs = {job_id: _without_node(job, node) for job_id, job in state.jobs.items()}
     for op_id in waiting_for(state.orders, node, ended.at_ms):
         reason = f"{by} has forgotten or replaced its host"
-        state.orders = with_end(state.orders, op_id, "withdrawn", reason) or state.orders
+        state.orders = with_result(state.orders, op_id, "withdrawn", reason) or state.orders
 
 
-def _apply_spec(state: Folded, new: Spec, base: str | None, applied_ids: Container[str]) -> None:
+def _apply_spec(state: FoldState, new: Spec, base: str | None, applied_ids: Container[str]) -> None:
     """Makes `new` the active spec. `base` is the op id of the spec that its author started from.
 
     If the author hadn't seen the replaced spec, as after a network partition, the conflict is recorded in `unseen`.
@@ -329,7 +329,7 @@ def _apply_spec(state: Folded, new: Spec, base: str | None, applied_ids: Contain
 
 
 def _change_desired(
-    state: Folded, event: AdminEvent, node: str, verb: str, args: Mapping[str, Any], by: str, op_id: str
+    state: FoldState, event: AdminEvent, node: str, verb: str, args: Mapping[str, Any], by: str, op_id: str
 ) -> None:
     """Starts or ends a cordon, a drain or a maintenance in a node's desired state, at the time of the event."""
     desired = state.nodes.get(node, Desired())
@@ -346,7 +346,7 @@ def _change_desired(
     state.nodes[node] = msgspec.structs.replace(updated, planned=planned, changed=event.position)
 
 
-def _end_order(state: Folded, event: AdminEvent) -> None:
+def _end_order(state: FoldState, event: AdminEvent) -> None:
     """Applies a host's report that it has executed or refused an order (an op queued while it was offline)."""
     op_id = event.fields.get("order")
     result = event.fields.get("result")
@@ -354,7 +354,7 @@ def _end_order(state: Folded, event: AdminEvent) -> None:
     node = id_text(event.position.node)
     if order is None or order.args.node != node or result not in ("done", "refused"):
         raise VoidRecord("malformed", "no such order for this node")
-    orders = with_end(state.orders, str(op_id), result, event.fields.get("reason"))
+    orders = with_result(state.orders, str(op_id), result, event.fields.get("reason"))
     if orders is None:
         raise VoidRecord("ended", "this order has ended before")
     state.orders = orders
@@ -362,7 +362,7 @@ def _end_order(state: Folded, event: AdminEvent) -> None:
         _change_desired(state, event, node, order.args.op, order.args.args, order.by, str(op_id))
 
 
-def _undo_spec(state: Folded, event: AdminEvent) -> None:
+def _undo_spec(state: FoldState, event: AdminEvent) -> None:
     """Rolls an unconfirmed spec back to the previous spec. Only the node that committed the spec may do this."""
     spec = state.spec
     if spec is None or spec.confirm is None or event.fields.get("spec") != spec.op_id:
@@ -378,14 +378,14 @@ def _undo_spec(state: Folded, event: AdminEvent) -> None:
 
 def _listed_specs(specs: tuple[Spec, ...]) -> tuple[Spec, ...]:
     """Applies the retention limits to the spec history. The records with the specs' texts aren't deleted."""
-    since_ms = specs[-1].at_ms - SPECS_KEPT_MS
+    since_ms = specs[-1].at_ms - SPEC_RETENTION_MS
     first = 0
-    while len(specs) - first > SPECS_KEPT and specs[first].at_ms < since_ms:
+    while len(specs) - first > SPECS_MIN and specs[first].at_ms < since_ms:
         first += 1
     return specs[max(first, len(specs) - SPECS_MAX) :]
 
 
-def _add_silence(state: Folded, new: Silence) -> None:
+def _add_silence(state: FoldState, new: Silence) -> None:
     """Adds a silence, which replaces one with the same locator, and drops those that have ended."""
     silences = {**state.silences, new.locator: new}
     active = sorted(
@@ -395,7 +395,7 @@ def _add_silence(state: Folded, new: Silence) -> None:
     state.silences = {each.locator: each for each in active[-SILENCES_MAX:]}
 
 
-def _forget_mesh(state: Folded, name: str, position: Position) -> None:
+def _forget_mesh(state: FoldState, name: str, position: Position) -> None:
     forgotten = dict(state.forgotten_meshes)
     previous = forgotten.pop(name, 0)
     # A plain count would repeat a number after a revocation has voided an earlier op.
@@ -403,11 +403,11 @@ def _forget_mesh(state: Folded, name: str, position: Position) -> None:
     state.forgotten_meshes = dict(list(forgotten.items())[-FORGOTTEN_MESHES_MAX:])
 
 
-def _add_job(state: Folded, job_id: str, job: Job) -> None:
-    state.jobs = dict(list({**state.jobs, job_id: job}.items())[-JOBS_KEPT:])
+def _add_job(state: FoldState, job_id: str, job: Job) -> None:
+    state.jobs = dict(list({**state.jobs, job_id: job}.items())[-JOBS_MAX:])
 
 
-def _begin_window(state: Folded, event: AdminEvent) -> None:
+def _begin_window(state: FoldState, event: AdminEvent) -> None:
     """Adds the job of a patch window, authorized by the spec's signer.
 
     Each host checks the job against that spec.
@@ -428,7 +428,7 @@ def _begin_window(state: Folded, event: AdminEvent) -> None:
     _add_job(state, job_id, job)
 
 
-def _change_job(state: Folded, verb: str, args: JobRef, by: str, at_ms: int) -> None:
+def _change_job(state: FoldState, verb: str, args: JobRef, by: str, at_ms: int) -> None:
     """Pauses, resumes or cancels a job. Cancellation is final."""
     job = state.jobs.get(args.job)
     if job is None or job.wanted == "cancelled":
@@ -447,7 +447,7 @@ def _without_node(job: Job, node: str) -> Job:
     return msgspec.structs.replace(job, forgotten=(*job.forgotten, node))
 
 
-def _change_secrets(state: Folded, event: AdminEvent, op: Op, by: str) -> None:
+def _change_secrets(state: FoldState, event: AdminEvent, op: Op, by: str) -> None:
     """Stores or removes a secret or a contact."""
     args = op.args
     at_ms = event.dated_ms
@@ -482,7 +482,7 @@ def _without(stored: Mapping[str, S], name: str, noun: str) -> dict[str, S]:
     return {other: each for other, each in stored.items() if other != name}
 
 
-def _apply_own_state(state: Folded, event: AdminEvent) -> None:
+def _apply_own_state(state: FoldState, event: AdminEvent) -> None:
     """Applies a record that a node wrote without an operator's signature."""
     if event.verb == "spec_undone":
         return _undo_spec(state, event)

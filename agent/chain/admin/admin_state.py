@@ -252,7 +252,7 @@ class AdminState(msgspec.Struct, frozen=True):
         return self.nodes.get(node, Desired())
 
 
-class Folded(msgspec.Struct):
+class FoldState(msgspec.Struct):
     """The mutable working state to which admin records are applied. `AdminState` documents the shared fields.
 
     The values inside the dicts are immutable, so `copy` can be shallow.
@@ -277,8 +277,8 @@ class Folded(msgspec.Struct):
     lock_out: LockOut | None = None
     stolen: frozenset[str] = frozenset()
 
-    def copy(self) -> Folded:
-        return Folded(
+    def copy(self) -> FoldState:
+        return FoldState(
             dict(self.nodes),
             dict(self.roster),
             dict(self.cuts),

@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from agent.chain.admin.admin_state import Folded, Grant, Revocation, genesis_roster, parse_grant
+from agent.chain.admin.admin_state import FoldState, Grant, Revocation, genesis_roster, parse_grant
 from agent.chain.hlc import BEGINNING, NUMBER_MAX, Position
 from discovery.errors import LocalError
 
@@ -40,9 +40,9 @@ class SavedRevocation(msgspec.Struct, frozen=True):
     """The grant that the key had."""
 
 
-def first_state(genesis: str | list[str]) -> Folded:
+def initial_state(genesis: str | list[str]) -> FoldState:
     """Returns the state before the first record of the admin chain. Raises LocalError for an invalid line."""
-    state = Folded(roster=genesis_roster(genesis))
+    state = FoldState(roster=genesis_roster(genesis))
     for row in saved_rows(genesis):
         if row.startswith(ADMIN):
             grant, _ = parse_grant(row.removeprefix(ADMIN))
@@ -61,7 +61,7 @@ def saved_rows(genesis: str | list[str]) -> list[str]:
 
 def with_revocation(genesis: str, revocation: SavedRevocation, admin_line: str | None) -> str:
     """Returns the genesis with a revocation. `admin_line` is the roster line of the admin who signed it."""
-    state = first_state(genesis)
+    state = initial_state(genesis)
     rows = []
     if revocation.fingerprint not in state.cuts:
         rows.append(REVOKED + json.dumps(msgspec.to_builtins(revocation)))

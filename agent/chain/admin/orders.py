@@ -66,7 +66,7 @@ def with_order(orders: Orders, op_id: str, order: Order) -> dict[str, Order]:
     return updated
 
 
-def with_end(orders: Orders, op_id: str, ended: Ended, reason: Any = None) -> dict[str, Order] | None:
+def with_result(orders: Orders, op_id: str, ended: Ended, reason: Any = None) -> dict[str, Order] | None:
     """Returns a copy in which an order has its final result, or None if the order is unknown or already has one."""
     order = orders.get(op_id)
     if order is None or order.ended is not None:

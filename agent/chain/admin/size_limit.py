@@ -17,7 +17,7 @@ EXEMPT_VERBS = frozenset({"grant_operator", "revoke_operator", "rotate_key", "lo
 FIX_HINT = "raise the setting admin_chain_limit on all hosts"
 
 
-def check_room(verb: str, size: int, limit: int) -> None:
+def check_size_limit(verb: str, size: int, limit: int) -> None:
     """Raises Refused `chain_full` if `size`, the chain's size with the new record, exceeds the limit for this verb."""
     is_spec = verb == "apply"
     if verb not in EXEMPT_VERBS and size > limit * (SPECS_SHARE if is_spec else 1):

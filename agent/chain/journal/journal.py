@@ -27,10 +27,10 @@ from discovery.errors import Refused
 
 logger = logging.getLogger(__name__)
 
-OPS_KEPT_MS = 24 * 3600 * 1000
+OP_RETENTION_MS = 24 * 3600 * 1000
 OPS_MAX = 20_000
 OP_CLEANUP_EVERY_RECORDS = 128
-OPS_NEVER_YOUNGER_MS = 600_000
+OP_MIN_RETENTION_MS = 600_000
 """Minimum retention of an op, even above OPS_MAX: five times the longest validity of a signed op."""
 
 INCARNATION = "incarnation"
@@ -225,7 +225,7 @@ class Journal(JournalLog):
         row = (op_id, content, verb, target, operator, at_ms)
         statements: list[Statement] = [(journal_tables.INSERT_OP, row)]
         if (self._head.id + 1) % OP_CLEANUP_EVERY_RECORDS == 0:
-            statements += journal_tables.forget_ops(at_ms, OPS_KEPT_MS, OPS_MAX, OPS_NEVER_YOUNGER_MS)
+            statements += journal_tables.prune_ops(at_ms, OP_RETENTION_MS, OPS_MAX, OP_MIN_RETENTION_MS)
 
         try:
             await self._write(Change(records=records, statements=statements, durable=True))

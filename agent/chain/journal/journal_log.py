@@ -123,9 +123,9 @@ class JournalLog(JournalWriter):
 
     def tail(self, count: int) -> list[Record]:
         """Returns the newest `count` records, oldest first, without those that don't decode."""
-        return list(self.each_of_tail(count))
+        return list(self.iter_tail(count))
 
-    def each_of_tail(self, count: int) -> Iterator[Record]:
+    def iter_tail(self, count: int) -> Iterator[Record]:
         """Yields the newest `count` records, oldest first.
 
         They are decoded lazily, because a decoded record takes five times the memory.
@@ -142,7 +142,7 @@ class JournalLog(JournalWriter):
                 stored = [row[0] for row in reversed(rows)]
         yield from _decode_valid(stored + pending)
 
-    def each_containing(self, text: bytes) -> Iterator[Record]:
+    def iter_containing(self, text: bytes) -> Iterator[Record]:
         """Yields the records whose bytes contain `text`, oldest first, including those that wait for the disk.
 
         Records are read in small batches, so the caller can yield to the event loop between them.

@@ -120,7 +120,7 @@ def put_link(name: str, link: RecordRef) -> Statement:
     return sql, (name, value)
 
 
-def forget_ops(now_ms: int, retention_ms: int, max_ops: int, min_age_ms: int) -> list[Statement]:
+def prune_ops(now_ms: int, retention_ms: int, max_ops: int, min_age_ms: int) -> list[Statement]:
     """Returns statements that delete ops older than `retention_ms`, and the oldest ops beyond `max_ops`.
 
     The count limit never deletes an op younger than `min_age_ms`.

@@ -22,7 +22,7 @@ READ_RECORDS_MAX = 100_000
 """Maximum number of records that one search reads, which is more than a journal retains."""
 SAMPLES_MAX = 512
 COUNT_MAX = 100_000
-FIGURES_KEY = "figures"
+METRICS_KEY = "figures"
 """Body key of a load record with the means of `HOST_METRICS` since the previous record, in wire units.
 
 New in 0.4.0.
@@ -176,11 +176,11 @@ def sample_of(record: Record) -> Sample:
     cpu, mem, disk = (_permille(body.get(key)) for key in ("cpu", "mem", "disk"))
     running = _count(body.get("running"))
     total = _count(body.get("total"))
-    values = (cpu, mem, disk, running, total, *figures_in(body.get(FIGURES_KEY)))
+    values = (cpu, mem, disk, running, total, *parse_metrics(body.get(METRICS_KEY)))
     return (record.emitted_at_ms, *values)
 
 
-def figures_in(stored: object) -> list[int | None]:
+def parse_metrics(stored: object) -> list[int | None]:
     """Validates a record's list of `HOST_METRICS` values.
 
     Invalid values become None, and extra values are dropped.

@@ -16,9 +16,9 @@ import msgspec
 from agent.chain.journal.load_records import (
     Sample,
     Source,
-    figures_in,
     newest_ms,
     oldest_ms,
+    parse_metrics,
     records,
     sample_of,
 )
@@ -38,7 +38,7 @@ GAP_MS = 132_000
 """Longest normal interval between two samples. A longer gap means that the node wasn't running."""
 LOOK_BACK_MS = 2 * HOUR_MS
 """How far before a journal's newest record to search for the latest rollup."""
-STEPS_MOST = 2_000
+STEPS_MAX = 2_000
 EIGHTHS = 8
 """Number of intervals per hour or day in a coverage mask, whose bits mark the intervals that have samples."""
 _VALUES_PER_SLOT = 5
@@ -57,7 +57,7 @@ None if a value is unknown.
 """
 
 
-class Part(NamedTuple):
+class LoadInterval(NamedTuple):
     """Load during a time span, in Unix milliseconds by the node's clock."""
 
     from_ms: int
@@ -209,22 +209,22 @@ def extend_rollup(previous: Rollup, samples: Iterable[Sample], now_ms: int) -> R
     )
 
 
-def parts(rollup: Rollup) -> Iterator[Part]:
+def rollup_intervals(rollup: Rollup) -> Iterator[LoadInterval]:
     """Yields a rollup's measured time spans with their loads, oldest first.
 
     Daily values are used only for the time before the hourly values start.
     """
     for day, values, mask in _numbered_slots(rollup.days, rollup.figures_by_day, rollup.day, rollup.in_days):
-        for part in _measured_parts(day * DAY_MS, DAY_MS, values, mask):
+        for part in _measured_intervals(day * DAY_MS, DAY_MS, values, mask):
             if part.from_ms < rollup.from_ms:
                 yield part._replace(to_ms=min(part.to_ms, rollup.from_ms))
     for hour, values, mask in _numbered_slots(
         rollup.hours, rollup.figures_by_hour, rollup.hour, rollup.in_hours
     ):
-        yield from _measured_parts(hour * HOUR_MS, HOUR_MS, values, mask)
+        yield from _measured_intervals(hour * HOUR_MS, HOUR_MS, values, mask)
 
 
-def _measured_parts(begin_ms: int, length_ms: int, values: Values, mask: int) -> Iterator[Part]:
+def _measured_intervals(begin_ms: int, length_ms: int, values: Values, mask: int) -> Iterator[LoadInterval]:
     """Yields one time span for each run of consecutive bits in the coverage mask of an hour or a day."""
     first: int | None = None
     for eighth in range(EIGHTHS + 1):
@@ -233,13 +233,13 @@ def _measured_parts(begin_ms: int, length_ms: int, values: Values, mask: int) ->
                 first = eighth
         elif first is not None:
             begin, end = (begin_ms + edge * length_ms // EIGHTHS for edge in (first, eighth))
-            yield Part(begin, end, values)
+            yield LoadInterval(begin, end, values)
             first = None
 
 
 def read_loads(
     source: Source, chain: str, writer: bytes, base: RecordRef, head: RecordRef, from_ms: int, to_ms: int
-) -> Iterator[Part | None]:
+) -> Iterator[LoadInterval | None]:
     """Yields a node's load in a time range, at a resolution that suits the range's length.
 
     Also yields None between batches, where an async caller can yield to the event loop.
@@ -268,14 +268,14 @@ def read_loads(
             if first < last:
                 yield from _read_minutes(source, chain, writer, base, head, first, last)
 
-    for part in parts(rollup):
+    for part in rollup_intervals(rollup):
         if part.from_ms < minutes_from_ms:
             yield part._replace(to_ms=min(part.to_ms, minutes_from_ms))
 
 
 def _read_minutes(
     source: Source, chain: str, writer: bytes, base: RecordRef, head: RecordRef, from_ms: int, to_ms: int
-) -> Iterator[Part | None]:
+) -> Iterator[LoadInterval | None]:
     """Yields each per-minute sample with the interval that it covers, and None between batches.
 
     The interval starts at the previous sample or at the node's start.
@@ -289,13 +289,13 @@ def _read_minutes(
             if at_ms >= from_ms:
                 is_continuous = 0 < at_ms - previous_ms <= GAP_MS
                 start_ms = previous_ms if is_continuous else at_ms
-                yield Part(start_ms, at_ms, values_of(sample_of(record)))
+                yield LoadInterval(start_ms, at_ms, values_of(sample_of(record)))
             previous_ms = at_ms
         elif record.kind == STATE_CHANGED_KIND and (record.body or {}).get("from") is None:
             previous_ms = record.emitted_at_ms  # the node has just started
 
 
-class LoadSpread:
+class LoadResampler:
     """Resamples load intervals, added in any order, into a time series with equal steps."""
 
     def __init__(self, from_ms: int, to_ms: int, steps: int) -> None:
@@ -303,7 +303,7 @@ class LoadSpread:
         self._to_ms = to_ms
         self._builders = [RollupBuilder() for _ in range(steps)]
 
-    def add(self, part: Part) -> None:
+    def add(self, part: LoadInterval) -> None:
         """Adds a part to each step whose middle it covers.
 
         A part shorter than a step goes to the step that contains its own middle.
@@ -317,7 +317,7 @@ class LoadSpread:
         for step in range(max(0, ceil(begin - 0.5)), min(steps, ceil(end - 0.5))):
             self._builders[step].add(part.values)
 
-    def course(self, shift_ms: int = 0) -> LoadCurve:
+    def time_series(self, shift_ms: int = 0) -> LoadCurve:
         """Returns the resampled load. `shift_ms` is how far the requester's clock is behind the node's."""
         step_values = [builder.values() for builder in self._builders]
         cpu, cpu_peak, mem, mem_peak, disk, *metric_columns = (
@@ -336,7 +336,7 @@ class LoadSpread:
 def values_of(sample: Sequence[int | None]) -> Values:
     """Converts a `Sample` to `Values`, with its CPU and memory use as both average and maximum."""
     _, cpu, mem, disk = sample[:4]
-    return cpu, cpu, mem, mem, disk, *figures_in(sample[6:])
+    return cpu, cpu, mem, mem, disk, *parse_metrics(sample[6:])
 
 
 def _append_slots(

@@ -51,7 +51,7 @@ class ServiceRecorder:
 def own_periods(journal: Journal) -> Iterator[PackedPeriod]:
     """Yields the hourly service usage from this node's journal, including the incomplete current hour."""
     current = journal.get(CURRENT_HOUR, kind=PackedPeriod)
-    yield from periods_in(journal.each_containing(SERVICES_KIND.encode()))
+    yield from periods_in(journal.iter_containing(SERVICES_KIND.encode()))
     if current is not None:
         yield current
 

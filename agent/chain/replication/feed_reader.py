@@ -168,7 +168,9 @@ class FeedReader:
             # A forked feed is served only below the fork, together with the proof.
             proof = self._fork_proof(feed)
             last = feed.head.id if feed.fork is None else min(feed.head.id, feed.fork - 1)
-            rows, holes, has_more = take_rows(self._rows(feed, after.id + 1, last), after.id + 1, bytes_left)
+            rows, holes, has_more = collect_rows(
+                self._rows(feed, after.id + 1, last), after.id + 1, bytes_left
+            )
             if rows or proof or is_pruned:
                 runs.append(RecordRun(request.writer, after, rows, holes, proof, cut=is_pruned))
                 bytes_left -= wire_size(rows) + wire_size(proof)
@@ -192,7 +194,9 @@ class FeedReader:
             runs.append(RecordRun(writer, feed.base, cut=True))
         for first, last in spans:
             first = max(1, first)
-            rows, holes, _ = take_rows(self._rows(feed, first, min(last, feed.head.id)), first, limit_bytes)
+            rows, holes, _ = collect_rows(
+                self._rows(feed, first, min(last, feed.head.id)), first, limit_bytes
+            )
             if rows:
                 runs.append(RecordRun(writer, RecordRef(0, bytes(32)), rows, holes))
                 limit_bytes -= wire_size(rows)
@@ -324,7 +328,7 @@ def wire_size(rows: Iterable[Row]) -> int:
     return sum(len(blob) + len(sig) + ROW_OVERHEAD_BYTES for blob, sig in rows)
 
 
-def take_rows(
+def collect_rows(
     records: Iterable[tuple[int, bytes, bytes]], first: int, limit_bytes: int
 ) -> tuple[list[Row], list[Span], bool]:
     """Collects records up to `limit_bytes`, but at least one.

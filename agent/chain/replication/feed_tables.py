@@ -31,7 +31,7 @@ from agent.chain.verify import (
     Row,
     Span,
     feed_genesis_hash,
-    resumes,
+    resolves_fork,
     subtract_span,
 )
 from discovery.error_log import log_and_ignore
@@ -131,7 +131,7 @@ def resumed_at(db: sqlite3.Connection, feed: Feed) -> int:
     span = (row_key(feed.id, 0), row_key(feed.id, NUMBER_MAX))
     rows = db.execute(SELECT_CONTAINING, (*span, FORKED.encode(), -1))  # -1 means no limit
     records = (decode(row[1]) for row in rows if is_intact(row) and is_readable(row[1]))
-    return max((record.id for record in records if resumes(record)), default=0)
+    return max((record.id for record in records if resolves_fork(record)), default=0)
 
 
 def put_note(db: sqlite3.Connection, key: str, value: bytes) -> None:

@@ -15,11 +15,11 @@ from agent.chain.replication.feed_reader import (
     READ_ROWS,
     FetchRequest,
     FetchResult,
-    take_rows,
+    collect_rows,
     vector_checksum,
     wire_size,
 )
-from agent.chain.verify import Feed, Head, RecordRef, RecordRun, Span, resumes, subtract_span
+from agent.chain.verify import Feed, Head, RecordRef, RecordRun, Span, resolves_fork, subtract_span
 from discovery.error_log import log_and_ignore
 from discovery.errors import RemoteError
 from discovery.identity import verify
@@ -67,7 +67,7 @@ class JournalFeed:
         """Returns the number of the last record that has ended a fork; 0 if the journal has none."""
         if self._resumed_at is None:
             records = self._journal.newest_of([DAMAGE_KIND], DAMAGE_RECORDS_READ)
-            self._resumed_at = max((record.id for record in records if resumes(record)), default=0)
+            self._resumed_at = max((record.id for record in records if resolves_fork(record)), default=0)
         return self._resumed_at if self._resumed_at > self._journal.base.id else 0
 
     def is_foreign(self, link: RecordRef) -> bool:
@@ -135,7 +135,7 @@ class JournalFeed:
                 stored = self.hashes(chain, self._pub, after.id, after.id)
                 if stored and stored[0].hash != after.hash:
                     diverged.append(self._pub)
-            rows, holes, has_more = take_rows(self._rows(after.id + 1, head.id), after.id + 1, limit_bytes)
+            rows, holes, has_more = collect_rows(self._rows(after.id + 1, head.id), after.id + 1, limit_bytes)
             runs = [RecordRun(self._pub, after, rows, holes, [], after is base)] if rows else []
             return FetchResult(runs, diverged, has_more)
         return FetchResult([], [], False)
@@ -147,7 +147,7 @@ class JournalFeed:
             return []
         runs = []
         for first, last in spans:
-            rows, holes, _ = take_rows(
+            rows, holes, _ = collect_rows(
                 self._rows(first, min(last, self._journal.committed.id)), first, limit_bytes
             )
             if rows:

@@ -25,7 +25,7 @@ FIRST_RETAIN_S = 10.0
 RETAIN_EVERY_S = 3600.0
 MIB = 1024 * 1024
 DAY_MS = 24 * 3600 * 1000
-KEPT = {NODE_CHAIN: (16 * MIB, 90 * DAY_MS), ALERTS: (4 * MIB, 7 * DAY_MS), JOBS: (4 * MIB, 90 * DAY_MS)}
+RETENTION = {NODE_CHAIN: (16 * MIB, 90 * DAY_MS), ALERTS: (4 * MIB, 7 * DAY_MS), JOBS: (4 * MIB, 90 * DAY_MS)}
 """The (size, age) limits for journal replicas, alerts and jobs.
 
 A firing alert is rewritten long before it expires.
@@ -68,11 +68,11 @@ class StoreUpkeep:
         """Deletes the records that exceed the retention limits. Recently written journals have priority for space."""
         store = self._store
         for chain in {ALERTS, JOBS}.intersection(store.chains()):
-            keep_bytes, keep_ms = KEPT[chain]
+            keep_bytes, keep_ms = RETENTION[chain]
             await store.retain(chain, keep_bytes=keep_bytes, keep_ms=keep_ms)
 
         ages_ms = {chain: self._age_ms(chain) for chain in store.chains() if chain.startswith(NODE_CHAIN)}
-        (keep_bytes, keep_ms) = KEPT[NODE_CHAIN]
+        (keep_bytes, keep_ms) = RETENTION[NODE_CHAIN]
         bytes_left = JOURNALS_MAX_BYTES
         expired = set()
         for chain in sorted(ages_ms, key=ages_ms.__getitem__):

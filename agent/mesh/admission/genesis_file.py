@@ -6,8 +6,8 @@ import base64
 import logging
 from collections.abc import Collection, Iterable
 
-from agent.chain.admin.admin_state import Folded, Grant
-from agent.chain.admin.genesis import SavedRevocation, first_state, with_revocation
+from agent.chain.admin.admin_state import FoldState, Grant
+from agent.chain.admin.genesis import SavedRevocation, initial_state, with_revocation
 from agent.chain.journal.journal import Journal
 from agent.process.home import Home, write_private
 from agent.process.system.small_files import locked_folder
@@ -28,7 +28,7 @@ def load_genesis(home: Home, mesh: str) -> str:
     path = home.mesh_genesis_file(mesh)
     try:
         text = decode_text(path.read_bytes())
-        return text if first_state(text).roster else ""
+        return text if initial_state(text).roster else ""
     except FileNotFoundError:
         return ""
     except OSError as error:
@@ -73,12 +73,12 @@ def saved_revocations(home: Home, mesh: str) -> set[str]:
     return set(_first_state(home, mesh).cuts)
 
 
-def _first_state(home: Home, mesh: str) -> Folded:
+def _first_state(home: Home, mesh: str) -> FoldState:
     try:
-        return first_state(load_genesis(home, mesh))
+        return initial_state(load_genesis(home, mesh))
     except LocalError as error:
         logger.debug("mesh %s: first operators unknown: %s", mesh, error)
-        return Folded()
+        return FoldState()
 
 
 def first_operator_lines(home: Home) -> set[str]:
@@ -108,7 +108,7 @@ def check_first_keys(genesis: str, trusted: Collection[bytes], mesh: str, invite
     root on the inviting host could become an admin of the new host."""
     if not trusted:
         return
-    roster = first_state(genesis).roster
+    roster = initial_state(genesis).roster
     unknown = [grant for key, grant in roster.items() if _key_hashes([key])[0] not in trusted]
     if unknown:
         names = ", ".join(f"{grant.comment} ({grant.fingerprint})" for grant in unknown)

@@ -14,7 +14,7 @@ import sqlite3
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.chain.admin.genesis import first_state
+from agent.chain.admin.genesis import initial_state
 from agent.chain.admin.stored_state import read_stored_state
 from agent.chain.journal.journal import FACTS_KEPT_ON_REKEY, Journal, read_facts
 from agent.context.node_folder import REFUSED_COPY
@@ -113,7 +113,7 @@ async def replace_shared_keys(home: Home) -> SharedKeys:
 async def _is_listed(home: Home, mesh: str, fingerprint: str) -> bool:
     """Returns True if the mesh has this operator, according to the genesis and the chains of this machine's nodes."""
     genesis = load_genesis(home, mesh)
-    first = first_state(genesis)
+    first = initial_state(genesis)
     granted = set(first.roster)
     revoked = set(first.cuts)
     for chains in sorted((home.state / mesh).glob("*/chains.db")):

@@ -8,8 +8,8 @@ import pytest
 from agent.chain.admin.admin_fold import AdminFold
 from agent.chain.admin.admin_record import OWN, own_body
 from agent.chain.admin.admin_rules import EVERY_INCARNATION
-from agent.chain.admin.admin_state import Acked, Ended, Folded, LockOut, Silence
-from agent.chain.admin.size_limit import check_room
+from agent.chain.admin.admin_state import Acked, Ended, FoldState, LockOut, Silence
+from agent.chain.admin.size_limit import check_size_limit
 from agent.chain.hlc import Stamp
 from agent.core.ops.message import NAMESPACE
 from discovery import sshsig
@@ -242,10 +242,10 @@ def test_record_that_lists_another_id_or_target_than_was_signed_is_void(chain):
 
 
 def test_copy_of_the_state_has_every_field():
-    state = Folded(**{name: {name: 1} for name in Folded.__struct_fields__})
+    state = FoldState(**{name: {name: 1} for name in FoldState.__struct_fields__})
     assert state.copy() == state
 
 
 def test_full_chain_accepts_every_command_that_follows_a_theft():
     for verb in ("grant_operator", "revoke_operator", "rotate_key", "lock_out", "finish_lock_out"):
-        check_room(verb, size=2, limit=1)
+        check_size_limit(verb, size=2, limit=1)

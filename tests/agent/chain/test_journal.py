@@ -183,13 +183,13 @@ def test_ops_are_forgotten_by_age_and_number_but_never_young(path: Path) -> None
     with Journal(path, ME) as journal:
         for n in range(20):
             reserve(journal, f"OP{n}", at_ms=1000 * n)
-        for sql, params in journal_tables.forget_ops(20_000, 15_000, 5, 3_000):
+        for sql, params in journal_tables.prune_ops(20_000, 15_000, 5, 3_000):
             journal._file.writer.db.execute(sql, params)
         left = [
             row[0] for row in journal._file.writer.db.execute("SELECT op_id FROM ops ORDER BY received_ms")
         ]
         assert left == [f"OP{n}" for n in range(15, 20)]
-        for sql, params in journal_tables.forget_ops(20_000, 15_000, 1, 3_000):
+        for sql, params in journal_tables.prune_ops(20_000, 15_000, 1, 3_000):
             journal._file.writer.db.execute(sql, params)
         left = [
             row[0] for row in journal._file.writer.db.execute("SELECT op_id FROM ops ORDER BY received_ms")

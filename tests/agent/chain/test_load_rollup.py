@@ -15,12 +15,12 @@ from agent.chain.journal.load_rollup import (
     HOURS_KEPT,
     ROLLUP_KIND,
     LoadCurve,
-    LoadSpread,
+    LoadResampler,
     Rollup,
     extend_rollup,
     parse_rollup,
-    parts,
     read_loads,
+    rollup_intervals,
 )
 from agent.chain.journal.postmortem import STATE_CHANGED_KIND, VITALS_KIND
 from agent.chain.record import DISPATCHED, Record
@@ -49,7 +49,7 @@ def run(hours: int, before: Rollup | None = None, first_hour: int = 0, cpu: int 
 
 
 def test_hour_keeps_what_was_usual_and_what_was_most() -> None:
-    (hour,) = parts(run(1))
+    (hour,) = rollup_intervals(run(1))
     assert (hour.from_ms, hour.to_ms) == (BEGIN_MS, BEGIN_MS + HOUR_MS)
     assert hour.values == [205, 400, 500, 500, 900]
 
@@ -68,7 +68,7 @@ def test_year_of_hours_stays_small_and_reaches_back_to_its_first_day() -> None:
         rolled = extend_rollup(rolled, samples, ended + 5_000) or rolled
     rolled = run(48, rolled, first_hour=24 * 398)
     assert len(rolled.hours) + len(rolled.days) == 5 * (HOURS_KEPT + DAYS_KEPT)
-    reported = list(parts(rolled))
+    reported = list(rollup_intervals(rolled))
     assert reported[0].from_ms == BEGIN_MS + (400 - DAYS_KEPT) * DAY_MS
     assert reported[-1].to_ms == BEGIN_MS + 400 * DAY_MS
     assert all(one.to_ms == next.from_ms for one, next in pairwise(reported))
@@ -77,7 +77,8 @@ def test_year_of_hours_stays_small_and_reaches_back_to_its_first_day() -> None:
 
 def hours_of(rolled: Rollup) -> list[tuple[float, float]]:
     return [
-        ((part.from_ms - BEGIN_MS) / HOUR_MS, (part.to_ms - BEGIN_MS) / HOUR_MS) for part in parts(rolled)
+        ((part.from_ms - BEGIN_MS) / HOUR_MS, (part.to_ms - BEGIN_MS) / HOUR_MS)
+        for part in rollup_intervals(rolled)
     ]
 
 
@@ -108,17 +109,17 @@ def test_figures_begin_with_the_upgrade_and_are_kept_by_hour_and_day() -> None:
         body = msgspec.structs.asdict(extend_rollup(rolled, samples, ended) or rolled)
         rolled = parse_rollup(body) or Rollup()
     assert "temperature" not in rolled.figures_by_hour and len(rolled.figures_by_day["load"]) == 9
-    spread = LoadSpread(BEGIN_MS, ended, 10)
-    for part in parts(rolled):
+    spread = LoadResampler(BEGIN_MS, ended, 10)
+    for part in rollup_intervals(rolled):
         spread.add(part)
     for figure, value in zip(HOST_METRICS, measured, strict=True):
         wanted = None if value is None else [None, *[pytest.approx(value, rel=0.05)] * 9]
-        assert spread.course().figures.get(figure.key) == wanted
+        assert spread.time_series().figures.get(figure.key) == wanted
 
 
 def test_what_a_clock_in_the_future_wrote_is_dropped() -> None:
     ahead = run(3, first_hour=24 * 365)
-    reported = list(parts(run(1, ahead)))
+    reported = list(rollup_intervals(run(1, ahead)))
     assert [part.from_ms for part in reported] == [BEGIN_MS]
 
 
@@ -165,12 +166,12 @@ def chain_of(hours: int, rolled_up: bool = True) -> Chain:
 
 def reported(chain: Chain, from_hour: int, to_hour: int, steps: int, base: int = 0) -> LoadCurve:
     from_ms, to_ms = BEGIN_MS + from_hour * HOUR_MS, BEGIN_MS + to_hour * HOUR_MS
-    spread = LoadSpread(from_ms, to_ms, steps)
+    spread = LoadResampler(from_ms, to_ms, steps)
     after = NONE._replace(id=base)
     for part in read_loads(chain, "node/1", b"w", after, chain.head, from_ms, to_ms):
         if part is not None:
             spread.add(part)
-    return spread.course()
+    return spread.time_series()
 
 
 def test_day_is_told_by_its_minutes() -> None:

@@ -7,7 +7,7 @@ from agent.alerts.deliver.messages import make_notification
 from agent.alerts.records.alert_record import Alert
 from agent.alerts.records.notice_kinds import FIRING
 from agent.alerts.track.timers import described_by
-from agent.chain.admin.admin_rules import JOBS_KEPT
+from agent.chain.admin.admin_rules import JOBS_MAX
 from agent.chain.admin.admin_state import Job
 from agent.chain.admin.windows import window_id
 from agent.chain.hlc import Position
@@ -234,7 +234,7 @@ def test_window_is_missed_once_it_has_closed_without_a_job_unless_the_spec_is_yo
     assert missed_start(entry(), START - HOUR, [], closed - 1) is None
     assert missed_start(entry(), START + 1, [], closed) is None
     assert missed_start(entry(), 0, [Job(args, "ann", START, b"", window=window)], closed) is None
-    assert missed_start(entry(), 0, [Job(args, "ann", START + HOUR, b"")] * JOBS_KEPT, closed) is None
+    assert missed_start(entry(), 0, [Job(args, "ann", START + HOUR, b"")] * JOBS_MAX, closed) is None
 
 
 def test_missed_window_is_a_report_with_its_cause_and_no_trouble():
@@ -346,7 +346,7 @@ def test_only_a_job_of_the_same_entry_and_period_covers_a_window(name, offset_ms
 @pytest.mark.parametrize(("since_ms", "missed"), [(0, START), (START + 1, None)])
 def test_full_job_list_shows_missed_windows_after_its_oldest_job(since_ms, missed):
     _, args = plan_window(entry(), START, HERE)
-    jobs = [Job(args, "ann", START + number, b"") for number in range(JOBS_KEPT)]
+    jobs = [Job(args, "ann", START + number, b"") for number in range(JOBS_MAX)]
     assert missed_start(entry(), since_ms, jobs, START + 3 * HOUR) == missed
 
 

@@ -24,7 +24,7 @@ class RecordedHistory:
         self.records: list[tuple[str, Any]] = []
         journal = SimpleNamespace(
             append=lambda kind, body, *more, at_ms: self.records.append((kind, body)),
-            each_of_tail=lambda count: list(stored),
+            iter_tail=lambda count: list(stored),
         )
         self.writer = HistoryWriter(cast(Any, journal), counts=lambda: (1, 2), pid_of=lambda daemon: 7)
 

@@ -36,13 +36,13 @@ def main() -> None:
 
         # isort: split
         from agent.chain.journal.journal_log import JournalLog
-        from agent.chain.journal.load_records import FIGURES_KEY
+        from agent.chain.journal.load_records import METRICS_KEY
         from agent.chain.journal.postmortem import VITALS_KIND
         from agent.core.host_metrics import HOST_METRICS
         from agent.process.event_log import RING_EVENTS, EventLog
         from agent.programs import engine
 
-    append, load = JournalLog.append, LOAD | {FIGURES_KEY: [1000] * len(HOST_METRICS)}
+    append, load = JournalLog.append, LOAD | {METRICS_KEY: [1000] * len(HOST_METRICS)}
 
     def append_each_minute(journal: JournalLog, kind: str, *words: Any, **options: Any) -> int:
         for last in journal.newest_of([kind], 1) if kind == VITALS_KIND else ():

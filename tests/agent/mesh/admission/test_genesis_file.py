@@ -8,7 +8,12 @@ import pytest
 
 from agent.chain.admin.admin_fold import AdminFold, checkpoint_key
 from agent.chain.admin.admin_state import genesis_roster
-from agent.chain.admin.genesis import SavedRevocation, first_state, with_revocation, without_redundant_admins
+from agent.chain.admin.genesis import (
+    SavedRevocation,
+    initial_state,
+    with_revocation,
+    without_redundant_admins,
+)
 from agent.chain.hlc import Position, Stamp
 from agent.chain.journal.journal import Journal
 from agent.mesh.admission.bootstrap import create_mesh
@@ -138,7 +143,7 @@ def test_revocation_is_saved_once_and_adds_an_admin_only_in_place_of_a_first_key
     again = SavedRevocation(fingerprint(OPS1), GRANT.position, "ops2", None)
     assert with_revocation(SAVED, again, line(OPS2, "ops2")) == SAVED
     of_later_key = SavedRevocation(fingerprint(STRANGER), Position(0, 0, 0, 0), "ops2", None)
-    state = first_state(with_revocation(GENESIS, of_later_key, line(OPS2, "ops2")))
+    state = initial_state(with_revocation(GENESIS, of_later_key, line(OPS2, "ops2")))
     assert (set(state.roster), set(state.cuts)) == ({fingerprint(OPS1)}, {fingerprint(STRANGER)})
 
 
@@ -149,7 +154,7 @@ def test_revocation_is_saved_once_and_adds_an_admin_only_in_place_of_a_first_key
 )
 def test_new_host_gets_a_saved_admin_only_in_a_rebuilt_mesh(signers, first_keys):
     signed = set(map(fingerprint, signers))
-    state = first_state(without_redundant_admins(SAVED, signed.__contains__))
+    state = initial_state(without_redundant_admins(SAVED, signed.__contains__))
     assert list(state.roster) == list(map(fingerprint, first_keys))
     assert list(state.cuts) == [fingerprint(OPS1)]
 
@@ -161,7 +166,7 @@ def test_saved_revocation_reaches_a_new_host_without_the_redundant_admin(home):
     assert saved_revocations(home, "alpha") == {fingerprint(OPS1)}
     assert fingerprint(OPS2) in first_operators(home, "alpha")
     bundles = JoinBundles(Mock(home=home, mesh="alpha"), Mock(members={}), Mock(), list, lambda key: True)
-    state = first_state(bundles.bundle().genesis)
+    state = initial_state(bundles.bundle().genesis)
     assert list(state.roster) == list(state.cuts) == [fingerprint(OPS1)]
 
 

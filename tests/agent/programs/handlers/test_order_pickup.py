@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from agent.chain.admin.admin_state import AdminState, genesis_roster
-from agent.chain.admin.orders import Order, with_end
+from agent.chain.admin.orders import Order, with_result
 from agent.core.ops.order_args import OrderArgs
 from agent.mesh.access.authority import Authority
 from agent.mesh.access.processor import ApplyResult
@@ -53,7 +53,7 @@ class Host:
         pass
 
     async def commit_own_state(self, verb, order, result, reason):
-        self.orders = with_end(self.orders, order, result, reason)
+        self.orders = with_result(self.orders, order, result, reason)
         self.steps.append(result)
 
     def hold(self):
