@@ -1,8 +1,8 @@
-"""Chains of one node: its own feeds, the feeds it holds for others, and the folded admin chain with its consequences.
+"""Owns a node's replicated logs (chains), and applies the admin chain to the node.
 
-The admin chain has the roles of operators and the desired state of the mesh. Records of it are folded however they
-arrive, and the followers are notified. The node's own journal is a feed like the others: three members hold a copy, so
-the last records of a node can be read from them when it is gone.
+The admin chain holds the operators' roles and the mesh's desired state. Each new record, local or replicated, updates
+the admin state and notifies its subscribers. The node's own journal is replicated to three members, so that its last
+records can be read after the node goes down.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import logging
 import re
 import time
 from collections.abc import Callable, Coroutine
@@ -18,7 +19,7 @@ from typing import Any
 from agent.chain.admin import audit_rows
 from agent.chain.admin.admin_chain import AdminChain
 from agent.chain.admin.admin_state import AdminState
-from agent.chain.admin.admin_state import Spec as SpecInForce
+from agent.chain.admin.admin_state import Spec as SpecRecord
 from agent.chain.admin.audit_reader import AuditReader
 from agent.chain.admin.unstored_access import UnstoredAccess
 from agent.chain.hlc import Position
@@ -55,6 +56,7 @@ from agent.programs.spec_trial import SpecTrial
 from agent.spec.parser import read_spec
 from agent.spec.spec_file import FleetSpec
 from discovery import sshsig
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
 from discovery.lifecycle import Evidence
@@ -63,26 +65,27 @@ from discovery.sshsig import SignerKey
 from discovery.swim import Swim
 from discovery.wording import some_names
 
+logger = logging.getLogger(__name__)
+
 COMMIT_WAIT_S = 1.5
-"""Time that an op waits until a second node has it. Afterwards the op counts all the same, reported as stored on this
-node alone."""
+"""Time to wait for an op to reach a second node. After that, the op succeeds but is reported as unreplicated."""
 LAST_RESULT_WAIT_S = 0.3
 FOLD_EVERY_S = 5.0
 SAVE_EVERY_S = 60.0
 DEAD_NODE_TTL_S = 24 * 3600.0
 NODE_ID = re.compile(r"\b[0-9a-f]{16}\b")
 GENESIS = "genesis roster"
-"""Key of the roster's hash in the push/pull notes, among the names of chains."""
+"""Key for the hash of the mesh's initial operator list in a push/pull message. Chain names are keys there too."""
 MAX_OTHER_ROSTERS = 10_000
 SPEC_FETCH_S = 30.0
 MAX_NAMED = 8
 
 
 class NodeChains:
-    """All chains of a node. Construct it before the node listens; `begin` folds what is on disk, `run` replicates.
+    """Stores, replicates and commits to all chains of a node.
 
-    `name_of` returns the name of a node for people. `build_support` refuses records that an older node of the mesh couldn't
-    read.
+    Create this before the node accepts connections. `begin` loads the stored chains, and `follow_admin_chain` applies
+    new records. `name_of` returns a node's display name. `build_support` refuses records that older nodes can't read.
     """
 
     def __init__(
@@ -95,22 +98,22 @@ class NodeChains:
         build_support: BuildSupport,
         name_of: Callable[[int], str],
     ) -> None:
-        me = self._context = context
+        self._context = context
         self._swim = swim
         self._engine = engine
         self._name_of = name_of
         self._topics = context.topics
         self.store = FeedStore(
-            me.place.path / "chains.db",
-            me.identity,
-            me.mesh,
-            wrote_before=me.place.ran_before,
-            read_only=me.place.read_only,
+            context.place.path / "chains.db",
+            context.identity,
+            context.mesh,
+            wrote_before=context.place.ran_before,
+            read_only=context.place.read_only,
         )
-        self.journal = JournalFeed(me.journal, me.identity.pub, node_chain(me.id))
+        self.journal = JournalFeed(context.journal, context.identity.pub, node_chain(context.id))
         self.replicas = Replicator(
             self.store,
-            me=me.id,
+            me=context.id,
             members=lambda: swim.members,
             present_peers=lambda: swim.present,
             call=connections.call_queued,
@@ -119,51 +122,55 @@ class NodeChains:
         self.replicas.non_hosts = NonHosts(swim).ids
         self.users = UserChains(
             self.replicas,
-            me=me.id,
-            mesh=me.mesh,
+            me=context.id,
+            mesh=context.mesh,
             members=lambda: swim.members,
             identify_signer=self._authorize_append,
             name_of=name_of,
             ready=lambda: engine.loop.life.joined and not life.stopping,
         )
-        self.store.changed.subscribe(self._changed)
-        genesis, lost = restore_genesis(me.home, me.mesh, me.journal)
+        self.store.changed.subscribe(self._on_chain_changed)
+        genesis, lost = restore_genesis(context.home, context.mesh, context.journal)
         self._losses = [lost] if lost else []
-        """Losses of files beside the chains, one line each."""
+        """Messages about lost files other than the chain database."""
         self._genesis = _roster_hash(genesis)
         self._other_genesis: set[int] = set()
-        """Members whose mesh began with other operators than this node's."""
+        """Members whose initial operator list differs from this node's."""
         self.admin = AdminChain(
             self.store,
             self.replicas,
-            me.identity,
-            me.mesh,
+            context.identity,
+            context.mesh,
             genesis,
-            limit_bytes=me.settings.admin_chain_limit,
+            limit_bytes=context.settings.admin_chain_limit,
         )
-        unstored = UnstoredAccess(self.store, me.mesh, self.admin.state, self._release_reserve)
+        unstored = UnstoredAccess(self.store, context.mesh, self.admin.state, self._release_reserve)
         self.store.make_room = unstored.handle_refusal
         self.authority = Authority(
-            Operators(me.home.operators_file), unstored.state, WatchedFingerprint(me.home.operator_key_file)
+            Operators(context.home.operators_file),
+            unstored.state,
+            WatchedFingerprint(context.home.operator_key_file),
         )
-        """Judges keys by this host's operators file and the mesh's roster."""
-        self.audit = AuditReader(self.admin, self.store, me.journal, own=node_chain(me.id), me=me.id)
+        """Authorizes keys against this host's operators file and the mesh's roster."""
+        self.audit = AuditReader(
+            self.admin, self.store, context.journal, own=node_chain(context.id), me=context.id
+        )
         self.spec = FleetSpec()
-        """The spec in force on this node."""
-        self.spec_record: SpecInForce | None = None
-        self._unreadable_spec: SpecInForce | None = None
-        self._why_unreadable = ""
+        """The spec that is active on this node."""
+        self.spec_record: SpecRecord | None = None
+        self._unreadable_spec: SpecRecord | None = None
+        self._spec_error = ""
         self._spec_wanted_s = 0.0
-        self._chain_spec: SpecInForce | None = None
-        """The spec in force by the admin chain, even if its content is missing or unreadable here."""
+        self._chain_spec: SpecRecord | None = None
+        """The active spec according to the admin chain, even if this node can't fetch or parse its content."""
         self._build_support = build_support
-        self.trial = SpecTrial(me.journal, build_support.hosts, self._end_trial)
-        """The spec in force, while it waits to be confirmed."""
+        self.trial = SpecTrial(context.journal, build_support.hosts, self._end_trial)
+        """Tracks a spec that was applied with `--confirm`, until it is confirmed or rolled back."""
         self._apply_lock = asyncio.Lock()
         self._checks = CommitChecks(swim, build_support, self.admin, self.trial)
-        self.duplicates = DuplicateIdentity(lambda reason: me.events.emit("node.twins", reason=reason))
-        self._spec_backup = SpecBackup(me.journal)
-        self._restore = OperatorStateRestore(me, engine, self.store, self.admin)
+        self.duplicates = DuplicateIdentity(lambda reason: context.events.emit("node.twins", reason=reason))
+        self._spec_backup = SpecBackup(context.journal)
+        self._restore = OperatorStateRestore(context, engine, self.store, self.admin)
         self._admin_changed: asyncio.Event = asyncio.Event()
         self._tasks = Tasks("chains", expected=(Refused,))
 
@@ -174,23 +181,24 @@ class NodeChains:
         return await self._context.journal.release_reserve()
 
     async def begin(self) -> None:
-        """Folds the chains that are on disk. If that fails, daemons go on by this node's own copy of the spec."""
+        """Loads the admin chain from disk. If that fails, the daemons keep running under the local backup of the spec."""
         try:
             state = await self.admin.load()
             self._topics.admin_state_changed.publish(state)
             self._apply_spec(state)
         except Exception:
-            self._use_own_spec(lost=True)
+            self._use_spec_backup(lost=True)
             raise
         if state.spec is None:
-            self._use_own_spec(lost=self.store.lost)
+            self._use_spec_backup(lost=self.store.lost)
 
-    def _use_own_spec(self, *, lost: bool) -> None:
-        if (kept := self._spec_backup.fallback(lost=lost)) is not None and kept != self.spec:
-            self.spec = kept
+    def _use_spec_backup(self, *, lost: bool) -> None:
+        backup = self._spec_backup.fallback(lost=lost)
+        if backup is not None and backup != self.spec:
+            self.spec = backup
             reason = "the chain with this spec was lost; this node uses its own copy: apply the spec again"
             self._context.events.emit("spec.kept", reason=reason)
-            self._topics.spec_accepted.publish(kept)
+            self._topics.spec_accepted.publish(backup)
 
     async def follow_admin_chain(self) -> None:
         """Folds new records of the admin chain and applies them. Reports each problem once."""
@@ -218,20 +226,23 @@ class NodeChains:
                 await self.admin.save()
 
     async def close(self) -> None:
-        """Ends the running tasks. Every op that was answered is on disk already."""
+        """Stops the background tasks and closes the store. Every acknowledged op is already on disk."""
         self.trial.close()
         await self._tasks.close()
         await self.replicas.stop()
-        with contextlib.suppress(Refused, TimeoutError):
+        with log_and_ignore(logger, "saving the admin state", Refused, TimeoutError):
             async with asyncio.timeout(1.0):
                 await self.admin.save()
         await self.store.close()
 
     def note(self) -> list[object]:
-        """Returns this node's part of a push/pull: the hash of its first roster, and the head of each chain kept here."""
-        me = self._context
-        addr = next(iter(self._swim.local.record.addrs), me.local_addr)
-        process = encode_process(me.name, addr_text(addr), me.start_ms)
+        """Returns this node's payload for a gossip push/pull.
+
+        The payload has the initial roster's hash, data for detecting duplicate identities, and the head of each chain.
+        """
+        context = self._context
+        addr = next(iter(self._swim.local.record.addrs), context.local_addr)
+        process = encode_process(context.name, addr_text(addr), context.start_ms)
         return [
             [GENESIS, self._genesis],
             [PROCESS, process],
@@ -240,11 +251,11 @@ class NodeChains:
         ]
 
     def heard(self, node: int, note: object, *, act: bool = False) -> None:
-        """Takes a member's part of a push/pull."""
+        """Processes the payload that a member sent in a gossip push/pull."""
         self.replicas.handle_checksums(node, note, act=act)
         match note:
-            case [[str(first), bytes(mark)], *rest] if first == GENESIS:
-                self._compare_rosters(node, mark)
+            case [[str(first), bytes(roster_hash)], *rest] if first == GENESIS:
+                self._compare_rosters(node, roster_hash)
                 match rest:
                     case [[str(second), bytes(process)], *_] if second == PROCESS:
                         self.duplicates.observe(node, process)
@@ -253,18 +264,20 @@ class NodeChains:
                         self.duplicates.merge(findings)
 
     def _compare_rosters(self, node: int, genesis: bytes) -> None:
-        """Reports, once, a member whose mesh began with another roster: it will judge the same records differently."""
+        """Reports once that a member has a different initial roster, and so will authorize the same records
+        differently.
+        """
         if genesis == self._genesis:
             self._other_genesis.discard(node)
         elif node not in self._other_genesis and len(self._other_genesis) < MAX_OTHER_ROSTERS:
             self._other_genesis.add(node)
             name = self._name_of(node)
-            why = f"{name} started with different operators than {self._context.name}: compare genesis_operators"
-            self._context.events.emit("roster.differs", other=name, reason=why)
+            reason = f"{name} started with different operators than {self._context.name}: compare genesis_operators"
+            self._context.events.emit("roster.differs", other=name, reason=reason)
 
     # --- folded state
 
-    def _changed(self, chain: str) -> None:
+    def _on_chain_changed(self, chain: str) -> None:
         if chain == ADMIN:
             self._admin_changed.set()
         elif chain == ALERTS:
@@ -274,24 +287,33 @@ class NodeChains:
         self.users.notify_readers(chain)
 
     def _authorize_append(self, signer: SignerKey, op: Op, made: Position) -> str:
-        """Returns the operator who signed a record of a user's chain. Raises Refused unless that key has the role, by
-        the roster or by this host's own operators file."""
+        """Returns the name of the operator who signed a record for a user-defined chain.
+
+        Raises Refused unless the roster or this host's operators file gives the key the required role.
+        """
         operator = self.authority.judge_for_peer(signer.blob, op.message.issued_at_ms, made)
         if not role_suffices(operator.role, op.role):
+            logger.debug("append refused: it needs role %s", op.role)
             raise Refused("role", f"{op.verb} needs role {op.role}, {operator.comment} has {operator.role}")
         return str(operator.comment)
 
     def _apply_spec(self, state: AdminState) -> None:
-        if (wanted := self.trial.spec_in_force(state.spec)) != self._chain_spec:
-            self._chain_spec, self._spec_wanted_s = wanted, time.monotonic()
+        """Activates the admin chain's current spec, if it has changed and this node can read it."""
+        wanted = self.trial.spec_in_force(state.spec)
+        if wanted != self._chain_spec:
+            self._chain_spec = wanted
+            self._spec_wanted_s = time.monotonic()
         if wanted is None and self.spec_record is not None:  # the only spec became void
-            gone, self.spec, self.spec_record = self.spec_record, FleetSpec(), None
+            voided = self.spec_record
+            self.spec = FleetSpec()
+            self.spec_record = None
             self._spec_backup.save(None)
             if state.spec is None:
-                self._context.events.emit("spec.void", op_id=gone.op_id, by=gone.by)
+                self._context.events.emit("spec.void", op_id=voided.op_id, by=voided.by)
             self._topics.spec_accepted.publish(self.spec)
         if wanted is None or wanted in (self.spec_record, self._unreadable_spec):
             return
+
         content = self.admin.spec_bytes(wanted)
         if content is None:
             return  # missing content is fetched, and this runs again when it arrives
@@ -299,53 +321,62 @@ class NodeChains:
         try:
             spec = read_spec(text, in_force=True)
         except LocalError as error:
-            self._unreadable_spec, self._why_unreadable = wanted, str(error)
+            self._unreadable_spec = wanted
+            self._spec_error = str(error)
             self._context.events.emit("spec.unreadable", op_id=wanted.op_id, by=wanted.by, reason=str(error))
             return
+        self._activate_spec(state, wanted, spec, text)
+
+    def _activate_spec(self, state: AdminState, record: SpecRecord, spec: FleetSpec, text: str) -> None:
         changes = None
         if self.spec_record is not None:
             from agent.spec.diff import changes_text  # late: a start needs no comparison
 
             changes = changes_text(self.spec, spec)
-        held, self.spec, self.spec_record = self.spec_record, spec, wanted
-        if held is not None and (other := state.unseen.get(held.op_id)) is not None:
+        previous = self.spec_record
+        self.spec = spec
+        self.spec_record = record
+        if previous is not None and previous.op_id in state.unseen:
+            other = state.unseen[previous.op_id]
             reason = f"replaced by command {other}, whose author had not seen it; check `qd apply --show`"
-            self._context.events.emit("spec.superseded", op_id=held.op_id, by=held.by, reason=reason)
+            self._context.events.emit("spec.superseded", op_id=previous.op_id, by=previous.by, reason=reason)
         self._spec_backup.save(text)
-        self._context.events.emit("spec.applied", op_id=wanted.op_id, by=wanted.by, reason=changes)
+        self._context.events.emit("spec.applied", op_id=record.op_id, by=record.by, reason=changes)
         self._topics.spec_accepted.publish(spec)
 
-    def _end_trial(self, spec: SpecInForce) -> None:
-        """Goes back to the spec before, because nobody confirmed this one in time."""
-        what = f"spec {spec.op_id}"
-        why = "not confirmed in time, so the previous spec is active again"
-        record_effect(self._context.journal, "undo", spec.op_id, spec.by, "done", why, what)
-        reason = f"{what}: {why}"
+    def _end_trial(self, spec: SpecRecord) -> None:
+        """Rolls back to the previous spec, because `spec` wasn't confirmed in time."""
+        subject = f"spec {spec.op_id}"
+        outcome = "not confirmed in time, so the previous spec is active again"
+        record_effect(self._context.journal, "undo", spec.op_id, spec.by, "done", outcome, subject)
+        reason = f"{subject}: {outcome}"
         self._context.events.emit("unconfirmed.undone", op_id=spec.op_id, by=spec.by, reason=reason)
         self._admin_changed.set()
         if spec.position.node == self._context.id:
-            self._commit(self.admin.commit_own_state("spec_undone", spec=spec.op_id))
+            self._commit_in_background(self.admin.commit_own_state("spec_undone", spec=spec.op_id))
 
     @property
     def spec_missing(self) -> bool:
-        """True if a spec is in force but this node can't apply one: the content has not arrived yet, or was written for a
-        later version."""
+        """True if the mesh has an active spec but this node has none, because it hasn't arrived or needs a newer
+        version.
+        """
         return self._chain_spec is not None and self.spec_record is None
 
     async def too_old_for_spec(self) -> list[str]:
-        """Returns the names of the live nodes that can't read the spec in force, since they came after it."""
+        """Returns the names of the live nodes that can't read the active spec. They joined after it was applied."""
         content = None if self.spec_record is None else self.admin.spec_bytes(self.spec_record)
         return [] if content is None else await self._build_support.unable_to_read(content)
 
     def spec_problems(self) -> list[str]:
-        """Returns a line if this node doesn't follow the spec in force, although it has had the time to fetch it."""
+        """Returns a problem message if this node can't parse the active spec, or has failed to fetch it in time."""
         if self._chain_spec in (None, self.spec_record):
             return []
-        result = (
-            "runs none of its daemons and checks" if self.spec_record is None else "uses the previous one"
-        )
+        if self.spec_record is None:
+            result = "runs none of its daemons and checks"
+        else:
+            result = "uses the previous one"
         if self._chain_spec == self._unreadable_spec:
-            return [f"this node can't read the active spec, and {result}: {self._why_unreadable}"]
+            return [f"this node can't read the active spec, and {result}: {self._spec_error}"]
         is_late = time.monotonic() - self._spec_wanted_s > SPEC_FETCH_S
         if not is_late:
             return []
@@ -356,8 +387,10 @@ class NodeChains:
     async def commit(
         self, op: Op, message: bytes, signature: str, by: str, content: bytes | None = None
     ) -> Committed:
-        """Commits an op that this node accepted to the admin chain, or an append to the user's chain that it names.
-        Raises Refused if the roster or the rules of the chain forbid the record; then nothing was written."""
+        """Commits an accepted op to the admin chain, or an `append` op to its user-defined chain.
+
+        Raises Refused, without writing anything, if the roster or the chain's rules forbid the record.
+        """
         signer = sshsig.verify(message, signature, NAMESPACE)
         if op.verb == APPEND:
             self.authority.require_roster_role(signer.blob, op.role, wall_ms(), "append")
@@ -375,20 +408,24 @@ class NodeChains:
         return committed
 
     async def result(self, op_id: str, verb: str, result: str, reason: str | None, *, last: bool) -> None:
-        """Commits the result of an op beside it, if the op is on the admin chain. `last`: the process is about to end,
-        so the commit is awaited."""
+        """Commits an op's result to the admin chain in the background. Does nothing for `append`.
+
+        Pass `last=True` if the process is about to exit, to wait briefly for the commit.
+        """
         if verb == APPEND:
             return
-        work = self._commit(self.admin.commit_result(op_id, verb, result, reason))
+        work = self._commit_in_background(self.admin.commit_result(op_id, verb, result, reason))
         if last:
             await asyncio.wait([work], timeout=LAST_RESULT_WAIT_S)
 
-    def _commit(self, commit: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
-        """Runs a commit in the background, and publishes the disk's refusal."""
+    def _commit_in_background(self, commit: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
+        """Runs a commit in the background, and publishes `write_refused` if the write fails."""
 
         def ended(task: asyncio.Task[object]) -> None:
-            if not task.cancelled() and isinstance(why := task.exception(), Refused):
-                self._topics.write_refused.publish(why)
+            error = None if task.cancelled() else task.exception()
+            if isinstance(error, Refused):
+                logger.debug("a background commit was refused: %s", error.code)
+                self._topics.write_refused.publish(error)
 
         task = self._tasks.spawn(commit)
         task.add_done_callback(ended)
@@ -416,38 +453,41 @@ class NodeChains:
         return audit_rows.operator_rows(state, {key: self.admin.last_position(key) for key in state.roster})
 
     def spec_reach(self) -> SpecReach:
-        """Returns the live members that have the spec in force. Only the node that committed the spec knows that."""
-        held, me = self.spec_record, self._context
-        if held is None or held.position.node != me.id:
-            return {"reached": [me.name] if held is not None else [], "missed": []}
-        having = set(self.replicas.confirmed_by(ADMIN, held.position.number))
-        others = {m.id: m.record.name for m in self._swim.members.values() if m.present}
-        reached = [name for other, name in others.items() if other in having]
-        missed = [name for other, name in others.items() if other not in having]
-        return {"reached": sorted([me.name, *reached]), "missed": sorted(missed)}
+        """Returns which live members have received the active spec. Only the node that committed it tracks its peers."""
+        active = self.spec_record
+        context = self._context
+        if active is None or active.position.node != context.id:
+            return {"reached": [context.name] if active is not None else [], "missed": []}
+        confirmed = set(self.replicas.confirmed_by(ADMIN, active.position.number))
+        others = {member.id: member.record.name for member in self._swim.members.values() if member.present}
+        reached = [name for other, name in others.items() if other in confirmed]
+        missed = [name for other, name in others.items() if other not in confirmed]
+        return {"reached": sorted([context.name, *reached]), "missed": sorted(missed)}
 
     def dead_nodes(self) -> dict[int, str]:
         """Returns the names of the nodes that have died recently, by id."""
         now = time.monotonic()
-        return {
+        names = {
             member.id: member.record.name for member in self._swim.members.values() if not member.present
-        } | {
-            gone: stone.name
-            for gone, stone in self._swim.tombstones.items()
-            if stone.evidence is not Evidence.LEFT and now - stone.at < DEAD_NODE_TTL_S
         }
+        for node, tombstone in self._swim.tombstones.items():
+            if tombstone.evidence is not Evidence.LEFT and now - tombstone.at < DEAD_NODE_TTL_S:
+                names[node] = tombstone.name
+        return names
 
     def failures_of_dead(self) -> list[Row]:
-        """Returns the recent failures of dead nodes, as far as their chains are held here."""
+        """Returns the recent failures of the dead nodes whose journals are replicated on this node."""
         rows: list[Row] = []
-        for gone, name in self.dead_nodes().items():
-            box = self.replicas.local_postmortem(gone)
-            for failure in box.failures if box is not None else ():
+        for node, name in self.dead_nodes().items():
+            postmortem = self.replicas.local_postmortem(node)
+            if postmortem is None:
+                continue
+            for failure in postmortem.failures:
                 row = {
                     **failure,
                     "age_ms": max(0, wall_ms() - failure["at_ms"]),
                     "node": name,
-                    "node_id": id_text(gone),
+                    "node_id": id_text(node),
                     "mesh": self._context.mesh,
                     "from_replica": self._context.name,
                 }
@@ -457,39 +497,53 @@ class NodeChains:
         return rows
 
     def problems(self) -> list[str]:
-        """Returns damage, disagreements and lack of room, one line each."""
-        found = [*self._damage(), *self.duplicates.problems(), *filter(None, [self.admin.size_warning()])]
+        """Returns one message per chain problem, such as damage, a duplicate identity, the size limit or a roster
+        mismatch.
+        """
+        problems = [*self._damage(), *self.duplicates.problems(), *filter(None, [self.admin.size_warning()])]
         lock_out = self.admin.state().lock_out
         if lock_out is not None and lock_out.generation is None:
-            found.append(
+            problems.append(
                 "a lock-out was interrupted, so no other node can join; repeat the command with --stolen"
             )
-        if others := sorted(self._name_of(node) for node in self._other_genesis):
+        others = sorted(self._name_of(node) for node in self._other_genesis)
+        if others:
             names = some_names(others, MAX_NAMED)
             path = self._context.home.mesh_genesis_file(self._context.mesh)
-            found.append(f"{names}: started with different operators than this node; compare {path} on both")
-        return found
+            problems.append(
+                f"{names}: started with different operators than this node; compare {path} on both"
+            )
+        return problems
 
     def _damage(self) -> list[str]:
-        """Returns lost, altered and forked chains. Forks of nodes that are gone are left out, and so are those in a
-        journal that others hold now: they no longer matter."""
+        """Returns messages about lost, altered and forked chains.
+
+        Omits forks that no longer matter: in feeds of departed nodes, and in journals that this node no longer
+        replicates.
+        """
         live = self._swim.present
-        frozen = (
+        live_forks = (
             feed for feed in self.store.forked_feeds() if feed.node in live or feed.node == self._context.id
         )
-        held = (feed for feed in frozen if not feed.is_journal or self.replicas.is_kept(feed.chain))
-        forked = [self.store.fork_problem(feed) for feed in held]
+        relevant = (feed for feed in live_forks if not feed.is_journal or self.replicas.is_kept(feed.chain))
+        forked = [self.store.fork_problem(feed) for feed in relevant]
         problems = dict.fromkeys([*self.store.problems, *forked])
         return [
             *self._losses,
-            *(NODE_ID.sub(lambda id: self._name_of(int(id[0], 16)), each) for each in problems),
+            *(NODE_ID.sub(lambda match: self._name_of(int(match[0], 16)), each) for each in problems),
         ]
 
     def counters(self) -> dict[str, int]:
         counters = self.store.counters.items()
-        found = {f"chain.{c}": n for c, n in counters if "refused" in c or c == "unsupported_version"}
-        found |= {f"chain.{code}": n for code, n in self.replicas.counters.items() if code == "malformed"}
-        return found
+        errors = {
+            f"chain.{code}": count
+            for code, count in counters
+            if "refused" in code or code == "unsupported_version"
+        }
+        errors |= {
+            f"chain.{code}": count for code, count in self.replicas.counters.items() if code == "malformed"
+        }
+        return errors
 
 
 def _roster_hash(genesis: str) -> bytes:
