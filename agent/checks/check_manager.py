@@ -27,7 +27,7 @@ from agent.core.api.checks import (
 )
 from agent.core.lists.checks import CHECKS, COMMAND, NO_AGGREGATOR, UP, ListedCheck
 from agent.core.lists.listing import Listing, Note, Query, UnreadSource
-from agent.core.ops.endpoint import means_own_host, parse_check_url
+from agent.core.ops.endpoint import is_loopback_host, parse_check_url
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.inventory.inventory import Inventory
 from agent.process.system.disk_threads import writes_done
@@ -284,7 +284,7 @@ class CheckManager:
 
     async def _own_ping_port(self, link: Link, request: Empty) -> PingPortResponse:
         me = self._context
-        is_open = me.settings.metrics is not None and not means_own_host(me.settings.metrics[0])
+        is_open = me.settings.metrics is not None and not is_loopback_host(me.settings.metrics[0])
         return {"open": is_open and self._swim.local.record.is_host and me.place.secrets.holder}
 
     async def _ping_port(self, link: Link, request: Empty) -> PingPortResponse:

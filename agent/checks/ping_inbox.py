@@ -87,7 +87,7 @@ class PingInbox:
         self._is_host = is_host
 
     def _tokens(self) -> _Tokens:
-        source = self._checks, self._secrets.secrets, self._secrets.lacking()
+        source = self._checks, self._secrets.secrets, self._secrets.missing_digests()
         if self._known is not None and self._known[0] == source:
             tokens = self._known[1]
         else:

@@ -18,7 +18,7 @@ from typing import IO, Any
 
 import msgspec
 
-from agent.core.ops.exec_args import WayIn, Witness
+from agent.core.ops.exec_args import AccessAddress, Witness
 from agent.process.host_text import restored_path, stored_path
 from agent.process.system.deadline import Deadline
 from agent.process.system.file_access import FileAccess, access_of
@@ -60,7 +60,7 @@ class Change(msgspec.Struct, frozen=True):
     """True if further files of the same command followed."""
     number: int = 0
     """Place among the changes of this host, whatever the clocks did. 0 in those that 0.3.0 stored."""
-    ways_in: tuple[WayIn, ...] = ()
+    ways_in: tuple[AccessAddress, ...] = ()
     witness: Witness | None = None
 
 

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from agent.chain.journal.effects import record_effect
 from agent.context.node_context import NodeContext
 from agent.core.api.specs import UnconfirmedChange
-from agent.core.ops.exec_args import Confirm, CopyArgs, RunArgs, WayIn, Witness
+from agent.core.ops.exec_args import AccessAddress, Confirm, CopyArgs, RunArgs, Witness
 from agent.exec.change_store import Change, ChangeStore
 from agent.exec.undo_command import LATER_UNDO_S, is_first, needs_reload, run_undo
 from agent.mesh.access.authorization import AuthorizedOp
@@ -56,7 +56,7 @@ class UnconfirmedChanges:
         *,
         variables: Mapping[str, str],
         end_command: Callable[[str], Any],
-        closed_ways: Callable[[Witness], Awaitable[list[WayIn] | None]],
+        closed_ways: Callable[[Witness], Awaitable[list[AccessAddress] | None]],
         report: Report,
     ) -> None:
         self._context = context

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import msgspec
 
 from agent.core.api.commands import CONNECT_BACK, ConnectBackRequest, ConnectBackResponse
-from agent.core.ops.exec_args import WayIn, Witness
+from agent.core.ops.exec_args import AccessAddress, Witness
 from agent.mesh.federation.fanout import Fanout
 from agent.mesh.network.greeting import AGAIN_S, NOTE_S, lockout_text, open_ways, ways_to
 from discovery.errors import Refused, RemoteError
@@ -59,7 +59,7 @@ class Witnesses:
             if (closed := await self.closed_ways(before)) != []:
                 raise Refused("locked_out", lockout_text(closed or before.ways, before.name))
 
-    async def closed_ways(self, before: Witness) -> list[WayIn] | None:
+    async def closed_ways(self, before: Witness) -> list[AccessAddress] | None:
         """Returns the ways that this node had, and has no longer; None if it doesn't answer."""
         members = [member for member in self._fanout.live_members() if id_text(member.id) == before.node]
         ssh_port = next((way.port for way in before.ways if way.service == "sshd"), self._ssh_port)
@@ -74,7 +74,7 @@ class Witnesses:
         found = []
         for member, response in responses.given:
             try:
-                ways = msgspec.convert(response["open"], tuple[WayIn, ...])
+                ways = msgspec.convert(response["open"], tuple[AccessAddress, ...])
             except msgspec.ValidationError:
                 continue
             found.append(Witness(id_text(member.id), member.record.name, ways))

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from agent.chain.admin.admin_state import Job
 from agent.core.lists.jobs import JOBS
-from agent.core.ops.exec_args import LONGEST_MS
+from agent.core.ops.exec_args import DURATION_MAX_MS
 from agent.core.ops.job_args import JobArgs, JobRef
 from agent.core.ops.message import Op
 from agent.jobs.job_manager import JobManager
@@ -39,8 +39,10 @@ class JobHandlers:
             raise Refused("malformed", "a job can't have the same host twice")
         if args.patch is not None and args.argv:
             raise Refused("malformed", "a job can't both patch and run a command")
-        if args.until_ms > wall_ms() + LONGEST_MS:
-            raise Refused("too_long_lived", f"a job may last for {LONGEST_MS // 86_400_000} days at most")
+        if args.until_ms > wall_ms() + DURATION_MAX_MS:
+            raise Refused(
+                "too_long_lived", f"a job may last for {DURATION_MAX_MS // 86_400_000} days at most"
+            )
         known = self._members()
         unknown = [host for host in hosts if host not in known]
         if unknown:

@@ -24,7 +24,7 @@ from agent.programs.node_chains import NodeChains
 from agent.programs.reconciler.inputs import DaemonIntent, Surveyed
 from agent.programs.supervisor.run_files import fingerprint_of
 from agent.spec.assignment_bits import AssignmentBits
-from agent.spec.placement import Candidate, Plan, Planner, Settling, is_bound_to_node, may_run
+from agent.spec.placement import Candidate, HandoverDelay, Plan, Planner, is_bound_to_node, may_run
 from agent.spec.resources import UNKNOWN, Capacity, ResourceReservations
 from agent.spec.selector import read_selector
 from agent.spec.spec_file import DaemonSpec, FleetSpec, Resources
@@ -66,7 +66,7 @@ class Assignments:
         self.overlap = overlap
         self.plan: Plan | None = None
         self._planner = Planner()
-        self._settling = Settling()
+        self._settling = HandoverDelay()
         self._published: dict[str, DaemonIntent] = {}
         self._assignment_bits = AssignmentBits(())
         self._last_kept: dict[int, frozenset[str]] = {}

@@ -12,7 +12,7 @@ from agent.core.lists.daemons import DAEMONS
 from agent.mesh.federation.fanout import Fanout, rows_of
 from agent.process.tasks import Tasks
 from agent.programs.engine import Engine
-from agent.spec.overlap import has_taken_over, last_stop_ms, with_needed
+from agent.spec.overlap import last_stop_ms, may_stop_old_instance, with_dependencies
 from agent.spec.placement import is_bound_to_node
 from agent.spec.spec_file import DaemonSpec
 from discovery.swim import Swim
@@ -51,7 +51,7 @@ class DrainOverlap:
         self._placed_before_drain = placed
         self._successors = {}
         self._period_ms = None
-        return with_needed(self._waiting, wanted)
+        return with_dependencies(self._waiting, wanted)
 
     def in_drain(self, specs: Mapping[str, DaemonSpec], place_elsewhere: Callable[[], Placed]) -> set[str]:
         """Returns the daemons that still have to run. `place_elsewhere` computes the placement without this node."""
@@ -65,7 +65,7 @@ class DrainOverlap:
         self._successors = {name: new[name] for name in self._waiting}
         if self._successors and (self._poll_task is None or self._poll_task.done()):
             self._poll_task = self._tasks.keep_running(self._poll_successors)
-        return with_needed(self._waiting, specs)
+        return with_dependencies(self._waiting, specs)
 
     def _may_wait(self, spec: DaemonSpec) -> bool:
         """Returns True if a daemon may keep running while its replacement starts.
@@ -107,7 +107,9 @@ class DrainOverlap:
         for member, response in responses.given:
             for row in DAEMONS.parse(rows_of(response)):
                 spec = self._waiting.get(row.name)
-                if spec is not None and has_taken_over(spec, row, same_machine=member.record.host == machine):
+                if spec is not None and may_stop_old_instance(
+                    spec, row, same_machine=member.record.host == machine
+                ):
                     ready.add((row.name, member.id))
         return ready
 

@@ -15,7 +15,7 @@ from agent.context.node_context import NodeContext
 from agent.core.ops.message import Op, Tags, role_suffices
 from agent.core.rights import ADMIN
 from agent.spec.spec_file import FleetSpec
-from agent.spec.tag_rights import newly_selecting
+from agent.spec.tag_rights import newly_matching_entries
 from discovery.errors import Refused
 from discovery.gossip_pool import GossipPool
 from discovery.member import MAX_TAGS, tags_excess
@@ -77,7 +77,7 @@ class NodeTags:
             return
         record = self._pool.swim.local.record
         changed = msgspec.structs.replace(record, tags=self._tags_after(op))
-        entries = newly_selecting(self._spec(), record, changed)
+        entries = newly_matching_entries(self._spec(), record, changed)
         if entries:
             logger.debug(
                 "tag change refused: %d more entries of the spec would select this node", len(entries)

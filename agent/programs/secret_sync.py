@@ -67,7 +67,7 @@ class SecretSync:
 
     def members_changed(self) -> None:
         """Retries fetching missing values immediately, because a host that has them may have joined."""
-        if self._store.lacking():
+        if self._store.missing_digests():
             self._pause_s = RETRY_BACKOFF_S.initial
             self._wake.set()
 
@@ -75,17 +75,17 @@ class SecretSync:
         """Fetches missing values until cancelled, retrying with exponential backoff."""
         while True:
             self._wake.clear()
-            if self._store.lacking():
+            if self._store.missing_digests():
                 await self._fetch()
                 await asyncio.sleep(RETRY_BACKOFF_S.initial)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._pause_s if self._store.lacking() else None):
+                async with asyncio.timeout(self._pause_s if self._store.missing_digests() else None):
                     await self._wake.wait()
             self._pause_s = RETRY_BACKOFF_S.next_delay(self._pause_s)
 
     async def _fetch(self) -> None:
         for member in self._holders(FETCH_FANOUT):
-            lacking = list(self._store.lacking())
+            lacking = list(self._store.missing_digests())
             if not lacking:
                 return
             request = SecretValuesRequest(digests=random.sample(lacking, min(len(lacking), VALUES_PER_CALL)))
@@ -96,7 +96,7 @@ class SecretSync:
                 for envelope in response["envelopes"][:VALUES_PER_CALL]:
                     with log_and_ignore(logger, "storing a fetched secret", RemoteError, Refused):
                         self._store.put(envelope if isinstance(envelope, bytes) else b"")
-            if len(self._store.lacking()) < len(lacking):
+            if len(self._store.missing_digests()) < len(lacking):
                 self._pause_s = RETRY_BACKOFF_S.initial
                 self._changed.publish()
 

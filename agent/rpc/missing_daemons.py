@@ -15,7 +15,7 @@ from agent.programs.assignments import Assignments
 from agent.programs.node_chains import DEAD_NODE_TTL_S, NodeChains
 from agent.spec.placement import may_run
 from agent.spec.spec_file import DaemonSpec
-from agent.spec.unschedulable import KnownNode, belonging_to, unschedulable
+from agent.spec.unschedulable import KnownNode, daemons_missing_from, unschedulable
 from discovery.identity import id_text
 from discovery.lifecycle import Evidence, State
 from discovery.member import Record
@@ -98,7 +98,7 @@ class MissingDaemons:
         plan, stopped = self._assignments.plan, self._assignments.stopped_daemons()
         if plan is None:
             return set()
-        names = belonging_to(node, self._assignments.spec, plan, self._placement_candidates())
+        names = daemons_missing_from(node, self._assignments.spec, plan, self._placement_candidates())
         return {name for name in names if node not in stopped.get(name, ())}
 
     def _placement_candidates(self) -> Iterator[KnownNode]:

@@ -117,7 +117,7 @@ class SecretStore:
             return f"secret {name} is missing on this host; no host that has it has responded yet"
         return ""
 
-    def lacking(self) -> set[str]:
+    def missing_digests(self) -> set[str]:
         """Returns the digests of the values that this node should hold, and doesn't."""
         return self._current_digests - self._envelopes.keys() if self.holder else set()
 

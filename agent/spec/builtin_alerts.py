@@ -34,7 +34,7 @@ It has a delay because nodes that return together are detected one by one.
 NO_CONTACTS: Mapping[str, int] = MappingProxyType({})
 
 
-def rules_in_force(
+def active_rules(
     alerts: Sequence[AlertSpec], contacts: Mapping[str, int] = NO_CONTACTS, *, any_contact: bool = False
 ) -> list[AlertRule]:
     """Returns the spec's enabled alert rules, followed by the built-in rules that the spec doesn't mention.
@@ -64,7 +64,7 @@ def routed_rules(
     `contacts` names all stored contacts that receive notifications.
     """
     routes_to_url = any(is_url(to) for route in spec.route for to in route.to)
-    rules = rules_in_force(spec.alert, builtin_contacts, any_contact=bool(contacts) or routes_to_url)
+    rules = active_rules(spec.alert, builtin_contacts, any_contact=bool(contacts) or routes_to_url)
     severities = {check.name: check.severity for check in spec.check if check.severity}
     if severities:
         rules = [msgspec.structs.replace(rule, check_severities=severities) for rule in rules]
@@ -117,7 +117,7 @@ def check_complete(alert: AlertSpec) -> None:
         )
 
 
-def left_out(rules: Iterable[AlertRule], contacts: Iterable[str]) -> list[str]:
+def omitted_contact_warnings(rules: Iterable[AlertRule], contacts: Iterable[str]) -> list[str]:
     """Returns a warning for each rule that replaces a built-in alert and omits some of the `contacts`."""
     expected = set(contacts)
     warnings = []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 
-from agent.core.ops.endpoint import means_own_host, parse_check_url
+from agent.core.ops.endpoint import is_loopback_host, parse_check_url
 from agent.process.masking import Source, mask
 from agent.spec.selector import SelectableNode, read_selector
 from agent.spec.spec_file import CheckSpec
@@ -37,7 +37,7 @@ def host_name_warnings(checks: Iterable[CheckSpec], nodes: Iterable[SelectableNo
 def _url_warnings(check: CheckSpec, hosts: list[str]) -> Iterator[str]:
     endpoint = parse_check_url(check.url or "")
     host = endpoint.connect_host
-    is_local = means_own_host(host) or host in ("0.0.0.0", "::")
+    is_local = is_loopback_host(host) or host in ("0.0.0.0", "::")
     if is_local and not check.on.strip():
         example = f'on = "node={hosts[0] if hosts else "NAME"}"'
         yield f"{host} is a different machine on each probing host; select one host, as in {example}"

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from agent.core.quantities import with_short_unit
 from agent.spec.check_rules import KEYS_SINCE_0_5, non_default_keys
-from agent.spec.schedule import as_in_crontab
+from agent.spec.schedule import normalize_schedule
 from agent.spec.spec_file import FleetSpec
 from agent.views.locator import Term, split_values
 from agent.views.registry import VIEWS, parse_locator
@@ -79,7 +79,7 @@ def newer_parts(spec: FleetSpec) -> Iterator[str]:
     """Yields a short description of each part of a valid spec that version 0.4.0 misreads or rejects."""
     schedules = [patch.schedule for patch in spec.patch] + [str(check.heartbeat) for check in spec.check]
     for schedule in schedules:
-        if as_in_crontab(schedule) != schedule.strip().lower():
+        if normalize_schedule(schedule) != schedule.strip().lower():
             yield f'the schedule "{" ".join(schedule.split())}"'
     for check in spec.check:
         yield from (f"`{key}` of a check" for key in non_default_keys(check, KEYS_SINCE_0_5))

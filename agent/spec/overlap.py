@@ -11,7 +11,7 @@ UNCHECKED_MS = 2_000
 """Time after which a new instance without a health check counts as healthy. A server needs a moment to listen."""
 
 
-def with_needed(names: Iterable[str], specs: Mapping[str, DaemonSpec]) -> set[str]:
+def with_dependencies(names: Iterable[str], specs: Mapping[str, DaemonSpec]) -> set[str]:
     """Returns the given daemons and their transitive `after` dependencies."""
     visited = set()
     pending = list(names)
@@ -23,7 +23,7 @@ def with_needed(names: Iterable[str], specs: Mapping[str, DaemonSpec]) -> set[st
     return visited
 
 
-def has_taken_over(spec: DaemonSpec, copy: ListedDaemon, *, same_machine: bool) -> bool:
+def may_stop_old_instance(spec: DaemonSpec, copy: ListedDaemon, *, same_machine: bool) -> bool:
     """Returns True if a daemon's old instance may stop, given the state of its replacement `copy`."""
     # A replacement that crashes on the same machine may need the old instance's port or files.
     if same_machine and (copy.restarts or copy.state in ("backing_off", "crash_looping")):

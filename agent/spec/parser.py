@@ -41,7 +41,7 @@ from agent.spec.spec_file import (
     SilenceSpec,
 )
 from agent.spec.spec_lines import line_of, with_line
-from agent.spec.unit_names import is_protected, unit_name
+from agent.spec.unit_names import find_protected_name, unit_name
 from discovery.errors import LocalError
 from discovery.member import addr_text
 from discovery.wording import with_advice
@@ -375,7 +375,7 @@ def _check_unit(label: str, unit: str) -> str:
             service = f"{printable(unit.rpartition('.')[0])}.service"
             advice = f"name the service that it starts, usually {service}"
         raise LocalError(f"{label}: `unit`: {printable(unit)!r} is not a systemd service; {advice}")
-    if is_protected([name]):
+    if find_protected_name([name]):
         raise LocalError(
             f"{label}: `unit`: {name} stops the host or opens a shell, so it can't be managed; remove it"
         )

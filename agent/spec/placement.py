@@ -3,7 +3,7 @@
 A daemon stays on the nodes that already run it. Its open slots go to the nodes that rank highest by a hash of the
 daemon's name and the node id (rendezvous hashing). So equal views give equal placements, a departed node's daemons
 go to the next in rank, and a joining node takes no daemons from others. While views differ, a daemon may briefly run
-on one node too many; `Settling` prevents it from running on too few.
+on one node too many; `HandoverDelay` prevents it from running on too few.
 
 Nodes of version 0.2.0 and earlier use only the rank, and so do take daemons when they join. Newer nodes compute
 which slots those nodes will take, and fill the rest.
@@ -474,7 +474,7 @@ def _rank_hash(name: str, node: int) -> bytes:
     return sha256(name.encode() + b"\0" + node.to_bytes(8, "big")).digest()
 
 
-class Settling:
+class HandoverDelay:
     """Delays handing a daemon over to a newly seen node, which may vanish again or compute a different placement.
 
     An outranked daemon keeps running until its new nodes have been unchanged for `settle_ms`. New daemons, and

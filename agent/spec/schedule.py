@@ -50,7 +50,7 @@ def check_schedule(schedule: str) -> None:
         raise ValueError("there is no such day; correct its day, month or weekday")
 
 
-def as_in_crontab(schedule: str) -> str:
+def normalize_schedule(schedule: str) -> str:
     """Normalises a schedule to standard crontab syntax, the only form that versions up to 0.4.0 read.
 
     Names become lower-case abbreviations such as `sun`. A range that wraps around the week, such as `sat-sun`, is
@@ -120,5 +120,5 @@ def _due_times_ms(schedule: str, timezone: str, from_ms: int, *, reverse: bool =
 def _cron_iterator(schedule: str, start: datetime, *, reverse: bool = False) -> CronSim:
     from cronsim import CronSim
 
-    normalized = as_in_crontab(schedule)
+    normalized = normalize_schedule(schedule)
     return CronSim(SHORT_FORMS.get(normalized, normalized), start, reverse)

@@ -8,7 +8,7 @@ from agent.spec.selector import SelectableNode, read_selector
 from agent.spec.spec_file import FleetSpec
 
 
-def newly_selecting(spec: FleetSpec, before: SelectableNode, after: SelectableNode) -> list[str]:
+def newly_matching_entries(spec: FleetSpec, before: SelectableNode, after: SelectableNode) -> list[str]:
     """Returns the entries that run programs or use secrets, and select the node only after the change."""
     entries = []
     for entry, on in _privileged_entries(spec):

@@ -29,7 +29,7 @@ def possible_names(text: str) -> list[str]:
     return [text, unit_name(text)] if text.endswith(OTHER_SUFFIXES) else [unit_name(text)]
 
 
-def is_protected(names: Iterable[str]) -> str | None:
+def find_protected_name(names: Iterable[str]) -> str | None:
     """Returns the first of a unit's names and aliases that must not be started or stopped remotely, or None."""
     for name in names:
         stem = name.rpartition("/")[2].removesuffix(SUFFIX).partition("@")[0]

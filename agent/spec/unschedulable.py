@@ -105,7 +105,7 @@ def _may_have_service(node: KnownNode, daemon: DaemonSpec, placed: int) -> bool:
     return not node.bar or not placed or wanted_count(daemon) is not None
 
 
-def belonging_to(node: int, spec: FleetSpec, plan: Plan, nodes: Iterable[KnownNode]) -> set[str]:
+def daemons_missing_from(node: int, spec: FleetSpec, plan: Plan, nodes: Iterable[KnownNode]) -> set[str]:
     """Returns the names of the daemons that are missing because a node is absent.
 
     These run on all matching nodes, or have too few nodes now. Daemons that have failed over are excluded.

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from agent.chain.admin.admin_state import AdminState, Silence
-from agent.spec.builtin_alerts import rules_in_force
+from agent.spec.builtin_alerts import active_rules
 from agent.spec.spec_file import AlertSpec
 from tests.sim.alerts.full_world import FullHost, FullWorld
 from tests.sim.alerts.world import Host, World
@@ -19,7 +19,7 @@ from tests.sim.alerts.world import Host, World
 def test_half_of_the_mesh_without_uplink_never_reports_the_other_half(cut_site: int, rejects: bool) -> None:
     for seed in range(5):
         hosts = [Host(number, site=number % 2) for number in range(1, 5)]
-        rules = rules_in_force(
+        rules = active_rules(
             [AlertSpec(name="dead", when="fleet state:dead", for_="10s", to=["phone"])], {"other": 0}
         )
         world = World(random.Random(seed), hosts, rules)
@@ -40,7 +40,7 @@ def test_half_of_the_mesh_without_uplink_never_reports_the_other_half(cut_site: 
 @pytest.mark.slow
 def test_silences_hold_through_new_specs_missed_polls_and_a_failover(rng: random.Random) -> None:
     hosts = [FullHost(number, 0, started_s=-1000.0 + number) for number in range(1, 4)]
-    world = FullWorld(rng, hosts, rules_in_force([], {"phone": 0}))
+    world = FullWorld(rng, hosts, active_rules([], {"phone": 0}))
     filters = ("daemons name=nginx.service", "checks name=site-n3", "disks mount=/srv")
     until_ms = world.now.ms + 600_000
     world.admin = AdminState(
@@ -70,7 +70,7 @@ def test_silences_hold_through_new_specs_missed_polls_and_a_failover(rng: random
 def test_host_that_is_cut_off_does_not_resolve_a_silenced_alert_of_another(cut: int) -> None:
     for seed in range(3):
         hosts = [FullHost(number, 0, started_s=-1000.0 + number) for number in range(1, 4)]
-        world = FullWorld(random.Random(seed), hosts, rules_in_force([], {"phone": 0}))
+        world = FullWorld(random.Random(seed), hosts, active_rules([], {"phone": 0}))
         silence = Silence("fleet name=n2", world.now.ms + 300_000, "ops", world.now.ms)
         world.admin = AdminState(silences={"fleet name=n2": silence})
         hosts[1].wrong = {"unit": 0.0}

@@ -9,7 +9,7 @@ import msgspec
 
 from agent.core.api.alerts import ALERT_RULES
 from agent.spec.alert_rules import AlertRule
-from agent.spec.builtin_alerts import left_out
+from agent.spec.builtin_alerts import omitted_contact_warnings
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.levels import if_old
 from discovery.rpc import Empty
@@ -30,7 +30,7 @@ async def fetch_rules(client: Client) -> list[AlertRule]:
 async def missed_alerts(client: Client, contact: str) -> list[str]:
     """Returns a sentence for each built-in alert that a contact doesn't get because the spec replaces it."""
     try:
-        return left_out(await fetch_rules(client), [contact])
+        return omitted_contact_warnings(await fetch_rules(client), [contact])
     except QuarterdeckError:
         return []  # the next `qd apply` says it
 

@@ -93,21 +93,23 @@ def describe_spec(now: CurrentSpec) -> str:
 def why_refused(spec: FleetSpec, now: CurrentSpec) -> str:
     """Returns why a new entry can't do what it was written for; empty if each can. Entries that are in force already may
     stay, because earlier versions accepted such ones."""
-    from agent.spec.slips import find_slips
+    from agent.spec.lint import lint_spec
 
     if now.spec is None:
         return ""
     in_force = [*now.spec.alert, *now.spec.patch]
-    slips = (slip.text for slip in find_slips(spec) if slip.is_grave and slip.entry not in in_force)
-    return next(chain(slips, _dead_alerts(spec, {alert.when for alert in now.spec.alert})), "")
+    findings = (
+        finding.text for finding in lint_spec(spec) if finding.is_error and finding.entry not in in_force
+    )
+    return next(chain(findings, _dead_alerts(spec, {alert.when for alert in now.spec.alert})), "")
 
 
 def _dead_alerts(spec: FleetSpec, known: Container[str | None] = ()) -> Iterator[str]:
     """Yields why an alert could never fire, unless its condition is `known`."""
     from agent.alerts.evaluate.matchers import can_never_fire
-    from agent.spec.builtin_alerts import rules_in_force
+    from agent.spec.builtin_alerts import active_rules
 
-    for alert in rules_in_force(spec.alert):
+    for alert in active_rules(spec.alert):
         if alert.when not in known and (why := can_never_fire(alert)):
             yield f"alert {alert.name}: {why}"
 
@@ -239,7 +241,7 @@ async def spec_warnings(
     from agent.spec.builtin_alerts import BUILTIN
     from agent.spec.check_warnings import check_warnings, host_name_warnings
     from agent.spec.command_warnings import command_warnings
-    from agent.spec.slips import find_slips
+    from agent.spec.lint import lint_spec
 
     nodes = [node for row in goal.rows if (node := _candidate(row, now))] if spec.check else []
     routed = {name for route in spec.route for name in route.alerts or ()}
@@ -248,8 +250,8 @@ async def spec_warnings(
         for alert in spec.alert
         if alert.to is None and not alert.run and alert.enabled and alert.name not in (*BUILTIN, *routed)
     )
-    slips = (*(slip.text for slip in find_slips(spec)), *_dead_alerts(spec))
-    lines = (*slips, *command_warnings(spec), *check_warnings(spec.check, nodes), *unheard)
+    findings = (*(finding.text for finding in lint_spec(spec)), *_dead_alerts(spec))
+    lines = (*findings, *command_warnings(spec), *check_warnings(spec.check, nodes), *unheard)
     lines += tuple(await _security_warnings(goal, now, spec)) + tuple(await _token_warnings(goal, spec))
     lines += tuple(await _route_warnings(goal, now, spec))
     known_urls = {check.url for check in now.spec.check} if now.spec else set()

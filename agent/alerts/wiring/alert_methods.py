@@ -39,7 +39,7 @@ from agent.core.unanswered import Unanswered
 from agent.mesh.federation.fanout import Fanout, Responses
 from agent.process.event_log import wall_ms
 from agent.spec.alert_rules import AlertRule, needs_of, severity_of
-from agent.spec.builtin_alerts import left_out, rules_in_force
+from agent.spec.builtin_alerts import active_rules, omitted_contact_warnings
 from agent.spec.parser import read_spec
 from agent.spec.spec_file import FleetSpec
 from discovery.errors import LocalError, Refused
@@ -144,7 +144,7 @@ def with_operator(row: Row, state: AdminState, silences: Mapping[str, Silence], 
 def _named_rules(spec: FleetSpec) -> list[AlertRule]:
     """Returns the rules that a spec names, with the receivers that it gives them."""
     named = {alert.name for alert in spec.alert}
-    return [rule for rule in rules_in_force(spec.alert) if rule.name in named]
+    return [rule for rule in active_rules(spec.alert) if rule.name in named]
 
 
 def _request(shown_id: str | None) -> OwnAlertsRequest:
@@ -337,7 +337,7 @@ class AlertMethods:
         if found:
             found = await self._unsendable_everywhere([rule for rule in rules if rule.name in found], found)
         contacts = [name for name, contact in self._alerts.admin_state.contacts.items() if contact.builtin]
-        return {"alerts": found, "left_out": left_out(rules, contacts)}
+        return {"alerts": found, "left_out": omitted_contact_warnings(rules, contacts)}
 
     async def _unsendable_everywhere(self, rules: list[AlertRule], reasons: dict[str, str]) -> dict[str, str]:
         """Returns the entries of `reasons` for the rules that no other live node can send either."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId
-from agent.core.ops.exec_args import WayIn
+from agent.core.ops.exec_args import AccessAddress
 
 
 class ListedUnconfirmed(Listed, frozen=True, kw_only=True):
@@ -20,7 +20,7 @@ class ListedUnconfirmed(Listed, frozen=True, kw_only=True):
     age_ms: Annotated[int | None, Doc("time since it was made")] = None
     left_ms: Annotated[int | None, Doc("time until it is undone")] = None
     ways_in: Annotated[
-        list[WayIn] | None,
+        list[AccessAddress] | None,
         Doc("connections that the operator's machine could open before the change: service, host, port"),
     ] = None
 

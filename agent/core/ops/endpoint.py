@@ -108,7 +108,7 @@ def check_header_name(name: str) -> None:
         raise LocalError(f"a check sets the header {name} automatically; leave it out")
 
 
-def means_own_host(host: str) -> bool:
+def is_loopback_host(host: str) -> bool:
     """Returns True if `host` is a loopback address or a name for one, such as `localhost`."""
     name = host.lower().rstrip(".")
     if _is_address(name):

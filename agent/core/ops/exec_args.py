@@ -10,13 +10,13 @@ from msgspec import Meta
 
 from discovery.member import addr_text
 
-LONGEST_MS = 7 * 24 * 3600 * 1000
+DURATION_MAX_MS = 7 * 24 * 3600 * 1000
 SHOWN_CHARS = 1000
 NEW_FILE_MODE = 0o644
 SIZE_MAX_BYTES = 2**44
 """Maximum size of a file or an artifact: 16 TiB."""
-Word = Annotated[str, Meta(max_length=16_384, pattern=r"^[^\x00\ud800-\udfff]*\Z")]
-Command = Annotated[list[Word], Meta(max_length=4096)]
+Argument = Annotated[str, Meta(max_length=16_384, pattern=r"^[^\x00\ud800-\udfff]*\Z")]
+Command = Annotated[list[Argument], Meta(max_length=4096)]
 Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 CONFIRM_MIN_MS = 5_000
 ConfirmId = Annotated[str, Meta(pattern=r"^[0-9a-z]{4,32}\Z")]
@@ -27,10 +27,10 @@ class Confirm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     id: ConfirmId
     """The id to pass to `qd confirm`, shared by all hosts of one command."""
-    within_ms: Annotated[int, Meta(ge=CONFIRM_MIN_MS, le=LONGEST_MS)]
+    within_ms: Annotated[int, Meta(ge=CONFIRM_MIN_MS, le=DURATION_MAX_MS)]
 
 
-class WayIn(msgspec.Struct, frozen=True, array_like=True):
+class AccessAddress(msgspec.Struct, frozen=True, array_like=True):
     """An address at which a host's agent or sshd accepts connections. Retested to detect a change that blocks access."""
 
     service: Literal["agent", "sshd"]
@@ -42,7 +42,7 @@ class WayIn(msgspec.Struct, frozen=True, array_like=True):
 
 
 WAYS_MAX = 32
-WaysIn = Annotated[tuple[WayIn, ...], Meta(max_length=WAYS_MAX)]
+AccessAddresses = Annotated[tuple[AccessAddress, ...], Meta(max_length=WAYS_MAX)]
 """The addresses that the operator's machine could connect to before a provisional change. Not in 0.3.0."""
 
 
@@ -51,7 +51,7 @@ class Witness(msgspec.Struct, frozen=True):
 
     node: str
     name: str
-    ways: tuple[WayIn, ...]
+    ways: tuple[AccessAddress, ...]
 
 
 class ConfirmArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -62,13 +62,13 @@ class ConfirmArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RunArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    argv: Annotated[list[Word], Meta(min_length=1, max_length=4096)]
+    argv: Annotated[list[Argument], Meta(min_length=1, max_length=4096)]
     """The program and its arguments, run without a shell."""
-    timeout_ms: Annotated[int, Meta(ge=1, le=LONGEST_MS)] | None = None
+    timeout_ms: Annotated[int, Meta(ge=1, le=DURATION_MAX_MS)] | None = None
     confirm: Confirm | None = None
     undo: Command = []
     """The command that rolls back the change if it isn't confirmed in time."""
-    ways_in: WaysIn = ()
+    ways_in: AccessAddresses = ()
 
     def __str__(self) -> str:
         return shlex.join(self.argv)[:SHOWN_CHARS]
@@ -97,7 +97,7 @@ class CopyArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         | None
     ) = None
     confirm: Confirm | None = None
-    ways_in: WaysIn = ()
+    ways_in: AccessAddresses = ()
     then: Command = []
     """A command to run after the file is installed, and again after a rollback. Not in 0.3.0."""
     more: bool = False

@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from agent.core.ops.exec_args import LONGEST_MS, SHOWN_CHARS, Word
+from agent.core.ops.exec_args import DURATION_MAX_MS, SHOWN_CHARS, Argument
 from discovery import levels
 
 HOSTS_MAX = 500
@@ -55,9 +55,9 @@ class JobArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Ids of the hosts, in their order. Hosts of one batch work at the same time."""
     others: Annotated[list[HostId], Meta(max_length=1000)] = []
     """Ids of the mesh's other nodes at the job's start. The job needs a quorum of these nodes and its own hosts."""
-    argv: Annotated[list[Word], Meta(max_length=4096)] = []
+    argv: Annotated[list[Argument], Meta(max_length=4096)] = []
     """The program and its arguments, run without a shell. Empty if the job only patches or reboots."""
-    timeout_ms: Annotated[int, Meta(ge=1, le=LONGEST_MS)] | None = None
+    timeout_ms: Annotated[int, Meta(ge=1, le=DURATION_MAX_MS)] | None = None
     drain: bool = False
     """True if each host is drained first, and resumed at the end."""
     reboot: Reboot = "never"

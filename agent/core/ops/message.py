@@ -329,7 +329,7 @@ class Verb(msgspec.Struct, frozen=True):
     """True if the op accepts a reason and an expected time out of service."""
     deadline: str | None = None
     """The default deadline, such as `5m`. None if the op takes no deadline."""
-    can_wait: bool = False
+    can_be_queued: bool = False
     """True if the op can be queued for an offline host."""
     rolling: bool = False
     """True if several targets get the op one after the other."""
@@ -344,21 +344,23 @@ VERBS: dict[str, Verb] = {
     "kill": Verb("shutdown", "operate", "kill", "killed", "{node}", title="Kill {n}",
         once=True, stops_daemons=True, ends_process=True, relieves_disk=True, planned=True),
     "drain": Verb("set_state", "operate", "drain", "drained", "{node}", SetState, "draining", title="Drain {n}",
-        by_engine=True, stops_daemons=True, relieves_disk=True, planned=True, explained=True, deadline="5m", can_wait=True),
+        by_engine=True, stops_daemons=True, relieves_disk=True, planned=True, explained=True,
+        deadline="5m", can_be_queued=True),
     "update": Verb("set_state", "operate", "update", "updated", "{node}", SetState, "updating",
         title="Update {n} to the installed version",
-        once=True, stops_daemons=True, ends_process=True, planned=True, can_wait=True, rolling=True),
+        once=True, stops_daemons=True, ends_process=True, planned=True, can_be_queued=True, rolling=True),
     "resume": Verb("set_state", "operate", "resume", "resumed", "{node}", SetState, "alive", title="Resume {n}",
         by_engine=True, planned=True),
     "cordon": Verb("cordon", "operate", "cordon", "cordoned", "{node}", Cordon, title="Cordon {n}",
-        by_engine=True, relieves_disk=True, planned=True, explained=True, can_wait=True),
+        by_engine=True, relieves_disk=True, planned=True, explained=True, can_be_queued=True),
     "uncordon": Verb("uncordon", "operate", "uncordon", "uncordoned", "{node}", title="Uncordon {n}",
-        by_engine=True, planned=True, can_wait=True),
+        by_engine=True, planned=True, can_be_queued=True),
     "maintenance_enter": Verb("enter_maintenance", "operate", "put", "put", "{node} into maintenance", Deadline,
         title="Put {n} into maintenance",
-        by_engine=True, stops_daemons=True, relieves_disk=True, planned=True, explained=True, deadline="10m", can_wait=True),
+        by_engine=True, stops_daemons=True, relieves_disk=True, planned=True, explained=True,
+        deadline="10m", can_be_queued=True),
     "maintenance_exit": Verb("exit_maintenance", "operate", "take", "took", "{node} out of maintenance",
-        title="Take {n} out of maintenance", by_engine=True, planned=True, can_wait=True),
+        title="Take {n} out of maintenance", by_engine=True, planned=True, can_be_queued=True),
     "order": Verb("order_node", "operate", "leave", "left", "a command for a host that is away", OrderArgs,
         title="Queue a command for {n}", mesh_wide=True),
     "withdraw_order": Verb("withdraw_order", "operate", "withdraw", "withdrew", "a command for a host", OrderRef,
@@ -584,7 +586,7 @@ def _check_args_fit_verb(verb: str, args: Args) -> None:
         raise Refused("malformed", f"{verb} takes no deadline")
     if isinstance(args, SetState) and (args.reason or args.for_ms) and not VERBS[verb].explained:
         raise Refused("malformed", f"{verb} takes no reason and no planned time")
-    if isinstance(args, OrderArgs) and not (args.op in VERBS and VERBS[args.op].can_wait):
+    if isinstance(args, OrderArgs) and not (args.op in VERBS and VERBS[args.op].can_be_queued):
         raise Refused("malformed", f"{verb}: {args.op[:32]!a} can't be queued for a host")
 
 

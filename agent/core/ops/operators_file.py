@@ -145,7 +145,7 @@ class Line(msgspec.Struct):
         return self.expires_s is not None and now_ms > self.expires_s * 1000
 
 
-class VoidLine(Exception):
+class InvalidLine(Exception):
     """Raised for a line of the operators file that is invalid, and so grants no access."""
 
 
@@ -159,7 +159,7 @@ def parse_operators(text: str) -> tuple[list[Line], list[str]]:
             continue
         try:
             lines.append(_parse_line(number, line))
-        except (VoidLine, RemoteError) as error:
+        except (InvalidLine, RemoteError) as error:
             problems.append(f"line {number}: {_printable(str(error))}; the line is ignored")
     return lines, problems
 
@@ -172,9 +172,9 @@ def _parse_line(number: int, line: str) -> Line:
         options = list(_parse_options(options_text))
     fields = _BLANKS.split(line, 2)
     if fields[0] in CERT_TYPES:
-        raise VoidLine("a certificate where a key or a cert-authority is expected")
+        raise InvalidLine("a certificate where a key or a cert-authority is expected")
     if fields[0] not in KEY_TYPES:
-        raise VoidLine(f"not a key of a supported type ({fields[0][:40] or 'nothing'})")
+        raise InvalidLine(f"not a key of a supported type ({fields[0][:40] or 'nothing'})")
     key = PublicKey.parse(blob_of(line))
     comment = _printable(fields[2].strip())[:128] if len(fields) > 2 else ""
     parsed = Line(number, key, comment or key.fingerprint, line, raw=raw)
@@ -183,7 +183,7 @@ def _parse_line(number: int, line: str) -> Line:
     if parsed.principals is not None and not parsed.authority:
         parsed.newer.append("principals without cert-authority")  # it has no effect, as in sshd
     if parsed.verify_required and not parsed.authority and not key.hardware:
-        raise VoidLine("verify-required needs a security key (sk-…)")
+        raise InvalidLine("verify-required needs a security key (sk-…)")
     return parsed
 
 
@@ -198,7 +198,7 @@ def _split_options(line: str) -> tuple[str, str]:
             is_quoted = not is_quoted
         offset += 1
     if is_quoted:
-        raise VoidLine("unclosed quote")
+        raise InvalidLine("unclosed quote")
     return line[:offset], line[offset:].strip(" \t")
 
 
@@ -208,26 +208,26 @@ def _parse_options(text: str) -> Iterable[tuple[str, str | None]]:
     while offset <= len(text):
         match = re.compile(_OPTION).match(text, offset)
         if match is None or (match["equals"] and match["value"] is None):
-            raise VoidLine(f"can't parse the options at {text[offset : offset + 24]!r}")
+            raise InvalidLine(f"can't parse the options at {text[offset : offset + 24]!r}")
         value = match["value"].replace('\\"', '"') if match["equals"] else None
         yield match["name"], value
         offset = match.end()
         if offset == len(text):
             return
         if text[offset] != ",":
-            raise VoidLine(f"can't parse the options at {text[offset : offset + 24]!r}")
+            raise InvalidLine(f"can't parse the options at {text[offset : offset + 24]!r}")
         offset += 1
 
 
 def portable_line(line: str, role: str | None = None) -> str:
     """Normalises a key line so that every host and version reads it the same way, and adds `role` if given.
 
-    Converts `expiry-time` to UTC, and removes options that don't affect commands. Raises VoidLine or RemoteError if the
-    line is invalid, and VoidLine if it already sets a different role.
+    Converts `expiry-time` to UTC, and removes options that don't affect commands. Raises InvalidLine or RemoteError if the
+    line is invalid, and InvalidLine if it already sets a different role.
     """
     parsed = _parse_line(1, line.strip(" \t\r"))
     if role and parsed.names_role and parsed.role != role:
-        raise VoidLine(f"the line already sets {ROLE_VARIABLE}={parsed.role}, but {role} was requested")
+        raise InvalidLine(f"the line already sets {ROLE_VARIABLE}={parsed.role}, but {role} was requested")
 
     flags = {
         "cert-authority": parsed.authority,
@@ -258,14 +258,14 @@ def _utc_text(seconds: float) -> str:
 
 
 def _check_option(name: str, value: str | None) -> None:
-    """Raises VoidLine if an option is unknown, lacks a required value, or is a flag with a value."""
+    """Raises InvalidLine if an option is unknown, lacks a required value, or is a flag with a value."""
     if name.lower() in _FLAGS:
         if value is not None:
-            raise VoidLine(f"option {name} takes no value")
+            raise InvalidLine(f"option {name} takes no value")
     elif name.lower() not in _VALUE_OPTIONS:
-        raise VoidLine(f"option {name} is not enforced here")
+        raise InvalidLine(f"option {name} is not enforced here")
     elif value is None:
-        raise VoidLine(f"option {name} needs a value")
+        raise InvalidLine(f"option {name} needs a value")
 
 
 def _apply_option(line: Line, name: str, value: str | None) -> None:
@@ -294,14 +294,16 @@ def _apply_option(line: Line, name: str, value: str | None) -> None:
 def _set_role(line: Line, value: str) -> None:
     name, equals, role = value.partition("=")
     if not equals or (name != ROLE_VARIABLE and name.upper().startswith("QD_")):
-        raise VoidLine(f"environment={value[:40]!r} has no effect here; only {ROLE_VARIABLE}=ROLE is known")
+        raise InvalidLine(
+            f"environment={value[:40]!r} has no effect here; only {ROLE_VARIABLE}=ROLE is known"
+        )
     if name != ROLE_VARIABLE:
         line.newer.append(f"environment variable {name[:40]}")
         return
     if role.lower() not in ROLES:
-        raise VoidLine(f"role {role[:40]!r} is unknown; use one of {', '.join(ROLES)}")
+        raise InvalidLine(f"role {role[:40]!r} is unknown; use one of {', '.join(ROLES)}")
     if line.names_role:
-        raise VoidLine(f"{ROLE_VARIABLE} appears twice")
+        raise InvalidLine(f"{ROLE_VARIABLE} appears twice")
     line.role = role.lower()
     line.names_role = True
 
@@ -312,7 +314,7 @@ def _set_expiry(line: Line, value: str) -> None:
 
 def _set_sources(line: Line, value: str) -> None:
     if line.sources is not None:
-        raise VoidLine("from= appears twice")
+        raise InvalidLine("from= appears twice")
     line.sources = parse_sources(value)
     if len(line.sources) < len(value.split(",")):
         line.newer.append("host names in from=")
@@ -325,7 +327,7 @@ def _ignore(line: Line, value: str) -> None:
 def _set_principals(line: Line, value: str) -> None:
     names = tuple(name for name in value.split(",") if name)
     if not names or line.principals is not None:
-        raise VoidLine(f"principals= {'appears twice' if names else 'is empty'}")
+        raise InvalidLine(f"principals= {'appears twice' if names else 'is empty'}")
     line.principals = names
 
 
@@ -341,19 +343,19 @@ _VALUE_OPTIONS: dict[str, Callable[[Line, str], None]] = {
 
 
 def parse_expiry(value: str) -> float:
-    """Converts `YYYYMMDD[HHMM[SS]]` to Unix seconds. Raises VoidLine for other text.
+    """Converts `YYYYMMDD[HHMM[SS]]` to Unix seconds. Raises InvalidLine for other text.
 
     The time is in this host's zone, unless it ends with `Z` or `UTC` in upper or lower case.
     """
     match = _EXPIRY.fullmatch(value)
     if not match:
-        raise VoidLine(f"expiry-time {value[:24]!r} is not YYYYMMDD[HHMM[SS]][Z]")
+        raise InvalidLine(f"expiry-time {value[:24]!r} is not YYYYMMDD[HHMM[SS]][Z]")
     digits, utc_suffix = match.groups()
     try:
         moment = datetime.strptime(digits.ljust(14, "0"), "%Y%m%d%H%M%S")
         return (moment.replace(tzinfo=UTC) if utc_suffix else moment).timestamp()
     except (ValueError, OverflowError) as error:
-        raise VoidLine(f"expiry-time {value[:24]!r} is not a date") from error
+        raise InvalidLine(f"expiry-time {value[:24]!r} is not a date") from error
 
 
 def parse_sources(value: str) -> tuple[str, ...]:
@@ -367,12 +369,14 @@ def parse_sources(value: str) -> tuple[str, ...]:
         bare = pattern.removeprefix("!")
         if "*" in bare or "?" in bare:
             if not _ADDRESS_PATTERN.fullmatch(bare):
-                raise VoidLine(f"from= {bare[:64]!r}: host names are not supported, use addresses")
+                raise InvalidLine(f"from= {bare[:64]!r}: host names are not supported, use addresses")
             continue
         try:
             ipaddress.ip_network(bare)
         except ValueError as error:
-            raise VoidLine(f"from= {bare[:64]!r} is not an address, block or pattern of addresses") from error
+            raise InvalidLine(
+                f"from= {bare[:64]!r} is not an address, block or pattern of addresses"
+            ) from error
     return tuple(patterns)
 
 
@@ -487,7 +491,7 @@ def _check_critical_options(certificate: Certificate, peer_addr: Peer) -> None:
         if name == "source-address":
             try:
                 is_allowed = _may_come_from(parse_sources(value), peer_addr)
-            except VoidLine as error:
+            except InvalidLine as error:
                 raise Refused("certificate", "the certificate's source-address can't be read") from error
             if not is_allowed:
                 raise Refused("from_address", f"the certificate may not be used from {peer_addr or 'there'}")

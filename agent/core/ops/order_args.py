@@ -17,7 +17,7 @@ class OrderArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     name: Annotated[str, Meta(min_length=1, max_length=128, pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]+\Z")]
     """The offline host's name, for the audit log."""
     op: str
-    """The verb of the queued command, such as `drain`. Its `Verb` must have `can_wait` set."""
+    """The verb of the queued command, such as `drain`. Its `Verb` must have `can_be_queued` set."""
     args: dict[str, Any] = {}
     """The queued command's arguments: `deadline_ms`, `reason` and `for_ms`."""
     within_ms: Annotated[int, Meta(ge=1, le=YEAR_MS)]

@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from agent.spec.unit_names import is_protected, possible_names
+from agent.spec.unit_names import find_protected_name, possible_names
 from discovery.errors import Refused
 
 Kind = Literal["daemon", "unit", "container"]
@@ -217,7 +217,7 @@ def check_not_protected(names: Collection[str], own: str | None, node: str) -> N
         raise Refused(
             "off_limits", f"{own} is the agent's own unit; `qd kill`, `qd update` and `qd drain` act on it"
         )
-    name = is_protected(names)
+    name = find_protected_name(names)
     if name is not None:
         explanation = (
             f"{name} shuts down the host or opens a shell; it can't be started or stopped with Quarterdeck"

@@ -9,7 +9,7 @@ from agent.alerts.collect.whole_list import WholeList
 from agent.alerts.records import holds
 from agent.alerts.route.receivers import Receiver
 from agent.chain.admin.admin_state import Acked, AdminState, Silence
-from agent.spec.builtin_alerts import rules_in_force
+from agent.spec.builtin_alerts import active_rules
 from agent.spec.parser import read_spec
 from agent.views.registry import VIEWS
 from discovery.identity import id_text
@@ -100,7 +100,7 @@ def test_alert_that_a_new_condition_no_longer_matches_is_removed():
     mesh = Mesh(rule("low", "disks free<10G"))
     mesh.disks = [FULL]
     assert len(mesh.titles()) == 1
-    mesh.tracker.set_rules(rules_in_force(read_spec(rule("low", "disks free<1G")).alert), mesh.now)
+    mesh.tracker.set_rules(active_rules(read_spec(rule("low", "disks free<1G")).alert), mesh.now)
     assert mesh.titles() == ["a: over: low: /srv on n2, removed"]
 
 

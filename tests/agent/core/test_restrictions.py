@@ -80,7 +80,7 @@ def test_every_table_of_the_spec_is_classified() -> None:
 
 def test_op_with_an_effect_cannot_be_queued() -> None:
     """A node obeys an order without checking its restriction."""
-    assert [verb for verb in VERB_EFFECTS if VERBS[verb].can_wait] == []
+    assert [verb for verb in VERB_EFFECTS if VERBS[verb].can_be_queued] == []
 
 
 def test_every_restriction_refuses_programs() -> None:

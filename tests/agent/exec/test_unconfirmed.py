@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from agent.core.ops.exec_args import Confirm, CopyArgs, RunArgs, WayIn, Witness
+from agent.core.ops.exec_args import AccessAddress, Confirm, CopyArgs, RunArgs, Witness
 from agent.exec.unconfirmed import UnconfirmedChanges
 from agent.exec.undo_command import undo_overdue
 from discovery.errors import Refused
@@ -28,7 +28,7 @@ class Host:
         self.events: list[tuple[str, str]] = []
         self.failures: list[tuple[str, str]] = []
         self.ended: list[str] = []
-        self.closed: list[list[WayIn] | None] = []
+        self.closed: list[list[AccessAddress] | None] = []
         """The next answers of a witness."""
 
     def agent(self) -> UnconfirmedChanges:
@@ -38,7 +38,7 @@ class Host:
         async def end_command(op_id: str) -> None:
             self.ended.append(op_id)
 
-        async def closed_ways(witness: Witness) -> list[WayIn] | None:
+        async def closed_ways(witness: Witness) -> list[AccessAddress] | None:
             return self.closed.pop(0)
 
         journal = SimpleNamespace(append=lambda *_, **__: 0)
@@ -205,12 +205,12 @@ def test_undo_that_hangs_does_not_hold_up_an_earlier_one(
     assert host.kinds() == ["unconfirmed.undone"] * 2
 
 
-SSHD = WayIn("sshd", "10.0.0.1", 22)
+SSHD = AccessAddress("sshd", "10.0.0.1", 22)
 
 
 @pytest.mark.parametrize(("last", "is_reported"), [([SSHD], True), ([], False), (None, False)])
 def test_undo_that_leaves_the_host_locked_is_a_failure(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, last: list[WayIn] | None, is_reported: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, last: list[AccessAddress] | None, is_reported: bool
 ) -> None:
     monkeypatch.setattr("agent.exec.unconfirmed.REOPEN_PAUSE_S", 0)
     host = Host(tmp_path)

@@ -4,7 +4,7 @@ from types import SimpleNamespace as Fake
 
 import pytest
 
-from agent.core.ops.exec_args import LONGEST_MS
+from agent.core.ops.exec_args import DURATION_MAX_MS
 from agent.core.ops.job_args import JobArgs, JobRef
 from agent.jobs.job_handlers import JobHandlers
 from discovery.errors import Refused
@@ -22,7 +22,10 @@ def refusal(host, verb, args, op_id="new"):
 
 
 def refusal_of_job(host, op_id="new", **args):
-    plan = {"batches": [[each.id] for each in host.mesh.hosts], "until_ms": host.mesh.now_ms + LONGEST_MS}
+    plan = {
+        "batches": [[each.id] for each in host.mesh.hosts],
+        "until_ms": host.mesh.now_ms + DURATION_MAX_MS,
+    }
     return refusal(host, "job", JobArgs(**plan | args), op_id)
 
 
@@ -31,7 +34,7 @@ def test_invalid_job_is_refused(mesh, host):
     assert refusal_of_job(host, **PATCH, **RUN) == "malformed"
     assert refusal_of_job(host, batches=[[host.id], [host.id]]) == "malformed"
     assert refusal_of_job(host, batches=[["f" * 16]]) == "unknown"
-    assert refusal_of_job(host, until_ms=mesh.now_ms + LONGEST_MS + 1) == "too_long_lived"
+    assert refusal_of_job(host, until_ms=mesh.now_ms + DURATION_MAX_MS + 1) == "too_long_lived"
     mesh.hosts[1].set_record(level=3)
     assert refusal_of_job(host, **PATCH) == "old_build"
     assert refusal_of_job(host, **RUN, settle_ms=0) == "old_build"

@@ -338,7 +338,7 @@ def test_adopted_unit_with_a_count_is_stopped_on_outranked_nodes(
         assert host.reported() == {"web"}
         other = member(OTHER, keeps=host.swim.local.record.keeps)
         host.swim.members = {OTHER.id: other}
-        host.wanted._settling = room.Settling(0)
+        host.wanted._settling = room.HandoverDelay(0)
         host.wanted.evaluate()
         mine = host.wanted.plan is not None and host.wanted.plan.placed["web"] == (ME.id,)
         assert host.printed["web"].intent == ("run" if mine else "stop")

@@ -57,7 +57,7 @@ def test_damaged_file_is_deleted_and_its_value_is_lacking(tmp_path: Path) -> Non
     (tmp_path / secrets["db"].sha256).write_bytes(b"\0" * 100)
     store = SecretStore(tmp_path, ME, holder=True)
     store.follow(secrets, {})
-    assert (store.lacking(), files(tmp_path)) == ({secrets["db"].sha256}, [])
+    assert (store.missing_digests(), files(tmp_path)) == ({secrets["db"].sha256}, [])
     assert "on this host" in store.why_missing("db")
 
 
@@ -67,7 +67,7 @@ def test_host_that_became_limited_deletes_all_and_takes_none(tmp_path: Path) -> 
     store.follow(secrets, {})
     with pytest.raises(Refused):
         stored(store, b"new")
-    assert (store.secret("db"), store.lacking(), files(tmp_path)) == (None, set(), [])
+    assert (store.secret("db"), store.missing_digests(), files(tmp_path)) == (None, set(), [])
 
 
 def test_value_that_the_disk_refuses_is_usable_and_written_later(tmp_path: Path) -> None:

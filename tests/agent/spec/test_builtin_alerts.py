@@ -6,7 +6,7 @@ import pytest
 
 from agent.alerts.evaluate.matchers import RuleMatcher, can_never_fire
 from agent.spec.alert_rules import AlertRule
-from agent.spec.builtin_alerts import BUILTIN, JOB_ALERT, left_out, rules_in_force
+from agent.spec.builtin_alerts import BUILTIN, JOB_ALERT, active_rules, omitted_contact_warnings
 from agent.spec.parser import read_spec
 from agent.spec.spec_file import AlertSpec
 from discovery.errors import LocalError
@@ -26,26 +26,26 @@ def names(rules: list[AlertRule]) -> list[str]:
 
 
 def test_job_without_a_majority_is_reported_to_those_who_hear_of_dead_nodes() -> None:
-    *rest, added = rules_in_force([DISK, FAILING, DOWN])
+    *rest, added = active_rules([DISK, FAILING, DOWN])
     assert names(rest) == ["disk", "failing", "down"]
     assert (added.name, added.to, added.run) == (JOB_ALERT.name, ["oncall"], [])
-    assert rules_in_force([DISK, FAILING])[-1].run == ["/bin/page"]
-    assert JOB_ALERT.name in names(rules_in_force([DOWN], CONTACTS))
+    assert active_rules([DISK, FAILING])[-1].run == ["/bin/page"]
+    assert JOB_ALERT.name in names(active_rules([DOWN], CONTACTS))
 
 
 def test_mesh_without_contacts_has_only_the_rules_of_its_spec() -> None:
     own = AlertSpec(name="patching", when="jobs state:failed", to=["ops"])
     no_pauses = read_spec(f'[[alert]]\nname = "{JOB_ALERT.name}"\nenabled = false').alert
     for alerts in ([], [DISK], [DOWN, own]):
-        assert names(rules_in_force(alerts)) == [alert.name for alert in alerts]
-    assert names(rules_in_force([DOWN, *no_pauses])) == ["down"]
+        assert names(active_rules(alerts)) == [alert.name for alert in alerts]
+    assert names(active_rules([DOWN, *no_pauses])) == ["down"]
 
 
 def test_built_in_alerts_go_to_all_contacts_from_the_first_on() -> None:
-    rules = rules_in_force([], CONTACTS)
+    rules = active_rules([], CONTACTS)
     assert names(rules) == list(BUILTIN)
     assert all((rule.to, rule.builtin, rule.since_ms) == (["mail", "phone"], True, 5_000) for rule in rules)
-    assert [rule.to for rule in rules_in_force([], any_contact=True)] == [[]] * len(BUILTIN)
+    assert [rule.to for rule in active_rules([], any_contact=True)] == [[]] * len(BUILTIN)
 
 
 @pytest.mark.parametrize("rule", BUILTIN.values(), ids=BUILTIN)
@@ -69,19 +69,21 @@ def test_built_in_alert_is_an_ordinary_rule(rule: AlertRule) -> None:
 def test_alert_with_a_built_in_name_changes_or_replaces_it(
     keys: str, expected: object, is_left_out: bool
 ) -> None:
-    (rule,) = (rule for rule in rules_in_force(host_down(keys), CONTACTS) if rule.name == "host down")
+    (rule,) = (rule for rule in active_rules(host_down(keys), CONTACTS) if rule.name == "host down")
     assert (rule.when, rule.for_, rule.to, rule.run, rule.builtin) == expected
-    assert ["leaves out mail" in line for line in left_out([rule], CONTACTS)] == [True] * is_left_out
+    assert ["leaves out mail" in line for line in omitted_contact_warnings([rule], CONTACTS)] == [
+        True
+    ] * is_left_out
 
 
 def test_changed_built_in_alert_is_in_force_without_a_contact() -> None:
-    (rule,) = rules_in_force(host_down('run = ["page"]'))
+    (rule,) = active_rules(host_down('run = ["page"]'))
     assert (rule.when, rule.for_, rule.to) == ("fleet state:dead", "30s", [])
 
 
 def test_enabled_false_turns_any_alert_off() -> None:
     own = AlertSpec(name="disk", when="fleet disk>90", to=["oncall"], enabled=False)
-    assert names(rules_in_force([own, *host_down("enabled = false")], CONTACTS)) == list(BUILTIN)[1:]
+    assert names(active_rules([own, *host_down("enabled = false")], CONTACTS)) == list(BUILTIN)[1:]
 
 
 def test_alert_without_when_is_refused_with_the_built_in_names() -> None:

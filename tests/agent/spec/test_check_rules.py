@@ -12,8 +12,8 @@ from agent.spec.check_rules import every_ms, grace_ms, http_statuses, period_ms,
 from agent.spec.check_warnings import check_warnings
 from agent.spec.compat import needed_levels, unsupported_keys
 from agent.spec.compat_0_4 import newer_parts
+from agent.spec.lint import lint_spec
 from agent.spec.parser import read_spec
-from agent.spec.slips import find_slips
 from discovery.errors import LocalError
 
 FIRST = '[[check]]\nname = "first"\nurl = "tcp://db:5432"\n\n'
@@ -184,7 +184,7 @@ def test_likely_mistake_gives_a_warning(keys: str, words: str) -> None:
     spec = read_spec(second(keys))
     lines = [
         *check_warnings(spec.check, [Host(id=1, name="web-1")]),
-        *(each.text for each in find_slips(spec)),
+        *(each.text for each in lint_spec(spec)),
     ]
     assert [words in line for line in lines] == [True] * bool(words)
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from agent.core.lists.daemons import ListedDaemon
-from agent.spec.overlap import has_taken_over, last_stop_ms, with_needed
+from agent.spec.overlap import last_stop_ms, may_stop_old_instance, with_dependencies
 from agent.spec.spec_file import DaemonSpec, HealthCheck
 
 PLAIN = DaemonSpec(name="web", command=["web"], after=["cache"])
@@ -34,8 +34,8 @@ def test_new_copy_takes_over_once_it_is_healthy(
     spec: DaemonSpec, copy: dict[str, Any], elsewhere: bool, on_the_same_machine: bool
 ) -> None:
     row = ListedDaemon(**{"name": "web", "state": "running", "intent": "run", **copy})
-    assert has_taken_over(spec, row, same_machine=False) == elsewhere
-    assert has_taken_over(spec, row, same_machine=True) == on_the_same_machine
+    assert may_stop_old_instance(spec, row, same_machine=False) == elsewhere
+    assert may_stop_old_instance(spec, row, same_machine=True) == on_the_same_machine
 
 
 def test_old_copy_keeps_its_grace_period_or_half_of_a_short_drain() -> None:
@@ -48,5 +48,5 @@ def test_daemons_that_a_waiting_one_needs_stay_with_it() -> None:
         "cache": DaemonSpec(name="cache", after=["db", "gone"]),
         "db": DaemonSpec(name="db"),
     }
-    assert with_needed(["web"], specs) == {"web", "cache", "db"}
-    assert with_needed(["db"], specs) == {"db"}
+    assert with_dependencies(["web"], specs) == {"web", "cache", "db"}
+    assert with_dependencies(["db"], specs) == {"db"}

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from agent.spec.placement import (
     PLACEMENT_SETTLE_MS,
     Candidate,
+    HandoverDelay,
     Planner,
-    Settling,
     Shortfall,
     is_bound_to_node,
     may_run,
@@ -269,7 +269,7 @@ def winner_and_loser(count: int = 1) -> tuple[Candidate, Candidate]:
 
 def test_daemon_lost_to_a_new_node_is_given_up_only_after_the_view_is_stable() -> None:
     first, me = winner_and_loser()
-    wanted, settling = spec(daemon()), Settling()
+    wanted, settling = spec(daemon()), HandoverDelay()
     assert set(settling.step(wanted, plan(wanted, me.id, [me]), 0)) == {"web"} and settling.due_ms is None
     both = plan(wanted, me.id, [me, first])
     assert set(settling.step(wanted, both, 10_000)) == {"web"}
@@ -280,7 +280,7 @@ def test_daemon_lost_to_a_new_node_is_given_up_only_after_the_view_is_stable() -
 
 def test_new_node_that_leaves_and_returns_restarts_the_delay() -> None:
     first, me = winner_and_loser()
-    wanted, settling = spec(daemon()), Settling(1000)
+    wanted, settling = spec(daemon()), HandoverDelay(1000)
     alone, both = plan(wanted, me.id, [me]), plan(wanted, me.id, [me, first])
     for at_ms, view in ((0, alone), (1, both), (900, alone), (950, both)):
         assert set(settling.step(wanted, view, at_ms)) == {"web"}
@@ -290,7 +290,7 @@ def test_new_node_that_leaves_and_returns_restarts_the_delay() -> None:
 
 def test_unrelated_nodes_do_not_delay_giving_up_a_daemon() -> None:
     first, me = winner_and_loser()
-    wanted, settling = spec(daemon(on="kind=compute")), Settling(1000)
+    wanted, settling = spec(daemon(on="kind=compute")), HandoverDelay(1000)
     first, me = (first, me) if placed(wanted.daemon[0], [first, me]) == [first.id] else (me, first)
     settling.step(wanted, plan(wanted, me.id, [me]), 0)
     for at_ms in range(1, 1001, 100):
@@ -301,14 +301,14 @@ def test_unrelated_nodes_do_not_delay_giving_up_a_daemon() -> None:
 
 def test_new_daemon_starts_without_delay() -> None:
     first, me = winner_and_loser()
-    wanted, settling = spec(daemon()), Settling()
+    wanted, settling = spec(daemon()), HandoverDelay()
     assert settling.step(wanted, plan(wanted, me.id, [me, first]), 0) == {}
     assert set(settling.step(wanted, plan(wanted, me.id, [me]), 1)) == {"web"}
 
 
 def test_changed_spec_applies_at_once_to_changed_daemons_only() -> None:
     first, me = winner_and_loser()
-    old, settling = spec(daemon(), daemon("db", all=True)), Settling()
+    old, settling = spec(daemon(), daemon("db", all=True)), HandoverDelay()
     settling.step(old, plan(old, me.id, [me]), 0)
     other = spec(daemon(), daemon("db", all=True, env={"A": "1"}))
     now = settling.step(other, plan(other, me.id, [me, first]), 1)
@@ -319,7 +319,7 @@ def test_changed_spec_applies_at_once_to_changed_daemons_only() -> None:
 
 
 def test_own_drain_and_own_tags_apply_at_once() -> None:
-    wanted, settling = spec(daemon(on="tag.zone=a", all=True)), Settling()
+    wanted, settling = spec(daemon(on="tag.zone=a", all=True)), HandoverDelay()
     me = node(1, tags={"zone": "a"})
     for other in (replace(me, eligible=False), replace(me, tags={"zone": "b"})):
         assert settling.step(wanted, plan(wanted, 1, [me]), 0)
@@ -328,7 +328,7 @@ def test_own_drain_and_own_tags_apply_at_once() -> None:
 
 @given(st.lists(st.tuples(st.sets(st.integers(1, 6)), st.integers(0, 2_000)), max_size=12), counts)
 def test_settling_keeps_every_daemon_of_the_plan(views: list[tuple[set[int], int]], count: int) -> None:
-    wanted, settling, at_ms = spec(*(daemon(f"d{n}", count=count) for n in range(4))), Settling(), 0
+    wanted, settling, at_ms = spec(*(daemon(f"d{n}", count=count) for n in range(4))), HandoverDelay(), 0
     for others, passed in views:
         at_ms += passed
         now = plan(wanted, 1, [node(n) for n in {1, *others}])

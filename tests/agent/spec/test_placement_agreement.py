@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from agent.spec.placement import PLACEMENT_SETTLE_MS, Candidate, Plan, Planner, Settling, wanted_count
+from agent.spec.placement import PLACEMENT_SETTLE_MS, Candidate, HandoverDelay, Plan, Planner, wanted_count
 from agent.spec.resources import Capacity
 from agent.spec.spec_file import DaemonSpec, FleetSpec, Resources
 
@@ -25,7 +25,7 @@ class Agent:
     spec: FleetSpec
     reported: dict[int, Candidate | None] = field(default_factory=dict)
     planner: Planner = field(default_factory=Planner)
-    settling: Settling = field(default_factory=Settling)
+    settling: HandoverDelay = field(default_factory=HandoverDelay)
     runs: dict[str, DaemonSpec] = field(default_factory=dict)
 
     def look(self, now_ms: int) -> Plan:

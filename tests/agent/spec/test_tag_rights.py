@@ -10,7 +10,7 @@ import pytest
 from agent.checks.probers import Host
 from agent.spec.parser import read_spec
 from agent.spec.spec_file import FleetSpec
-from agent.spec.tag_rights import newly_selecting
+from agent.spec.tag_rights import newly_matching_entries
 
 WINDOW = 'schedule = "0 3 * * *"\ntimezone = "UTC"'
 ENTRIES = [
@@ -30,7 +30,7 @@ ENTRIES = [
 
 def selecting(text: str, before: dict[str, str], after: dict[str, str]) -> list[str]:
     nodes = [Host(id=1, name="web-1", tags=tags) for tags in (before, after)]
-    return newly_selecting(read_spec(text), *nodes)
+    return newly_matching_entries(read_spec(text), *nodes)
 
 
 @pytest.mark.parametrize(("table", "keys", "expected"), ENTRIES)

@@ -7,7 +7,7 @@ import pytest
 from agent.spec.parser import read_spec
 from agent.spec.placement import Candidate, Plan, plan
 from agent.spec.spec_file import DaemonSpec, FleetSpec
-from agent.spec.unschedulable import KnownNode, belonging_to, unschedulable
+from agent.spec.unschedulable import KnownNode, daemons_missing_from, unschedulable
 
 
 def reported(spec: DaemonSpec, *known: KnownNode) -> list[tuple[int, int, str]]:
@@ -79,7 +79,7 @@ def test_daemon_belongs_on_a_missing_node_unless_another_took_it_over(
         daemon=[DaemonSpec(name="redis", command=["redis"], on=on, count=count, all=count is None)]
     )
     able = [Candidate(each.id, each.name, each.kind, each.tags, eligible=not each.bar) for each in known]
-    assert belonging_to(1, spec, plan(spec, 2, able), known) == ({"redis"} if belongs else set())
+    assert daemons_missing_from(1, spec, plan(spec, 2, able), known) == ({"redis"} if belongs else set())
 
 
 @pytest.mark.parametrize(("on", "hint"), [("kind=gateway", True), ("", True), ("kind=gpu", False)])

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from agent.alerts.records.alert_record import Alert
 from agent.alerts.records.send_attempt import SendFailure
-from agent.spec.builtin_alerts import rules_in_force
+from agent.spec.builtin_alerts import active_rules
 from agent.spec.spec_file import AlertSpec
 from tests.sim.alerts.world import START_MS, Arrival, Host, World
 
@@ -58,7 +58,7 @@ class History:
         self.hosts = list(hosts)
         laptop = Host(size + 1, 0, is_workstation=True) if rng.random() < 0.2 else None
         own = [DISK, *(rule for rule in OWN_RULES if rng.random() < 0.4)]
-        rules = rules_in_force(rng.sample(own, len(own)), dict.fromkeys(RECEIVERS, 0))
+        rules = active_rules(rng.sample(own, len(own)), dict.fromkeys(RECEIVERS, 0))
         only_here = laptop if rng.random() < 0.5 else None
         self.world = World(rng, [*hosts, *([laptop] if laptop else [])], rules, only_here)
         self.world.rejects = seed % 3 == 0

@@ -12,7 +12,7 @@ import msgspec
 from agent.chain.admin.admin_state import Acked, Job
 from agent.core.ops.job_args import JobArgs
 from agent.jobs.job_state import TURN_MS, HostStep, Progress
-from agent.spec.builtin_alerts import rules_in_force
+from agent.spec.builtin_alerts import active_rules
 from agent.spec.spec_file import AlertSpec
 from discovery.identity import id_text
 from tests.drills import bounds
@@ -64,7 +64,7 @@ class Pairs:
         self.other = rng.choice([host for host in self.hosts if host is not self.victim])
         self.victim.is_slow = self.circumstance == "slow host"
         self.hosts[0].is_old = self.circumstance == "host of 0.4.0"
-        rules = rules_in_force([AlertSpec(name="not watched", for_=UNWATCHED_FOR_S)], {"phone": 0})
+        rules = active_rules([AlertSpec(name="not watched", for_=UNWATCHED_FOR_S)], {"phone": 0})
         self.world = FullWorld(rng, self.hosts, rules)
         self.world.apply_specs_at_random(random.Random(f"specs {seed}"))
         self.truths: list[Truth] = []

@@ -17,7 +17,7 @@ import msgspec
 
 from agent.core.ops.probe_result import REDIRECTS_MAX
 from agent.core.quantities import UNIT_MS, duration_text
-from agent.spec.schedule import as_in_crontab
+from agent.spec.schedule import normalize_schedule
 from discovery.wording import some_names
 from tui.model.importing.masks import masked_text
 from tui.model.importing.monitor import ALL_STATUSES, Monitor, Source, place, read_each, typed
@@ -270,7 +270,7 @@ def _read_windows(monitor: Monitor, config: _Config, endpoint: _Endpoint) -> Non
     for window in (*endpoint.maintenance_windows, config.maintenance):
         if window is not None and _is_on(window.enabled):
             hour, _, minute = (part.removeprefix("0") for part in window.start.partition(":"))
-            schedule = as_in_crontab(f"{minute or 0} {hour or 0} * * {','.join(window.every) or '*'}")
+            schedule = normalize_schedule(f"{minute or 0} {hour or 0} * * {','.join(window.every) or '*'}")
             monitor.add_pause(schedule, _duration_ms(window.duration), window.timezone)
 
 

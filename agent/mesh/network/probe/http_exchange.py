@@ -16,7 +16,7 @@ from agent.core.ops.probe_result import GOOD_STATUSES
 from agent.mesh.network.probe.connection import Connection
 from agent.mesh.network.probe.failure import ProbeFailed
 from agent.mesh.network.probe.prober import Probe
-from agent.mesh.network.probe.visit import RedirectSession, Request
+from agent.mesh.network.probe.redirect_session import RedirectSession, Request
 from discovery.wording import counted
 
 logger = logging.getLogger(__name__)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agent.alerts.collect.mesh_problems import AlertMeshRow, for_user_rule, mesh_problem
-from agent.spec.builtin_alerts import as_applied_before_0_6, rules_in_force
+from agent.spec.builtin_alerts import active_rules, as_applied_before_0_6
 from agent.spec.spec_file import AlertSpec
 from tests.agent.alerts.one_sender import NO_ROUTE, Mesh, rule
 
@@ -80,8 +80,8 @@ def test_outage_of_the_own_uplink_is_not_reported_afterwards() -> None:
 
 def test_rule_of_that_name_inherits_keys_unless_an_older_version_stored_it() -> None:
     entry = AlertSpec(name="mesh down", when="meshes expired:yes shop")
-    new = rules_in_force([entry], {"phone": 0})[0]
-    old = rules_in_force([as_applied_before_0_6(entry)], {"phone": 0})[0]
+    new = active_rules([entry], {"phone": 0})[0]
+    old = active_rules([as_applied_before_0_6(entry)], {"phone": 0})[0]
     assert (new.to, new.for_) == (["phone"], "5m")
     assert (old.to, old.for_) == ([], 0)
 

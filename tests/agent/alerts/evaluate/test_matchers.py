@@ -20,7 +20,7 @@ from agent.chain.admin.admin_state import Silence
 from agent.core.lists.problem import CUT_OFF, same_row_key
 from agent.spec import compat
 from agent.spec.alert_rules import AlertRule, check_mesh, for_ms, needs_of, reminder_ms
-from agent.spec.builtin_alerts import JOB_ALERT, rules_in_force
+from agent.spec.builtin_alerts import JOB_ALERT, active_rules
 from agent.spec.parser import read_spec
 from agent.spec.spec_file import AlertSpec, FleetSpec
 from agent.views.alerts import AlertRow
@@ -48,7 +48,7 @@ def alert(**keys: str) -> str:
 
 
 def rules(text: str) -> list[AlertRule]:
-    return [rule for rule in rules_in_force(read_spec(text).alert) if rule.name != JOB_ALERT.name]
+    return [rule for rule in active_rules(read_spec(text).alert) if rule.name != JOB_ALERT.name]
 
 
 def test_alert_is_read_with_its_durations() -> None:

@@ -23,7 +23,7 @@ from agent.core.lists.listing import Listing
 from agent.core.lists.problem import DAEMON, DEAD, MESH_LOST, Problem, host_down_key
 from agent.core.lists.services import with_services
 from agent.spec.alert_rules import AlertRule
-from agent.spec.builtin_alerts import BUILTIN, rules_in_force
+from agent.spec.builtin_alerts import BUILTIN, active_rules
 from agent.spec.parser import read_spec
 from agent.views.daemons import DaemonRow
 from agent.views.failures import FailureRow
@@ -223,7 +223,7 @@ def test_kills_of_one_program_are_one_row_and_wait_for_its_service() -> None:
 
 
 def test_event_from_before_the_first_contact_or_from_yesterday_is_no_news() -> None:
-    (rule,) = (rule for rule in rules_in_force([], {"phone": 10**9 - 60_000}) if rule.name == "out of memory")
+    (rule,) = (rule for rule in active_rules([], {"phone": 10**9 - 60_000}) if rule.name == "out of memory")
     assert [
         RuleMatcher(rule, "lab", Now(0.0, 10**9)).matches(failure("oom", age_s), 0.0) for age_s in (30, 90)
     ] == [
@@ -391,8 +391,8 @@ def test_printed_rules_are_a_spec_with_the_same_meaning() -> None:
     own = AlertRule(
         name='a "b" é', when="fleet disk>90", for_=1.5, run=["sh", "-c", "a\n\x7f\\😀"], again="4h"
     )
-    rules = [own, *rules_in_force([], {"phone": 0})]
-    again = rules_in_force(read_spec(rules_toml(rules)).alert)
+    rules = [own, *active_rules([], {"phone": 0})]
+    again = active_rules(read_spec(rules_toml(rules)).alert)
     assert [rule.spec_keys() for rule in again] == [rule.spec_keys() for rule in rules]
     assert tomllib.loads(rules_toml(rules))["alert"][1]["for"] == "30s"
 

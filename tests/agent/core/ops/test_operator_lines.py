@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.core.ops.operators_file import (
+    InvalidLine,
     LoginSource,
-    VoidLine,
     match_operator,
     parse_expiry,
     parse_operators,
@@ -221,7 +221,7 @@ def test_key_is_good_up_to_its_expiry_and_not_beyond() -> None:
     "value", ["", "2026", "20260101 Z", "20260101T10", "２０２６０１０１", "20260230", "202601012460"]
 )
 def test_expiry_time_of_another_shape_is_void(value: str) -> None:
-    with pytest.raises(VoidLine):
+    with pytest.raises(InvalidLine):
         parse_expiry(value)
 
 
@@ -307,7 +307,7 @@ def test_line_of_any_host_means_the_same_on_every_other(monkeypatch: pytest.Monk
         )
         assert portable_line(newer) == f'expiry-time="20300101000000Z",from="10.0.0.1" {KEY}'
         assert portable_line(f"{KEY} ops1", "admin") == f'environment="QD_ROLE=admin" {KEY} ops1'
-        with pytest.raises(VoidLine, match="admin was requested"):
+        with pytest.raises(InvalidLine, match="admin was requested"):
             portable_line(written, "admin")
     finally:
         monkeypatch.undo()

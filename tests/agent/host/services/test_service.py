@@ -16,7 +16,7 @@ from agent.host.services.service import (
     unit_state,
 )
 from agent.host.services.systemd.journalctl import JournalLine, failure_line, parse_entry
-from agent.spec.unit_names import is_protected
+from agent.spec.unit_names import find_protected_name
 from discovery.errors import Refused
 
 UNITS = {"nginx.service", "box.service", "postgresql@15-main.service"}
@@ -73,7 +73,7 @@ def test_own_unit_is_refused_and_other_units_are_allowed() -> None:
     with pytest.raises(Refused, match="own unit"):
         check_not_protected(["alias.service", "quarterdeck.service"], "quarterdeck.service", "n1")
     check_not_protected(["nginx.service"], "quarterdeck.service", "n1")
-    assert is_protected(["getty-static.service", "gettyx.service", "nginx.service"]) is None
+    assert find_protected_name(["getty-static.service", "gettyx.service", "nginx.service"]) is None
 
 
 @pytest.mark.parametrize(

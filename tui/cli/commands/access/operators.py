@@ -242,7 +242,7 @@ def _grant_line(key: str, role: str) -> str:
     """Returns the `authorized_keys` line for a public key, given as a file or as text. Keeps options in front of the
     key."""
     from agent.chain.admin.admin_state import parse_grant
-    from agent.core.ops.operators_file import VoidLine, portable_line
+    from agent.core.ops.operators_file import InvalidLine, portable_line
     from agent.process.system.textfiles import decode_text
 
     text = key
@@ -262,7 +262,7 @@ def _grant_line(key: str, role: str) -> str:
     try:
         line = portable_line(lines[0], role)
         grant, parsed = parse_grant(line)
-    except (VoidLine, RemoteError, LocalError) as error:
+    except (InvalidLine, RemoteError, LocalError) as error:
         raise Fail(USAGE, f"operators grant: {what}: {error}") from error
     if parsed.expires_s is not None and parsed.expires_s <= time.time():
         raise Fail(

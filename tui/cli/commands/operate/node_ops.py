@@ -325,7 +325,7 @@ async def act_on_nodes(
 
     async with scope.resolver() as resolver:
         nodes, away = (nodes, []) if order_ms is None else await split_away(resolver, nodes)
-        hint = HINT if VERBS[verb].can_wait and order_ms is None else ""
+        hint = HINT if VERBS[verb].can_be_queued and order_ms is None else ""
         selection, words = Selection([], []), verb.replace("_", " ")
         if nodes:
             selection = await select_targets(

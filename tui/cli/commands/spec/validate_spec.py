@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from agent.alerts.evaluate.matchers import can_never_fire
-from agent.spec.builtin_alerts import rules_in_force
+from agent.spec.builtin_alerts import active_rules
 from agent.spec.command_warnings import command_warnings
+from agent.spec.lint import LintFinding, lint_spec
 from agent.spec.parser import TABLES
-from agent.spec.slips import Slip, find_slips
 from agent.spec.spec_file import FleetSpec
 from agent.spec.spec_lines import with_line
 from tui.cli.common import print_json, print_text
@@ -19,11 +19,11 @@ from tui.ops.scope import print_notice
 def validate(path: str, text: str, spec: FleetSpec, *, as_json: bool) -> int:
     """Prints the result for a parsed spec. Raises Fail for an entry that `qd apply` would refuse to add."""
     warnings = []
-    for slip in (*find_slips(spec), *_alerts_that_never_fire(spec)):
-        table = next(name for name, struct in TABLES.items() if isinstance(slip.entry, struct))
-        number = getattr(spec, table).index(slip.entry) + 1
-        message = with_line(slip.text, text, table, number)
-        if slip.is_grave:
+    for finding in (*lint_spec(spec), *_alerts_that_never_fire(spec)):
+        table = next(name for name, struct in TABLES.items() if isinstance(finding.entry, struct))
+        number = getattr(spec, table).index(finding.entry) + 1
+        message = with_line(finding.text, text, table, number)
+        if finding.is_error:
             raise Fail(USAGE, f"{path}: {message}")
         warnings.append(message)
     warnings += command_warnings(spec)
@@ -38,9 +38,9 @@ def validate(path: str, text: str, spec: FleetSpec, *, as_json: bool) -> int:
     return OK
 
 
-def _alerts_that_never_fire(spec: FleetSpec) -> Iterator[Slip]:
+def _alerts_that_never_fire(spec: FleetSpec) -> Iterator[LintFinding]:
     entries = {alert.name: alert for alert in spec.alert}
-    for rule in rules_in_force(spec.alert):
+    for rule in active_rules(spec.alert):
         reason = can_never_fire(rule)
         if reason and rule.name in entries:
-            yield Slip(entries[rule.name], f"alert {rule.name}: {reason}", is_grave=True)
+            yield LintFinding(entries[rule.name], f"alert {rule.name}: {reason}", is_error=True)

@@ -39,51 +39,53 @@ _UNIT = re.compile(
 )
 
 
-class Slip(NamedTuple):
+class LintFinding(NamedTuple):
     """A likely mistake in one spec entry, with the message to show."""
 
     entry: Entry
     text: str
-    is_grave: bool = False
+    is_error: bool = False
     """True if the mistake keeps the entry from working as intended; False if it only deserves a warning."""
 
 
-def find_slips(spec: FleetSpec) -> Iterator[Slip]:
+def lint_spec(spec: FleetSpec) -> Iterator[LintFinding]:
     for alert in spec.alert:
         if alert.enabled:
             for message, is_error in _lint_condition(alert.when or ""):
-                yield Slip(alert, f"alert {alert.name}: `when`: {message}", is_error)
+                yield LintFinding(alert, f"alert {alert.name}: `when`: {message}", is_error)
     for patch in spec.patch:
         if not has_seconds(patch.schedule):
             continue
         times = times_a_day(patch.schedule)
         if times > 1:
             message = f"{SIX_FIELDS}, and the window opens {times} times a day; {FIVE_FIELDS}"
-            yield Slip(patch, f"patch {patch.name}: `schedule`: {message}", is_grave=True)
+            yield LintFinding(patch, f"patch {patch.name}: `schedule`: {message}", is_error=True)
     for check in spec.check:
         yield from _lint_check(check)
     yield from _lint_durations(spec)
 
 
-def _lint_check(check: CheckSpec) -> Iterator[Slip]:
+def _lint_check(check: CheckSpec) -> Iterator[LintFinding]:
     if has_seconds(str(check.heartbeat)):
-        yield Slip(check, f"check {check.name}: `heartbeat`: {SIX_FIELDS}; {FIVE_FIELDS}")
+        yield LintFinding(check, f"check {check.name}: `heartbeat`: {SIX_FIELDS}; {FIVE_FIELDS}")
     if check.pause is None:
         return
     if has_seconds(check.pause.schedule):
-        yield Slip(check, f"check {check.name}: `pause.schedule`: {SIX_FIELDS}; {FIVE_FIELDS}")
+        yield LintFinding(check, f"check {check.name}: `pause.schedule`: {SIX_FIELDS}; {FIVE_FIELDS}")
     duration = str(check.pause.for_)
     if _lacks_unit(duration):
-        yield Slip(check, f"check {check.name}: `pause.for`: {_seconds_warning(duration)}")
+        yield LintFinding(check, f"check {check.name}: `pause.for`: {_seconds_warning(duration)}")
 
 
-def _lint_durations(spec: FleetSpec) -> Iterator[Slip]:
+def _lint_durations(spec: FleetSpec) -> Iterator[LintFinding]:
     for table, keys in TIME_KEYS.items():
         for entry in getattr(spec, table):
             for key in keys:
                 value = str(getattr(entry, key))
                 if _lacks_unit(value):
-                    yield Slip(entry, f"{table} {entry.name}: `{key.rstrip('_')}`: {_seconds_warning(value)}")
+                    yield LintFinding(
+                        entry, f"{table} {entry.name}: `{key.rstrip('_')}`: {_seconds_warning(value)}"
+                    )
 
 
 def _lint_condition(when: str) -> Iterator[tuple[str, bool]]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from agent.core.quantities import parse_size
+from agent.spec.lint import lint_spec
 from agent.spec.parser import read_spec
-from agent.spec.slips import find_slips
 from agent.views.registry import parse_locator
 from agent.views.row_filter import figure_of
 
@@ -31,7 +31,7 @@ def alert(when: str) -> str:
     ],
 )
 def test_entry_that_cannot_do_what_it_was_written_for_is_a_grave_slip(text: str, cause: str) -> None:
-    (grave,) = (slip.text for slip in find_slips(read_spec(text)) if slip.is_grave)
+    (grave,) = (finding.text for finding in lint_spec(read_spec(text)) if finding.is_error)
     assert cause in grave
 
 
@@ -46,8 +46,8 @@ def test_entry_that_cannot_do_what_it_was_written_for_is_a_grave_slip(text: str,
     ],
 )
 def test_figure_that_may_be_meant_otherwise_is_explained(text: str, meaning: str) -> None:
-    (slip,) = find_slips(read_spec(text))
-    assert meaning in slip.text and not slip.is_grave
+    (finding,) = lint_spec(read_spec(text))
+    assert meaning in finding.text and not finding.is_error
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def test_figure_that_may_be_meant_otherwise_is_explained(text: str, meaning: str
     ],
 )
 def test_quoted_words_and_plain_entries_are_no_slips(text: str) -> None:
-    assert not list(find_slips(read_spec(text)))
+    assert not list(lint_spec(read_spec(text)))
 
 
 @pytest.mark.parametrize("size", ["10G", "10GB", "10GiB", "10240MB"])
