@@ -1,12 +1,11 @@
-"""Artifact copies of one node: fetches them from other holders, and announces them as they come and go.
+"""Fetches artifacts from other holders, and announces the copies that this node adds or removes.
 
-Each copy comes with its signed put. A holder that can't show an authorised put is skipped.
+Each copy comes with its put, the signed op that uploaded it. A holder without an authorised put is skipped.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -20,7 +19,7 @@ from agent.programs.copies.data_context import DataContext
 from agent.programs.copies.holdings import Item
 from agent.programs.copies.put_op import Put, decode_put
 from discovery import sshsig
-from discovery.error_log import log_and_continue
+from discovery.error_log import log_and_continue, log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.sshsig import SignerKey
 
@@ -29,20 +28,18 @@ logger = logging.getLogger(__name__)
 CALL_TIMEOUT_S = 10.0
 
 CheckPut = Callable[[SignerKey, Put], None]
-"""`(signer, put)`: Refused unless the signer's key may put artifacts, or was allowed to at the time of the put."""
+"""Takes (signer, put). Raises Refused unless the key may upload artifacts, or could when it signed the put."""
 
 Verify = Callable[[bytes, str, str], SignerKey]
-"""`(message, signature, namespace)` → the signer, with a `fingerprint`. Refused or RemoteError for an invalid
-signature.
-"""
+"""Takes (message, signature, namespace) and returns the signer. Raises Refused or RemoteError for a bad signature."""
 
 
 class ArtifactCopies:
-    """Stores artifacts: the `ReplicaStore` for this kind.
+    """The `ReplicaStore` for artifacts.
 
-    `changed()` is called when this node's holdings change, `damaged(source, name, chunk)` when a holder sent a damaged
-    chunk. `vouch` decides whose puts are accepted. `disbelieve(name, node)` is called when a node shows no authorised
-    put.
+    `changed()` is called when this node's holdings change, and `on_bad_chunk(source, name, chunk)` when a holder sends
+    a damaged chunk. `check_put` authorises the signer of a put. `reject_holding(name, node)` is called when a holder
+    can't provide an authorised put.
     """
 
     def __init__(
@@ -65,7 +62,9 @@ class ArtifactCopies:
         self._verify = verify
         self._fetch_locks: dict[str, asyncio.Lock] = {}
         self.counters: Counter[str] = Counter()
-        """`bad_put`: a holder showed no valid put; `bad_chunk`: it sent a damaged chunk; `taken_in`: artifacts fetched."""
+        """Counts invalid puts from holders (`bad_put`), damaged chunks (`bad_chunk`) and fetched artifacts
+        (`taken_in`).
+        """
 
     # --- ReplicaStore
 
@@ -77,16 +76,17 @@ class ArtifactCopies:
         return self.head(name) == head
 
     async def fetch(self, name: str, sources: Sequence[int], progress: Callable[[int, int], None]) -> None:
-        """Fetches an artifact from these holders. Refused `disk_full` or `corrupt`; Unreachable if no holder answers.
+        """Fetches an artifact from these holders.
 
-        The entry of a new artifact with a replica count is saved before its bytes. If this process ends before the
-        download does, the next process finds the entry and resumes.
+        Raises Refused `disk_full` or `corrupt`, or Unreachable if no holder responds. The entry of a new artifact with
+        a replica count is saved before its bytes. If this process ends before the download does, the next process finds
+        the entry and resumes.
         """
         entry, nodes = await self._latest_put(name, sources)
         if entry.replicas and self.store.entry(name) is None:
             await run_on_disk(self.store.save_entry, entry)
-        found = [self._source(node) for node in nodes]
-        await self.fetch_entry(entry, found, lambda done: progress(done, entry.size))
+        blob_sources = [self._source(node) for node in nodes]
+        await self.fetch_entry(entry, blob_sources, lambda done: progress(done, entry.size))
 
     async def drop(self, name: str) -> None:
         """Deletes a copy. Its removal is announced before its bytes are deleted."""
@@ -102,7 +102,7 @@ class ArtifactCopies:
         sources: Sequence[BlobSource],
         progress: Callable[[int], None] = lambda done: None,
     ) -> None:
-        """Fetches the bytes of an entry and holds the artifact from then on. Only one download per hash runs at a time."""
+        """Downloads an entry's blob, saves the entry and announces the copy. Downloads of the same hash are serialised."""
         lock = self._fetch_locks.setdefault(entry.hash, asyncio.Lock())
         store = self.store
         try:
@@ -131,7 +131,10 @@ class ArtifactCopies:
         self.update_holding(entry.name)
 
     def update_holding(self, name: str) -> None:
-        """Announces the present state of an artifact to the other nodes, if it changed."""
+        """Announces that this node has added, replaced or lost its copy of an artifact.
+
+        Does nothing if it is unchanged.
+        """
         entry = self.store.entry(name)
         if entry is not None and self.store.has(entry.hash):
             changed = self._context.own_holdings.add(holding_of(entry))
@@ -141,13 +144,13 @@ class ArtifactCopies:
             self._changed()
 
     def refresh_entries(self, hash: str) -> None:
-        """Withdraws the holdings of all artifacts with this hash, because their bytes are damaged and out of use."""
+        """Updates the announcements of all artifacts with this hash. Called after their blob is quarantined."""
         for entry in self.store.entries():
             if entry.hash == hash:
                 self.update_holding(entry.name)
 
     async def _latest_put(self, name: str, sources: Iterable[int]) -> tuple[ArtifactEntry, list[int]]:
-        """Latest put of an artifact that these holders show, and the holders that have its bytes."""
+        """Returns (entry, nodes): the newest valid version of an artifact, and the sources that have its blob."""
         puts: list[tuple[ArtifactEntry, int]] = []
         last_error: QuarterdeckError = Unreachable(f"{name}: no node has it")
         for node in sources:
@@ -155,30 +158,34 @@ class ArtifactCopies:
                 link = await self._context.link_to(node)
                 response = await link.call(ARTIFACT, ArtifactRequest(name=name), CALL_TIMEOUT_S)
             except QuarterdeckError as error:
+                logger.debug("artifact %s: skipping holder %016x: %s", name, node, type(error).__name__)
                 last_error = error
                 continue
             try:
                 puts.append((self.decode_entry(name, response), node))
             except QuarterdeckError as error:
+                logger.debug("artifact %s: invalid put from %016x: %s", name, node, type(error).__name__)
                 last_error = error
                 self._reject_holding(name, node)
+
         if not puts:
             raise last_error
-        best = max((entry for entry, _ in puts), key=lambda entry: entry.stamp)
-        known = self.store.entry(name)
-        if known is not None and known.stamp > best.stamp:
-            best = known
-        return best, [node for entry, node in puts if entry.hash == best.hash]
+        latest = max((entry for entry, _ in puts), key=lambda entry: entry.stamp)
+        local = self.store.entry(name)
+        if local is not None and local.stamp > latest.stamp:
+            latest = local
+        return latest, [node for entry, node in puts if entry.hash == latest.hash]
 
     async def check_holders(self, name: str, sources: Iterable[int]) -> None:
-        """Has these holders show their puts of an artifact. Holdings without an authorised put are rejected from now
-        on.
-        """
-        with contextlib.suppress(QuarterdeckError):
+        """Requests an artifact's signed put from each source, and rejects the versions whose put isn't authorised."""
+        with log_and_ignore(logger, "checking the holders of an artifact", QuarterdeckError):
             await self._latest_put(name, sources)
 
     def decode_entry(self, name: str, response: Artifact) -> ArtifactEntry:
-        """Decodes the entry in a holder's response and checks its signature. RemoteError or Refused if it is invalid."""
+        """Decodes the entry in a holder's response and checks its signature.
+
+        Raises RemoteError or Refused if it is invalid.
+        """
         try:
             message = response.get("message")
             signature = response.get("signature")
@@ -195,11 +202,10 @@ class ArtifactCopies:
             raise
 
     def refusal_reason(self, entry: ArtifactEntry) -> str | None:
-        """Reason why no other node copies this entry: its signer is no longer authorised. None if nothing is wrong."""
+        """Returns why other nodes would refuse to copy this entry, such as a revoked signer, or None if it is valid."""
         try:
-            self._check_put(
-                self._verify(entry.message, entry.signature, NAMESPACE), decode_put(entry.message)
-            )
+            signer = self._verify(entry.message, entry.signature, NAMESPACE)
+            self._check_put(signer, decode_put(entry.message))
         except QuarterdeckError as error:
             return f"no other node can take it: {error}"
         return None
@@ -214,5 +220,5 @@ class ArtifactCopies:
 
 
 def holding_of(entry: ArtifactEntry) -> Item:
-    """Item to announce for a stored entry."""
+    """Returns the item that announces a stored artifact to other nodes."""
     return Item("artifact", entry.name, entry.hash, entry.size, entry.replicas, entry.at_ms, entry.op_id)

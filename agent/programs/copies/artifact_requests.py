@@ -1,9 +1,10 @@
-"""Artifact requests of people: put an artifact, get it from any holder, and list which node holds what."""
+"""Serves client requests to upload an artifact, download it from any holder, and list the holders."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from functools import partial
@@ -40,20 +41,24 @@ from agent.programs.copies.holdings import Key
 from agent.programs.copies.put_op import AuthorizedPut
 from agent.programs.copies.replica_actions import ReplicaActions
 from agent.programs.reconciler.inputs import LocalReplicaIntent
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.links import Handler, Link
 from discovery.rpc import Empty, Method, Request, Response
 from discovery.wording import some_names
 
+logger = logging.getLogger(__name__)
+
 CONCURRENT_PUTS_MAX = 4
 PROGRESS_INTERVAL_S = 0.2
-ASK_TIMEOUT_S = 1.0
+REQUEST_TIMEOUT_S = 1.0
+FORWARD_TIMEOUT_S = 5.0
 HOLDER_HEAD_START_S = 0.3
-MEMBERS_ASKED_MAX = 64
-"""Most members that are asked for the copies on their way to them."""
+MEMBERS_POLLED_MAX = 64
+"""Maximum number of members that `qd chains` polls for downloads in progress."""
 
 AuthorizePut = Callable[[bytes, str, str | None], AuthorizedPut]
-"""`(message, signature, address of the client)` → the authorised put; Refused otherwise."""
+"""Takes (message, signature, client address) and returns the authorised put, or raises Refused."""
 
 
 OnPut = Callable[[ArtifactEntry, AuthorizedPut], None]
@@ -63,7 +68,7 @@ OnPut = Callable[[ArtifactEntry, AuthorizedPut], None]
 class ArtifactRequests:
     """Serves `artifact`, `artifact_put`, `fetch`, `fetch_list`, `fetch_suspect`, `chains` and `pulls` of one node.
 
-    `judge` authorises a put, and records the operation durably if necessary, before any byte of the file is read.
+    `authorize` checks a put, and records the operation durably if necessary, before any byte of the file is read.
     `on_put` adds the completed put to the journal and the admin chain.
     """
 
@@ -88,7 +93,7 @@ class ArtifactRequests:
         self._reserved = reserved
         self._running_puts = 0
         self.counters: Counter[str] = Counter()
-        """`put`, `put_refused`, `passed_on`."""
+        """Counts completed uploads (`put`), refused uploads (`put_refused`) and forwarded downloads (`passed_on`)."""
 
     def methods(self) -> Mapping[str, Handler]:
         return {
@@ -113,12 +118,14 @@ class ArtifactRequests:
         except Refused:
             self.counters["put_refused"] += 1
             raise
+
         self._running_puts += 1
         try:
             async for done in self._receive_file(entry, link):
                 yield {"done": done, "total": entry.size}
         finally:
             self._running_puts -= 1
+
         self._on_put(entry, authorized)
         self._context.send_event(LocalReplicaIntent(entry.name, "hold"))
         self.counters["put"] += 1
@@ -177,17 +184,17 @@ class ArtifactRequests:
         is_stored = entry is not None and self._artifacts.head(name) == entry.hash
         if entry is not None and is_stored and (current is None or current.hash == entry.hash):
             return self._entry_row(entry)
-        if link.login.kind != "member":
-            for node in await self._responsive_first(self._other_holders(key)):
-                with contextlib.suppress(QuarterdeckError):
-                    holder_link = await self._context.link_to(node)
-                    response = await holder_link.call(ARTIFACT, ArtifactRequest(name=name), ASK_TIMEOUT_S)
-                    return self._entry_row(self._artifacts.decode_entry(name, response))
-        if current is None and link.login.kind != "member":
+        if link.login.kind == "member":
+            raise Refused("unknown", f"{name}: this node has no copy")
+
+        for node in await self._responsive_first(self._other_holders(key)):
+            with log_and_ignore(logger, "requesting an artifact from a holder", QuarterdeckError):
+                holder_link = await self._context.link_to(node)
+                response = await holder_link.call(ARTIFACT, ArtifactRequest(name=name), REQUEST_TIMEOUT_S)
+                return self._entry_row(self._artifacts.decode_entry(name, response))
+        if current is None:
             raise Refused("unknown", f"{name}: no stored file has this name; see `qd chains`")
-        if link.login.kind != "member":
-            raise Unreachable(f"{name}: no node with a copy responds")
-        raise Refused("unknown", f"{name}: this node has no copy")
+        raise Unreachable(f"{name}: no node with a copy responds")
 
     def _entry_row(self, entry: ArtifactEntry) -> Artifact:
         return {
@@ -209,13 +216,13 @@ class ArtifactRequests:
         }
 
     async def fetch_list(self, link: Link, request: ChunkListRequest) -> ChunkListResponse:
-        """`blob_list` for people: answered from this node's copy, or else by another holder."""
+        """Returns a blob's chunk hashes to a client, from the local copy or else from another holder."""
         if self._artifacts.store.is_published(request["hash"]):
             return await self._blob_server.blob_list(link, request)
         return await self._forward_call(request["hash"], BLOB_LIST, request)
 
     async def fetch_suspect(self, link: Link, request: SuspectChunkRequest) -> Empty:
-        """`blob_suspect` for people. Each holder checks its own copy, because the sender of the bad chunk is not known."""
+        """Handles a client's report of a damaged chunk: checks the local copy, or else forwards the report to a holder."""
         if self._artifacts.store.is_published(request["hash"]):
             return await self._blob_server.blob_suspect(link, request)
         return await self._forward_call(request["hash"], BLOB_SUSPECT, request)
@@ -225,38 +232,44 @@ class ArtifactRequests:
         for node in await self._responsive_first(self._holders_of_blob(hash)):
             try:
                 holder_link = await self._context.link_to(node)
-                return await holder_link.call(method, request, ASK_TIMEOUT_S * 5)
+                return await holder_link.call(method, request, FORWARD_TIMEOUT_S)
             except QuarterdeckError as error:
+                logger.debug("forwarding a call to %016x failed: %s", node, type(error).__name__)
                 last_error = error
         raise last_error
 
     async def fetch(self, link: Link, request: BlobRequest) -> AsyncGenerator[bytes, None]:
-        """`blob` for people: sent from this node's copy, or else forwarded from another holder at the reader's speed."""
+        """Streams a blob to a client, from the local copy or else from another holder at the client's speed."""
         if self._artifacts.store.is_published(request["hash"]):
             async for piece in self._blob_server.blob(link, request):
                 yield piece
             return
+
         last_error: QuarterdeckError = Refused("unknown", "no node has this blob")
         for node in await self._responsive_first(self._holders_of_blob(request["hash"])):
-            sent = False
+            has_sent_data = False
             try:
                 holder_link = await self._context.link_to(node)
                 items = holder_link.stream(BLOB, request)
                 async with contextlib.aclosing(items):
                     async for piece in items:
-                        sent = True
+                        has_sent_data = True
                         yield piece
                 self.counters["passed_on"] += 1
                 return
             except QuarterdeckError as error:
-                if sent:
+                logger.debug("forwarding a blob from %016x failed: %s", node, type(error).__name__)
+                # The next holder would repeat the bytes that the client already has.
+                if has_sent_data:
                     raise
                 last_error = error
         raise last_error
 
     async def _responsive_first(self, holders: list[int]) -> list[int]:
-        """Returns `holders`, beginning with one that has just responded, so that a frozen holder or a cut link doesn't
-        stall a download. Raises Unreachable if none responds."""
+        """Returns `holders` with the first to respond to a probe moved to the front.
+
+        This keeps a frozen holder or a broken link from stalling a download. Raises Unreachable if none responds.
+        """
 
         async def probe(node: int) -> int:
             await self._context.probe(node)
@@ -273,13 +286,13 @@ class ArtifactRequests:
         return [first, *(node for node in holders if node != first)]
 
     def _holders_of_blob(self, hash: str) -> list[int]:
-        """Live members that hold a blob, found by its hash."""
-        found: list[int] = []
+        """Returns the ids of the other live members that hold the blob with this hash."""
+        holders: list[int] = []
         for key in self._context.holdings.sorted_keys():
             item = self._context.holdings.current(key)
             if key[0] == "artifact" and item is not None and item.hash == hash:
-                found += [node for node in self._other_holders(key) if node not in found]
-        return found
+                holders += [node for node in self._other_holders(key) if node not in holders]
+        return holders
 
     def _other_holders(self, key: Key) -> list[int]:
         return [node for node in self._context.holdings.live_holders(key) if node != self._context.node_id]
@@ -289,68 +302,80 @@ class ArtifactRequests:
     async def chains(self) -> list[Row]:
         """Returns rows for `qd chains`. `holders` lists live holders, `held` counts those that are not draining.
 
-        Every live member is asked for its `pulls`, for one second at most.
+        Polls the live members for their downloads in progress, with a timeout of one second.
         """
         members = self._context.members()
-        others = [node for node, member in members.items() if node != self._context.node_id and member.live][
-            :MEMBERS_ASKED_MAX
-        ]
+        others = [node for node, member in members.items() if node != self._context.node_id and member.live]
+        others = others[:MEMBERS_POLLED_MAX]
         status = {self._context.node_id: self._own_status()}
-        for node, found in zip(others, await asyncio.gather(*map(self._request_status, others)), strict=True):
-            status[node] = found
+        responses = await asyncio.gather(*map(self._request_status, others))
+        status.update(zip(others, responses, strict=True))
         return [self._row(key, members, status) for key in self._known_keys()]
 
     def _known_keys(self) -> list[Key]:
-        known = set(self._context.holdings.sorted_keys())
-        known |= {("artifact", entry.name) for entry in self._artifacts.store.entries()}
-        return sorted(known, key=lambda key: (key[1], key[0]))
+        keys = set(self._context.holdings.sorted_keys())
+        keys |= {("artifact", entry.name) for entry in self._artifacts.store.entries()}
+        return sorted(keys, key=lambda key: (key[1], key[0]))
 
     def _row(self, key: Key, members: Mapping[int, HolderCandidate], status: Mapping[int, CopyStatus]) -> Row:
         kind, name = key
-        item = self._context.holdings.current(key)
-        entry = self._artifacts.store.entry(name) if kind == "artifact" else None
+        desired, size, hash = self._item_details(key)
         holders = self._context.holdings.live_holders(key)
-        counting = [n for n in holders if not ((seen := members.get(n)) and seen.draining)]
-        desired = (
-            self._context.holdings.replica_count(key)
-            if item is not None
-            else (entry.replicas if entry else None)
-        )
-        missing = desired is not None and len(counting) < desired
+        active_holders = [node for node in holders if node not in members or not members[node].draining]
         leader = self._context.holdings.leader(key)
-        refused = next(
-            (copy_status.refused[name] for copy_status in status.values() if name in copy_status.refused),
-            None,
-        )
-        held_back = (refused or placement_obstacle(members.values(), holders)) if missing else None
-        pulls = [
-            {"node": self._context.node_name(node), "done": pull.done, "total": pull.total}
-            for node, copy_status in sorted(status.items())
-            for pull in copy_status.pulls
-            if (pull.kind, pull.name) == key
-        ]
+        pulls = self._pull_rows(key, status)
+
+        held_back = None
+        next_copy_ms = 0
+        if desired is not None and len(active_holders) < desired:
+            refusals = (each.refused[name] for each in status.values() if name in each.refused)
+            held_back = next(refusals, None) or placement_obstacle(members.values(), holders)
+            if not held_back and not pulls:
+                next_copy_ms = self._next_copy_ms(key)
+
         return {
             "name": name,
             "kind": kind,
             "mesh": self._context.mesh,
-            "held": len(counting),
+            "held": len(active_holders),
             "desired": desired,
             "leader": None if leader is None else self._context.node_name(leader),
             "holders": [self._context.node_name(node) for node in holders],
-            "size": item.size if item is not None else (entry.size if entry else None),
-            "hash": (item.hash or None) if item is not None else (entry.hash if entry else None),
+            "size": size,
+            "hash": hash,
             "held_back": held_back,
-            "stabilising_ms": max(
-                self._next_copy_ms(key) if missing and not held_back and not pulls else 0,
-                *(copy_status.settling.get(name, 0) for copy_status in status.values()),
-            ),
+            "stabilising_ms": max(next_copy_ms, *(each.settling.get(name, 0) for each in status.values())),
             "pulls": pulls,
         }
 
+    def _item_details(self, key: Key) -> tuple[int | None, int | None, str | None]:
+        """Returns (replica count, size, hash) of a chain or artifact, with None for unknown values."""
+        item = self._context.holdings.current(key)
+        if item is not None:
+            return self._context.holdings.replica_count(key), item.size, item.hash or None
+
+        # No node has a complete copy, but an unfinished or damaged local copy still has its entry.
+        kind, name = key
+        entry = self._artifacts.store.entry(name) if kind == "artifact" else None
+        if entry is None:
+            return None, None, None
+        return entry.replicas, entry.size, entry.hash
+
+    def _pull_rows(self, key: Key, status: Mapping[int, CopyStatus]) -> list[Row]:
+        """Returns the progress of each node that is downloading the item."""
+        rows: list[Row] = []
+        for node, copy_status in sorted(status.items()):
+            for pull in copy_status.pulls:
+                if (pull.kind, pull.name) == key:
+                    rows.append(
+                        {"node": self._context.node_name(node), "done": pull.done, "total": pull.total}
+                    )
+        return rows
+
     def _next_copy_ms(self, key: Key) -> int:
-        """Time until another node is chosen for a missing copy: a holder that is out of reach counts for a while, in case
-        it returns."""
-        holdings, now_ms = self._context.holdings, int(self._context.clock() * 1000)
+        """Returns the time until an unreachable holder is replaced. The delay gives the holder a chance to return."""
+        holdings = self._context.holdings
+        now_ms = int(self._context.clock() * 1000)
         waits = []
         for node in holdings.missing_holders(key):
             left_ms = self._context.uncounted_in_ms(node)
@@ -361,30 +386,37 @@ class ArtifactRequests:
         return self._own_status()
 
     def _own_status(self) -> CopyStatus:
-        names = [name for _, name in self._known_keys()]
-        return CopyStatus(
-            tuple(
-                PullProgress(pull.kind, pull.name, pull.done, pull.total)
-                for pull in self._replica_actions.pulls()
-            ),
-            {name: left for name in names if (left := self._stabilising_ms(name))},
-            {
-                entry.name: why
-                for entry in self._artifacts.store.entries()
-                if self._needs_holders(("artifact", entry.name))
-                and (why := self._artifacts.refusal_reason(entry))
-            },
+        """Returns this node's downloads in progress, delayed replica actions, and artifacts that can't be copied."""
+        pulls = tuple(
+            PullProgress(pull.kind, pull.name, pull.done, pull.total)
+            for pull in self._replica_actions.pulls()
         )
+
+        delays_ms = {}
+        for _, name in self._known_keys():
+            delay_ms = self._stabilising_ms(name)
+            if delay_ms:
+                delays_ms[name] = delay_ms
+
+        refusals = {}
+        for entry in self._artifacts.store.entries():
+            if self._needs_holders(("artifact", entry.name)):
+                reason = self._artifacts.refusal_reason(entry)
+                if reason:
+                    refusals[entry.name] = reason
+        return CopyStatus(pulls, delays_ms, refusals)
 
     def _needs_holders(self, key: Key) -> bool:
         """Returns True if this node has the latest version and too few nodes hold it."""
-        holders, count = self._context.holdings.live_holders(key), self._context.holdings.replica_count(key)
+        holders = self._context.holdings.live_holders(key)
+        count = self._context.holdings.replica_count(key)
         return self._context.node_id in holders and len(holders) < (count or 0)
 
     async def _request_status(self, node: int) -> CopyStatus:
         try:
-            async with asyncio.timeout(ASK_TIMEOUT_S):
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 link = await self._context.link_to(node)
-                return await link.call(PULLS, Empty(), ASK_TIMEOUT_S)
-        except (QuarterdeckError, TimeoutError):
+                return await link.call(PULLS, Empty(), REQUEST_TIMEOUT_S)
+        except (QuarterdeckError, TimeoutError) as error:
+            logger.debug("no download status from %016x: %s", node, type(error).__name__)
             return CopyStatus()

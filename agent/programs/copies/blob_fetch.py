@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Protocol
@@ -31,30 +32,34 @@ from agent.core.ops.exec_args import SIZE_MAX_BYTES
 from agent.process.system.disk_threads import run_on_disk
 from agent.programs.copies.chunks import HASH_BYTES, check_list, chunk_count, chunk_length
 from agent.programs.copies.partial_file import BadChunk, PartialFile
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.links import Link
 
+logger = logging.getLogger(__name__)
+
 LIST_TIMEOUT_S = 10.0
+SUSPECT_TIMEOUT_S = 1.0
 STALL_TIMEOUT_S = 15.0
 """Time without data after which another source is tried."""
 BUSY_RETRY_S = 0.5
 BUSY_RETRIES_MAX = 40
-"""Retries while a source has too many readers."""
+"""Maximum number of retries after a source refuses because it has too many readers."""
 FAILED_ROUNDS_MAX = 2
 """Rounds through all sources without a new chunk before the download fails."""
 
 
 class BlobSource(Protocol):
-    """Source that may have a blob."""
+    """A peer from which a blob can be downloaded: another holder, or an uploading client."""
 
     @property
     def name(self) -> str: ...
 
     async def chunk_list(self, hash: str, size: int) -> bytes:
-        """Hashes of the blob's chunks, not yet verified."""
+        """Returns the hashes of the blob's chunks, not yet verified."""
 
     def read(self, hash: str, offset: int, length: int) -> AsyncGenerator[bytes, None]:
-        """Bytes of that range, in pieces of any size, not yet verified."""
+        """Yields a range of the blob in pieces of any size. The caller verifies them."""
 
     async def suspect(self, hash: str, index: int) -> None:
         """Reports to the source that a chunk of its copy arrived damaged."""
@@ -99,7 +104,7 @@ class LinkSource:
 
 
 class WantedBlob(msgspec.Struct, frozen=True):
-    """Blob to be fetched. `list` is the signed digest of its chunk list; None if no one signed one."""
+    """Blob to be fetched. `list` is the signed digest of its chunk list, or None if no one signed one."""
 
     hash: str
     size: int
@@ -107,19 +112,19 @@ class WantedBlob(msgspec.Struct, frozen=True):
 
 
 class SourceStalled(Unreachable):
-    """Error for a source that stopped sending."""
+    """Raised when a source stops sending in the middle of a download."""
 
 
 class LocalDiskRefusal(Refused):
-    """Refusal by this node's own disk. Another source would not help."""
+    """Raised when the local disk can't store a chunk, so trying another source would not help."""
 
 
 OnBadChunk = Callable[[str, int], None]
-"""`(name of the source, chunk)`: the source sent a damaged chunk."""
+"""Called with (source name, chunk index) when a source sends a damaged chunk."""
 
 
 async def fetch(
-    want: WantedBlob,
+    blob: WantedBlob,
     sources: Sequence[BlobSource],
     open_part: Callable[[bytes], PartialFile],
     *,
@@ -127,26 +132,30 @@ async def fetch(
     on_bad: OnBadChunk = lambda source, chunk: None,
     stall_s: float = STALL_TIMEOUT_S,
 ) -> PartialFile:
-    """Fetches a complete blob, from the first source that can send it. Returns the open partial file, which the caller
-    closes.
+    """Downloads a blob from the first source that can send it, and returns the open file, which the caller closes.
 
-    `open_part(list)` creates the partial file. `progress(bytes)` is called with the verified size. After an error the
-    verified chunks stay on disk. Refused `disk_full` and `disk` come from this node's disk, `corrupt` means that no
-    source has an intact copy; any other error is that of the last source.
+    `open_part(hashes)` creates the partial file. `progress(bytes)` is called with the verified size. After an error,
+    the verified chunks stay on disk.
+
+    Raises Refused `disk_full` or `disk` for a local disk error, `corrupt` if no source has an intact copy, and
+    otherwise the last source's error.
     """
     if not sources:
         raise Unreachable("no node has it")
-    if not 0 <= want.size <= SIZE_MAX_BYTES:
-        raise RemoteError(f"an artifact can't have {want.size} bytes")
+    if not 0 <= blob.size <= SIZE_MAX_BYTES:
+        raise RemoteError(f"an artifact can't have {blob.size} bytes")
+
     wrong_lists: set[bytes] = set()
     while True:
-        hashes = await _fetch_list(want, sources, wrong_lists)
+        hashes = await _fetch_list(blob, sources, wrong_lists)
         part = await run_on_disk(open_part, hashes)
         try:
             await part.in_thread(part.open)
             progress(part.verified)
             await _fetch_chunks(part, sources, progress, on_bad, stall_s)
-            if want.list is None and not part.intact:
+            # Without a signed digest, a wrong chunk list shows only in the hash of the complete file.
+            if blob.list is None and not part.intact:
+                logger.debug("blob %.12s: wrong chunk list, trying another", blob.hash)
                 wrong_lists.add(hashes)
                 part.close()
                 continue
@@ -156,19 +165,20 @@ async def fetch(
             raise
 
 
-async def _fetch_list(want: WantedBlob, sources: Sequence[BlobSource], refused: set[bytes]) -> bytes:
-    """Chunk list of the blob, from the first source whose list can be right."""
-    if want.size == 0:
+async def _fetch_list(blob: WantedBlob, sources: Sequence[BlobSource], wrong_lists: set[bytes]) -> bytes:
+    """Returns the first chunk list from the sources that is valid for the blob and not in `wrong_lists`."""
+    if blob.size == 0:
         return b""
     last_error: QuarterdeckError = Unreachable("no node has it")
     for source in sources:
         try:
-            hashes = await source.chunk_list(want.hash, want.size)
-            check_list(hashes, want.size, want.list)
+            hashes = await source.chunk_list(blob.hash, blob.size)
+            check_list(hashes, blob.size, blob.list)
         except QuarterdeckError as error:
+            logger.debug("no valid chunk list from %s: %s", source.name, type(error).__name__)
             last_error = error
             continue
-        if hashes not in refused:
+        if hashes not in wrong_lists:
             return hashes
         last_error = Refused("corrupt", f"{source.name}: its list of chunks belongs to another artifact")
     raise last_error
@@ -181,19 +191,19 @@ async def _fetch_chunks(
     on_bad: OnBadChunk,
     stall_s: float,
 ) -> None:
-    """Fetches all missing chunks."""
-    failures, attempt, busy_retries = 0, 0, 0
+    """Fetches all missing chunks, moving on to the next source after each failure."""
+    failures = 0
+    attempt = 0
+    busy_retries = 0
     corrupt_sources: set[str] = set()
-    """Sources that sent the next chunk damaged."""
+    # `corrupt_sources` names the sources whose copy of the next missing chunk is damaged.
     last_error: QuarterdeckError = Unreachable("no node has it")
     while not part.complete:
-        if part.has_seed:
-            before = part.verified
-            await part.in_thread(part.add_seed_chunks)
-            if part.verified > before:
-                progress(part.verified)
-                failures, corrupt_sources = 0, set()
-                continue
+        if await _reuse_local_chunks(part):
+            progress(part.verified)
+            failures = 0
+            corrupt_sources = set()
+            continue
         if failures >= FAILED_ROUNDS_MAX * len(sources):
             if len(corrupt_sources) == len({source.name for source in sources}):
                 names = ", ".join(sorted(corrupt_sources))
@@ -201,33 +211,49 @@ async def _fetch_chunks(
                     "corrupt", f"chunk {part.next_chunk} is damaged on all nodes that have it ({names})"
                 )
             raise last_error
+
         source = sources[attempt % len(sources)]
-        before = part.verified
+        verified_before = part.verified
         try:
             await _read_chunks(source, part, progress, stall_s)
         except BadChunk as error:
-            corrupt_sources = corrupt_sources if part.verified == before else set()
+            logger.debug("chunk %s from %s is damaged", error.index, source.name)
+            if part.verified != verified_before:
+                corrupt_sources.clear()  # They failed at an earlier chunk.
             corrupt_sources.add(source.name)
             on_bad(source.name, error.index)
             last_error = RemoteError(f"{source.name}: {error}")
-            with contextlib.suppress(QuarterdeckError, TimeoutError):
-                async with asyncio.timeout(1.0):
+            with log_and_ignore(logger, "reporting a damaged chunk", QuarterdeckError, TimeoutError):
+                async with asyncio.timeout(SUSPECT_TIMEOUT_S):
                     await source.suspect(part.hash, error.index)
         except LocalDiskRefusal:
             raise
         except Refused as error:
+            logger.debug("download refused by %s: %s", source.name, error.code)
             last_error = error
             if error.code == "busy" and busy_retries < BUSY_RETRIES_MAX:
                 busy_retries += 1
+                # Offsets the increment below, because a busy source hasn't failed.
                 failures -= 1
                 await asyncio.sleep(BUSY_RETRY_S)
         except QuarterdeckError as error:
+            logger.debug("download from %s failed: %s", source.name, type(error).__name__)
             last_error = error
-        if part.verified > before:
+
+        if part.verified > verified_before:
             failures = 0
         if not part.complete:
             attempt += 1
             failures += 1
+
+
+async def _reuse_local_chunks(part: PartialFile) -> bool:
+    """Appends intact chunks from a quarantined local copy, if there is one. Returns True if any were added."""
+    if not part.has_seed:
+        return False
+    verified_before = part.verified
+    await part.in_thread(part.add_seed_chunks)
+    return part.verified > verified_before
 
 
 async def _read_chunks(
@@ -254,7 +280,8 @@ async def _read_chunks(
                     ) from None
                 except TimeoutError:
                     raise SourceStalled(f"{source.name}: sent nothing for {stall_s:g} s") from None
-            chunk, buffer = bytes(buffer[:needed]), buffer[needed:]
+            chunk = bytes(buffer[:needed])
+            buffer = buffer[needed:]
             try:
                 await part.in_thread(partial(part.add_chunk, chunk))
             except Refused as error:

@@ -1,4 +1,4 @@
-"""Blob server: sends ranges of this node's blobs over links, by hash. People also get blobs of other nodes through it.
+"""Serves ranges of this node's blobs by hash, to other nodes and to clients.
 
 A hash is 64 hex digits and names a complete blob that belongs to a named artifact. Every other request is refused as
 `unknown`, so no path can be reached and nothing can be listed. The server writes nothing. Each reader costs the memory
@@ -8,6 +8,7 @@ of one chunk and of its link's window.
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 
@@ -30,6 +31,8 @@ from discovery.errors import Refused, RemoteError
 from discovery.links import Handler, Link, Login
 from discovery.rpc import Empty
 
+logger = logging.getLogger(__name__)
+
 PIECE_BYTES = 32 * 2**10
 """Bytes per frame. Another call on the same link waits for one frame at most."""
 LIST_PAGE_BYTES = 8192 * HASH_BYTES
@@ -43,8 +46,9 @@ class ServingLimits(msgspec.Struct, frozen=True):
 
 
 class BlobServer:
-    """Serves `blob`, `blob_list` and `blob_suspect` of one node. `suspect(hash, chunk)` has the node check its own
-    copy.
+    """Serves the methods `blob`, `blob_list` and `blob_suspect`.
+
+    `suspect(hash, chunk)` is called to verify the local copy when a reader reports a damaged chunk.
     """
 
     def __init__(
@@ -73,8 +77,8 @@ class BlobServer:
         hash = self._published_hash(request["hash"])
         first = self._in_range("from", request.get("from", 0))
         hashes = await run_on_disk(self._store.chunk_list, hash)
-        at = first * HASH_BYTES
-        return {"size": self._store.size(hash), "list": hashes[at : at + LIST_PAGE_BYTES]}
+        start = first * HASH_BYTES
+        return {"size": self._store.size(hash), "list": hashes[start : start + LIST_PAGE_BYTES]}
 
     async def blob(self, link: Link, request: BlobRequest) -> AsyncGenerator[bytes, None]:
         """Yields the requested range in pieces."""
@@ -86,8 +90,8 @@ class BlobServer:
                 data = await run_on_disk(self._store.read, hash, offset, min(CHUNK_BYTES, end - offset))
                 if not data:
                     return
-                for at in range(0, len(data), PIECE_BYTES):
-                    piece = data[at : at + PIECE_BYTES]
+                for start in range(0, len(data), PIECE_BYTES):
+                    piece = data[start : start + PIECE_BYTES]
                     yield piece
                     self.counters["blob_bytes"] += len(piece)
                 offset += len(data)
@@ -100,7 +104,7 @@ class BlobServer:
 
     def _published_hash(self, hash: str) -> str:
         if not is_hash(hash) or not self._store.is_published(hash):
-            raise self._refused("unknown", "this node doesn't have this blob")
+            raise self._count_refusal("unknown", "this node doesn't have this blob")
         return hash
 
     def _in_range(self, key: str, value: int) -> int:
@@ -111,15 +115,17 @@ class BlobServer:
 
     @contextlib.contextmanager
     def _reader_slot(self, login: Login) -> Iterator[None]:
-        """Counts one reader of this login while the context is open. Refused `busy` at the limit."""
-        fingerprint, limits = login.fingerprint, self._limits
+        """Counts one reader of this login while the context is open. Raises Refused `busy` at the limit."""
+        fingerprint = login.fingerprint
+        limits = self._limits
         if (
             self._readers.total() >= limits.max_streams
             or self._readers[fingerprint] >= limits.max_streams_per_login
         ):
-            raise self._refused(
+            raise self._count_refusal(
                 "busy", f"{self._readers.total()} blobs are already being read here; try again"
             )
+
         self._readers[fingerprint] += 1
         try:
             yield
@@ -128,6 +134,7 @@ class BlobServer:
             if not self._readers[fingerprint]:
                 del self._readers[fingerprint]
 
-    def _refused(self, code: str, sentence: str) -> Refused:
+    def _count_refusal(self, code: str, sentence: str) -> Refused:
+        logger.debug("blob request refused: %s", code)
         self.counters[f"blob_{code}"] += 1
         return Refused(code, sentence)

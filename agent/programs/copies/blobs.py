@@ -1,4 +1,4 @@
-"""Blob store of one node: files named by their SHA-256, and for each artifact name the put that it refers to.
+"""Stores artifacts on disk: their content (blobs) by SHA-256, and their signed upload ops (puts) by name.
 
     blobs/HASH          complete and verified, synced to disk before it got this name
     lists/HASH          the hashes of its chunks
@@ -12,7 +12,7 @@ larger than a chunk.
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import os
 import threading
 from collections import Counter
@@ -34,7 +34,10 @@ from agent.programs.copies.chunks import (
 )
 from agent.programs.copies.partial_file import PartialFile
 from agent.programs.copies.put_op import Put, decode_put
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError
+
+logger = logging.getLogger(__name__)
 
 RESERVE_BYTES = 256 * 2**20
 """Disk space that artifacts leave free for everything else on this host."""
@@ -43,7 +46,7 @@ ABANDONED_S = 7 * 24 * 3600
 
 
 class ArtifactEntry(msgspec.Struct, frozen=True, kw_only=True):
-    """Named artifact, as its put describes it. `put_by` is the fingerprint of the key that signed `message`."""
+    """Metadata of an artifact, from its signed upload op. `put_by` is the fingerprint of the key that signed `message`."""
 
     name: str
     hash: str
@@ -58,7 +61,7 @@ class ArtifactEntry(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def stamp(self) -> tuple[int, str]:
-        """Order of puts: of two entries with the same name, the one with the greater stamp is in force."""
+        """Sort key for entries with the same name. The entry with the greatest stamp is the current version."""
         return self.at_ms, self.op_id
 
     @classmethod
@@ -85,7 +88,7 @@ class BlobStore:
         self.folder = folder
         self.reserve_bytes = reserve_bytes
         self.counters: Counter[str] = Counter()
-        """`bad_entry`, `stray`, `bad_chunk`, `quarantined`, `mended`, `kept`, `dropped`."""
+        """Counts entries (`kept`, `dropped`, `bad_entry`), files (`stray`, `quarantined`, `mended`) and `bad_chunk`."""
         self._entries: dict[str, ArtifactEntry] = {}
         self._sizes: dict[str, int] = {}
         """Size of each complete blob by hash."""
@@ -93,7 +96,10 @@ class BlobStore:
         """Lock for changes of names, because two threads may save the same entry at the same moment."""
 
     def load(self) -> BlobStore:
-        """Reads the folder and returns the store, which is empty until then. LocalError if the folder can't be used."""
+        """Reads the folder and returns the store, which is empty until then.
+
+        Raises LocalError if the folder can't be used.
+        """
         try:
             for kind in ("blobs", "lists", "parts", "names", "quarantine"):
                 (self.folder / kind).mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -112,15 +118,15 @@ class BlobStore:
             try:
                 entry = msgspec.json.decode(path.read_bytes(), type=ArtifactEntry)
                 put = decode_put(entry.message)
-                if (
-                    path.stem != entry.name
-                    or ArtifactEntry.of(put, entry.put_by, entry.message, entry.signature) != entry
-                ):
+                signed_entry = ArtifactEntry.of(put, entry.put_by, entry.message, entry.signature)
+                if path.stem != entry.name or signed_entry != entry:
                     raise RemoteError("its content differs from what was signed")
                 self._entries[entry.name] = entry
-            except (ValueError, OSError, QuarterdeckError):
+            except (ValueError, OSError, QuarterdeckError) as error:
+                logger.debug("quarantining the entry %s: %s", path.name, type(error).__name__)
                 self.counters["bad_entry"] += 1
                 path.replace(self.folder / "quarantine" / path.name)
+
         for path in (self.folder / "blobs").iterdir():
             if is_hash(path.name):
                 self._sizes[path.name] = path.stat().st_size
@@ -138,14 +144,14 @@ class BlobStore:
         return list(self._entries.values())
 
     def complete_entries(self) -> list[ArtifactEntry]:
-        """Entries whose bytes are complete on this node."""
+        """Returns the entries whose blob is completely stored on this node."""
         return [entry for entry in self._entries.values() if entry.hash in self._sizes]
 
     def save_entry(self, entry: ArtifactEntry) -> None:
-        """Makes the name refer to this entry, durably, unless a later put is in force. Refused after a disk error."""
+        """Saves an entry durably, unless the stored version is at least as new. Raises Refused after a disk error."""
         with self._names_lock:
-            known = self._entries.get(entry.name)
-            if known is not None and known.stamp >= entry.stamp:
+            previous = self._entries.get(entry.name)
+            if previous is not None and previous.stamp >= entry.stamp:
                 return
             try:
                 write_file(self._name_file(entry.name), msgspec.json.encode(entry), durable=True)
@@ -153,11 +159,11 @@ class BlobStore:
                 raise disk_errors.disk_refusal(error, f"artifact {entry.name}") from error
             self._entries[entry.name] = entry
             self.counters["kept"] += 1
-            if known is not None and known.hash != entry.hash:
-                self._delete_if_unnamed(known.hash)
+            if previous is not None and previous.hash != entry.hash:
+                self._delete_if_unnamed(previous.hash)
 
     def delete_entry(self, name: str) -> None:
-        """Deletes a name, and its bytes if no other name refers to them. Refused after a disk error."""
+        """Deletes a name, and its bytes if no other name refers to them. Raises Refused after a disk error."""
         with self._names_lock:
             entry = self._entries.get(name)
             if entry is None:
@@ -185,9 +191,10 @@ class BlobStore:
         return self._sizes[hash]
 
     def chunk_list(self, hash: str) -> bytes:
-        """Hashes of a blob's chunks. The file may be damaged, so the reader compares it with the digest in the put.
+        """Returns the hashes of a blob's chunks.
 
-        Refused `unknown` if the blob is not here, `disk` if it can't be read.
+        The file may be damaged, so the reader compares it with the digest in the put. Raises Refused `unknown` if the
+        blob is not here, `disk` if it can't be read.
         """
         if hash not in self._sizes:
             raise Refused("unknown", "this node doesn't have this blob")
@@ -197,7 +204,7 @@ class BlobStore:
             raise disk_errors.disk_refusal(error, "list of chunks") from error
 
     def read(self, hash: str, offset: int, length: int) -> bytes:
-        """Reads up to `length` bytes of a blob. Refused `unknown` if it is not here, `disk` if it can't be read."""
+        """Reads up to `length` bytes of a blob. Raises Refused `unknown` if it is not here, `disk` if it can't be read."""
         if hash not in self._sizes:
             raise Refused("unknown", "this node doesn't have this blob")
         try:
@@ -209,21 +216,21 @@ class BlobStore:
         except OSError as error:
             raise disk_errors.disk_refusal(error, "blob") from error
 
-    def check_space(self, more: int) -> None:
-        """Refused `disk_full` if `more` further bytes would use up the reserve."""
+    def check_space(self, needed_bytes: int) -> None:
+        """Raises Refused `disk_full` if writing `needed_bytes` would leave less free space than the reserve."""
         try:
             free = disk_errors.free_bytes(self.folder)
         except OSError as error:
             raise disk_errors.disk_refusal(error, "artifacts") from error
-        if free - more < self.reserve_bytes:
+        if free - needed_bytes < self.reserve_bytes:
             raise Refused(
                 "disk_full",
-                f"{free // 2**20} MiB are free, {more // 2**20} MiB more are needed and "
+                f"{free // 2**20} MiB are free, {needed_bytes // 2**20} MiB more are needed and "
                 f"{self.reserve_bytes // 2**20} MiB stay in reserve; free some space to continue",
             )
 
     def partial_file(self, hash: str, size: int, hashes: bytes) -> PartialFile:
-        """Partial file of a blob on its way here; chunks of an earlier download are kept."""
+        """Returns the file to download a blob into. It resumes an earlier download, if there was one."""
         return PartialFile(
             self.folder / "parts" / f"{hash}.part",
             hash,
@@ -236,7 +243,7 @@ class BlobStore:
     def add_blob(self, part: PartialFile) -> None:
         """Adds a blob whose last chunk has arrived: checks its hash, writes it durably, and gives it its final name.
 
-        RemoteError if the hash of the whole is wrong although every chunk matches the list.
+        Raises RemoteError if the hash of the whole is wrong although every chunk matches the list.
         """
         part.finish()
         try:
@@ -245,6 +252,7 @@ class BlobStore:
             sync_folder(self.folder / "blobs")
         except OSError as error:
             raise disk_errors.disk_refusal(error, "blob") from error
+
         self._sizes[part.hash] = part.size
         seed = self.folder / "quarantine" / part.hash
         if seed.exists():
@@ -265,28 +273,30 @@ class BlobStore:
         return chunk_matches(hashes, index, data)
 
     def verified_list(self, entry: ArtifactEntry) -> bytes:
-        """Chunk list of an entry, checked against the signed digest. A damaged list file is rebuilt from an intact
-        blob.
+        """Returns an entry's chunk list after checking it against the signed digest.
 
-        Refused `corrupt` if both are damaged.
+        A damaged list is rebuilt from the blob. Raises Refused `corrupt` if both are damaged.
         """
         hashes = b""
-        with contextlib.suppress(Refused):
+        with log_and_ignore(logger, "reading a chunk list", Refused):
             hashes = self.chunk_list(entry.hash)
         if list_digest(hashes) == entry.list:
             return hashes
+
+        logger.debug("artifact %s: rebuilding the damaged chunk list", entry.name)
         hashes = hash_chunks(self._chunks(entry.hash)).list
         if list_digest(hashes) != entry.list:
             raise Refused("corrupt", f"artifact {entry.name}: its content and its list of chunks are damaged")
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "saving a rebuilt chunk list", OSError):
             write_file(self.folder / "lists" / entry.hash, hashes, durable=True)
         return hashes
 
     def quarantine(self, hash: str) -> None:
         """Takes a damaged blob out of use. Its good chunks are reused for the repair."""
+        logger.debug("quarantining blob %.12s", hash)
         self.counters["quarantined"] += 1
         self._sizes.pop(hash, None)
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "moving a blob to quarantine", OSError):
             self.blob_file(hash).replace(self.folder / "quarantine" / hash)
 
     # --- internal
@@ -305,11 +315,11 @@ class BlobStore:
         self._sizes.pop(hash, None)
         files = (f"blobs/{hash}", f"lists/{hash}", f"quarantine/{hash}", f"parts/{hash}.part")
         for path in (self.folder / name for name in files):
-            with contextlib.suppress(OSError):
+            with log_and_ignore(logger, "deleting an unused blob", OSError):
                 path.unlink(missing_ok=True)
 
     def delete_abandoned(self, now_s: float) -> None:
-        """Deletes partial and damaged files that no download has gone on with for ABANDONED_S. OSError."""
+        """Deletes partial and quarantined files that haven't changed for ABANDONED_S. May raise OSError."""
         for path in (*self.folder.glob("parts/*"), *self.folder.glob("quarantine/*")):
             if now_s - path.stat().st_ctime > ABANDONED_S:
                 path.unlink()

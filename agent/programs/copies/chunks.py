@@ -1,4 +1,4 @@
-"""Chunks of an artifact: its hash, and the list of its chunks' hashes, by which each piece can be checked alone.
+"""Splits an artifact into chunks and hashes them, so that each chunk can be verified separately.
 
 A chunk is 1 MiB; the last one is the rest. The list is the concatenation of the chunks' SHA-256 hashes. A put signs the
 hash of this list. So a list from any node is verified before the first byte is fetched, and a bad chunk is found at
@@ -21,24 +21,22 @@ _HASH = re.compile(r"[0-9a-f]{64}")
 
 
 def is_hash(text: object) -> bool:
-    """Returns True for a SHA-256 in its written form, 64 lower-case hex digits. Such a text can't be a path of any
-    kind.
-    """
+    """Returns True if `text` is a SHA-256 as 64 lower-case hex digits, which is also safe as a file name."""
     return isinstance(text, str) and _HASH.fullmatch(text) is not None
 
 
 def chunk_count(size: int) -> int:
-    """Number of chunks of an artifact with `size` bytes."""
+    """Returns the number of chunks of an artifact with `size` bytes."""
     return -(-size // CHUNK_BYTES)
 
 
 def chunk_length(size: int, index: int) -> int:
-    """Length of one chunk of an artifact with `size` bytes."""
+    """Returns the length of one chunk of an artifact with `size` bytes."""
     return min(CHUNK_BYTES, size - index * CHUNK_BYTES)
 
 
 def list_digest(hashes: bytes) -> str:
-    """Hash of a chunk list. A put signs this value."""
+    """Returns the SHA-256 of a chunk list, which the uploader signs."""
     return hashlib.sha256(hashes).hexdigest()
 
 
@@ -52,8 +50,8 @@ def check_list(hashes: bytes, size: int, digest: str | None) -> None:
 
 def chunk_matches(hashes: bytes, index: int, data: Bytes) -> bool:
     """Returns True if `data` is the chunk with this index."""
-    at = index * HASH_BYTES
-    return hashlib.sha256(data).digest() == hashes[at : at + HASH_BYTES]
+    start = index * HASH_BYTES
+    return hashlib.sha256(data).digest() == hashes[start : start + HASH_BYTES]
 
 
 class ChunkHasher:
@@ -81,7 +79,7 @@ class ChunkHasher:
 
 def hash_chunks(chunks: Iterable[bytes]) -> ChunkHasher:
     """Returns the hash and the chunk list of an artifact."""
-    sums = ChunkHasher()
+    hasher = ChunkHasher()
     for chunk in chunks:
-        sums.add(chunk)
-    return sums
+        hasher.add(chunk)
+    return hasher

@@ -1,7 +1,11 @@
-"""Files in which a node keeps the newest state and log lines of other nodes, within limits of size and age."""
+"""Stores backups of other nodes' latest state and log lines on disk, limited by size and age.
+
+A node's backup consists of named parts, such as the log of one daemon. Each part is a file.
+"""
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import shutil
@@ -13,29 +17,34 @@ from agent.programs.copies.disk_errors import disk_refusal, free_bytes
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text
 
+logger = logging.getLogger(__name__)
+
 PART_BYTES = 256 * 1024
-"""Size of one part, such as the log of a program. Of a longer log the newest lines are kept."""
+"""Maximum size of one backup file, such as a daemon's log. A longer log keeps only its newest lines."""
 SLACK_BYTES = PART_BYTES
 """Bytes that a log may have above its limit before it is shortened, because that writes the whole file."""
 NODE_BYTES = 6 << 20
 ALL_BYTES = 64 << 20
 KEPT_S = 7 * 24 * 3600.0
-"""Age at which the copies of a node are deleted, counted from the last one that it sent."""
+"""Time after a node's last update at which its backups are deleted."""
 FREE_MIN_BYTES = 256 << 20
-"""Free space below which nothing is kept for others."""
+"""Minimum free disk space for storing other nodes' backups."""
 CHECK_AFTER_S = 600.0
 IN_PLACE_MAX_BYTES = 16 * 1024
 _PART = re.compile(r"[a-z_]{1,32}(/[A-Za-z0-9][A-Za-z0-9._@-]{0,127})?")
 
 
-def _newest(path: Path) -> bytes:
-    """Returns a part; of a log that is longer than PART_BYTES, the last whole lines."""
+def _read_tail(path: Path) -> bytes:
+    """Returns the file's content, or the complete lines in its last PART_BYTES if it is longer."""
     data = path.read_bytes()
     return data if len(data) <= PART_BYTES else data[-PART_BYTES:].partition(b"\n")[2]
 
 
-def _replace(path: Path, data: bytes) -> None:
-    """Overwrites a small file that keeps its size. A new file would cost the disk six blocks more, each minute."""
+def _overwrite(path: Path, data: bytes) -> None:
+    """Replaces a file's content, in place if the file is small and its size is unchanged.
+
+    Creating a new file would write six more disk blocks every minute.
+    """
     if len(data) <= IN_PLACE_MAX_BYTES and path.exists() and path.stat().st_size == len(data):
         with path.open("r+b") as file:
             file.write(data)
@@ -44,14 +53,14 @@ def _replace(path: Path, data: bytes) -> None:
 
 
 class CopyFiles:
-    """Copies of many nodes, in one folder for each node."""
+    """On-disk backups of other nodes' state and logs, with one folder per node."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._checked_at = float("-inf")
 
     def write(self, node: int, part: str, data: bytes, *, append: bool) -> None:
-        """Writes a part of a node's copies, or adds lines to it. Refused if the disk is full."""
+        """Replaces or appends to the backup file `part` of a node. Raises Refused if the disk is full."""
         if len(data) > PART_BYTES:
             raise RemoteError(f"{part[:64]}: more than {PART_BYTES} bytes")
         path = self._path(node, part)
@@ -60,7 +69,7 @@ class CopyFiles:
                 self._make_room()
             path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             if not append:
-                _replace(path, data)
+                _overwrite(path, data)
                 return
             with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b") as file:
                 size = file.seek(0, os.SEEK_END)
@@ -71,17 +80,19 @@ class CopyFiles:
                 file.write(data)
                 size = file.tell()
             if size > PART_BYTES + SLACK_BYTES:
-                write_file(path, _newest(path), durable=False)
+                write_file(path, _read_tail(path), durable=False)
         except OSError as error:
             raise disk_refusal(error, "a copy for another node") from error
 
     def read(self, node: int, part: str) -> tuple[bytes, int] | None:
-        """Returns a part of a node's copies and its age in milliseconds; None if there is none."""
+        """Returns (content, age in ms) of the backup file `part` of a node, or None if it can't be read."""
         path = self._path(node, part)
         try:
-            return _newest(path), max(0, round((time.time() - path.stat().st_mtime) * 1000))
+            data = _read_tail(path)
+            age_s = time.time() - path.stat().st_mtime
         except OSError:
             return None
+        return data, max(0, round(age_s * 1000))
 
     def _path(self, node: int, part: str) -> Path:
         if not _PART.fullmatch(part):
@@ -89,7 +100,7 @@ class CopyFiles:
         return self._folder / id_text(node) / part.replace("/", ",")
 
     def _make_room(self) -> None:
-        """Deletes old copies. Refused if the disk has too little room for new ones."""
+        """Deletes old copies. Raises Refused if the disk has too little room for new ones."""
         self._checked_at = time.monotonic()
         if not self._folder.exists():
             self._folder.mkdir(parents=True, mode=0o700)
@@ -98,21 +109,25 @@ class CopyFiles:
             raise Refused("disk_full", "too little free space to keep copies for other nodes")
 
     def delete_old(self) -> None:
-        """Deletes copies that are too old, and the oldest ones beyond the limits of size. OSError."""
+        """Deletes expired backups, and the oldest backups that exceed the size limits. May raise OSError."""
         by_age = []
         for folder in list(self._folder.glob("*")):
-            files = sorted(
-                ((info.st_mtime, info.st_size, path) for path in folder.iterdir() if (info := path.stat())),
-                reverse=True,
-            )
+            files = []
+            for path in folder.iterdir():
+                info = path.stat()
+                files.append((info.st_mtime, info.st_size, path))
+            files.sort(reverse=True)
+
             size = 0
             for _, file_size, path in files:
                 size += file_size
                 if size > NODE_BYTES:
                     path.unlink()
             by_age.append((files[0][0] if files else 0.0, min(size, NODE_BYTES), folder))
+
         total = 0
         for changed_at, size, folder in sorted(by_age, reverse=True):
             total += size
             if total > ALL_BYTES or time.time() - changed_at > KEPT_S:
+                logger.debug("deleting the backups of node %s", folder.name)
                 shutil.rmtree(folder)

@@ -20,9 +20,9 @@ class DataContext(msgspec.Struct, frozen=True, kw_only=True):
     node_id: int
     mesh: str
     own_holdings: OwnHoldings
-    """Items that this node holds."""
+    """The chains and artifacts that this node stores."""
     holdings: Holdings
-    """Items that each member holds, as the member itself announced."""
+    """The chains and artifacts that each member has announced."""
     members: Callable[[], Mapping[int, HolderCandidate]]
     """All nodes of the mesh by id, as this node sees them, this one included."""
     link_to: Callable[[int], Awaitable[Link]]
@@ -30,25 +30,28 @@ class DataContext(msgspec.Struct, frozen=True, kw_only=True):
     probe: Callable[[int], Awaitable[object]]
     """Waits until a member responds on any route, which `link_to` then uses. Raises Unreachable."""
     send_event: Callable[[Event], None]
-    """Sends an event to the engine, which keeps the order."""
+    """Sends an event to the engine, which processes events in order."""
     is_draining: Callable[[], bool]
-    """Returns True while this node is to become or stay empty."""
+    """Returns True while this node is draining, drained or in maintenance."""
     stabilising_ms: Callable[[Id], int] = lambda name: 0
     """Returns the time for which the engine still holds back replica actions on an item."""
     uncounted_in_ms: Callable[[int], int | None] = lambda node: None
-    """Returns the time until a node that is out of reach stops counting as a holder: 0 if it doesn't count any more, None if
-    the engine doesn't miss it."""
+    """Returns the time until an unreachable node stops counting as a holder.
+
+    The result is 0 if that time has passed, and None if the engine doesn't consider the node missing.
+    """
     emit: Callable[..., object] = lambda kind, **fields: None
-    """Writes an event of this node, for people to read: `emit(kind, **fields)`."""
+    """Adds an event to this node's event log: `emit(kind, **fields)`."""
     clock: Callable[[], float] = time.monotonic
 
     async def call(
         self, node: int, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> Response:
         """Returns a member's response. Raises Refused, RemoteError or Unreachable."""
-        return await (await self.link_to(node)).call(method, request, timeout_s)
+        link = await self.link_to(node)
+        return await link.call(method, request, timeout_s)
 
     def node_name(self, node: int) -> str:
-        """Name of a node, or its id if the name is unknown."""
+        """Returns the name of a node, or its id if the name is unknown."""
         member = self.members().get(node)
         return member.name if member is not None and member.name else f"{node:016x}"

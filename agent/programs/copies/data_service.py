@@ -1,4 +1,4 @@
-"""Data service of one node: builds, connects and serves the parts of this package.
+"""Creates and connects the components that store and replicate artifacts and chains on one node.
 
 The node starts it (`start`), serves `methods()` on its links, exchanges `note()` in each push/pull with other members,
 and passes the engine's replica actions to `dispatch`.
@@ -34,31 +34,30 @@ from discovery.error_log import log_and_continue, log_error
 from discovery.links import Handler
 from discovery.sshsig import SignerKey
 
-UPDATE_INTERVAL_S = 1.0
-IDLE_INTERVAL_S = 5.0
-"""Interval of updates while no node is known to hold anything."""
-"""Seconds between updates when nothing changes. Departed members whose holdings expire, and a drain, need them."""
+logger = logging.getLogger(__name__)
 
-_log = logging.getLogger(__name__)
+UPDATE_INTERVAL_S = 1.0
+"""Interval of the periodic update, which expires the holdings of departed members and advances a drain."""
+IDLE_INTERVAL_S = 5.0
+"""Replaces UPDATE_INTERVAL_S while the mesh has no chains or artifacts."""
 REPORTED_AFTER_S = 15.0
-"""Time for which this node has the only copy before that is reported: a new file is copied within it, and a node that was
-only restarted is back."""
+"""Delay before reporting that only one copy is left. It allows a new file to replicate, or a node to restart."""
 
 
 class SingleCopies:
-    """Items of which this node has the only copy, although more are wanted."""
+    """Reports chains and artifacts that should have several replicas but exist only on this node."""
 
     def __init__(self, context: DataContext) -> None:
         self._context = context
         self._since_s: dict[str, float] = {}
-        """Time since when this node has the only copy of an item."""
+        """Monotonic time at which this node became the only holder, by item name."""
         self._reported: set[str] = set()
 
     def update(self, changed: Collection[str]) -> None:
-        """Looks at the items whose holders have `changed`, and reports those that have had one copy for long enough."""
+        """Re-evaluates the `changed` items, and reports each item that has had a single copy for REPORTED_AFTER_S."""
         now_s = self._context.clock()
         for name in changed:
-            if self._is_last(name):
+            if self._has_only_copy(name):
                 self._since_s.setdefault(name, now_s)
             elif self._since_s.pop(name, None) is not None:
                 self._reported.discard(name)
@@ -67,8 +66,9 @@ class SingleCopies:
                 self._reported.add(name)
                 self._context.send_event(LocalFailure("copies", name, self._reason(name)))
 
-    def _is_last(self, name: str) -> bool:
-        holdings, own = self._context.holdings, self._context.own_holdings.held.items
+    def _has_only_copy(self, name: str) -> bool:
+        holdings = self._context.holdings
+        own = self._context.own_holdings.held.items
         return any(
             (holdings.replica_count(key) or 0) > 1 and holdings.live_holders(key) == [self._context.node_id]
             for key in keys_of(name)
@@ -76,42 +76,43 @@ class SingleCopies:
         )
 
     def _reason(self, name: str) -> str:
-        holdings, own = self._context.holdings, self._context.own_holdings.held.items
+        holdings = self._context.holdings
+        own = self._context.own_holdings.held.items
         key = next(key for key in keys_of(name) if key in own)
-        gone = [self._context.node_name(node) for node in holdings.missing_holders(key)]
-        lost = f"; {', '.join(gone)} had one, too" if gone else ""
-        return f"only one copy is left, {holdings.replica_count(key)} are wanted{lost}"
+        missing_names = [self._context.node_name(node) for node in holdings.missing_holders(key)]
+        suffix = f"; {', '.join(missing_names)} had one, too" if missing_names else ""
+        return f"only one copy is left, {holdings.replica_count(key)} are wanted{suffix}"
 
 
 def keys_of(name: str) -> tuple[Key, Key]:
-    """Returns the keys that a name may have."""
+    """Returns the chain key and the artifact key for a name."""
     return ("chain", name), ("artifact", name)
 
 
 class PutPolicy(Protocol):
-    """Rules for puts: which ones this node accepts, and which ones of other nodes it copies."""
+    """Authorises and records artifact uploads (puts), whether from a client or replicated from another node."""
 
     def judge(self, message: bytes, signature: str, peer_addr: str | None) -> AuthorizedPut:
-        """Returns the put of a signed message. Refused if its signer may not put."""
+        """Verifies a signed upload op and returns it decoded. Raises Refused if the signer may not upload."""
 
-    def record(self, entry: ArtifactEntry, judged: AuthorizedPut) -> None:
+    def record(self, entry: ArtifactEntry, authorized: AuthorizedPut) -> None:
         """Records an accepted put in the journal and the event log."""
 
     def vouch(self, signer: SignerKey, put: Put) -> None:
-        """Refused unless the signer may put, or might when it signed this put of another node."""
+        """Raises Refused unless the signer of a replicated put may upload now, or could when the put was signed."""
 
 
 class HoldingsFlags(Protocol):
-    """Membership as far as it concerns holdings. Each member's record has a flag that says if it holds anything."""
+    """Access to the flag in each member's gossip record that shows whether it stores any chain or artifact."""
 
     changed: set[int] | None
     """Ids of the members that changed since this set was cleared; None if they aren't tracked and all are checked."""
 
     def departed(self) -> Iterable[int]:
-        """Returns the ids of members that said goodbye."""
+        """Returns the ids of the members that left the mesh gracefully."""
 
     def get(self, node: int) -> bool | None:
-        """Returns the flag of a member; None if its record has none."""
+        """Returns the flag of a member, or None if its record has none."""
 
     def set_own(self, holds_anything: bool) -> None:
         """Publishes the flag of this node."""
@@ -125,7 +126,7 @@ class DataService:
 
     def __init__(
         self,
-        place: Path,
+        folder: Path,
         context: DataContext,
         puts: PutPolicy,
         flags: HoldingsFlags,
@@ -135,18 +136,19 @@ class DataService:
     ) -> None:
         self._context = context
         self._flags = flags
-        self.own_holdings, self.holdings = context.own_holdings, context.holdings
-        self._published: bool | None = None
+        self.own_holdings = context.own_holdings
+        self.holdings = context.holdings
+        self._published_flag: bool | None = None
         self._emit = context.emit
         self._live_members: set[int] = set()
         self._single_copies = SingleCopies(context)
         self._changed_names: set[str] = set()
-        """Items whose holders changed since the last look at single copies."""
+        """Names of the items whose holders changed since the last `SingleCopies.update`."""
         self._tasks = Tasks("copies")
         self._update_scheduled = False
         self.service_counters: Counter[str] = Counter()
-        """`beat_failed`: updates that raised an exception."""
-        self.store = BlobStore(place)
+        """Counts the periodic updates that raised an exception, as `beat_failed`."""
+        self.store = BlobStore(folder)
         self.holdings_sync = HoldingsSync(
             context,
             live=lambda: self._live_members,
@@ -162,12 +164,13 @@ class DataService:
             reject_holding=self._reject_holding,
         )
         exempt = exempt_chains(context.node_id)
-        holders: dict[Kind, ReplicaStore] = {"artifact": self.artifacts}
+        stores: dict[Kind, ReplicaStore] = {"artifact": self.artifacts}
         if chains is not None:
-            holders["chain"] = chains
+            stores["chain"] = chains
+
         self.replica_actions = ReplicaActions(
             context,
-            holders=holders,
+            holders=stores,
             request_holdings=self.holdings_sync.request,
             exempt=exempt,
             verify_holders=self._verify_holders,
@@ -187,7 +190,7 @@ class DataService:
         )
 
     def methods(self) -> Mapping[str, Handler]:
-        """Handlers of all link methods of this package."""
+        """Returns the handlers of all link methods of this package."""
         servers = (self.holdings_sync, self.replica_actions, self.blob_server, self.requests)
         return {name: method for server in servers for name, method in server.methods().items()}
 
@@ -217,19 +220,21 @@ class DataService:
     # --- membership and holdings
 
     def note(self) -> object:
-        """Summary of this node's holdings, for a push/pull; it travels there under a key of its own."""
+        """Returns the summary of this node's holdings to include in a push/pull exchange."""
         return self.holdings_sync.summary()
 
     def heard(self, node: int, note: object, *, act: bool = False) -> None:
-        """Processes the summary that a member sent in a push/pull; None if it sent none. Changed holdings are then
-        requested.
+        """Processes a member's summary from a push/pull exchange, and requests its holdings if they changed.
+
+        `note` is None if the member sent no summary.
         """
         self.holdings_sync.apply_summary(node, note)
 
     def members_changed(self) -> None:
-        """Processes changes of the membership: updates each changed member."""
+        """Updates the set of live holders after a membership change."""
         changed = self._flags.changed
-        for node in {*self._context.members(), *self._live_members} if changed is None else changed:
+        nodes = {*self._context.members(), *self._live_members} if changed is None else changed
+        for node in nodes:
             self._update_member(node)
         if changed is not None:
             changed.clear()
@@ -237,24 +242,19 @@ class DataService:
         self._schedule_update()
 
     def _update_member(self, node: int) -> None:
-        """Updates one member: a new one is asked for its holdings, a departed one no longer counts as live.
-
-        Other changes of a member's record have no effect here.
-        """
+        """Records whether a member is live, and requests its holdings if it just joined or got its first copy."""
         member = self._context.members().get(node)
-        live = member is not None and member.live and node != self._context.node_id
-        if live is (node in self._live_members):
-            if live:
-                self.holdings_sync.request_if_new_holder(node)
-            return
-        if live:
+        is_live = member is not None and member.live and node != self._context.node_id
+        if not is_live:
+            self._live_members.discard(node)
+        elif node in self._live_members:
+            self.holdings_sync.request_if_new_holder(node)
+        else:
             self._live_members.add(node)
             self.holdings_sync.greet_member(node)
-        else:
-            self._live_members.discard(node)
 
     def set_replica_counts(self, counts: Mapping[Key, int]) -> None:
-        """Sets the replica counts of the spec in force: `{("artifact", NAME): 3, ("chain", NAME): 3}`."""
+        """Sets the replica counts from the current spec: `{("artifact", NAME): 3, ("chain", NAME): 3}`."""
         self.holdings.set_replica_counts(counts)
         self._schedule_update()
 
@@ -264,12 +264,12 @@ class DataService:
             self._own_holdings_changed()
 
     def add_wanted_holding(self, item: Item) -> None:
-        """Records a holding and tells the engine to keep it until the engine itself decides otherwise."""
+        """Records that this node stores an item, and adds the item to the engine's desired state for this node."""
         self._context.send_event(LocalReplicaIntent(item.name, "hold"))
         self.add_holding(item)
 
     def candidates(self) -> Mapping[int, HolderCandidate]:
-        """Candidates for placement: every node of the mesh by id, this one included."""
+        """Returns the candidates for placement: every node of the mesh by id, this one included."""
         return self._context.members()
 
     def remove_holding(self, kind: Kind, name: str) -> None:
@@ -278,14 +278,15 @@ class DataService:
             self._own_holdings_changed()
 
     async def dispatch(self, action: Action) -> bool:
-        """Executes an action about replicas; returns False for other actions. DispatchError if it fails or can't be
-        done yet.
+        """Executes a replica action, or returns False for any other action.
+
+        Raises DispatchError if the action fails or has to wait.
         """
         return await self.replica_actions.dispatch(action)
 
     def counters(self) -> dict[str, int]:
-        """Counters since the start, as `data.PART.NAME`."""
-        by_part: dict[str, Counter[str]] = {
+        """Returns the counters of all components, with keys of the form `data.COMPONENT.NAME`."""
+        by_component: dict[str, Counter[str]] = {
             "store": self.store.counters,
             "announcer": self.holdings_sync.counters,
             "artifacts": self.artifacts.counters,
@@ -296,16 +297,17 @@ class DataService:
             "room": self.service_counters,
         }
         return {
-            f"data.{part}.{name}": number
-            for part, counts in by_part.items()
+            f"data.{component}.{name}": number
+            for component, counts in by_component.items()
             for name, number in counts.items()
         }
 
     # --- internal
 
     def _own_holdings_changed(self) -> None:
-        if (holds_anything := bool(self.own_holdings.held.items)) is not self._published:
-            self._published = holds_anything
+        holds_anything = bool(self.own_holdings.held.items)
+        if holds_anything is not self._published_flag:
+            self._published_flag = holds_anything
             self._flags.set_own(holds_anything)
         self.holdings_sync.schedule_push()
         self._schedule_update()
@@ -327,43 +329,45 @@ class DataService:
 
     def _update_liveness(self) -> None:
         """Updates which holders are live. Only members that announced holdings matter."""
-        missing = self.holdings.has_missing_nodes(self._live_members)
-        self.holdings.update_liveness(
-            self._live_members, self._flags.departed() if missing else (), int(self._context.clock() * 1000)
-        )
+        has_missing_nodes = self.holdings.has_missing_nodes(self._live_members)
+        departed = self._flags.departed() if has_missing_nodes else ()
+        self.holdings.update_liveness(self._live_members, departed, int(self._context.clock() * 1000))
 
     async def _update_periodically(self) -> None:
         while True:
             await tick(UPDATE_INTERVAL_S if self.holdings.in_use else longer_when_idle(IDLE_INTERVAL_S))
             try:
-                changed, self._changed_names = self._changed_names, set()
+                changed = self._changed_names
+                self._changed_names = set()
                 self._single_copies.update(changed)
                 self._schedule_update()
             except Exception as error:
-                log_error(_log, "updating copies", error)
+                log_error(logger, "updating copies", error)
                 self.service_counters["beat_failed"] += 1
 
     async def _verify_holders(self, key: Key, nodes: list[int]) -> None:
-        if key[0] == "artifact":
-            await self.artifacts.check_holders(key[1], nodes)
+        kind, name = key
+        if kind == "artifact":
+            await self.artifacts.check_holders(name, nodes)
 
     def _reject_holding(self, name: str, node: int) -> None:
         self.holdings.reject(("artifact", name), node)
         self._schedule_update()
 
     def _emit_bad_chunk(self, source: str, name: str, chunk: int) -> None:
-        with log_and_continue(_log, "reporting a bad chunk"):
+        with log_and_continue(logger, "reporting a bad chunk"):
             self._emit("artifact.bad_chunk", source=source, reason=f"{name}: chunk {chunk} arrived damaged")
 
     def _emit_placement(self, kind: str, name: str, reason: str) -> None:
-        with log_and_continue(_log, "reporting a placement"):
+        with log_and_continue(logger, "reporting a placement"):
             self._emit(kind, target=name, reason=reason)
 
     def _replace_damaged_blob(self, entry: ArtifactEntry, chunk: int | None) -> None:
-        """Reports a blob that the scrub quarantined. The engine then pulls it again, because this node still has to
-        hold it.
+        """Reports a blob that the scrub quarantined.
+
+        The engine then pulls it again, because this node still has to hold it.
         """
         damaged = "the list of its chunks" if chunk is None else f"chunk {chunk}"
         self.artifacts.refresh_entries(entry.hash)
-        with log_and_continue(_log, "reporting a damaged file"):
+        with log_and_continue(logger, "reporting a damaged file"):
             self._emit("artifact.damaged", reason=f"{entry.name}: {damaged} is damaged; fetched again")

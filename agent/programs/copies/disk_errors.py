@@ -1,4 +1,4 @@
-"""Free space of a disk, and refusals that name the cause of a disk error."""
+"""Measures free disk space, and converts disk errors to `Refused`."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from discovery.errors import Refused
 
 
 def disk_refusal(error: OSError, subject: str) -> Refused:
-    """Refusal for a disk error: `disk_full`, or `disk` for any other cause."""
+    """Converts a disk error to Refused, with the code `disk_full` if space ran out and `disk` otherwise."""
     if error.errno in DISK_FULL_ERRNOS:
         return Refused("disk_full", f"{subject}: {error.strerror}; free some space to continue")
     return Refused("disk", f"{subject}: {error.strerror or error}; check the disk")
 
 
-def free_bytes(place: Path) -> int:
-    """Bytes that this user can still write on the disk of a folder."""
-    return shutil.disk_usage(place).free
+def free_bytes(folder: Path) -> int:
+    """Returns the bytes available to this user on the folder's file system."""
+    return shutil.disk_usage(folder).free

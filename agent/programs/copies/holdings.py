@@ -1,5 +1,7 @@
-"""Holdings of the mesh: each node announces the items that it holds, and this module turns all announcements into
-events for the engine.
+"""Tracks which node stores which chains and artifacts, and turns changes into events for the engine.
+
+An *item* is a chain or an artifact. A node's *holdings* are the items of which it has a complete copy. Each node
+announces its own holdings. An *arm* is one of the numbered steps of the reconciler.
 
 **How the engine sees an artifact.** An artifact with a known replica count is a *chain* of the same name. Its count
 comes from its put or from a spec. The engine gets PlacementIntent and ReplicaUpdate for it, so arms 2, 3 and 6 pull,
@@ -14,8 +16,8 @@ its holders. A node with an earlier version is reported as removed. It still has
 bytes and then deletes the old ones.
 
 **Leader.** The live holder with the highest id leads; without a live holder there is no leader. A holder that vanished
-still counts until the engine gives it up. A holder that said goodbye counts for the same time, because it may return
-after a restart.
+still counts until the engine times it out. A holder that left gracefully counts for the same time, because it may
+return after a restart.
 
 Pure: plain values in, events out. Data from other nodes is typed and bounded; anything else raises RemoteError.
 """
@@ -23,6 +25,7 @@ Pure: plain values in, events out. Data from other nodes is typed and bounded; a
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Annotated, Literal, TypeAlias
@@ -35,29 +38,32 @@ from agent.programs.reconciler.inputs import Blob, Event, PlacementIntent, Repli
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import RemoteError
 
+logger = logging.getLogger(__name__)
+
 ITEMS_MAX = 20_000
-"""Most items that one node may hold. A longer announcement is rejected."""
+"""Maximum number of items per node. A longer announcement is rejected."""
 CHANGES_KEPT = 256
-"""Most changes that can be sent as a delta. A node that is further behind gets the full list."""
+"""Maximum number of changes in a delta. A node that is further behind gets the full list."""
 DEPARTED_EXPIRY_MS = 60_000
-"""Time after a node's goodbye during which its copies still count: the same as for a node that vanished."""
+"""Time for which a node's copies still count after it leaves gracefully. The same as for a node that vanished."""
 REJECTED_MAX = 4_096
-"""Most rejected versions that are remembered."""
+"""Maximum number of remembered item versions that were rejected as unauthorised."""
 MISSING_EXPIRY_MS = 24 * 3600 * 1000
 """Time for which the holdings of a missing node are remembered, in case it returns."""
 
 Kind: TypeAlias = Literal["chain", "artifact"]
 Key: TypeAlias = tuple[Kind, str]
-"""Kind and name."""
+"""Identifies a chain or artifact as (kind, name)."""
 Version: TypeAlias = tuple[int, int]
-"""Incarnation of the process, and a number that grows with each change."""
+"""Version of a node's holdings, as (incarnation, change counter)."""
+_UNKNOWN_VERSION: Version = (-1, -1)
 
 
 class Item(msgspec.Struct, frozen=True, array_like=True):
-    """An item that is held in full.
+    """A chain or artifact of which a node has a complete copy.
 
-    `hash` is the hash of an artifact's bytes, and empty for a chain, because a chain grows. `count` is the number of
-    holders that the item's own record asks for; 0 means unknown. `at_ms` and `op_id` identify the version of the name.
+    `hash` is the hash of an artifact's content, and empty for a chain, which grows. `count` is the desired number of
+    replicas, or 0 if unknown. `at_ms` and `op_id` identify the version.
     """
 
     kind: Kind
@@ -86,10 +92,10 @@ class Change(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HoldingsAnnouncement(msgspec.Struct, frozen=True, array_like=True):
-    """A node's announcement of its own holdings: the full list if `since` is None, else the changes since that version
-    of the same incarnation.
+    """A message that lists the chains and artifacts that its sender stores.
 
-    `digest` covers all items that the node holds at `version`.
+    `changes` is the full list if `since` is None, and otherwise a delta from that version of the same incarnation.
+    `digest` covers all items at `version`.
     """
 
     version: Annotated[tuple[int, int], Meta()]
@@ -114,7 +120,7 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 def decode_announcement(body: object) -> HoldingsAnnouncement:
-    """Decodes an announcement from the network. RemoteError if it is invalid."""
+    """Decodes an announcement from the network. Raises RemoteError if it is invalid."""
     try:
         return msgspec.convert(body, HoldingsAnnouncement, strict=True)
     except msgspec.ValidationError as error:
@@ -122,7 +128,7 @@ def decode_announcement(body: object) -> HoldingsAnnouncement:
 
 
 def decode_summary(body: object) -> HoldingsSummary | None:
-    """Decodes a summary from the network; None if it is invalid."""
+    """Decodes a summary from the network, or None if it is invalid."""
     try:
         return msgspec.convert(body, HoldingsSummary)
     except msgspec.ValidationError:
@@ -152,7 +158,7 @@ class ItemSet:
         return True
 
     def remove(self, key: Key) -> Item | None:
-        """Removes and returns an item; None if there was none."""
+        """Removes and returns an item, or None if there was none."""
         before = self.items.pop(key, None)
         if before is not None:
             self._sum ^= _item_hash(before)
@@ -164,7 +170,7 @@ def _item_hash(item: Item) -> int:
 
 
 class OwnHoldings:
-    """Holdings of this node, and the announcements that it makes of them."""
+    """The chains and artifacts that this node stores, with a log of recent changes for delta announcements."""
 
     def __init__(self, incarnation: int) -> None:
         self.held = ItemSet()
@@ -188,7 +194,7 @@ class OwnHoldings:
         item = self.held.remove((kind, name))
         if item is None:
             return False
-        self._record_change(Change(item, True))
+        self._record_change(Change(item, removed=True))
         return True
 
     def _record_change(self, change: Change) -> None:
@@ -199,17 +205,14 @@ class OwnHoldings:
         return HoldingsSummary(self.incarnation, self.number, self.held.digest)
 
     def announcement(self, since: Version | None = None) -> HoldingsAnnouncement:
-        """Announcement for a node that knows version `since`: the changes since then, or the full list."""
-        number: int | None = None
-        if since is not None and since[0] == self.incarnation and since[1] <= self.number:
-            missing = self.number - since[1]
-            if missing <= len(self._changes):
-                number = since[1]
-        if number is None:
-            changes = [Change(item) for item in self.held.items.values()]
-        else:
-            changes = [change for at, change in self._changes if at > number]
-        return HoldingsAnnouncement(self.version, self.held.digest, number, changes)
+        """Returns the changes after version `since`, or the full list if the change log doesn't reach back that far."""
+        if since is not None:
+            incarnation, since_number = since
+            if incarnation == self.incarnation and 0 <= self.number - since_number <= len(self._changes):
+                changes = [change for number, change in self._changes if number > since_number]
+                return HoldingsAnnouncement(self.version, self.held.digest, since_number, changes)
+        changes = [Change(item) for item in self.held.items.values()]
+        return HoldingsAnnouncement(self.version, self.held.digest, None, changes)
 
 
 class _NodeHoldings:
@@ -219,14 +222,14 @@ class _NodeHoldings:
 
     def __init__(self) -> None:
         self.held = ItemSet()
-        self.version: Version = (-1, -1)
+        self.version = _UNKNOWN_VERSION
         self.live = True
         self.expires_at_ms: int | None = None
         """Time at which the holdings of an absent node stop counting, unless it returns earlier."""
 
 
 class _ReportedState:
-    """State of a name as last reported to the engine."""
+    """An item's holders, leader and replica count as last reported to the engine."""
 
     __slots__ = ("as_blob", "count", "holders", "leader")
 
@@ -238,57 +241,57 @@ class _ReportedState:
 
 
 class Holdings:
-    """Announcements of all nodes, this one included, combined into one view. `take_events` returns the changes for the
-    engine.
-    """
+    """Index of which nodes store each chain and artifact. `take_events` returns its changes for the engine."""
 
     def __init__(self, node_id: int) -> None:
         self.node_id = node_id
         self.counters: Counter[str] = Counter()
-        """`stale`, `bad_digest`, `name_conflict`, `void`."""
+        """Counts anomalies: `stale` and `bad_digest` announcements, `name_conflict`, and rejected versions (`void`)."""
         self._nodes: dict[int, _NodeHoldings] = {node_id: _NodeHoldings()}
         self._by_key: dict[Key, dict[int, Item]] = {}
         self._spec: dict[Key, int] = {}
         self._rejected = BoundedDict[tuple[Key, tuple[int, str, str]], None](REJECTED_MAX)
-        """Versions without an authorised put, as far as this node found out."""
+        """Item versions that are ignored because a holder couldn't provide an authorised put for them."""
         self._reported: dict[str, _ReportedState] = {}
         self._dirty: set[str] = set()
 
     @property
     def in_use(self) -> bool:
-        """True if any node holds something, or shall."""
+        """True if any node stores an item, or the spec sets a replica count."""
         return bool(self._by_key or self._spec)
 
     # --- input
 
     def apply_announcement(self, node: int, announcement: HoldingsAnnouncement) -> bool:
-        """Applies a node's announcement. Returns False if the announcement can't be used; then request the full list
-        from that node.
-        """
-        known = self._nodes.setdefault(node, _NodeHoldings())
+        """Applies a node's announcement. Returns False if it doesn't fit, and the full list must be requested."""
+        state = self._nodes.setdefault(node, _NodeHoldings())
         version = tuple(announcement.version)
-        if version < known.version or (version == known.version and announcement.digest == known.held.digest):
-            self.counters["stale"] += version < known.version
+        if version < state.version or (version == state.version and announcement.digest == state.held.digest):
+            self.counters["stale"] += version < state.version
             return True
         if announcement.since is None:
-            fresh = {change.item.key: change.item for change in announcement.changes if not change.removed}
-            for key in known.held.items.keys() - fresh.keys():
-                self._remove_item(node, known, key)
-            for item in fresh.values():
-                self._add_item(node, known, item)
+            announced = {
+                change.item.key: change.item for change in announcement.changes if not change.removed
+            }
+            for key in state.held.items.keys() - announced.keys():
+                self._remove_item(node, state, key)
+            for item in announced.values():
+                self._add_item(node, state, item)
         else:
-            if (version[0], announcement.since) != known.version:
+            if (version[0], announcement.since) != state.version:
+                logger.debug("holdings of %016x: the delta doesn't start at the stored version", node)
                 return False
             for change in announcement.changes:
                 if change.removed:
-                    self._remove_item(node, known, change.item.key)
+                    self._remove_item(node, state, change.item.key)
                 else:
-                    self._add_item(node, known, change.item)
-        if len(known.held.items) > ITEMS_MAX or known.held.digest != announcement.digest:
+                    self._add_item(node, state, change.item)
+        if len(state.held.items) > ITEMS_MAX or state.held.digest != announcement.digest:
             self.counters["bad_digest"] += 1
-            known.version = (-1, -1)
+            logger.debug("holdings of %016x: wrong digest or too many items", node)
+            state.version = _UNKNOWN_VERSION
             return False
-        known.version = (version[0], version[1])
+        state.version = (version[0], version[1])
         return True
 
     def update_own(self, own: OwnHoldings) -> None:
@@ -297,37 +300,39 @@ class Holdings:
 
     def is_current(self, node: int, summary: HoldingsSummary) -> bool:
         """Returns True if the known holdings of a node match the summary that it sent."""
-        known = self._nodes.get(node)
-        return known is not None and known.version == summary.version and known.held.digest == summary.digest
+        state = self._nodes.get(node)
+        return state is not None and state.version == summary.version and state.held.digest == summary.digest
 
     def version(self, node: int) -> Version | None:
-        """Known version of a node's holdings; None if nothing is known."""
-        known = self._nodes.get(node)
-        return None if known is None or known.version[0] < 0 else known.version
+        """Returns the last received version of a node's holdings, or None if there is none."""
+        state = self._nodes.get(node)
+        return None if state is None or state.version[0] < 0 else state.version
 
     def has_missing_nodes(self, live: Collection[int]) -> bool:
-        """Returns True if holdings are known of a node that is not in `live`."""
+        """Returns True if the index contains another node that is not in `live`."""
         return any(node not in live and node != self.node_id for node in self._nodes)
 
     def update_liveness(self, nodes: Collection[int], left: Iterable[int], now_ms: int) -> None:
-        """Sets which nodes are live in this node's view, and which said goodbye (`left`). Any other node is missing and
-        still counts.
+        """Marks `nodes` as live, and removes the holdings of absent nodes once they expire.
+
+        `left` lists the nodes that left gracefully, whose holdings expire sooner.
         """
         departed = set(left)
-        for node, known in list(self._nodes.items()):
-            live = node in nodes or node == self.node_id
-            if live is not known.live:
-                known.live = live
-                self._dirty.update(name for _, name in known.held.items)
-            if live:
-                known.expires_at_ms = None
+        for node, state in list(self._nodes.items()):
+            is_live = node in nodes or node == self.node_id
+            if is_live is not state.live:
+                state.live = is_live
+                self._dirty.update(name for _, name in state.held.items)
+            if is_live:
+                state.expires_at_ms = None
                 continue
-            at_ms = now_ms + (DEPARTED_EXPIRY_MS if node in departed else MISSING_EXPIRY_MS)
-            if known.expires_at_ms is None or at_ms < known.expires_at_ms:
-                known.expires_at_ms = at_ms
-            if known.expires_at_ms <= now_ms:
-                for key in list(known.held.items):
-                    self._remove_item(node, known, key)
+            expires_at_ms = now_ms + (DEPARTED_EXPIRY_MS if node in departed else MISSING_EXPIRY_MS)
+            if state.expires_at_ms is None or expires_at_ms < state.expires_at_ms:
+                state.expires_at_ms = expires_at_ms
+            if state.expires_at_ms <= now_ms:
+                logger.debug("holdings of %016x expired", node)
+                for key in list(state.held.items):
+                    self._remove_item(node, state, key)
                 del self._nodes[node]
 
     def set_replica_counts(self, counts: Mapping[Key, int]) -> None:
@@ -337,9 +342,7 @@ class Holdings:
         self._spec = dict(counts)
 
     def reject(self, key: Key, node: int) -> None:
-        """Rejects the version of an item that a node announced, because it showed no authorised put. That version no
-        longer counts for any holder.
-        """
+        """Ignores, for all holders, the item version that `node` announced without an authorised put."""
         item = self._by_key.get(key, {}).get(node)
         if item is None or (key, item.stamp) in self._rejected:
             return
@@ -348,18 +351,18 @@ class Holdings:
         self._dirty.add(key[1])
 
     def _accepted_items(self, key: Key) -> dict[int, Item]:
-        found = self._by_key.get(key, {})
+        items = self._by_key.get(key, {})
         if not self._rejected:
-            return found
-        return {node: item for node, item in found.items() if (key, item.stamp) not in self._rejected}
+            return items
+        return {node: item for node, item in items.items() if (key, item.stamp) not in self._rejected}
 
-    def _add_item(self, node: int, known: _NodeHoldings, item: Item) -> None:
-        if known.held.add(item):
+    def _add_item(self, node: int, state: _NodeHoldings, item: Item) -> None:
+        if state.held.add(item):
             self._by_key.setdefault(item.key, {})[node] = item
             self._dirty.add(item.name)
 
-    def _remove_item(self, node: int, known: _NodeHoldings, key: Key) -> None:
-        if known.held.remove(key) is not None:
+    def _remove_item(self, node: int, state: _NodeHoldings, key: Key) -> None:
+        if state.held.remove(key) is not None:
             holders = self._by_key[key]
             del holders[node]
             if not holders:
@@ -369,7 +372,7 @@ class Holdings:
     # --- queries
 
     def key_of(self, name: str) -> Key | None:
-        """Key that a name refers to: a chain takes precedence over an artifact. None if no node holds either."""
+        """Returns the key of the chain with this name, or else of the artifact, or None if no node holds either."""
         keys: tuple[Key, Key] = (("chain", name), ("artifact", name))
         for key in keys:
             if self._accepted_items(key):
@@ -377,15 +380,18 @@ class Holdings:
         return None
 
     def current(self, key: Key) -> Item | None:
-        """Latest version that any node holds. Versions on live nodes take precedence over those on missing ones."""
-        found = self._accepted_items(key)
-        if not found:
+        """Returns the latest version that any node holds.
+
+        Versions on live nodes take precedence over those on missing ones.
+        """
+        items = self._accepted_items(key)
+        if not items:
             return None
-        live = [item for node, item in found.items() if self._nodes[node].live]
-        return max(live or found.values(), key=lambda item: item.stamp)
+        live = [item for node, item in items.items() if self._nodes[node].live]
+        return max(live or items.values(), key=lambda item: item.stamp)
 
     def holders(self, key: Key) -> list[int]:
-        """Ids of all nodes that hold the latest version, missing nodes included, in ascending order."""
+        """Returns the ids of all nodes that hold the latest version, missing nodes included, in ascending order."""
         item = self.current(key)
         if item is None:
             return []
@@ -395,38 +401,40 @@ class Holdings:
         return [node for node in self.holders(key) if self._nodes[node].live]
 
     def missing_holders(self, key: Key) -> list[int]:
-        """Nodes that hold the latest version and are out of reach, by id. They count for a while, in case they return."""
+        """Returns the ids of the unreachable nodes that hold the latest version."""
         return [node for node in self.holders(key) if not self._nodes[node].live]
 
     def expires_in_ms(self, node: int, now_ms: int) -> int:
-        """Time until the copies of a missing node stop counting, if the engine doesn't give them up before."""
+        """Returns the time until a missing node's holdings expire. The engine may stop counting them earlier."""
         expires_at_ms = self._nodes[node].expires_at_ms
         return 0 if expires_at_ms is None else max(0, expires_at_ms - now_ms)
 
     def outdated_holders(self, key: Key) -> list[int]:
-        """Live nodes with an earlier version, by id. Each of them will pull the latest one."""
-        held = self._accepted_items(key)
-        return sorted(n for n in held.keys() - set(self.holders(key)) if self._nodes[n].live)
+        """Returns the ids of the live nodes that have an outdated version, and so will pull the latest."""
+        items = self._accepted_items(key)
+        return sorted(node for node in items.keys() - set(self.holders(key)) if self._nodes[node].live)
 
     def leader(self, key: Key) -> int | None:
-        """Leader of an item: the live holder with the highest id."""
+        """Returns the leader of an item: the live holder with the highest id."""
         return max(self.live_holders(key), default=None)
 
     def replica_count(self, key: Key) -> int | None:
-        """Number of holders that an item should have; None if neither a spec nor a put says so."""
+        """Returns the desired number of replicas from the spec, or else from the item, or None if neither sets it."""
         if key in self._spec:
             return self._spec[key]
         item = self.current(key)
-        return item.count or None if item is not None else None
+        if item is None:
+            return None
+        return item.count or None
 
     def sorted_keys(self) -> list[Key]:
-        """Keys of all items that any node holds, sorted by name."""
-        found = (key for key in self._by_key if self._accepted_items(key))
-        return sorted(found, key=lambda key: (key[1], key[0]))
+        """Returns the keys of all items that any node holds, sorted by name."""
+        keys = (key for key in self._by_key if self._accepted_items(key))
+        return sorted(keys, key=lambda key: (key[1], key[0]))
 
     def items_of(self, node: int) -> list[Item]:
-        known = self._nodes.get(node)
-        return [] if known is None else sorted(known.held.items.values(), key=lambda item: item.key)
+        state = self._nodes.get(node)
+        return [] if state is None else sorted(state.held.items.values(), key=lambda item: item.key)
 
     # --- events for the engine
 
@@ -436,13 +444,14 @@ class Holdings:
 
     def take_events(self) -> list[Event]:
         """Returns the changes since the last call as events for the engine, in an order that is the same on every node."""
-        found: list[Event] = []
+        events: list[Event] = []
         for name in sorted(self._dirty):
-            found += self._events_of(name)
+            events += self._events_of(name)
         self._dirty.clear()
-        return found
+        return events
 
     def _events_of(self, name: str) -> Iterator[Event]:
+        """Yields the events that bring the engine up to date on one item, and records the state as reported."""
         key = self.key_of(name)
         if key is not None and key[0] == "chain" and ("artifact", name) in self._by_key:
             self.counters["name_conflict"] += 1
@@ -451,20 +460,26 @@ class Holdings:
         as_blob = key is not None and key[0] == "artifact" and count is None
         holders = set() if key is None else set(self.holders(key))
         leader = None if key is None or as_blob else self.leader(key)
+
+        # The engine must never track an item as both a blob and a chain, so the old form is removed first.
         if reported.as_blob and not as_blob:
-            yield from (Blob(name, "removed", node) for node in sorted(reported.holders))
+            yield from _blob_events(name, reported, set())
             reported.holders = set()
         elif as_blob and not reported.as_blob:
             yield from _chain_events(name, reported, set(), None)
-            reported.holders, reported.leader = set(), None
+            reported.holders = set()
+            reported.leader = None
         if count != reported.count:
             yield PlacementIntent(name, count)
         if as_blob:
-            yield from (Blob(name, "added", node) for node in sorted(holders - reported.holders))
-            yield from (Blob(name, "removed", node) for node in sorted(reported.holders - holders))
+            yield from _blob_events(name, reported, holders)
         else:
             yield from _chain_events(name, reported, holders, leader)
-        reported.as_blob, reported.count, reported.holders, reported.leader = as_blob, count, holders, leader
+
+        reported.as_blob = as_blob
+        reported.count = count
+        reported.holders = holders
+        reported.leader = leader
         if not holders and count is None:
             del self._reported[name]
 
@@ -474,20 +489,29 @@ class Holdings:
         return self._spec.get(("chain", name), self._spec.get(("artifact", name)))
 
 
+def _blob_events(name: str, reported: _ReportedState, holders: set[int]) -> Iterator[Event]:
+    """Yields an event for each holder that a blob has gained or lost since the reported state."""
+    for node in sorted(holders - reported.holders):
+        yield Blob(name, "added", node)
+    for node in sorted(reported.holders - holders):
+        yield Blob(name, "removed", node)
+
+
 def _chain_events(
     name: str, reported: _ReportedState, holders: set[int], leader: int | None
 ) -> Iterator[Event]:
-    """Events that lead from the reported state of a chain to its current one.
+    """Yields the events that turn a chain's reported state into its current state.
 
     The last holder change carries the new leader, so a leader that steps down causes only one event.
     """
-    added, removed = sorted(holders - reported.holders), sorted(reported.holders - holders)
-    moves: list[tuple[Literal["added", "removed"], int]] = [("added", node) for node in added]
-    moves += [("removed", node) for node in removed]
-    for at, (change, node) in enumerate(moves):
-        if at == len(moves) - 1 and leader != reported.leader:
+    added = sorted(holders - reported.holders)
+    removed = sorted(reported.holders - holders)
+    changes: list[tuple[Literal["added", "removed"], int]] = [("added", node) for node in added]
+    changes += [("removed", node) for node in removed]
+    for index, (change, node) in enumerate(changes):
+        if index == len(changes) - 1 and leader != reported.leader:
             yield ReplicaUpdate(name, change, node, leader)
         else:
             yield ReplicaUpdate(name, change, node)
-    if not moves and leader != reported.leader:
+    if not changes and leader != reported.leader:
         yield ReplicaLeader(name, leader)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping
 
@@ -31,13 +32,16 @@ from agent.programs.copies.holdings import (
     decode_summary,
 )
 from discovery.bounded_dict import BoundedDict
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.links import Handler, Link
+
+logger = logging.getLogger(__name__)
 
 PUSH_DELAY_S = 0.02
 """Delay before a push, so that changes that happen together are sent together."""
 PUSH_TARGETS_MAX = 64
-"""Most members that get a change at once: the next ones in the order of ids. The others learn it by push/pull."""
+"""Maximum number of members that a change is pushed to, in id order after this node. The rest rely on push/pull."""
 CONCURRENT_CALLS_MAX = 8
 CALL_TIMEOUT_S = 5.0
 CHANGES_PER_FRAME = 2_000
@@ -46,11 +50,11 @@ RETRY_S = 2.0
 
 
 class HoldingsSync:
-    """Keeps the holdings of all members in step.
+    """Exchanges the lists of stored chains and artifacts with other members.
 
-    `live()` returns the ids of live members without this one. `changed()` is called when there may be new events for
-    the engine. `says_it_holds(node)` returns True if a member announces that it holds anything. Members that hold
-    nothing are not asked: they are the majority, and each request needs a link.
+    `live()` returns the ids of the other live members. `changed()` is called when there may be new events for the
+    engine. `announces_holdings(node)` returns True if a member's record shows that it stores anything. Members that
+    store nothing get no requests, because they are the majority and each request needs a link.
     """
 
     def __init__(
@@ -73,7 +77,7 @@ class HoldingsSync:
         self._tasks = Tasks("copies", PEER_ERRORS)
         self._closing = False
         self.counters: Counter[str] = Counter()
-        """`pushes`, `push_failed`, `asked`, `ask_failed`, `bad_told`, `bad_note`."""
+        """Counts `pushes`, `push_failed`, requests (`asked`, `ask_failed`) and invalid data (`bad_told`, `bad_note`)."""
 
     def methods(self) -> Mapping[str, Handler]:
         return {
@@ -88,21 +92,22 @@ class HoldingsSync:
     # --- summaries in push/pull
 
     def summary(self) -> object:
-        """Summary of this node's holdings for a push/pull."""
+        """Returns the summary of this node's holdings for a push/pull."""
         return msgspec.to_builtins(self._context.own_holdings.summary())
 
     def apply_summary(self, node: int, note: object) -> None:
-        """Compares a member's summary with the known holdings and requests them if they changed. None means that it
-        sent no summary.
-        """
+        """Requests a member's holdings if its summary shows a change. `note` is None if it sent no summary."""
         if note is None:
             return
-        known = decode_summary(note)
-        if known is None:
+        summary = decode_summary(note)
+        if summary is None:
+            logger.debug("invalid holdings summary from %016x", node)
             self.counters["bad_note"] += 1
-        elif not self._context.holdings.is_current(node, known) and (
-            known.number or self._context.holdings.items_of(node)
-        ):
+            return
+        if self._context.holdings.is_current(node, summary):
+            return
+        # Number 0 means that the member has stored nothing since it started. Only stale items need clearing then.
+        if summary.number or self._context.holdings.items_of(node):
             self.request_soon(node)
 
     def greet_member(self, node: int) -> None:
@@ -115,9 +120,7 @@ class HoldingsSync:
         self.schedule_push()
 
     def request_if_new_holder(self, node: int) -> None:
-        """Requests the holdings of a live member whose record changed, if it now holds something and nothing is known
-        of it yet.
-        """
+        """Requests a member's holdings if its record shows that it has some, and none have been received yet."""
         if self._announces_holdings(node) and self._context.holdings.version(node) is None:
             self.request_soon(node)
 
@@ -141,11 +144,11 @@ class HoldingsSync:
             self._tasks.spawn(self._push_to(node))
 
     async def _push_to(self, node: int) -> None:
-        with contextlib.suppress(QuarterdeckError):
+        with log_and_ignore(logger, "pushing holdings", QuarterdeckError):
             await self.announce_to(node)
 
     async def announce_to(self, node: int) -> None:
-        """Announces this node's holdings to one member and returns when it has them. Raises the errors of a call."""
+        """Sends this node's holdings to a member and waits for the response. Raises QuarterdeckError on failure."""
         async with self._call_slots:
             announcement = self._context.own_holdings.announcement(self._announced.get(node))
             if announcement.version == self._announced.get(node):
@@ -154,6 +157,7 @@ class HoldingsSync:
             try:
                 link = await self._context.link_to(node)
                 request = HoldingsChangedRequest(version=list(announcement.version))
+                # A long full list doesn't fit in one frame. The member requests it as a stream instead.
                 if announcement.since is not None or len(announcement.changes) <= CHANGES_PER_FRAME:
                     request["told"] = msgspec.to_builtins(announcement)
                 response = await link.call(HOLDINGS_CHANGED, request, CALL_TIMEOUT_S)
@@ -170,8 +174,8 @@ class HoldingsSync:
     ) -> HoldingsChangedResponse:
         """Updates this node's view of the caller's holdings.
 
-        Without `told`, or if it does not continue the known version, this node requests the holdings over the same link
-        first.
+        If the announcement (`told`) is missing or doesn't fit the stored version, the holdings are first requested over
+        the same link.
         """
         node = _calling_member(link)
         body = request.get("told")
@@ -183,13 +187,13 @@ class HoldingsSync:
 
     def _apply_announcement(self, node: int, body: object) -> bool:
         try:
-            fits = self._context.holdings.apply_announcement(node, decode_announcement(body))
+            is_applied = self._context.holdings.apply_announcement(node, decode_announcement(body))
         except RemoteError:
             self.counters["bad_told"] += 1
             raise
-        if fits:
+        if is_applied:
             self._changed()
-        return fits
+        return is_applied
 
     # --- requesting
 
@@ -204,7 +208,8 @@ class HoldingsSync:
         try:
             async with self._call_slots:
                 await self.request(node)
-        except QuarterdeckError:
+        except QuarterdeckError as error:
+            logger.debug("requesting the holdings of %016x failed: %s", node, type(error).__name__)
             self.counters["ask_failed"] += 1
             await asyncio.sleep(RETRY_S)
             if node in self._live():
@@ -213,11 +218,12 @@ class HoldingsSync:
             self._requested.discard(node)
 
     async def request(self, node: int) -> None:
-        """Requests a member's holdings now. Raises the errors of a call, and RemoteError for an invalid response."""
+        """Requests a member's holdings now. Raises QuarterdeckError if the call fails or the response is invalid."""
         await self._request_over(node, await self._context.link_to(node))
 
     async def _request_over(self, node: int, link: Link) -> None:
         self.counters["asked"] += 1
+        # Try a delta first, and fall back to the full list.
         for since in (self._context.holdings.version(node), None):
             try:
                 async with asyncio.timeout(CALL_TIMEOUT_S):
@@ -237,26 +243,26 @@ class HoldingsSync:
         node = _calling_member(link)
         announcement = self._context.own_holdings.announcement(request.get("since"))
         yield [list(announcement.version), announcement.digest, announcement.since]
-        for at in range(0, len(announcement.changes), CHANGES_PER_FRAME):
-            yield msgspec.to_builtins(announcement.changes[at : at + CHANGES_PER_FRAME])
+        for start in range(0, len(announcement.changes), CHANGES_PER_FRAME):
+            yield msgspec.to_builtins(announcement.changes[start : start + CHANGES_PER_FRAME])
         self._announced[node] = announcement.version
 
 
 async def _request_announcement(link: Link, since: Version | None) -> HoldingsAnnouncement:
     items = link.stream(HOLDINGS, HoldingsRequest(since=since))
-    head: list[object] | None = None
+    header: list[object] | None = None
     changes: list[object] = []
     async with contextlib.aclosing(items):
         async for item in items:
-            if head is None:
-                head = item
+            if header is None:
+                header = item
             else:
                 changes += item
             if len(changes) > ITEMS_MAX:
                 raise RemoteError(f"an announcement of more than {ITEMS_MAX} holdings")
-    if head is None or len(head) != 3:
+    if header is None or len(header) != 3:
         raise RemoteError("invalid announcement of holdings: the first part is missing")
-    return decode_announcement([*head, changes])
+    return decode_announcement([*header, changes])
 
 
 def _calling_member(link: Link) -> int:

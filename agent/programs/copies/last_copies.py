@@ -1,10 +1,12 @@
-"""Copies that help when a host dies: each node sends its newest state and log lines to two others of its mesh.
+"""Backs up each node's latest state and log lines on two other nodes, so they can be read after its host dies.
 
-Nodes of 0.2.0 and before refuse them, and the next node takes their place. Nothing is sent while nothing changes."""
+Nodes of 0.2.0 and earlier refuse backups, and the next candidate is used instead. Only changes are sent.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -24,32 +26,35 @@ from discovery.member import Member
 from discovery.rpc import Empty
 from discovery.swim import Swim
 
-KEEPERS = 2
+logger = logging.getLogger(__name__)
+
+BACKUP_NODES = 2
 SEND_TIMEOUT_S = 5.0
 FIND_TIMEOUT_S = 2.0
-ASKED_AT_ONCE, ASKED_MAX = 8, 32
+FIND_BATCH_SIZE = 8
+FIND_NODES_MAX = 32
 
 
 class Part(NamedTuple):
-    """One part of a node's copies: its state, or new lines of a log."""
+    """An update to one named part of a node's backup: its state, or new lines of a log."""
 
     name: str
     data: bytes
     append: bool = False
-    """Add it to the part of that name. Otherwise it replaces that one."""
+    """True to append `data` to the stored part, False to replace the stored part."""
 
 
 class Copy(NamedTuple):
-    """The newest copy of a part, as another node kept it."""
+    """A backup of a node's state or of one log, as retrieved from the node that stores it."""
 
     data: bytes
     kept_by: str
-    """Name of the node that kept it."""
+    """Name of the node that stores the backup."""
     age_ms: int
 
 
 class LastCopies:
-    """Sends the copies of one node, keeps those of others, and finds those of dead nodes."""
+    """Sends this node's backups, stores the backups of other nodes, and retrieves the backups of dead nodes."""
 
     def __init__(self, folder: Path, node_id: int, swim: Swim, router: Router) -> None:
         self._files = CopyFiles(folder)
@@ -58,74 +63,82 @@ class LastCopies:
         self._router = router
         self._placement = ReplicaPlacement()
         self._old_builds = BoundedDict[int, int]()
-        """Nodes that don't know these methods, each with its incarnation."""
+        """Incarnation of each node that is too old to store backups. A node is tried again after it restarts."""
         self.counters: Counter[str] = Counter()
 
     def keepers(self) -> list[Member]:
-        """Returns the two nodes that keep copies of this one: the holders of its journal, to which links are open. Nodes on
-        other hosts come first."""
-        able = {
+        """Returns the two nodes that store this node's backups, preferring nodes on other hosts.
+
+        They are chosen among the holders of this node's journal, because links to them are already open.
+        """
+        candidates = {
             node: member
             for node, member in copy_keepers(self._swim.members).items()
             if self._old_builds.get(node) != member.record.incarnation
         }
-        holders = self._placement.holders(node_chain(self._node_id), {self._node_id, *able})
+        holders = self._placement.holders(node_chain(self._node_id), {self._node_id, *candidates})
         own_host = self._swim.local.record.host
-        return sorted((able[node] for node in holders), key=lambda member: member.record.host == own_host)[
-            :KEEPERS
-        ]
+        members = [candidates[node] for node in holders]
+        members.sort(key=lambda member: member.record.host == own_host)
+        return members[:BACKUP_NODES]
 
     async def put(self, part: str, data: bytes) -> None:
-        """Sends a part to the nodes that keep copies of this one, in place of the part that they had. A node that can't be
-        reached is left out."""
-        await asyncio.gather(*(self.send(keeper, [Part(part, data)]) for keeper in self.keepers()))
+        """Replaces one part of this node's backup on each backup node. Unreachable nodes are skipped."""
+        await asyncio.gather(*(self.send(backup_node, [Part(part, data)]) for backup_node in self.keepers()))
 
-    async def send(self, keeper: Member, parts: Sequence[Part]) -> bool:
-        """Sends parts to one node. Returns False if they didn't arrive."""
+    async def send(self, backup_node: Member, parts: Sequence[Part]) -> bool:
+        """Sends backup updates to one node. Returns False if the call fails."""
         request = KeepCopiesRequest(parts=[(part.name, part.data, part.append) for part in parts])
         try:
-            await self._router.call(keeper, KEEP_COPIES, request, SEND_TIMEOUT_S)
+            await self._router.call(backup_node, KEEP_COPIES, request, SEND_TIMEOUT_S)
         except QuarterdeckError as error:
+            logger.debug("sending a backup to %016x failed: %s", backup_node.id, type(error).__name__)
             if isinstance(error, Refused) and error.code == "unknown_method":
-                self._old_builds[keeper.id] = keeper.record.incarnation
+                self._old_builds[backup_node.id] = backup_node.record.incarnation
             self.counters["not_sent"] += 1
             return False
         return True
 
     async def delete_old(self) -> None:
-        """Deletes the copies that are too old, also when no node sends any more. OSError."""
+        """Deletes expired backups, which would otherwise be cleaned up only when a new one arrives. May raise OSError."""
         await write_in_order(self._files.delete_old)
 
     def find_here(self, node: int, part: str) -> Copy | None:
-        """Returns the copy of a part that this node keeps, if any."""
-        kept = self._files.read(node, part)
-        if kept is None:
+        """Returns a part of another node's backup from the local disk, or None if it isn't stored here."""
+        stored = self._files.read(node, part)
+        if stored is None:
             return None
-        data, age_ms = kept
+        data, age_ms = stored
         return Copy(data, self._swim.local.record.name, age_ms)
 
     async def find(self, node: int, part: str) -> Copy | None:
-        """Returns the newest copy of a part, or None if nobody has one. The nodes that most likely have one are asked first,
-        and in a large mesh only those."""
-        live = copy_keepers(self._swim.members)
-        likely = rendezvous.holders(node_chain(node), live, ASKED_MAX)
-        members = [live[other] for other in likely]
-        own = self.find_here(node, part)
-        found = [] if own is None else [own]
-        for at in range(0, len(members), ASKED_AT_ONCE):
-            answers = await asyncio.gather(
-                *(self._ask(member, node, part) for member in members[at : at + ASKED_AT_ONCE])
-            )
-            found += [copy for copy in answers if copy is not None]
-            if found:
-                return min(found, key=lambda copy: copy.age_ms)
-        return min(found, key=lambda copy: copy.age_ms, default=None)
+        """Searches the mesh for a part of a node's backup, and returns the newest copy found, or None.
 
-    async def _ask(self, member: Member, node: int, part: str) -> Copy | None:
+        The likeliest holders are queried first, up to FIND_NODES_MAX nodes.
+        """
+        live = copy_keepers(self._swim.members)
+        likely = rendezvous.holders(node_chain(node), live, FIND_NODES_MAX)
+        members = [live[other] for other in likely]
+        local_copy = self.find_here(node, part)
+        copies = [] if local_copy is None else [local_copy]
+        for start in range(0, len(members), FIND_BATCH_SIZE):
+            responses = await asyncio.gather(
+                *(
+                    self._request_copy(member, node, part)
+                    for member in members[start : start + FIND_BATCH_SIZE]
+                )
+            )
+            copies += [copy for copy in responses if copy is not None]
+            if copies:
+                break
+        return min(copies, key=lambda copy: copy.age_ms, default=None)
+
+    async def _request_copy(self, member: Member, node: int, part: str) -> Copy | None:
         request = KeptCopyRequest(node=node, part=part)
         try:
             response, _ = await self._router.call(member, KEPT_COPY, request, FIND_TIMEOUT_S)
-        except QuarterdeckError:
+        except QuarterdeckError as error:
+            logger.debug("requesting a backup from %016x failed: %s", member.id, type(error).__name__)
             return None
         data = response.get("data")
         age_ms = response.get("age_ms")
@@ -133,9 +146,9 @@ class LastCopies:
             return None
         return Copy(data, member.record.name, age_ms)
 
-    # -- for other nodes
+    # --- requests from other nodes
 
-    async def _keep(self, link: Link, request: KeepCopiesRequest) -> Empty:
+    async def _serve_store(self, link: Link, request: KeepCopiesRequest) -> Empty:
         node = link.login.node
         if node is None:
             raise RemoteError("only members may store copies")
@@ -144,9 +157,9 @@ class LastCopies:
             await write_in_order(self._files.write, node, name, data, append=append)
         return {}
 
-    async def _kept(self, link: Link, request: KeptCopyRequest) -> KeptCopyResponse:
+    async def _serve_read(self, link: Link, request: KeptCopyRequest) -> KeptCopyResponse:
         data, age_ms = self._files.read(request["node"], request["part"]) or (None, None)
         return {"data": data, "age_ms": age_ms}
 
     def methods(self) -> dict[str, Handler]:
-        return {**KEEP_COPIES.serve(self._keep), **KEPT_COPY.serve(self._kept)}
+        return {**KEEP_COPIES.serve(self._serve_store), **KEPT_COPY.serve(self._serve_read)}

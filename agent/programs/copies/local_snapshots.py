@@ -1,7 +1,8 @@
-"""Snapshots that the daemons of this host have saved, each with its version."""
+"""Assigns versions to the snapshot files that this host's daemons save."""
 
 from __future__ import annotations
 
+import logging
 import os
 import time
 from functools import partial
@@ -17,13 +18,15 @@ from agent.programs.supervisor import safe_files
 from agent.programs.supervisor.supervisor import Supervisor
 from discovery.bounded_dict import BoundedDict
 
+logger = logging.getLogger(__name__)
 
-class _Known(msgspec.Struct, frozen=True):
-    """A snapshot file as it was last seen. Stored beside it as `snapshot.json`."""
+
+class _SnapshotRecord(msgspec.Struct, frozen=True):
+    """The last observed state and version of a snapshot file. Stored beside the file as `snapshot.json`."""
 
     version: SnapshotVersion = SnapshotVersion()
     run: str = ""
-    """Id of the process that the version's start belongs to. Empty for a snapshot that came from another host."""
+    """Run id of the daemon process that this version belongs to. Empty for a snapshot from another host."""
     file: tuple[int, int, int] = (0, 0, 0)
     """Inode, time of the last change in ns, and size; zeros if there is no file."""
 
@@ -35,43 +38,46 @@ class LocalSnapshots:
         self._daemons = daemons
         self._node_id = node_id
         self._replacing: set[str] = set()
-        self._known = BoundedDict[str, _Known]()
+        self._records = BoundedDict[str, _SnapshotRecord]()
         self.moving: frozenset[str] = frozenset()
-        """Daemons of the spec that take their snapshots along. No others have a version."""
+        """Names of the daemons whose snapshot follows them to another host. Only their snapshots are versioned."""
 
     def runs(self, name: str) -> bool:
         """Returns True if a daemon runs here and saves snapshots."""
         return self._daemons.run_id(name) is not None and self._daemons.has_snapshots(name)
 
     def size(self, name: str) -> int:
-        return _identify(self._daemons.snapshot_file(name))[2]
+        _, _, size = _file_signature(self._daemons.snapshot_file(name))
+        return size
 
     def version(self, name: str) -> SnapshotVersion | None:
-        """Returns the version of a daemon's present snapshot, after a look at its file; None for a daemon that saves none or
-        doesn't take it along, and while its snapshot is too large or being replaced.
+        """Returns the version of a daemon's snapshot, advancing it if the daemon has restarted or saved again.
 
-        The version rises when the daemon was started, and when it has saved another snapshot."""
+        Returns None if the daemon has no replicated snapshots, or if the snapshot is too large or being replaced.
+        """
         if name not in self.moving or not self._daemons.has_snapshots(name):
             return None
         if name in self._replacing or self.size(name) > SNAPSHOT_MAX_BYTES:
             return None
-        known = self._known.get(name) or self._read(name)
-        file, run = _identify(self._daemons.snapshot_file(name)), self._daemons.run_id(name)
-        version = known.version
-        if run not in (None, known.run):
+
+        record = self._records.get(name) or self._load_record(name)
+        file = _file_signature(self._daemons.snapshot_file(name))
+        run = self._daemons.run_id(name)
+        version = record.version
+        if run not in (None, record.run):
             version = version.next_start(self._node_id)
-        elif file != known.file:
+        elif file != record.file:
             version = version.next_snapshot()
-        self._store(name, _Known(version, run or known.run, file))
+        self._save_record(name, _SnapshotRecord(version, run or record.run, file))
         return version
 
     def has_changed(self, name: str) -> bool:
-        """Returns True if a daemon has saved a snapshot since the last look."""
-        known = self._known.get(name, _Known())
-        return _identify(self._daemons.snapshot_file(name)) != known.file
+        """Returns True if a daemon has saved a snapshot since the last call of `version`."""
+        record = self._records.get(name, _SnapshotRecord())
+        return _file_signature(self._daemons.snapshot_file(name)) != record.file
 
     def read(self, name: str) -> bytes:
-        """Returns a daemon's snapshot; empty if it has saved none yet. OSError."""
+        """Returns a daemon's snapshot; empty if it has saved none yet. May raise OSError."""
         try:
             with os.fdopen(
                 safe_files.open_file(self._daemons.snapshot_file(name), os.O_RDONLY), "rb"
@@ -81,40 +87,42 @@ class LocalSnapshots:
             return b""
 
     async def replace(self, name: str, version: SnapshotVersion, data: bytes) -> None:
-        """Replaces the snapshot of a daemon that doesn't run, by one of another host. OSError."""
+        """Replaces a stopped daemon's snapshot with one from another host. May raise OSError."""
         path = self._daemons.snapshot_file(name)
         self._replacing.add(name)
         try:
             await write_in_order(_replace_file, path, data)
         finally:
             self._replacing.discard(name)
-        self._store(name, _Known(version, "", _identify(path)))
+        self._save_record(name, _SnapshotRecord(version, "", _file_signature(path)))
 
     def age_ms(self, name: str) -> int:
         """Returns the time since a daemon has saved its snapshot."""
-        changed_ns = _identify(self._daemons.snapshot_file(name))[1]
+        _, changed_ns, _ = _file_signature(self._daemons.snapshot_file(name))
         return max(0, (time.time_ns() - changed_ns) // 1_000_000) if changed_ns else 0
 
-    def _store(self, name: str, known: _Known) -> None:
-        if self._known.get(name) == known:
+    def _save_record(self, name: str, record: _SnapshotRecord) -> None:
+        if self._records.get(name) == record:
             return
-        self._known[name] = known
+        self._records[name] = record
         # On a full disk the version in memory counts until the agent ends.
         path = self._record_file(name)
-        write_later(path, partial(write_file, path, msgspec.json.encode(known), durable=False))
+        write_later(path, partial(write_file, path, msgspec.json.encode(record), durable=False))
 
-    def _read(self, name: str) -> _Known:
+    def _load_record(self, name: str) -> _SnapshotRecord:
         try:
             with os.fdopen(safe_files.open_file(self._record_file(name), os.O_RDONLY), "rb") as file:
-                return msgspec.json.decode(file.read(), type=_Known)
-        except (OSError, msgspec.MsgspecError):
-            return _Known()
+                return msgspec.json.decode(file.read(), type=_SnapshotRecord)
+        except (OSError, msgspec.MsgspecError) as error:
+            logger.debug("daemon %s: no saved snapshot version: %s", name, type(error).__name__)
+            return _SnapshotRecord()
 
     def _record_file(self, name: str) -> Path:
         return self._daemons.snapshot_file(name).with_name("snapshot.json")
 
 
-def _identify(path: Path) -> tuple[int, int, int]:
+def _file_signature(path: Path) -> tuple[int, int, int]:
+    """Returns (inode, modification time in ns, size) of a file, or zeros if it is missing."""
     try:
         info = path.stat(follow_symlinks=False)
     except OSError:

@@ -1,7 +1,8 @@
-"""Copies of the newest log lines of a node's programs, so that they can be read when its host is dead.
+"""Backs up the latest log lines of a node's daemons on other nodes, so they can be read after its host dies.
 
-New lines are sent a second after they were written, and then every 5 s at most. Of a program that writes more than its
-share, the newest lines are sent."""
+New lines are sent a second after they are written, and then at most every 5 s. If a daemon exceeds its share of the
+rate limit, only its newest lines are sent.
+"""
 
 from __future__ import annotations
 
@@ -23,21 +24,21 @@ if TYPE_CHECKING:
 FIRST_AFTER_S = 1.0
 INTERVAL_S = 5.0
 SENT_BYTES = 64 * 1024
-"""Bytes that are sent to each of the two nodes at a time, for all programs together."""
+"""Maximum size of one batch to a backup node, for all programs together."""
 PROGRAMS_AT_ONCE = 32
 BYTES_PER_S = 512
-"""Lasting rate for all programs together. The other nodes write it to their disks, which may be SD cards."""
+"""Sustained rate limit for all programs together. It is low because backup nodes may write to SD cards."""
 LEAST_BYTES = 2048
-"""Bytes that a program may send at a time when it has used up its share. Several such programs send less often."""
+"""Minimum batch size for a rate-limited program. If several programs are limited, each sends less often."""
 
 
 def log_part(program: str) -> str:
-    """Returns the name of the part with the log of a program."""
+    """Returns the name under which a program's log is backed up."""
     return f"log/{program}"
 
 
 def encode_lines(lines: Sequence[LogLine], limit: int) -> bytes:
-    """Returns the last lines that fit in `limit` bytes, each with its time. A line tells how many were left out."""
+    """Encodes the last lines that fit in `limit` bytes with their timestamps, after a notice of any omitted lines."""
     parts: list[bytes] = []
     size = 0
     for line in reversed(lines):
@@ -52,31 +53,32 @@ def encode_lines(lines: Sequence[LogLine], limit: int) -> bytes:
 
 
 def decode_lines(data: bytes) -> Iterator[LogLine]:
-    """Yields the lines of a copy."""
+    """Yields the lines of a log backup that `encode_lines` wrote."""
     for row in data.decode("utf-8", "replace").splitlines():
-        at_ms, _, text = row.partition(" ")
-        yield log_line(int(at_ms) or None if at_ms.isdecimal() else None, text)
+        timestamp, _, text = row.partition(" ")
+        at_ms = int(timestamp) if timestamp.isdecimal() else 0
+        yield log_line(at_ms or None, text)
 
 
 class Shares:
-    """Counts the bytes that each program may send. A quiet one saves up for a burst that fills its whole copy. Pure."""
+    """Rate-limits log backups with a token bucket per program. A quiet program can burst up to PART_BYTES. Pure."""
 
     def __init__(self) -> None:
-        self._saved = BoundedDict[str, TokenBucket]()
-        """Bytes that a program has left or owes."""
+        self._buckets = BoundedDict[str, TokenBucket]()
+        """Byte budget of each program. It is negative after a program overspends."""
 
     def limits(self, programs: Sequence[str], now_s: float) -> dict[str, int]:
-        """Returns the bytes that each of the programs with new lines may send now. One that has to wait is left out."""
-        found = {}
+        """Returns how many bytes each program may send now. Programs with no budget left are omitted."""
+        limits = {}
         for program in programs:
-            saved = self._saved[program] = self._saved.get(program) or TokenBucket(PART_BYTES, now_s)
-            saved.fill(BYTES_PER_S / len(programs), now_s)
-            if saved.tokens > 0:
-                found[program] = max(LEAST_BYTES, min(int(saved.tokens), SENT_BYTES // len(programs)))
-        return found
+            bucket = self._buckets[program] = self._buckets.get(program) or TokenBucket(PART_BYTES, now_s)
+            bucket.fill(BYTES_PER_S / len(programs), now_s)
+            if bucket.tokens > 0:
+                limits[program] = max(LEAST_BYTES, min(int(bucket.tokens), SENT_BYTES // len(programs)))
+        return limits
 
     def spend(self, program: str, size: int) -> None:
-        self._saved[program].tokens -= size
+        self._buckets[program].tokens -= size
 
 
 class LogCopies:
@@ -88,53 +90,65 @@ class LogCopies:
         self._waiting: dict[str, None] = {}
         """Programs with new lines, the one that has waited longest first."""
         self._sent: dict[tuple[int, str], tuple[DaemonLog, int]] = {}
-        """Number of the last line that a node has of a program."""
-        self._shares = Shares()
+        """Maps (node id, program) to (log, number of the last line sent to that node)."""
+        self._rate_limiter = Shares()
         self._timer: asyncio.TimerHandle | None = None
         self._sent_at = float("-inf")
         self._tasks = Tasks("copies", PEER_ERRORS)
 
     def wrote(self, program: str) -> None:
-        """Schedules the new lines of a program."""
+        """Schedules a backup because a program has written new lines."""
         self._waiting.setdefault(program)
         if self._timer is None:
             loop = asyncio.get_running_loop()
-            at = max(loop.time() + FIRST_AFTER_S, self._sent_at + INTERVAL_S)
-            self._timer = loop.call_at(at, lambda: self._tasks.spawn(self._send()))
+            send_at = max(loop.time() + FIRST_AFTER_S, self._sent_at + INTERVAL_S)
+            self._timer = loop.call_at(send_at, lambda: self._tasks.spawn(self._send()))
 
     async def _send(self) -> None:
         programs = list(self._waiting)[:PROGRAMS_AT_ONCE]
-        limits = self._shares.limits(programs, asyncio.get_running_loop().time())
+        limits = self._rate_limiter.limits(programs, asyncio.get_running_loop().time())
         for program in programs:
             del self._waiting[program]
             if program not in limits:
+                # Over its budget, so the program moves to the back of the queue.
                 self._waiting[program] = None
-        # The log of a daemon that has left holds up to a megabyte.
-        self._sent = {key: sent for key, sent in self._sent.items() if self._log_of(key[1]) is sent[0]}
+
+        # Release the logs of removed daemons, which use up to a megabyte each.
+        self._sent = {
+            (node, program): (log, number)
+            for (node, program), (log, number) in self._sent.items()
+            if self._log_of(program) is log
+        }
+
         try:
             sizes = await asyncio.gather(*(self._send_to(each, limits) for each in self._copies.keepers()))
             for program in limits:
-                self._shares.spend(program, max((each.get(program, 0) for each in sizes), default=0))
+                self._rate_limiter.spend(program, max((each.get(program, 0) for each in sizes), default=0))
         finally:
             self._sent_at = asyncio.get_running_loop().time()
             self._timer = None
             for program in list(self._waiting):
                 self.wrote(program)
 
-    async def _send_to(self, keeper: Member, limits: Mapping[str, int]) -> dict[str, int]:
+    async def _send_to(self, backup_node: Member, limits: Mapping[str, int]) -> dict[str, int]:
         """Sends a node the lines that it doesn't have yet. Returns the bytes that have arrived, by program."""
-        parts, sent, sizes = [], {}, {}
+        parts = []
+        sent = {}
+        sizes = {}
         for program, limit in limits.items():
-            if (log := self._log_of(program)) is None:
+            log = self._log_of(program)
+            if log is None:
                 continue
-            key = (keeper.id, program)
-            earlier, number = self._sent.get(key, (None, 0))
-            lines = log.newer(number if earlier is log else 0)
+            key = (backup_node.id, program)
+            previous_log, number = self._sent.get(key, (None, 0))
+            lines = log.newer(number if previous_log is log else 0)
             if lines:
                 data = encode_lines(lines, limit)
-                parts.append(Part(log_part(program), data, append=earlier is log))
-                sent[key], sizes[program] = (log, log.added), len(data)
-        if not parts or not await self._copies.send(keeper, parts):
+                parts.append(Part(log_part(program), data, append=previous_log is log))
+                sent[key] = (log, log.added)
+                sizes[program] = len(data)
+
+        if not parts or not await self._copies.send(backup_node, parts):
             return {}
         self._sent |= sent
         return sizes

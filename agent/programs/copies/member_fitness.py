@@ -1,4 +1,4 @@
-"""Placement data of members, from their records, load and distance: may a member take copies, and how does it compare?"""
+"""Derives the inputs of replica placement from members' gossip records, load and round-trip times."""
 
 from __future__ import annotations
 
@@ -22,24 +22,24 @@ _DRAINING_STATES = frozenset(state.value for state in DRAINING)
 
 
 def exempt_chains(node: int) -> tuple[str, ...]:
-    """Chains that a node keeps even in maintenance: the mesh's admin chain and the node's own."""
+    """Returns the chains that a node keeps even in maintenance: the mesh's admin chain and the node's own."""
     return ("admin", f"node/{id_text(node)}")
 
 
 def peer_state(member: Member) -> PeerState:
-    """State of a member for the engine, by the member's own record."""
+    """Converts a member's gossip record to the engine's `PeerState`."""
     record = member.record
     maintenance = _MAINTENANCE.get(record.maintenance, MaintenanceState.ACTIVE)
     return PeerState(member.id, record.takes_no_work, member.state is State.DRAINING, maintenance)
 
 
 def is_draining(member: Member) -> bool:
-    """Returns True if a member's copies don't count, because it is to become, or stay, empty."""
+    """Returns True if a member is draining or in maintenance, so its copies don't count as replicas."""
     return member.state is State.DRAINING or member.record.maintenance in _DRAINING_STATES
 
 
 def copy_keepers(members: Mapping[int, Member]) -> dict[int, Member]:
-    """Returns the live members that keep copies of other nodes' state, logs and snapshots, by id."""
+    """Returns the live hosts by id. Only they store backups of other nodes' state, logs and snapshots."""
     return {node: member for node, member in members.items() if member.present and member.record.is_host}
 
 
@@ -63,12 +63,14 @@ class NonHosts:
 
 
 class PlacementCandidates(Mapping[int, HolderCandidate]):
-    """Members of a mesh as the scorer sees them. Each one is computed when it is looked up."""
+    """A lazy mapping from node id to `HolderCandidate`, for all members and this node."""
 
     def __init__(
         self, me: Member, members: Mapping[int, Member], make: Callable[[Member], HolderCandidate]
     ) -> None:
-        self._me, self._members, self._make = me, members, make
+        self._me = me
+        self._members = members
+        self._make = make
 
     def __getitem__(self, node: int) -> HolderCandidate:
         return self._make(self._me if node == self._me.id else self._members[node])
@@ -84,12 +86,17 @@ class PlacementCandidates(Mapping[int, HolderCandidate]):
 def placement_candidate(
     member: Member, avoided: bool, *, draining: bool = False, disk_budget: float = 95.0
 ) -> HolderCandidate:
-    """Returns a member as the scorer sees it. `disk_budget` counts for members whose version doesn't report their own."""
-    record, vitals = member.record, member.vitals
-    shares = (None, None, None) if vitals is None else (vitals.disk, vitals.cpu, vitals.mem)
-    disk, cpu, mem = (None if value is None else value / 1000 for value in shares)
+    """Converts a member to a `HolderCandidate`.
+
+    `disk_budget` is the maximum disk usage in percent for members that are too old to report their own.
+    """
+    record = member.record
+    vitals = member.vitals
+    per_mille = (None, None, None) if vitals is None else (vitals.disk, vitals.cpu, vitals.mem)
+    disk, cpu, mem = (None if value is None else value / 1000 for value in per_mille)
     if vitals is not None and vitals.disk_budget is not None:
         disk_budget = vitals.disk_budget / 10
+
     return HolderCandidate(
         member.id,
         record.name,

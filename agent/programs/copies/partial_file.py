@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import logging
 import os
 import threading
 from collections.abc import Callable
@@ -17,11 +18,14 @@ from agent.process.system.disk_threads import run_on_disk, running_loop
 from agent.process.system.path_calls import release_later
 from agent.programs.copies import disk_errors
 from agent.programs.copies.chunks import CHUNK_BYTES, chunk_count, chunk_length, chunk_matches
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, RemoteError
+
+logger = logging.getLogger(__name__)
 
 
 class BadChunk(RemoteError):
-    """Error for a chunk that does not match its hash."""
+    """Raised when a chunk does not match its hash."""
 
     def __init__(self, index: int) -> None:
         super().__init__(f"chunk {index} is damaged")
@@ -29,8 +33,10 @@ class BadChunk(RemoteError):
 
 
 class PartialFile:
-    """Chunks of a file from its start. `hashes` is their chunk list; `room_for(n)` refuses n more bytes if the disk
-    lacks space.
+    """A file that is downloaded in order, one verified chunk at a time.
+
+    `hashes` is the chunk list. `check_space(n)` raises Refused if the disk has no room for n more bytes. `seed` is a
+    damaged copy whose intact chunks can be reused.
 
     All methods block. `close` may be called from another thread and waits for the chunk that is being written.
     """
@@ -83,8 +89,9 @@ class PartialFile:
         await run_on_disk(work)
 
     def open(self) -> None:
-        """Opens the file and keeps the chunks that match. Refused after a disk error, or if the disk lacks space for
-        the rest.
+        """Opens the file and keeps the chunks that match.
+
+        Raises Refused after a disk error, or if the disk lacks space for the rest.
         """
         with self._lock:
             self._open()
@@ -95,7 +102,8 @@ class PartialFile:
             return
         try:
             self._handle = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            self._hasher, self.verified = hashlib.sha256(), 0
+            self._hasher = hashlib.sha256()
+            self.verified = 0
             for index in range(chunk_count(self.size)):
                 data = os.pread(self._handle, chunk_length(self.size, index), index * CHUNK_BYTES)
                 if self._closing or not chunk_matches(self.hashes, index, data):
@@ -110,8 +118,9 @@ class PartialFile:
             raise disk_errors.disk_refusal(error, "file that is being copied here") from error
 
     def add_chunk(self, data: bytes | bytearray) -> None:
-        """Appends the next chunk. BadChunk if it does not match; the file is then unchanged. Refused after a disk
-        error.
+        """Appends the next chunk.
+
+        Raises BadChunk if it does not match; the file is then unchanged. Raises Refused after a disk error.
         """
         with self._lock:
             self._add_chunk(data)
@@ -124,17 +133,18 @@ class PartialFile:
             raise BadChunk(index)
         self._check_space(len(data))
         view = memoryview(data)
-        at = self.verified
+        offset = self.verified
         try:
             while view:
-                written = os.pwrite(self._handle, view, at)
-                view, at = view[written:], at + written
+                written = os.pwrite(self._handle, view, offset)
+                view = view[written:]
+                offset = offset + written
         except OSError as error:
-            with contextlib.suppress(OSError):
+            with log_and_ignore(logger, "truncating a partial download", OSError):
                 os.ftruncate(self._handle, self.verified)
             raise disk_errors.disk_refusal(error, "file that is being copied here") from error
         self._hasher.update(data)
-        self.verified = at
+        self.verified = offset
 
     def add_seed_chunks(self) -> None:
         """Copies good chunks from the damaged copy, up to its first bad one."""
@@ -151,7 +161,7 @@ class PartialFile:
                 return
 
     def finish(self) -> None:
-        """Writes a complete file durably to the disk. RemoteError if its hash is wrong."""
+        """Writes a complete file durably to the disk. Raises RemoteError if its hash is wrong."""
         if self._handle is None or not self.intact:
             raise RemoteError(
                 "the complete file differs from the signed one, although every chunk matches the list"

@@ -1,4 +1,4 @@
-"""Authorisation of puts, by the rules of `agent.mesh.access.authorization` for signed operations."""
+"""Authorises artifact uploads (puts) by the same rules as other signed ops."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from discovery.lifecycle import State
 class PutAuthorizer:
     """Authorises puts for one node.
 
-    `take_nonce(nonce)` returns True if this node issued the nonce and nobody has used it; after that the nonce is used.
+    `take_nonce(nonce)` consumes a nonce, and returns True if this node issued it and it was unused.
     """
 
     def __init__(
@@ -36,7 +36,7 @@ class PutAuthorizer:
         self._max_role = max_role
 
     def __call__(self, message: bytes, signature: str, peer_addr: str | None) -> AuthorizedPut:
-        """Returns the authorised put. Otherwise Refused, with the codes of any other operation."""
+        """Returns the authorised put, or raises Refused with the same codes as for any other op."""
         if len(message) > MESSAGE_MAX_BYTES or len(signature) > SIGNATURE_MAX_BYTES:
             raise Refused("too_large", "a put and its signature must be at most 16 KiB each")
         signer = sshsig.verify(message, signature, NAMESPACE)

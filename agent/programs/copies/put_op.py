@@ -28,12 +28,12 @@ class AuthorizedPut(msgspec.Struct, frozen=True):
 
 
 def put_from_op(op: Op) -> Put:
-    """Converts an operation to a put. Refused `unknown_op` if it is another operation."""
+    """Converts an operation to a put. Raises Refused `unknown_op` if it is another operation."""
     if not isinstance(op.args, control.Put):
         raise Refused("unknown_op", f"{op.verb} does not store an artifact")
     return Put(op.message, op.args)
 
 
 def decode_put(message: bytes) -> Put:
-    """Decodes a put from its signed bytes. Refused as in `decode_op`."""
+    """Decodes a put from its signed bytes. Raises Refused as in `decode_op`."""
     return put_from_op(decode_op(message))

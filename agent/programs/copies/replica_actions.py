@@ -9,14 +9,14 @@
 `replica_drop` decides when a copy may be deleted. A draining node drops each item as soon as enough other nodes hold it
 (`update_drain`), by the same DropReplica.
 
-When an item has exactly its replica count, moving it away from the worst holder (arm 6) begins with a new copy on a
-better node. A drop before that would be refused or leave too few copies. Arm 3 then evicts the surplus copy.
+When an item has exactly its replica count, rebalancing first adds a copy on a better node, because an earlier drop
+would be refused or leave too few copies. The reconciler then evicts the surplus copy.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 
@@ -39,40 +39,38 @@ from agent.programs.reconciler.actions import (
     RequestPlacement,
 )
 from agent.programs.reconciler.inputs import ActionOutcome, Id, LocalReplicaIntent
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.links import Handler, Link
 from discovery.rpc import Empty
 
+logger = logging.getLogger(__name__)
+
 CALL_TIMEOUT_S = 5.0
 PULL_START_TIMEOUT_S = 0.5
-"""Time after which a pull counts as started. An earlier failure fails the dispatch; a later one is reported as an
-outcome.
-"""
+"""Time that `dispatch` waits for a pull to fail. A later failure reaches the engine as an `ActionOutcome`."""
 CONCURRENT_PULLS_MAX = 4
 PULLS_MAX = 1024
 CANDIDATES_ASKED_MAX = 3
-"""Most nodes that are asked, one after the other, before a placement is postponed."""
+"""Maximum number of nodes to try in turn before a placement is postponed."""
 PLACEMENT_WAIT_S = 45.0
-"""Time for a node that accepted a placement to hold the copy before another node is asked. It is shorter than the
-engine's wait before its next request.
+"""Time that a node gets to download an accepted copy before another node is tried.
+
+Shorter than the engine's delay between placement requests.
 """
 PENDING_PLACEMENTS_MAX = 1024
 RETRY_SOON_MS = 2_000
 RETRY_LATER_MS = 10_000
 NO_NODE_RETRY_MS = 30_000
-"""First delay after a placement found no eligible node. The engine's own delays follow, and the lack of nodes is
-reported only once.
-"""
+"""Delay before the first retry when no node is eligible. Later retries use the engine's backoff, and aren't reported."""
 
 
 class NoSuitableNode(DispatchError):
-    """Error for a placement without any eligible node: the mesh is too small for the count, or too many of its nodes
-    are drained or full.
-    """
+    """Raised when no node can accept a copy, because the mesh is too small or its nodes are drained or full."""
 
 
 class Pull(msgspec.Struct):
-    """Copy on its way to this node; `done` and `total` are bytes."""
+    """A download of a chain or artifact that is in progress. `done` and `total` are bytes."""
 
     kind: Kind
     name: str
@@ -80,16 +78,16 @@ class Pull(msgspec.Struct):
     done: int = 0
     total: int = 0
     background: bool = False
-    """True once the dispatch has ended. The result of the pull is then reported as an outcome."""
+    """True once `dispatch` has stopped waiting for the pull. A failure is then sent as an `ActionOutcome`."""
 
 
 class ReplicaActions:
     """Executes replica actions on one node.
 
-    `learn(node)` requests a member's current holdings. `exempt` names chains that never leave a draining node (the
-    admin chain and the node's own action chain). `check(key, holders)` has holders prove their holdings; it is called
-    when a request comes from another leader than the one that this node sees. `room_for(bytes)` refuses if the disk
-    lacks space. `did(kind, name, reason)` writes an event for people about an action that may have had to wait.
+    `holders` has the store for each kind of item. `request_holdings(node)` refreshes a member's holdings. `exempt`
+    names the chains that stay on a draining node: the admin chain and the node's own. `verify_holders(key, nodes)`
+    checks the nodes' signed puts when a request comes from an unexpected leader. `check_space(bytes)` raises Refused if
+    the disk is too full. `emit(kind, name, reason)` writes to the event log.
     """
 
     def __init__(
@@ -104,7 +102,7 @@ class ReplicaActions:
         emit: Callable[[str, str, str], None] = lambda kind, name, reason: None,
     ) -> None:
         self._context = context
-        self._holders = holders
+        self._stores = holders
         self._request_holdings = request_holdings
         self._exempt = frozenset(exempt)
         self._verify_holders = verify_holders
@@ -116,11 +114,11 @@ class ReplicaActions:
         self._pulls: dict[Key, Pull] = {}
         self._pull_slots = asyncio.Semaphore(CONCURRENT_PULLS_MAX)
         self._pending_placements: dict[Key, tuple[int, float]] = {}
-        """Node that accepted a placement, and the time until which its copy is awaited."""
+        """Maps an item to (node, deadline): the node that accepted a copy, and when its download is overdue."""
         self._unplaceable: set[Key] = set()
-        """Items without an eligible node, already reported."""
+        """Items for which the lack of an eligible node has already been reported."""
         self._accepted_placements: set[str] = set()
-        """Names that this node accepted to hold and does not hold yet."""
+        """Names of the items that this node has agreed to store but hasn't finished downloading."""
         self._drops = ReplicaDrop(context, holders, self.counters, emit)
         self._emit = emit
         self._tasks = Tasks("copies", PEER_ERRORS)
@@ -140,26 +138,24 @@ class ReplicaActions:
         await self._tasks.close()
 
     def pulls(self) -> list[Pull]:
-        """Copies on their way to this node."""
+        """Returns the downloads in progress on this node."""
         return list(self._pulls.values())
 
     def scorer(self, chain: Id) -> dict[Id, float | None]:
-        """Default scorer for the engine (`install_scorer`): the score of each node that may hold the chain."""
+        """Returns the placement score of each node that may hold the chain. This is the engine's default scorer."""
         key = self._context.holdings.key_of(str(chain))
         if key is None:
             return {}
-        found: dict[Id, float | None] = {}
-        for node, value in scores(
-            self._context.members().values(), self._context.holdings.holders(key), self._context.node_id
-        ).items():
-            found[node] = value
-        return found
+        candidates = self._context.members().values()
+        holders = self._context.holdings.holders(key)
+        return dict(scores(candidates, holders, self._context.node_id).items())
 
     # --- actions
 
     async def dispatch(self, action: Action) -> bool:
-        """Executes an action; returns False if it is not about replicas. DispatchError if it fails or can't be done
-        yet.
+        """Executes a replica action, or returns False for any other action.
+
+        Raises DispatchError if the action fails or has to wait.
         """
         try:
             match action:
@@ -194,124 +190,130 @@ class ReplicaActions:
         pull = self._start_pull(key, [source] if isinstance(source, int) else [])
         await asyncio.wait([pull.task], timeout=PULL_START_TIMEOUT_S)
         pull.background = True
-        if pull.task.done() and not pull.task.cancelled() and (why := pull.task.exception()) is not None:
-            full = isinstance(why, Refused) and why.code == "disk_full"
-            raise DispatchError(str(why), RETRY_LATER_MS if full else RETRY_SOON_MS)
+        if not pull.task.done() or pull.task.cancelled():
+            return
+        error = pull.task.exception()
+        if error is not None:
+            is_disk_full = isinstance(error, Refused) and error.code == "disk_full"
+            raise DispatchError(str(error), RETRY_LATER_MS if is_disk_full else RETRY_SOON_MS)
 
-    def _start_pull(self, key: Key, first: list[int]) -> Pull:
+    def _start_pull(self, key: Key, preferred_sources: list[int]) -> Pull:
         """Returns the running pull of an item, or starts one."""
         pull = self._pulls.get(key)
         if pull is None:
             if len(self._pulls) >= PULLS_MAX:
                 raise DispatchError(f"{len(self._pulls)} copies are already being fetched", RETRY_LATER_MS)
-            task = self._tasks.spawn(self._run_pull(key, first))
-            pull = self._pulls[key] = Pull(key[0], key[1], task)
+            task = self._tasks.spawn(self._run_pull(key, preferred_sources))
+            kind, name = key
+            pull = self._pulls[key] = Pull(kind, name, task)
             task.add_done_callback(lambda ended: self._finish_pull(key, ended))
         return pull
 
-    async def _run_pull(self, key: Key, first: list[int]) -> None:
-        """Pulls the latest version.
+    async def _run_pull(self, key: Key, preferred_sources: list[int]) -> None:
+        """Downloads the latest version of an item.
 
-        A new put during the pull makes the earlier version disappear. The new version is then pulled at once: the
-        engine saw no holder come or go and would wait.
+        If a new version is uploaded meanwhile, the download restarts immediately. The engine wouldn't trigger that,
+        because the set of holders hasn't changed.
         """
         kind, name = key
         holdings = self._context.holdings
         async with self._pull_slots:
             while True:
-                others = [
-                    n for n in holdings.live_holders(key) if n != self._context.node_id and n not in first
-                ]
-                sources = [n for n in (*first, *others) if n != self._context.node_id]
-                before = holdings.current(key)
+                others = [node for node in holdings.live_holders(key) if node not in preferred_sources]
+                sources = [node for node in (*preferred_sources, *others) if node != self._context.node_id]
+                initial = holdings.current(key)
                 try:
-                    await self._holders[kind].fetch(
+                    await self._stores[kind].fetch(
                         name, sources, lambda done, total: self._update_progress(key, done, total)
                     )
                 except QuarterdeckError:
-                    for node in sources[:1]:
-                        with contextlib.suppress(QuarterdeckError):
-                            await self._request_holdings(node)
-                    if not _is_later(holdings.current(key), before):
+                    # The source may have replaced the version during the download.
+                    if sources:
+                        with log_and_ignore(logger, "refreshing a source's holdings", QuarterdeckError):
+                            await self._request_holdings(sources[0])
+                    if not _is_later(holdings.current(key), initial):
                         raise
                 else:
                     latest = holdings.current(key)
-                    if latest is None or self._has_version(latest) or not _is_later(latest, before):
+                    if latest is None or self._has_version(latest) or not _is_later(latest, initial):
                         return
 
     def _update_progress(self, key: Key, done: int, total: int) -> None:
-        if (pull := self._pulls.get(key)) is not None:
-            pull.done, pull.total = done, total
+        pull = self._pulls.get(key)
+        if pull is not None:
+            pull.done = done
+            pull.total = total
 
     def _finish_pull(self, key: Key, task: asyncio.Task[None]) -> None:
         pull = self._pulls.pop(key, None)
         if task.cancelled():
             return
-        why = task.exception()
-        if why is None:
+        _, name = key
+        error = task.exception()
+        if error is None:
             self.counters["pulled"] += 1
-            self._accepted_placements.discard(key[1])
+            self._accepted_placements.discard(name)
             return
+        logger.debug("pulling %s failed: %s", name, type(error).__name__)
         self.counters["pull_failed"] += 1
         if pull is not None and pull.background and not self._closing:
-            self._context.send_event(
-                ActionOutcome("pull_replica", key[1], "failed", str(why) or type(why).__name__)
-            )
+            reason = str(error) or type(error).__name__
+            self._context.send_event(ActionOutcome("pull_replica", name, "failed", reason))
 
     async def _request_placement(self, action: RequestPlacement) -> None:
         """Places a copy if the item still lacks a holder. A lack of eligible nodes is reported once."""
         key = self._key(str(action.chain))
-        count, held = self._context.holdings.replica_count(key), self._counting_holders(key)
-        if count is not None and held >= count:
+        count = self._context.holdings.replica_count(key)
+        holder_count = self._active_holder_count(key)
+        if count is not None and holder_count >= count:
             self._unplaceable.discard(key)
             return
+
         try:
-            asked = await self._place_copy(action)
+            is_accepted = await self._place_copy(action)
         except NoSuitableNode:
             if key in self._unplaceable:
                 return
             self._unplaceable.add(key)
             raise
-        if asked:
+
+        if is_accepted:
             self._unplaceable.discard(key)
             wanted = "" if count is None else f", {count} wanted"
-            self._emit("placement.asked", key[1], f"asked another node for a copy: {held} so far{wanted}")
+            self._emit(
+                "placement.asked", key[1], f"asked another node for a copy: {holder_count} so far{wanted}"
+            )
 
-    def _counting_holders(self, key: Key) -> int:
-        """Number of holders that count, this node included."""
+    def _active_holder_count(self, key: Key) -> int:
+        """Returns the number of live holders that aren't draining, including this node."""
         return len(self._drops.other_holders(key)) + (not self._context.is_draining())
 
     async def _place_copy(self, action: RequestPlacement) -> bool:
-        """Asks nodes to hold a copy. Returns True if one accepted."""
+        """Requests a new copy from the best candidates in turn. Returns True if one accepted."""
         name = str(action.chain)
         key = self._key(name)
         holders = self._context.holdings.holders(key)
         if self._context.holdings.leader(key) != self._context.node_id:
             return False
+
         now = self._context.clock()
         pending_placement = self._pending_placements.get(key)
         overdue = None
-        if pending_placement is not None and pending_placement[0] not in holders:
-            overdue = pending_placement[0]
-            if pending_placement[1] > now:
-                return False
-        if len(self._pending_placements) > PENDING_PLACEMENTS_MAX:
-            self._pending_placements = {
-                k: placed for k, placed in self._pending_placements.items() if placed[1] > now
-            }
-        members = self._context.members()
-        pending = Counter(n for n, until in self._pending_placements.values() if until > now)
-        candidates = [_with_pending(candidate, pending[candidate.id]) for candidate in members.values()]
-        exclude = {node for node in action.exclude if isinstance(node, int)}
-        order = rank_candidates(candidates, holders, exclude | {self._context.node_id}, self._context.node_id)
-        order.sort(key=lambda node: node == overdue)
-        outdated = [node for node in self._context.holdings.outdated_holders(key) if node in order]
+        if pending_placement is not None:
+            pending_node, deadline = pending_placement
+            if pending_node not in holders:
+                if deadline > now:
+                    return False  # The node still has time to finish its download.
+                overdue = pending_node
+
+        self._prune_pending_placements(now)
         last_error: QuarterdeckError | None = None
         no_room = ""
-        for node in [*outdated, *(n for n in order if n not in outdated)][:CANDIDATES_ASKED_MAX]:
+        for node in self._rank_targets(key, action.exclude, overdue, now)[:CANDIDATES_ASKED_MAX]:
             try:
                 await self._context.call(node, PLACE, self._request_for(key), CALL_TIMEOUT_S)
             except QuarterdeckError as error:
+                logger.debug("placing %s on %016x failed: %s", name, node, type(error).__name__)
                 if isinstance(error, Refused) and error.code == "disk_full":
                     no_room = f"; {self._context.node_name(node)} has no room ({error.sentence})"
                 else:
@@ -324,14 +326,39 @@ class ReplicaActions:
             raise NoSuitableNode(f"{name}: no node can take a copy{no_room}", NO_NODE_RETRY_MS)
         raise DispatchError(f"{name}: {last_error}", RETRY_LATER_MS)
 
+    def _prune_pending_placements(self, now: float) -> None:
+        if len(self._pending_placements) > PENDING_PLACEMENTS_MAX:
+            self._pending_placements = {
+                key: (node, deadline)
+                for key, (node, deadline) in self._pending_placements.items()
+                if deadline > now
+            }
+
+    def _rank_targets(self, key: Key, exclude: Collection[Id], overdue: int | None, now: float) -> list[int]:
+        """Returns the candidates for a new copy in the order in which to try them.
+
+        Nodes with an outdated version come first, because they pull the latest anyway. The rest are ordered by score,
+        except that `overdue`, which accepted a copy and didn't finish it in time, comes last.
+        """
+        context = self._context
+        pending = Counter(node for node, deadline in self._pending_placements.values() if deadline > now)
+        candidates = [_with_pending(member, pending[member.id]) for member in context.members().values()]
+        excluded = {node for node in exclude if isinstance(node, int)} | {context.node_id}
+        ranked = rank_candidates(candidates, context.holdings.holders(key), excluded, context.node_id)
+        ranked.sort(key=lambda node: node == overdue)
+        outdated = [node for node in context.holdings.outdated_holders(key) if node in ranked]
+        return outdated + [node for node in ranked if node not in outdated]
+
     async def _evict(self, action: RequestEviction) -> None:
         key = self._key(str(action.chain))
         if self._context.holdings.leader(key) != self._context.node_id or not isinstance(action.victim, int):
             return
-        if action.by_score and self._counting_holders(key) <= (
-            self._context.holdings.replica_count(key) or 1
-        ):
-            ineligible = tuple(n for n, seen in self._context.members().items() if not is_eligible(seen))
+        required = self._context.holdings.replica_count(key) or 1
+        if action.by_score and self._active_holder_count(key) <= required:
+            # There is no copy to spare, so rebalancing has to add the replacement first.
+            ineligible = tuple(
+                node for node, member in self._context.members().items() if not is_eligible(member)
+            )
             await self._place_copy(RequestPlacement(action.chain, (action.victim, *ineligible)))
             return
         if action.victim == self._context.node_id:
@@ -342,13 +369,14 @@ class ReplicaActions:
 
     async def _migrate(self, action: MigrateBlob) -> None:
         key: Key = ("artifact", str(action.blob))
-        if self._holders["artifact"].head(key[1]) is None or not isinstance(action.receiver, int):
+        if self._stores["artifact"].head(key[1]) is None or not isinstance(action.receiver, int):
             return
         await self._context.call(action.receiver, MIGRATE, self._request_for(key), CALL_TIMEOUT_S)
         self.counters["migrated"] += 1
 
     def _request_for(self, key: Key) -> ReplicaRequest:
-        return {"kind": key[0], "name": key[1], "version": list(self._context.own_holdings.version)}
+        kind, name = key
+        return {"kind": kind, "name": name, "version": list(self._context.own_holdings.version)}
 
     # --- requests of other nodes
 
@@ -359,7 +387,7 @@ class ReplicaActions:
         self._require_eligible()
         kind, name = key
         item = self._context.holdings.current(key)
-        if item is not None and self._holders[kind].head(name) is not None and self._has_version(item):
+        if item is not None and self._stores[kind].head(name) is not None and self._has_version(item):
             return {"held": True}
         self._check_space_for(item)
         self._drops.evicted.discard(name)
@@ -371,63 +399,64 @@ class ReplicaActions:
     def _require_eligible(self) -> None:
         own = self._context.members().get(self._context.node_id)
         if self._context.is_draining() or (own is not None and (own.cordoned or own.workstation)):
-            raise self._refused("not_eligible", "this node accepts no new copies")
+            raise self._count_refusal("not_eligible", "this node accepts no new copies")
 
     async def _serve_evict(self, link: Link, request: ReplicaRequest) -> ReplicaResponse:
         """Starts to drop an item, at the request of its leader."""
         leader, key = await self._read_request(link, request)
         await self._check_leader(leader, key)
-        held = self._holders[key[0]].head(key[1]) is not None
-        if key[1] in self._exempt:
-            raise self._refused("exempt", f"{key[1]} stays on every node")
-        if held:
-            self._start_drop(key[1], self._drops.evicted)
-        return {"held": held}
+        kind, name = key
+        has_copy = self._stores[kind].head(name) is not None
+        if name in self._exempt:
+            raise self._count_refusal("exempt", f"{name} stays on every node")
+        if has_copy:
+            self._start_drop(name, self._drops.evicted)
+        return {"held": has_copy}
 
     async def _serve_migrate(self, link: Link, request: ReplicaRequest) -> Empty:
         """Pulls an artifact without a replica count from the calling holder."""
         holder, key = await self._read_request(link, request)
         if holder not in self._context.holdings.holders(key):
-            raise self._refused("not_a_holder", "the calling node has no copy, as far as this node knows")
+            raise self._count_refusal(
+                "not_a_holder", "the calling node has no copy, as far as this node knows"
+            )
         self._require_eligible()
-        if self._holders[key[0]].head(key[1]) is None:
+        kind, name = key
+        if self._stores[kind].head(name) is None:
             self._check_space_for(self._context.holdings.current(key))
             try:
                 self._start_pull(key, [holder])
             except DispatchError as error:
-                raise self._refused("busy", error.reason) from error
+                raise self._count_refusal("busy", error.reason) from error
         return {}
 
     async def _read_request(self, link: Link, request: ReplicaRequest) -> tuple[int, Key]:
-        """Returns the caller and the item of a request. Before that it updates its view of the caller's holdings, if it
-        is outdated.
-        """
+        """Returns (caller id, item key) of a request, after refreshing the caller's holdings if they are outdated."""
         caller = self._calling_member(link)
         key = (request["kind"], request["name"])
-        if key[0] not in self._holders:
-            raise self._refused("unsupported", f"this node stores no {key[0]}s")
+        if key[0] not in self._stores:
+            raise self._count_refusal("unsupported", f"this node stores no {key[0]}s")
         version = request.get("version")
-        known = self._context.holdings.version(caller)
-        if known is None or list(known) != version:
-            with contextlib.suppress(Unreachable, RemoteError):
+        stored_version = self._context.holdings.version(caller)
+        if stored_version is None or list(stored_version) != version:
+            with log_and_ignore(logger, "refreshing the caller's holdings", Unreachable, RemoteError):
                 await self._request_holdings(caller)
         return caller, key
 
     async def _check_leader(self, caller: int, key: Key) -> None:
-        """Refused unless the caller leads the item in this node's view. If another node seems to lead, that node has to
-        prove its copy.
+        """Raises Refused unless the caller is the item's leader in this node's view.
+
+        If another node appears to lead, the holders are verified first, in case that node's copy is unauthorised.
         """
         leader = self._context.holdings.leader(key)
         if leader not in (None, caller) and self._verify_holders is not None:
-            await self._verify_holders(
-                key,
-                [n for n in self._context.holdings.live_holders(key) if n != self._context.node_id][
-                    :CANDIDATES_ASKED_MAX
-                ],
-            )
+            others = [
+                node for node in self._context.holdings.live_holders(key) if node != self._context.node_id
+            ]
+            await self._verify_holders(key, others[:CANDIDATES_ASKED_MAX])
             leader = self._context.holdings.leader(key)
         if leader != caller:
-            raise self._refused(
+            raise self._count_refusal(
                 "not_leader", f"{key[1]} is managed by another node, as far as this node knows"
             )
 
@@ -440,36 +469,47 @@ class ReplicaActions:
 
     def _calling_member(self, link: Link) -> int:
         if link.login.kind != "member" or link.login.node is None:
-            raise self._refused("login", "only members may place copies")
+            raise self._count_refusal("login", "only members may place copies")
         return link.login.node
 
-    def _refused(self, code: str, sentence: str) -> Refused:
+    def _count_refusal(self, code: str, sentence: str) -> Refused:
+        logger.debug("replica request refused: %s", code)
         self.counters[f"refused_{code}"] += 1
         return Refused(code, sentence)
 
     # --- draining
 
     def update_drain(self) -> None:
-        """Starts the drops of a draining node for items that enough other nodes hold, and cancels them if the drain has
-        ended.
+        """Drops the copies that a draining node can spare, or cancels the drops if the drain has ended.
 
-        Call it after changes of holdings or members, and at regular intervals.
+        Call this periodically, and after holdings or members change.
         """
         if not self._context.is_draining():
-            for name in self._drops.released:
-                self._context.send_event(LocalReplicaIntent(name, "hold"))
-                if (key := self._context.holdings.key_of(name)) is not None:
-                    self._drops.cancel(key)
-            self._drops.released.clear()
+            self._cancel_drain_drops()
         for key in self._drops.due_drops():
             self._tasks.spawn(self._retry_drop(key))
-        if not self._context.is_draining():
-            return
+        if self._context.is_draining():
+            self._cancel_accepted_placements()
+            self._start_drain_drops()
+
+    def _cancel_drain_drops(self) -> None:
+        for name in self._drops.released:
+            self._context.send_event(LocalReplicaIntent(name, "hold"))
+            key = self._context.holdings.key_of(name)
+            if key is not None:
+                self._drops.cancel(key)
+        self._drops.released.clear()
+
+    def _cancel_accepted_placements(self) -> None:
         for name in tuple(self._accepted_placements):
             self._accepted_placements.discard(name)
             self._context.send_event(LocalReplicaIntent(name, "none"))
-            if (key := self._context.holdings.key_of(name)) is not None:
+            key = self._context.holdings.key_of(name)
+            if key is not None:
                 self._tasks.spawn(self._cancel_pull(key))
+
+    def _start_drain_drops(self) -> None:
+        """Starts to drop each local copy that has enough replicas on other nodes."""
         released = self._drops.released
         for item in self._context.holdings.items_of(self._context.node_id):
             count = self._context.holdings.replica_count(item.key)
@@ -482,21 +522,24 @@ class ReplicaActions:
 
     async def _cancel_pull(self, key: Key) -> None:
         """Cancels a pull, and deletes its entry so that the next process does not resume it."""
-        if (pull := self._pulls.get(key)) is not None:
+        pull = self._pulls.get(key)
+        if pull is not None:
             pull.task.cancel()
             await asyncio.wait([pull.task])
-        if key[0] == "artifact" and self._holders["artifact"].head(key[1]) is None:
-            with contextlib.suppress(QuarterdeckError):
-                await self._holders["artifact"].drop(key[1])
+        kind, name = key
+        if kind == "artifact" and self._stores["artifact"].head(name) is None:
+            with log_and_ignore(logger, "deleting a cancelled download", QuarterdeckError):
+                await self._stores["artifact"].drop(name)
 
     async def _retry_drop(self, key: Key) -> None:
-        """Tries a waiting drop again. It goes on waiting if there are still too few other holders."""
-        with contextlib.suppress(QuarterdeckError):
+        """Retries a postponed drop. The drop is postponed again if there are still too few other holders."""
+        with log_and_ignore(logger, "retrying a drop", QuarterdeckError):
             await self._drops.drop(key)
 
     async def _drop_uncounted(self, key: Key) -> None:
-        """Drops an artifact without a replica count, which no arm of the engine handles. It does not go on waiting
-        after the drain.
+        """Tries once to drop an artifact without a replica count, which the engine doesn't manage.
+
+        No retry is left pending, because it could run after the drain has ended.
         """
         await self._retry_drop(key)
         self._drops.cancel(key)

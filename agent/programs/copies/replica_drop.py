@@ -4,14 +4,15 @@ A confirmation is a promise: the node that gives one keeps its own copy for `PIN
 the same time, the node with the lower id goes first. So two holders can't rely on each other and both delete their
 copy. A draining holder confirms nothing.
 
-A drop that has to wait for other holders is no error. If a leader asked for the drop, the request then expires: the
-leader asks again if there is still one copy too many. A drop for a drain or an operator is tried again (`due_drops`),
-and only an operator gets the reason for the wait, once.
+A postponed drop is not an error. A leader's eviction request is discarded, and the leader repeats it if there is still
+a surplus copy. A drop for a drain or an operator is retried (`due_drops`). The reason for the delay is reported only
+for an operator's drop, and only once.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
@@ -24,18 +25,20 @@ from agent.programs.reconciler.inputs import LocalReplicaIntent
 from discovery.errors import QuarterdeckError, Refused
 from discovery.links import Link
 
+logger = logging.getLogger(__name__)
+
 CONFIRM_TIMEOUT_S = 5.0
 PIN_S = 30.0
 PINS_MAX = 4096
 RETRY_S = 2.0
-"""Delay before a waiting drop is checked again. Other holders are asked only once there are enough of them."""
+"""Delay before a postponed drop is retried. Confirmations are requested only once there are enough other holders."""
 
 
 class ReplicaStore(Protocol):
     """Storage for one kind of item on this node. It reports all its changes to `OwnHoldings`."""
 
     def head(self, name: str) -> str | None:
-        """Stored version: the hash of an artifact or the head of a chain. None if there is no complete copy."""
+        """Returns the stored version (an artifact's hash or a chain's head), or None if there is no complete copy."""
 
     def covers(self, name: str, head: str) -> bool:
         """Returns True if the stored copy is the version `head`, or contains it."""
@@ -51,7 +54,7 @@ class ReplicaStore(Protocol):
 
 
 class ReplicaDrop:
-    """Drops replicas of one node, and answers the confirmation requests of other nodes."""
+    """Drops replicas of one node, and serves the confirmation requests of other nodes."""
 
     def __init__(
         self,
@@ -62,54 +65,59 @@ class ReplicaDrop:
     ) -> None:
         self._context = context
         self._emit = emit
-        self._holders = holders
+        self._stores = holders
         self._counters = counters
         self.evicted: set[str] = set()
-        """Names that a leader asked this node to drop."""
+        """Names of the items that this node drops at their leader's request."""
         self.released: set[str] = set()
-        """Names that this node drops because it is draining."""
+        """Names of the items that this node drops because it is draining."""
         self._dropping: dict[Key, bool] = {}
-        """Items that are being dropped. True: the drop is decided, and a confirmation can no longer stop it."""
+        """Drops in progress. The value is False while confirmations are collected, and True once deletion has begun."""
         self._pins: dict[Key, float] = {}
+        """Time until which this node has promised another holder to keep each item."""
         self._waiting: dict[Key, float] = {}
         """Drops that wait for other holders, and the time of the next check."""
         self._last_reasons: dict[str, str] = {}
         """Reasons last reported to an operator for a waiting drop."""
 
     def other_holders(self, key: Key) -> list[int]:
-        """Live holders of the latest version that count: without this node and without draining nodes."""
+        """Returns the other live nodes that hold the latest version and aren't draining."""
         members = self._context.members()
-        return [
-            node
-            for node in self._context.holdings.live_holders(key)
-            if node != self._context.node_id and (seen := members.get(node)) is not None and not seen.draining
-        ]
+        holders = []
+        for node in self._context.holdings.live_holders(key):
+            member = None if node == self._context.node_id else members.get(node)
+            if member is not None and not member.draining:
+                holders.append(node)
+        return holders
 
     async def drop(self, key: Key) -> None:
         """Deletes this node's copy, once enough other holders have promised to keep theirs."""
         kind, name = key
-        holder = self._holders[kind]
-        head = holder.head(name)
+        store = self._stores[kind]
+        head = store.head(name)
         if head is None:
             self._context.own_holdings.remove(kind, name)
             return
         if key in self._dropping:
             return
+
         self._dropping[key] = False
         try:
             required = self._context.holdings.replica_count(key) or 1
             other_holders = self.other_holders(key)
             confirmed = 0
             if len(other_holders) >= required and not self._is_pinned(key):
-                answers = await asyncio.gather(
+                confirmations = await asyncio.gather(
                     *(self._request_confirmation(node, key, head) for node in other_holders)
                 )
-                confirmed = sum(answers)
-            if why := self._obstacle(key, head, confirmed, len(other_holders), required):
-                self._postpone(key, why)
+                confirmed = sum(confirmations)
+            reason = self._postpone_reason(key, head, confirmed, len(other_holders), required)
+            if reason:
+                logger.debug("drop of %s postponed: %s of %s confirmations", name, confirmed, required)
+                self._postpone(key, reason)
                 return
             self._dropping[key] = True
-            await holder.drop(name)
+            await store.drop(name)
             self._counters["dropped"] += 1
             self.evicted.discard(name)
             self.released.discard(name)
@@ -119,23 +127,22 @@ class ReplicaDrop:
         finally:
             del self._dropping[key]
 
-    def _obstacle(self, key: Key, head: str, confirmed: int, holder_count: int, required: int) -> str:
-        """Reason why a drop has to wait; empty if it may proceed."""
+    def _postpone_reason(self, key: Key, head: str, confirmed: int, holder_count: int, required: int) -> str:
+        """Returns why a drop has to wait, or "" if it may proceed."""
         if self._is_pinned(key):
             return "another node is dropping its copy and relies on this one"
         if holder_count < required:
             return f"other nodes with a usable copy: {holder_count}, {required} are needed"
         if confirmed < required:
             return f"{confirmed} of {holder_count} other nodes confirmed their copy, {required} are needed"
-        return (
-            ""
-            if self._holders[key[0]].head(key[1]) == head
-            else "records were added since the other nodes were asked"
-        )
+        kind, name = key
+        if self._stores[kind].head(name) != head:
+            return "records were added since the other nodes were asked"
+        return ""
 
     def _postpone(self, key: Key, reason: str) -> None:
         self._counters["drop_refused"] += 1
-        name = key[1]
+        _, name = key
         if name in self.evicted and name not in self.released:
             # The leader counted a holder that has gone, or one that is draining.
             self.evicted.discard(name)
@@ -147,9 +154,11 @@ class ReplicaDrop:
             raise DispatchError(f"{name}: {reason}")
 
     def due_drops(self) -> list[Key]:
-        """Waiting drops that may be tried again."""
+        """Returns the keys of the postponed drops that are due for a retry."""
         now = self._context.clock()
-        return [key for key, at in self._waiting.items() if at <= now and not self._is_pinned(key)]
+        return [
+            key for key, retry_at in self._waiting.items() if retry_at <= now and not self._is_pinned(key)
+        ]
 
     def cancel(self, key: Key) -> None:
         """Forgets a waiting drop, because it is done or no longer wanted."""
@@ -157,10 +166,12 @@ class ReplicaDrop:
         self._last_reasons.pop(key[1], None)
 
     async def _request_confirmation(self, node: int, key: Key, head: str) -> bool:
-        request = ConfirmRequest(kind=key[0], name=key[1], head=head)
+        kind, name = key
+        request = ConfirmRequest(kind=kind, name=name, head=head)
         try:
             response = await self._context.call(node, CONFIRM, request, CONFIRM_TIMEOUT_S)
-        except QuarterdeckError:
+        except QuarterdeckError as error:
+            logger.debug("no confirmation for %s from %016x: %s", name, node, type(error).__name__)
             return False
         return response.get("holds") is True
 
@@ -179,25 +190,28 @@ class ReplicaDrop:
         caller = calling_member(link)
         key = (request["kind"], request["name"])
         head = request.get("head")
-        holder = self._holders.get(key[0])
-        if holder is None or head is None or holder.head(key[1]) is None:
+        kind, name = key
+        store = self._stores.get(kind)
+        if store is None or head is None or store.head(name) is None:
             return {"holds": False, "why": "this node has no copy"}
-        if not holder.covers(key[1], head):
+        if not store.covers(name, head):
             return {"holds": False, "why": "this node has another version"}
         if self._context.is_draining():
             return {"holds": False, "why": "this node is being drained"}
-        irrevocable = self._dropping.get(key)
-        if irrevocable or (irrevocable is False and caller > self._context.node_id):
+
+        is_deleting = self._dropping.get(key)
+        # If both nodes are still collecting confirmations, the node with the lower id gets to drop.
+        if is_deleting or (is_deleting is False and caller > self._context.node_id):
             return {"holds": False, "why": "this node is dropping its copy"}
         if len(self._pins) >= PINS_MAX:
             now = self._context.clock()
-            self._pins = {k: until for k, until in self._pins.items() if until > now}
+            self._pins = {pinned: until for pinned, until in self._pins.items() if until > now}
         self._pins[key] = self._context.clock() + PIN_S
         return {"holds": True, "why": ""}
 
 
 def calling_member(link: Link) -> int:
-    """Id of the member at the other end. Refused `login` for any other client."""
+    """Returns the id of the member at the other end. Raises Refused `login` for any other client."""
     if link.login.kind != "member" or link.login.node is None:
         raise Refused("login", "only members may place copies")
     return link.login.node

@@ -1,4 +1,4 @@
-"""Scrubbing: reads every chunk of every blob again, slowly and all the time, to find damage.
+"""Detects disk corruption by re-reading every chunk of every blob at a low rate in the background.
 
 A damaged blob is quarantined and reported at once. A node that still has to hold it fetches the bad chunks from another
 holder.
@@ -7,6 +7,7 @@ holder.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable
 
@@ -15,6 +16,8 @@ from agent.programs.copies.blobs import ArtifactEntry, BlobStore
 from agent.programs.copies.chunks import CHUNK_BYTES, chunk_count
 from discovery.errors import QuarterdeckError, Refused
 
+logger = logging.getLogger(__name__)
+
 BYTES_PER_S = 8e6
 """Reading speed: 1 TB of artifacts takes a day and a half, with no noticeable load on the processor."""
 ROUND_PAUSE_S = 3600.0
@@ -22,7 +25,7 @@ ROUND_PAUSE_S = 3600.0
 SUSPECTS_MAX = 64
 
 OnDamage = Callable[[ArtifactEntry, int | None], None]
-"""`(entry, chunk)`: the damaged artifact and chunk. None means that its chunk list is damaged."""
+"""Called with (entry, chunk index) for a damaged artifact. The index is None if the chunk list is damaged."""
 
 
 class Scrub:
@@ -46,7 +49,7 @@ class Scrub:
         self.damaged = 0
 
     def suspect(self, hash: str, chunk: int) -> None:
-        """Has a blob checked next, beginning with this chunk, because a reader got the chunk damaged from this node."""
+        """Queues a chunk for a priority check, because a reader received it damaged from this node."""
         if len(self._suspects) < SUSPECTS_MAX:
             self._suspects[hash] = chunk
             self._wake.set()
@@ -58,22 +61,25 @@ class Scrub:
                 await self.check_entry(entry)
             self.rounds += 1
             until = time.monotonic() + self._rest_s
-            while (left := until - time.monotonic()) > 0:
+            while (remaining_s := until - time.monotonic()) > 0:
                 self._wake.clear()
                 await self._check_suspects()
                 try:
-                    async with asyncio.timeout(left):
+                    async with asyncio.timeout(remaining_s):
                         await self._wake.wait()
                 except TimeoutError:
                     break
 
     async def check_entry(self, entry: ArtifactEntry) -> bool:
         """Checks one artifact completely, at the configured speed. Returns True if it is intact."""
-        store, due = self._store, time.monotonic()
+        store = self._store
+        due = time.monotonic()
         try:
             hashes = await run_on_disk(store.verified_list, entry)
         except Refused as error:
+            # The code `unknown` means that the blob was deleted meanwhile, which is not damage.
             return error.code == "unknown" or await self._report_damage(entry, None)
+
         for index in range(chunk_count(entry.size)):
             if not store.has(entry.hash):
                 return True
@@ -91,13 +97,15 @@ class Scrub:
                 continue
             try:
                 hashes = await run_on_disk(self._store.verified_list, entry)
-                sound = await run_on_disk(self._store.check_chunk, hash, chunk, hashes)
-            except QuarterdeckError:
+                is_intact = await run_on_disk(self._store.check_chunk, hash, chunk, hashes)
+            except QuarterdeckError as error:
+                logger.debug("checking a suspect chunk of %s failed: %s", entry.name, type(error).__name__)
                 continue
-            if not sound:
+            if not is_intact:
                 await self._report_damage(entry, chunk)
 
     async def _report_damage(self, entry: ArtifactEntry, chunk: int | None) -> bool:
+        """Quarantines a blob and calls `on_damage`. Always returns False, for `check_entry` to pass on."""
         if self._store.has(entry.hash):
             self.damaged += 1
             self._store.counters["bad_chunk"] += 1

@@ -1,11 +1,13 @@
-"""Copies of daemons' snapshots on other nodes. A node offers each new snapshot to two others, which fetch it.
+"""Replicates daemon snapshots. A node offers each new snapshot to two other nodes, which fetch it.
 
-Nodes of 0.2.0 and before refuse these calls, and the next node takes their place."""
+Nodes of 0.2.0 and earlier refuse these calls, and the next candidate is used instead.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import AsyncGenerator, Collection, Iterable
 from functools import partial
 
@@ -38,101 +40,118 @@ from discovery.member import Member
 from discovery.swim import Swim
 from discovery.topic import Topic
 
-KEEPERS = 2
-ASKED_MAX = 8
-ASK_TIMEOUT_S = 2.0
+logger = logging.getLogger(__name__)
+
+BACKUP_NODES = 2
+CANDIDATES_MAX = 8
+REQUEST_TIMEOUT_S = 2.0
 FETCH_TIMEOUT_S = 60.0
-REPORTED_TRIES = 3
+REPORT_AFTER_FAILURES = 3
 FLUSH_TIMEOUT_S = 3.0
 CHUNK_BYTES = 256 * 1024
 
 
 class SnapshotCopies:
-    """Sends the snapshots of one node's daemons, and keeps those of others."""
+    """Sends the snapshots of this node's daemons to other nodes, and stores the snapshots that they send."""
 
     def __init__(self, own: LocalSnapshots, files: SnapshotFiles, swim: Swim, router: Router) -> None:
-        self._own = own
+        self._local = own
         self._files = files
         self._swim = swim
         self._router = router
         self._sending: dict[str, asyncio.Task[None]] = {}
-        self._kept = BoundedDict[tuple[str, int], tuple[int, SnapshotVersion]]()
-        """Last version that a node keeps of a daemon, with the incarnation of that node."""
-        self._missing: dict[str, int] = {}
-        """Daemons whose last snapshot is kept by too few nodes, with the number of times that no node took it."""
-        self._keepers: dict[int, int] = {}
+        self._acknowledged = BoundedDict[tuple[str, int], tuple[int, SnapshotVersion]]()
+        """Maps (daemon, node id) to (the node's incarnation, the last snapshot version that the node acknowledged)."""
+        self._under_replicated: dict[str, int] = {}
+        """Daemons whose latest snapshot has too few copies, with the number of attempts in which no node accepted it."""
+        self._last_candidates: dict[int, int] = {}
         """Nodes that could keep snapshots at the last check, with their incarnations."""
-        self._writing = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
         self._tasks = Tasks("copies", PEER_ERRORS)
         self.replaced: Topic[[str, int]] = Topic()
-        """A daemon of this node was started later elsewhere; with its name and the node that did so or told so."""
+        """Published with (daemon, reporting node id) when a local daemon has a newer instance on another node."""
         self.failed: Topic[[str, str]] = Topic()
-        """A snapshot is kept by no other node; with the name of the daemon and the reason."""
+        """Published with (daemon, reason) when a snapshot can't be copied to any other node."""
 
     def apply_spec(self, spec: FleetSpec) -> None:
-        """Takes the daemons that take their snapshots along from a spec that came into force."""
-        self._own.moving = frozenset(daemon.name for daemon in spec.daemon if daemon.moves_snapshot)
+        """Updates the set of daemons with replicated snapshots from a new spec, and deletes obsolete copies."""
+        self._local.moving = frozenset(daemon.name for daemon in spec.daemon if daemon.moves_snapshot)
         self.delete_old(spec)
 
     def delete_old(self, spec: FleetSpec) -> None:
-        """Deletes the copies that this spec has no use for, as `SnapshotFiles.clean` does."""
+        """Schedules the deletion of the snapshot copies that the spec no longer needs."""
         moving = {daemon.name for daemon in spec.daemon if daemon.moves_snapshot}
         staying = {daemon.name for daemon in spec.daemon} - moving
         write_later(self._files, partial(self._files.clean, moving, staying))
 
-    # --- asking other nodes
+    # --- requests to other nodes
 
     def may_exist(self, name: str) -> bool:
-        """Returns True if this node keeps a copy of a daemon's snapshot, or another one could."""
+        """Returns True if a copy of the daemon's snapshot is stored here, or any other host is live and could have one."""
         return bool(copy_keepers(self._swim.members)) or self._files.version(name) is not None
 
-    async def ask_members(self, name: str) -> tuple[list[SnapshotReport], list[int]]:
-        """Returns what other nodes have of a daemon, this node's copy too, and the nodes that did not answer. Asked are the
-        nodes that keep its snapshots, and those that have started it."""
-        members = copy_keepers(self._swim.members)
-        reports, silent = [], []
-        if (kept := self._files.version(name)) is not None:
-            reports.append(SnapshotReport(self._swim.local.id, kept[0], age_ms=kept[1]))
-        asked = set[int]()
-        turn = set(self._holders(name, members))
-        while turn:
-            asked |= turn
-            answers = await asyncio.gather(*(self._ask(members[node], name) for node in turn))
-            for node, answer in zip(turn, answers, strict=True):
-                if answer is None:
-                    silent.append(node)
-                else:
-                    reports.append(answer)
-            starters = {report.version.node for report in reports if report.version is not None}
-            turn = (starters & members.keys()) - asked
-        return reports, silent
+    async def collect_reports(self, name: str) -> tuple[list[SnapshotReport], list[int]]:
+        """Queries a daemon's backup nodes, and the nodes that started it, for their newest snapshot versions.
 
-    async def _ask(self, member: Member, name: str) -> SnapshotReport | None:
-        """Returns the answer of a node; None if it doesn't answer."""
+        Returns (reports, ids of the nodes that didn't respond). The reports include any copy on this node.
+        """
+        members = copy_keepers(self._swim.members)
+        reports = []
+        unresponsive = []
+        stored = self._files.version(name)
+        if stored is not None:
+            version, age_ms = stored
+            reports.append(SnapshotReport(self._swim.local.id, version, age_ms=age_ms))
+
+        queried = set[int]()
+        batch = set(self._holders(name, members))
+        while batch:
+            queried |= batch
+            responses = await asyncio.gather(*(self._request_report(members[node], name) for node in batch))
+            for node, response in zip(batch, responses, strict=True):
+                if response is None:
+                    unresponsive.append(node)
+                else:
+                    reports.append(response)
+            # The node that started the daemon may have a newer snapshot, or may still be running it.
+            starters = {report.version.node for report in reports if report.version is not None}
+            batch = (starters & members.keys()) - queried
+        return reports, unresponsive
+
+    async def _request_report(self, member: Member, name: str) -> SnapshotReport | None:
+        """Returns a member's report on its newest snapshot of a daemon, or None if it doesn't respond."""
         try:
-            async with asyncio.timeout(ASK_TIMEOUT_S):
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 response, _ = await self._router.call(
-                    member, NEWEST_SNAPSHOT, SnapshotRequest(name=name), ASK_TIMEOUT_S
+                    member, NEWEST_SNAPSHOT, SnapshotRequest(name=name), REQUEST_TIMEOUT_S
                 )
             match response:
                 case {"version": version, "runs": bool(runs), "age_ms": int(age_ms)}:
-                    found = None if version is None else SnapshotVersion.decode(version)
-                    return SnapshotReport(member.id, found, runs, age_ms)
-        except (Refused, RemoteError):
-            pass  # an older build refuses the call
-        except (QuarterdeckError, TimeoutError):
+                    decoded = None if version is None else SnapshotVersion.decode(version)
+                    return SnapshotReport(member.id, decoded, runs, age_ms)
+        # An older build refuses the call, and has no snapshots.
+        except (Refused, RemoteError) as error:
+            logger.debug(
+                "daemon %s: no snapshot report from %016x: %s", name, member.id, type(error).__name__
+            )
+        except (QuarterdeckError, TimeoutError) as error:
+            logger.debug("daemon %s: no response from %016x: %s", name, member.id, type(error).__name__)
             return None
         return SnapshotReport(member.id, None)
 
     async def fetch(self, node: int, name: str) -> tuple[SnapshotVersion, bytes]:
-        """Returns the newest snapshot that a node has."""
+        """Returns (version, data) of the newest snapshot that a node has of a daemon."""
         if node == self._swim.local.id:
-            if (kept := await run_on_disk(self._files.read, name)) is None:
+            stored = await run_on_disk(self._files.read, name)
+            if stored is None:
                 raise RemoteError("the copy on this node is damaged")
-            return kept
-        if (member := self._swim.present.get(node)) is None:
+            return stored
+
+        member = self._swim.present.get(node)
+        if member is None:
             raise RemoteError("the node has gone")
-        version, data = None, bytearray()
+        version = None
+        data = bytearray()
         try:
             async with asyncio.timeout(FETCH_TIMEOUT_S):
                 link, _ = await self._router.link_to(member)
@@ -154,77 +173,91 @@ class SnapshotCopies:
     # --- sending
 
     def changed(self, name: str) -> None:
-        """Sends the snapshot of a daemon that was started, has saved one, or has ended."""
-        if name in self._own.moving and name not in self._sending:
+        """Starts replicating a daemon's snapshot. Called when the daemon starts, saves a snapshot or exits."""
+        if name in self._local.moving and name not in self._sending:
             self._sending[name] = self._tasks.spawn(self._send(name))
 
     def check(self, running: Iterable[str]) -> None:
-        """Sends what has changed without a notice, and what too few nodes keep since others have gone."""
-        running = self._own.moving.intersection(running)
+        """Replicates the running daemons' snapshots that changed unreported or have too few copies.
+
+        If the set of live hosts has changed, all their snapshots are offered again.
+        """
+        running = self._local.moving.intersection(running)
         if not running:
             return
         members = copy_keepers(self._swim.members)
-        keepers = {node: member.record.incarnation for node, member in members.items()}
-        others_came, self._keepers = keepers != self._keepers, keepers
+        candidates = {node: member.record.incarnation for node, member in members.items()}
+        have_hosts_changed = candidates != self._last_candidates
+        self._last_candidates = candidates
         for name in running:
-            if others_came or name in self._missing or self._own.has_changed(name):
+            if have_hosts_changed or name in self._under_replicated or self._local.has_changed(name):
                 self.changed(name)
 
     async def _send(self, name: str) -> None:
         sent = None
         try:
-            while (version := self._own.version(name)) not in (None, sent):
+            while (version := self._local.version(name)) not in (None, sent):
                 assert version is not None
                 sent = version
                 await self._offer(name, version)
-            if (size := self._own.size(name)) > SNAPSHOT_MAX_BYTES:
-                self._report_missing(
+            size = self._local.size(name)
+            if size > SNAPSHOT_MAX_BYTES:
+                self._count_failure(
                     name, f"its snapshot has {size:,} bytes, so the last one within 16 MiB is used"
                 )
         finally:
             del self._sending[name]
 
     async def _offer(self, name: str, version: SnapshotVersion) -> None:
-        """Offers a snapshot to the first nodes that take it."""
+        """Offers a snapshot to the candidates in order, until BACKUP_NODES of them have stored it."""
         members = copy_keepers(self._swim.members)
         own_host = self._swim.local.record.host
-        left = sorted(self._holders(name, members), key=lambda node: members[node].record.host == own_host)
-        kept, refusal = 0, ""
-        while left and kept < KEEPERS:
-            turn, left = left[: KEEPERS - kept], left[KEEPERS - kept :]
-            refusals = await asyncio.gather(*(self._offer_to(members[node], name, version) for node in turn))
-            kept += refusals.count("")
+        remaining = sorted(
+            self._holders(name, members), key=lambda node: members[node].record.host == own_host
+        )
+        copy_count = 0
+        refusal = ""
+        while remaining and copy_count < BACKUP_NODES:
+            batch = remaining[: BACKUP_NODES - copy_count]
+            remaining = remaining[BACKUP_NODES - copy_count :]
+            refusals = await asyncio.gather(*(self._offer_to(members[node], name, version) for node in batch))
+            copy_count += refusals.count("")
             refusal = next(filter(None, refusals), refusal)
-        if kept == 0 and refusal:
-            self._report_missing(name, f"its snapshot is kept on this host only: {refusal}")
-        elif kept >= min(KEEPERS, len(members)):
-            self._missing.pop(name, None)
-        else:
-            self._missing[name] = 0
 
-    def _report_missing(self, name: str, reason: str) -> None:
-        """Reports that no other node keeps the last snapshot, unless that ends within some seconds."""
-        self._missing[name] = times = self._missing.get(name, 0) + 1
-        if times == REPORTED_TRIES:
+        if copy_count == 0 and refusal:
+            self._count_failure(name, f"its snapshot is kept on this host only: {refusal}")
+        elif copy_count >= min(BACKUP_NODES, len(members)):
+            self._under_replicated.pop(name, None)
+        else:
+            self._under_replicated[name] = 0
+
+    def _count_failure(self, name: str, reason: str) -> None:
+        """Counts a failure to replicate a snapshot, and publishes `failed` when REPORT_AFTER_FAILURES is reached."""
+        self._under_replicated[name] = failures = self._under_replicated.get(name, 0) + 1
+        if failures == REPORT_AFTER_FAILURES:
             self.failed.publish(name, reason)
 
     async def _offer_to(self, member: Member, name: str, version: SnapshotVersion) -> str:
-        """Offers a snapshot to a node, unless that one has it. Returns why it doesn't keep the snapshot, or nothing."""
+        """Offers a snapshot to a member that doesn't have it yet. Returns an error message, or "" on success."""
         incarnation = member.record.incarnation
-        if self._kept.get((name, member.id)) == (incarnation, version):
+        if self._acknowledged.get((name, member.id)) == (incarnation, version):
             return ""
         request = OfferSnapshotRequest(name=name, version=version.encode())
         try:
             response, _ = await self._router.call(member, OFFER_SNAPSHOT, request, FETCH_TIMEOUT_S)
             newest = SnapshotVersion.decode(response.get("newest"))
         except QuarterdeckError as error:
+            logger.debug(
+                "daemon %s: offering a snapshot to %016x failed: %s", name, member.id, type(error).__name__
+            )
             if isinstance(error, Refused) and error.code == "unknown_method":
                 return too_old(member.record.name, to="keep snapshots")
             return f"{member.record.name}: {error}"
+
         if version.replaced_by(newest):
             self.replaced.publish(name, member.id)
         else:
-            self._kept[name, member.id] = incarnation, version
+            self._acknowledged[name, member.id] = incarnation, version
         return ""
 
     async def flush(self) -> None:
@@ -238,57 +271,62 @@ class SnapshotCopies:
 
     @staticmethod
     def _holders(name: str, members: Collection[int]) -> list[int]:
-        """Returns the nodes that keep the snapshots of a daemon, the best first. All nodes choose the same."""
-        return rendezvous.holders(f"snapshot/{name}", members, ASKED_MAX)
+        """Returns the candidates for storing a daemon's snapshots, in an order that is the same on every node."""
+        return rendezvous.holders(f"snapshot/{name}", members, CANDIDATES_MAX)
 
-    # --- for other nodes
+    # --- requests from other nodes
 
     def _newest(self, name: str) -> tuple[SnapshotVersion | None, int]:
         """Returns the version of the newest snapshot that this node has of a daemon, and its age in milliseconds."""
-        own, kept = self._own.version(name), self._files.version(name)
-        if kept is not None and (own is None or own < kept[0]):
-            return kept
-        return own, 0 if own is None else self._own.age_ms(name)
+        own = self._local.version(name)
+        backup = self._files.version(name)
+        if backup is not None and (own is None or own < backup[0]):
+            return backup
+        return own, 0 if own is None else self._local.age_ms(name)
 
     async def _serve_newest(self, link: Link, request: SnapshotRequest) -> NewestSnapshotResponse:
-        """Returns the `version` of the newest snapshot here, its age, and whether the daemon `runs` here and saves
-        snapshots."""
+        """Responds with the version and age of the newest local snapshot, and whether the daemon is running here."""
         name = _daemon_of(request)
         version, age_ms = self._newest(name)
-        runs = name in self._own.moving and self._own.runs(name)
+        runs = name in self._local.moving and self._local.runs(name)
         return {"version": None if version is None else version.encode(), "runs": runs, "age_ms": age_ms}
 
     async def _serve_offer(self, link: Link, request: OfferSnapshotRequest) -> OfferSnapshotResponse:
-        """Fetches a snapshot from the node that offers it, unless this one has a newer one. Returns the `newest` version."""
+        """Fetches an offered snapshot if it is newer than the local one, and responds with the newest version."""
         name = _daemon_of(request)
         offered = SnapshotVersion.decode(request["version"])
         newest, _ = self._newest(name)
         if newest is None or newest < offered:
-            if (own := self._own.version(name)) is not None and own.replaced_by(offered):
+            own = self._local.version(name)
+            if own is not None and own.replaced_by(offered):
                 self.replaced.publish(name, offered.node)
             refuse_if_stalled()
             newest, data = await self.fetch(link.login.node or 0, name)
-            async with self._writing:
-                if (kept := self._files.version(name)) is None or kept[0] < newest:
+            async with self._write_lock:
+                # A concurrent offer may have stored a newer version during the download.
+                backup = self._files.version(name)
+                if backup is None or backup[0] < newest:
                     await write_in_order(self._files.write, name, newest, data)
         return {"newest": newest.encode()}
 
     async def _serve_snapshot(self, link: Link, request: SnapshotRequest) -> AsyncGenerator[object, None]:
         """Yields the version of the newest snapshot here, then its data."""
         name = _daemon_of(request)
-        own, kept = self._own.version(name), self._files.version(name)
-        if own is not None and (kept is None or kept[0] <= own):
+        own = self._local.version(name)
+        backup = self._files.version(name)
+        if own is not None and (backup is None or backup[0] <= own):
             try:
-                version, data = own, await run_on_disk(self._own.read, name)
+                version = own
+                data = await run_on_disk(self._local.read, name)
             except OSError as error:
                 raise disk_refusal(error, "the snapshot") from error
-        elif (found := await run_on_disk(self._files.read, name)) is not None:
-            version, data = found
+        elif (snapshot := await run_on_disk(self._files.read, name)) is not None:
+            version, data = snapshot
         else:
             raise RemoteError("no snapshot")
         yield version.encode()
-        for at in range(0, len(data), CHUNK_BYTES):
-            yield data[at : at + CHUNK_BYTES]
+        for start in range(0, len(data), CHUNK_BYTES):
+            yield data[start : start + CHUNK_BYTES]
 
     def methods(self) -> dict[str, Handler]:
         return {
@@ -299,7 +337,7 @@ class SnapshotCopies:
 
 
 def _daemon_of(request: SnapshotRequest) -> str:
-    """Returns the name of a daemon in a call."""
+    """Returns the request's daemon name. Raises RemoteError if the name is invalid."""
     name = request["name"]
     if not DAEMON_NAME.fullmatch(name):
         raise RemoteError(f"{name[:64]!r}: not a valid daemon name")

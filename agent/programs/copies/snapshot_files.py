@@ -5,6 +5,7 @@ its content."""
 
 from __future__ import annotations
 
+import logging
 import os
 import struct
 import time
@@ -23,17 +24,19 @@ from agent.programs.copies.snapshot_version import SnapshotVersion
 from discovery.errors import Refused
 from discovery.identity import Identity
 
+logger = logging.getLogger(__name__)
+
 ALL_BYTES = 512 << 20
 KEPT_S = 7 * 24 * 3600.0
-"""Time for which the snapshot of a daemon is kept that the spec no longer has."""
+"""Retention of a snapshot after its daemon is removed from the spec."""
 _HEADER = struct.Struct(">BQQQQ")
-"""Format, version (start, node, number), Unix milliseconds of the arrival."""
+"""File header: format number, snapshot version (start, node, number), and arrival time in Unix ms."""
 _FORMAT = 1
 _NONCE_BYTES = 12
 
 
 class SnapshotFiles:
-    """The newest snapshot of each daemon that other nodes sent. `identity` is that of this node."""
+    """Stores the newest received snapshot of each daemon, encrypted with a key derived from this node's `identity`."""
 
     def __init__(self, folder: Path, identity: Identity) -> None:
         self._folder = folder
@@ -41,7 +44,7 @@ class SnapshotFiles:
         self._cipher = AESGCM(HKDF(SHA256(), 32, None, b"quarterdeck/1|snapshots").derive(seed))
 
     def version(self, daemon: str) -> tuple[SnapshotVersion, int] | None:
-        """Returns the version of a daemon's snapshot and its age in milliseconds; None if there is none."""
+        """Returns the version of a daemon's snapshot and its age in milliseconds, or None if there is none."""
         try:
             with (self._folder / daemon).open("rb") as file:
                 return self._parse(file.read(_HEADER.size))
@@ -49,38 +52,50 @@ class SnapshotFiles:
             return None
 
     def read(self, daemon: str) -> tuple[SnapshotVersion, bytes] | None:
-        """Returns a daemon's snapshot; None if there is none. A damaged file is deleted."""
+        """Returns (version, data) of a daemon's snapshot, or None if there is none.
+
+        Deletes a file that fails to decrypt.
+        """
         try:
             content = (self._folder / daemon).read_bytes()
         except OSError:
             return None
-        header, rest = content[: _HEADER.size], content[_HEADER.size :]
-        if (found := self._parse(header)) is None:
+
+        header = content[: _HEADER.size]
+        body = content[_HEADER.size :]
+        parsed = self._parse(header)
+        if parsed is None:
             return None
+
         try:
-            data = self._cipher.decrypt(rest[:_NONCE_BYTES], rest[_NONCE_BYTES:], header + daemon.encode())
+            data = self._cipher.decrypt(body[:_NONCE_BYTES], body[_NONCE_BYTES:], header + daemon.encode())
         except (InvalidTag, ValueError):
+            logger.debug("daemon %s: deleting a damaged snapshot copy", daemon)
             (self._folder / daemon).unlink(missing_ok=True)
             return None
-        return found[0], data
+        version, _ = parsed
+        return version, data
 
     def write(self, daemon: str, version: SnapshotVersion, data: bytes) -> None:
-        """Keeps a snapshot in place of the one before. Refused if the disk is full."""
+        """Stores a daemon's snapshot, replacing the previous one. Raises Refused if the disk is full."""
         header = _HEADER.pack(_FORMAT, *version.encode(), round(time.time() * 1000))
         nonce = os.urandom(_NONCE_BYTES)
         sealed = self._cipher.encrypt(nonce, data, header + daemon.encode())
         try:
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-            others = sum(path.stat().st_size for path in self._folder.iterdir() if path.name != daemon)
-            if free_bytes(self._folder) < FREE_MIN_BYTES or others + len(sealed) > ALL_BYTES:
+            used_bytes = sum(path.stat().st_size for path in self._folder.iterdir() if path.name != daemon)
+            if free_bytes(self._folder) < FREE_MIN_BYTES or used_bytes + len(sealed) > ALL_BYTES:
                 raise Refused("disk_full", "too little space to keep snapshots for other nodes")
             write_file(self._folder / daemon, header + nonce + sealed, durable=True)
         except OSError as error:
             raise disk_refusal(error, "a snapshot for another node") from error
 
     def clean(self, moving: Collection[str], staying: Collection[str]) -> None:
-        """Deletes the snapshots of daemons that keep them on their host (`staying`), and after a week those of daemons that
-        are not in the spec. `moving`: the daemons whose snapshots are kept."""
+        """Deletes the snapshots that are no longer needed.
+
+        Daemons in `moving` have replicated snapshots, which are kept. Daemons in `staying` don't, so their snapshots
+        are deleted now. Any other daemon has left the spec, and its snapshot is deleted after a week.
+        """
         if not self._folder.exists():
             return
         for path in self._folder.iterdir():

@@ -1,6 +1,7 @@
-"""Versions of a daemon's snapshots, and the choice of the one from which it starts. Pure.
+"""Orders a daemon's snapshots by version, and chooses the snapshot to restore. Pure.
 
-No clock decides: the clocks of two hosts may differ by hours."""
+Versions use counters instead of timestamps, because the clocks of two hosts may differ by hours.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +12,10 @@ import msgspec
 from discovery.errors import RemoteError
 
 SILENT_S = 15.0
-"""Time for which a start waits for nodes that don't answer: one of them may have the newest snapshot. Dead nodes are found
-out in less time, and not asked any more."""
+"""Time that a daemon's start waits for unresponsive nodes, which may have the newest snapshot.
+
+Dead nodes are detected sooner, and are then no longer queried.
+"""
 _LIMIT = 2**64
 
 
@@ -20,31 +23,31 @@ class SnapshotVersion(msgspec.Struct, frozen=True, order=True):
     """Version of one snapshot. The greatest is the newest, compared field by field."""
 
     start: int = 0
-    """Number of the daemon's start: one more than that of the snapshot from which it started."""
+    """Start counter of the daemon. Each start increments the value in the restored snapshot."""
     node: int = 0
-    """Id of the node that started it. It decides when two halves of a split network made the same start."""
+    """Id of the node that started the daemon. Breaks the tie if both sides of a network partition started it."""
     number: int = 0
-    """Number of the snapshot since that start."""
+    """Number of snapshots saved since the daemon started."""
 
     def next_start(self, node: int) -> SnapshotVersion:
-        """Returns the version with which a daemon begins that a node starts from this snapshot."""
+        """Returns the initial version of a daemon that `node` starts from this snapshot."""
         return SnapshotVersion(self.start + 1, node)
 
     def next_snapshot(self) -> SnapshotVersion:
-        """Returns the version of the next snapshot of the same start."""
+        """Returns the version of the next snapshot that the same daemon process saves."""
         return SnapshotVersion(self.start, self.node, self.number + 1)
 
     def replaced_by(self, other: SnapshotVersion) -> bool:
-        """Returns True if `other` belongs to a later start."""
+        """Returns True if `other` comes from a later instance of the daemon."""
         return (self.start, self.node) < (other.start, other.node)
 
     def encode(self) -> list[int]:
         return [self.start, self.node, self.number]
 
     @classmethod
-    def decode(cls, given: object) -> SnapshotVersion:
-        """Returns the version in a message. RemoteError for anything else."""
-        match given:
+    def decode(cls, encoded: object) -> SnapshotVersion:
+        """Decodes a version from its wire form, a list of three integers. Raises RemoteError if it is invalid."""
+        match encoded:
             case [int(start), int(node), int(number)]:
                 if all(0 <= value < _LIMIT for value in (start, node, number)):
                     return cls(start, node, number)
@@ -57,29 +60,35 @@ class SnapshotReport(msgspec.Struct, frozen=True):
     node: int
     version: SnapshotVersion | None
     runs: bool = False
-    """True if the daemon runs there and saves snapshots: a newer one follows when it ends."""
+    """True if the daemon is running on that node and saves snapshots, so it will save a newer one when it exits."""
     age_ms: int = 0
 
 
 class Wait(msgspec.Struct, frozen=True):
-    """The daemon can't start yet."""
+    """The result of `choose_snapshot` if the daemon can't start yet."""
 
     runs_on: int | None
-    """The node on which it still runs, or None: other nodes have not answered."""
+    """Id of the node that is still running the daemon, or None if the wait is for unresponsive nodes."""
 
 
 def choose_snapshot(
     own: SnapshotVersion | None, reports: Iterable[SnapshotReport], silent: Sequence[int], waited_s: float
 ) -> Wait | SnapshotReport | None:
-    """Returns the report of the node that has the newest snapshot, None if no snapshot is newer than the `own` one, or a
-    `Wait`. `silent`: nodes that did not answer."""
-    found = list(reports)
-    if running := [report for report in found if report.runs]:
+    """Returns the report with the newest snapshot, or None if no snapshot is newer than `own`.
+
+    Returns `Wait` while the daemon runs elsewhere, and for a limited time if any nodes (`silent`) didn't respond.
+    """
+    all_reports = list(reports)
+    running = [report for report in all_reports if report.runs]
+    if running:
         return Wait(max(running, key=_version).node)
     if silent and waited_s < SILENT_S:
         return Wait(None)
-    newest = max(found, key=_version, default=None)
-    return newest if newest is not None and _version(newest) > (own or SnapshotVersion()) else None
+
+    newest = max(all_reports, key=_version, default=None)
+    if newest is not None and _version(newest) > (own or SnapshotVersion()):
+        return newest
+    return None
 
 
 def _version(report: SnapshotReport) -> SnapshotVersion:

@@ -1,7 +1,8 @@
-"""Upload of a file from a client's disk: one node reads ranges of it over the link, as it reads a blob."""
+"""The client side of an artifact upload: serves a local file, which the receiving node downloads like a blob."""
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from pathlib import Path
@@ -25,10 +26,9 @@ from discovery.rpc import Empty
 
 
 class UploadSource:
-    """File that is offered for upload. `UploadSource(path)` opens it, `compute_hash` reads it once; close it after the
-    put.
+    """An open local file that is being uploaded. Call `compute_hash` before the upload, and `close` after it.
 
-    If the file changes meanwhile, the receiving node notices that its chunks no longer match.
+    If the file changes meanwhile, the receiving node detects that its chunks no longer match.
     """
 
     def __init__(self, path: Path) -> None:
@@ -36,7 +36,7 @@ class UploadSource:
         try:
             self._handle = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             if path.is_dir():
-                raise IsADirectoryError(21, "Is a directory")
+                raise IsADirectoryError(errno.EISDIR, "Is a directory")
             self.size = os.fstat(self._handle).st_size
         except OSError as error:
             raise LocalError(f"{path}: {error.strerror}; specify a readable file") from error
@@ -50,19 +50,22 @@ class UploadSource:
     def list_digest(self) -> str:
         return list_digest(self._hasher.list)
 
-    def compute_hash(self, read: Callable[[int], None] = lambda done: None) -> None:
-        """Reads the whole file and calls `read(bytes)` with the progress. Blocks. LocalError if the file can't be read."""
+    def compute_hash(self, progress: Callable[[int], None] = lambda done: None) -> None:
+        """Hashes the whole file, calling `progress(bytes)` along the way.
+
+        Blocks. Raises LocalError if the file can't be read.
+        """
         self._hasher = ChunkHasher()
         try:
             for chunk in self._chunks():
                 self._hasher.add(chunk)
-                read(self._hasher.size)
+                progress(self._hasher.size)
         except OSError as error:
             raise LocalError(f"{self.path}: {error.strerror}; check the disk") from error
         self.size = self._hasher.size
 
     def methods(self) -> Mapping[str, Handler]:
-        """Handlers that the client serves on its link to the receiving node."""
+        """Returns the handlers that the client serves on its link to the receiving node."""
         return {
             **OFFER.serve(self._offer),
             **OFFER_LIST.serve(self._offer_list),
@@ -73,25 +76,24 @@ class UploadSource:
         os.close(self._handle)
 
     def _chunks(self) -> Iterator[bytes]:
-        at = 0
-        while chunk := os.pread(self._handle, CHUNK_BYTES, at):
-            while len(chunk) < CHUNK_BYTES and (
-                more := self._read_at(at + len(chunk), CHUNK_BYTES - len(chunk))
-            ):
+        offset = 0
+        while chunk := os.pread(self._handle, CHUNK_BYTES, offset):
+            # A read may return fewer bytes than requested, but only the last chunk may be short.
+            while len(chunk) < CHUNK_BYTES:
+                more = os.pread(self._handle, CHUNK_BYTES - len(chunk), offset + len(chunk))
+                if not more:
+                    break
                 chunk += more
             yield chunk
-            at += len(chunk)
-
-    def _read_at(self, at: int, size: int) -> bytes:
-        return os.pread(self._handle, size, at)
+            offset += len(chunk)
 
     async def _offer_list(self, link: Link, request: ChunkListRequest) -> ChunkListResponse:
-        self._check(request["hash"])
-        at = _in_range("from", request.get("from", 0)) * HASH_BYTES
-        return {"size": self.size, "list": self._hasher.list[at : at + LIST_PAGE_BYTES]}
+        self._check_hash(request["hash"])
+        start = _in_range("from", request.get("from", 0)) * HASH_BYTES
+        return {"size": self.size, "list": self._hasher.list[start : start + LIST_PAGE_BYTES]}
 
     async def _offer(self, link: Link, request: BlobRequest) -> AsyncGenerator[bytes, None]:
-        self._check(request["hash"])
+        self._check_hash(request["hash"])
         offset = _in_range("offset", request.get("offset", 0))
         length = _in_range("length", request.get("length", 0))
         end = min(self.size, offset + length)
@@ -102,14 +104,14 @@ class UploadSource:
                 raise Refused("disk", f"{self.path.name}: {error.strerror}") from error
             if not data:
                 return
-            for at in range(0, len(data), PIECE_BYTES):
-                yield data[at : at + PIECE_BYTES]
+            for start in range(0, len(data), PIECE_BYTES):
+                yield data[start : start + PIECE_BYTES]
             offset += len(data)
 
     async def _offer_suspect(self, link: Link, request: SuspectChunkRequest) -> Empty:
         return {}
 
-    def _check(self, hash: str) -> None:
+    def _check_hash(self, hash: str) -> None:
         if hash != self.hash:
             raise Refused("unknown", "the file has changed; start again")
 

@@ -1,13 +1,13 @@
-"""User chains on one node: which of them it holds, how it gets a copy, and how records are appended and read.
+"""Stores, replicates, appends to and reads user chains, the append-only logs that a spec declares.
 
-Each holder writes its own feed, and feeds merge. So a chain that two nodes begin at the same time is still one chain.
-If a spec names a chain that no live node holds, one node begins it: the first for its name among the eligible nodes,
-once that node's view has been stable for a while. From then on the engine looks after the number of holders, as for
-artifacts. A chain that the spec no longer names stays as it is; only `drop-replicas` removes it.
+Each holder writes its own feed, and feeds merge, so a chain that two nodes create at once is still one chain. If no
+live node holds a chain of the spec, rendezvous hashing picks an eligible node, which creates the chain once its view is
+stable. The engine then maintains the replica count, as for artifacts. A chain that is removed from the spec stays until
+`drop-replicas` deletes it.
 
-A node that drops a chain remembers the end of its own feed, and writes no further record until it has its earlier ones
-again: two records with the same number would freeze the feed. There is one exception. If no holder is left and the node
-begins the chain anew, its feed continues after a gap, because a holder that returns still has the earlier records.
+A node that drops a chain remembers the end of its own feed, and doesn't append again until it has fetched its earlier
+records, because two records with the same number would freeze the feed. The exception is a node that recreates a chain
+with no holder left. Its feed continues after a gap, because a returning holder has the earlier records.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import asyncio
 import base64
 import contextlib
 import hashlib
+import logging
 import re
 import time
 from collections import Counter
@@ -37,43 +38,48 @@ from agent.programs.copies.data_service import DataService
 from agent.programs.copies.holder_score import HolderCandidate, placement_obstacle
 from agent.programs.copies.holdings import Item, Key
 from discovery import sshsig
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import id_text, node_id
 from discovery.sshsig import SignerKey
+
+logger = logging.getLogger(__name__)
 
 APPEND = "append"
 """Kind of the records in user chains."""
 NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 BEGIN_DELAY_S = 3.0
-"""Time for which a node's view must be stable before it begins a chain without holders."""
-HOLDER_TIMEOUT_S, HOLDER_INTERVAL_S = 8.0, 0.1
-"""Time that a request waits for a new chain, below the time limit of its caller; and between two looks."""
+"""Time for which a node's view must be stable before it creates a chain that has no holders."""
+HOLDER_TIMEOUT_S = 8.0
+"""Time that a request waits for a new chain to be created. Shorter than the caller's timeout."""
+HOLDER_INTERVAL_S = 0.1
 CHECK_INTERVAL_S = 0.5
 COMMIT_TIMEOUT_S = 0.5
 SYNC_ROUNDS_MAX = 5
-"""Most attempts to catch up with a source that keeps growing; after that the fetch fails."""
+"""Maximum number of attempts to catch up with a source that keeps growing, before the fetch fails."""
 DEFAULT_RETENTION: tuple[int, int | None] = (64 << 20, None)
-"""Retention of chains without one in the spec: this many bytes, of any age."""
+"""Retention as (maximum bytes, maximum age in ms) if the spec sets none. None means no age limit."""
 CUT_DIVISOR = 10
-"""Part of a chain that is cut when it gets too large: one tenth, so that not every new record causes a cut."""
+"""An oversized chain is trimmed to a tenth below its limit, so that not every new record causes a trim."""
 AGE_CHECK_INTERVAL_S = 60.0
 ANY_AGE_MS = 2**53
 STATE_KEY = "user chains"
 """Key under which the store saves `_StoredState`."""
 
 IdentifySigner = Callable[[SignerKey, Op, Position], str]
-"""`(signer, op, position in time)` → the operator's name. Refused unless the key may append, or was allowed to at that
-time.
+"""Takes (signer, op, record position) and returns the operator's name.
+
+Raises Refused unless the key may append now, or could when the record was written.
 """
 
 
 class _StoredState(msgspec.Struct):
-    """State that survives a restart: `held` chains with their last replica count, and `ends` of own feeds in dropped
-    chains.
-    """
+    """The state of the user chains that survives a restart."""
 
     held: dict[str, int] = {}
+    """Last replica count of each chain that this node stores."""
     ends: dict[str, RecordRef] = {}
+    """This node's last record in each chain that it dropped."""
     keep: dict[str, tuple[int, int | None]] = {}
     """Retention of each held chain: bytes, and milliseconds or None for any age."""
 
@@ -86,15 +92,15 @@ class _RecordPosition(NamedTuple):
 
 
 def is_user_chain(name: str) -> bool:
-    """Returns True if users may have a chain of that name."""
+    """Returns True if `name` is valid for a user chain."""
     return name != ADMIN and NAME_PATTERN.fullmatch(name) is not None
 
 
 class UserChains:
-    """Stores user chains: the `ReplicaStore` for this kind.
+    """The `ReplicaStore` for user chains.
 
-    `signed` identifies the signer of a record. `name_of(node)` returns a node's name for people. `ready()` returns True
-    while this node is a running member.
+    `identify_signer` authorises the signer of a record. `name_of(node)` returns a node's display name. `ready()`
+    returns True while this node is a running member.
     """
 
     def __init__(
@@ -110,7 +116,7 @@ class UserChains:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.counters: Counter[str] = Counter()
-        """`begun`, `held`, `dropped`, `appended`, and the number of `cut` records."""
+        """Counts chains created (`begun`), fetched (`held`) and `dropped`, and records `appended` and trimmed (`cut`)."""
         self._replicas = replicas
         self._store = replicas.store
         self._me = me
@@ -126,11 +132,11 @@ class UserChains:
         self._retention: dict[str, tuple[int, int | None]] = {}
         """Retention of each chain that a spec named."""
         self._age_checked_at = clock()
-        self._unsaved = False
+        self._has_unsaved_state = False
         self._has_chains = asyncio.Event()
-        """Set when this node gets a chain to look after."""
-        self._pending_begins: dict[str, tuple[frozenset[int], float]] = {}
-        """Chains that this node is to begin: the view that it had, and since when."""
+        """Wakes `run` when the spec changes or this node stores a new chain."""
+        self._pending_creations: dict[str, tuple[frozenset[int], float]] = {}
+        """Maps each chain that this node is about to create to (eligible nodes, time since that set has been stable)."""
         self._known_other_holders: dict[str, frozenset[int]] = {}
         """Other holders of this node's chains at the last check."""
         self._appending: Counter[str] = Counter()
@@ -154,11 +160,13 @@ class UserChains:
         self.set_spec(self._spec)
 
     async def run(self) -> None:
-        """Begins chains without holders, and sends new records to new holders. Never returns."""
+        """Creates chains that have no holders, applies retention, and pushes records to new holders. Never returns."""
         while True:
-            with contextlib.suppress(Refused):  # the disk is full: the next round tries again
+            with log_and_ignore(
+                logger, "maintaining user chains", Refused
+            ):  # the disk is full: the next round tries again
                 await self.check_chains()
-            if not (self._spec or self._state.held or self._unsaved):
+            if not (self._spec or self._state.held or self._has_unsaved_state):
                 self._has_chains.clear()
                 await self._has_chains.wait()
             await tick(CHECK_INTERVAL_S)
@@ -166,70 +174,86 @@ class UserChains:
     def set_spec(
         self, counts: Mapping[str, int], keep: Mapping[str, tuple[int, int | None]] | None = None
     ) -> None:
-        """Sets the chains of the spec in force, with their replica counts and retention."""
+        """Sets the chains of the current spec, with their replica counts and retention."""
         self._spec = {name: count for name, count in counts.items() if is_user_chain(name)}
         self._has_chains.set()
         self._retention |= keep or {}
         if self._data is None:
             return
-        keeps = {name: self._retention.get(name, DEFAULT_RETENTION) for name in self._state.held}
-        self._unsaved |= keeps != self._state.keep
-        self._state.keep = keeps
+
+        retention = {name: self._retention.get(name, DEFAULT_RETENTION) for name in self._state.held}
+        self._has_unsaved_state |= retention != self._state.keep
+        self._state.keep = retention
         for name in self._state.held:
-            if (count := self._spec.get(name)) is not None and count != self._state.held[name]:
+            count = self._spec.get(name)
+            if count is not None and count != self._state.held[name]:
                 self._state.held[name] = count
                 self._data.add_holding(self._holding_of(name))
 
     async def check_chains(self) -> None:
-        """Does all work that is due. Refused `journal_full`."""
-        data = self._data
-        if data is None or not self._ready():
-            self._pending_begins.clear()
+        """Pushes records to new holders, applies retention and creates missing chains.
+
+        Raises Refused `journal_full` on a full disk.
+        """
+        if self._data is None or not self._ready():
+            self._pending_creations.clear()
             return
         for name in self._state.held:
             others = frozenset(self.holders(name)) - {self._me}
             if others - self._known_other_holders.get(name, frozenset()):
                 self._replicas.push(name)
             self._known_other_holders[name] = others
-        if self._unsaved:
+
+        if self._has_unsaved_state:
             await self._save()
-        await self._retain()
+        await self._apply_retention()
+        await self._create_missing_chains()
+
+    async def _create_missing_chains(self) -> None:
+        """Creates the spec's chains that have no holder, if this node is their first candidate in a stable view."""
         without_holder = [
-            n for n in self._spec if n not in self._replicas.held_chains and not self.holders(n)
+            name for name in self._spec if name not in self._replicas.held_chains and not self.holders(name)
         ]
         eligible = self._eligible_nodes() if without_holder else frozenset()
         own = {name for name in without_holder if rendezvous.holders(name, eligible, 1) == [self._me]}
         now = self._clock()
-        self._pending_begins = {name: since for name, since in self._pending_begins.items() if name in own}
+        self._pending_creations = {
+            name: since for name, since in self._pending_creations.items() if name in own
+        }
         for name in sorted(own):
-            view, since = self._pending_begins.setdefault(name, (eligible, now))
+            view, since = self._pending_creations.setdefault(name, (eligible, now))
             if view != eligible:
-                self._pending_begins[name] = (eligible, now)
+                self._pending_creations[name] = (eligible, now)
             elif now - since >= BEGIN_DELAY_S:
-                del self._pending_begins[name]
+                logger.debug("creating chain %s, which has no live holder", name)
+                del self._pending_creations[name]
                 self._replicas.held_chains.add(name)
                 self.counters["begun"] += 1
-                if (end := self._state.ends.get(name)) is not None:
+                end = self._state.ends.get(name)
+                if end is not None:
                     await self._store.resume(name, end)
                 await self._save_holding(name)
 
-    async def _retain(self) -> None:
+    async def _apply_retention(self) -> None:
         """Deletes the oldest records of chains that are too large, and at longer intervals records that are too old."""
         now = self._clock()
-        aged = now - self._age_checked_at >= AGE_CHECK_INTERVAL_S
-        if aged:
+        is_age_check_due = now - self._age_checked_at >= AGE_CHECK_INTERVAL_S
+        if is_age_check_due:
             self._age_checked_at = now
         for name in list(self._state.held):
             keep_bytes, keep_ms = self._retention.get(name, DEFAULT_RETENTION)
-            if self.size(name) > keep_bytes or (aged and keep_ms is not None):
-                left = keep_bytes - keep_bytes // CUT_DIVISOR if self.size(name) > keep_bytes else keep_bytes
+            is_too_large = self.size(name) > keep_bytes
+            if is_too_large or (is_age_check_due and keep_ms is not None):
+                target_bytes = keep_bytes - keep_bytes // CUT_DIVISOR if is_too_large else keep_bytes
                 age_ms = ANY_AGE_MS if keep_ms is None else keep_ms
-                self.counters["cut"] += await self._store.retain(name, keep_bytes=left, keep_ms=age_ms)
+                self.counters["cut"] += await self._store.retain(
+                    name, keep_bytes=target_bytes, keep_ms=age_ms
+                )
 
     # --- ReplicaStore
 
     def head(self, name: str) -> str | None:
-        """Version vector of the chain: `NODE:NUMBER:HASH` for the end of each feed."""
+        """Returns the version vector of the chain: `NODE:NUMBER:HASH` for the end of each feed."""
         if name not in self._state.held:
             return None
         ends = (
@@ -242,17 +266,24 @@ class UserChains:
         """Returns True if every feed is stored without a gap at least up to that version vector."""
         if name not in self._state.held or self._store.missing(name):
             return False
-        own = {id_text(node_id(found.writer)): found for found in self._store.heads(name).values()}
+        heads = {
+            id_text(node_id(feed_head.writer)): feed_head for feed_head in self._store.heads(name).values()
+        }
         for end in filter(None, head.split(",")):
             match end.split(":"):
-                case [node, number, digest] if node in own and number.isascii() and number.isdigit():
-                    found, at = own[node], int(number[:18])
-                    if at > found.link.id:
+                case [node, number, digest] if node in heads and number.isascii() and number.isdigit():
+                    feed_head = heads[node]
+                    record_id = int(number[:18])
+                    if record_id > feed_head.link.id:
                         return False
-                    base = self._store.feeds_by_writer(name)[found.writer].base
-                    if at < base.id:
+                    base = self._store.feeds_by_writer(name)[feed_head.writer].base
+                    if record_id < base.id:
                         continue  # the record was stored here and deleted for its age or the chain's size
-                    stored = [base] if at == base.id else self._store.hashes(name, found.writer, at, at)
+                    stored = (
+                        [base]
+                        if record_id == base.id
+                        else self._store.hashes(name, feed_head.writer, record_id, record_id)
+                    )
                     if not stored or stored[0].hash[:16].hex() != digest:
                         return False
                 case _:
@@ -262,8 +293,8 @@ class UserChains:
     async def fetch(self, name: str, sources: Sequence[int], progress: Callable[[int, int], None]) -> None:
         """Fetches a chain from all of these holders and holds it from then on.
 
-        Refused `bad_chain` or `journal_full`; Unreachable if no holder answers. Records that arrived are kept for the
-        next try.
+        Raises Refused `bad_chain` or `journal_full`, or Unreachable if no holder responds. Records that arrived are
+        kept for the next try.
         """
         if not is_user_chain(name):
             raise Refused("bad_chain", "not a valid name for a chain")
@@ -275,16 +306,22 @@ class UserChains:
             if name not in self._state.held:
                 self._replicas.held_chains.discard(name)
             raise
+
         self.counters["held"] += 1
         await self._save_holding(name)
-        progress(size := self.size(name), size)
+        size = self.size(name)
+        progress(size, size)
 
     async def drop(self, name: str) -> None:
-        """Deletes a chain. Its removal is announced before its records are deleted. Refused `busy` during an append."""
+        """Deletes a chain.
+
+        Its removal is announced before its records are deleted. Raises Refused `busy` during an append.
+        """
         if self._appending[name]:
             raise Refused("busy", f"chain {name}: another record is being appended; try again")
         if self._data is not None:
             self._data.remove_holding("chain", name)
+
         self._state.held.pop(name, None)
         self._state.keep.pop(name, None)
         self._known_other_holders.pop(name, None)
@@ -293,26 +330,28 @@ class UserChains:
         end = self._store.head_of(name, self._store.pub)
         if end.id and end.id >= self._own_end_number(name):
             self._state.ends[name] = end
+
         await self._save()
         await self._replicas.forget(name)
         await self._store.drop(name, own=True)
         self.counters["dropped"] += 1
 
     async def _sync_from(self, name: str, sources: Sequence[int]) -> None:
-        """Syncs with every source that answers, because any of them may have the newest records."""
-        last: QuarterdeckError = Unreachable(f"chain {name}: no node with a copy responds")
-        got = False
+        """Syncs with every source that responds, because any of them may have the newest records."""
+        last_error: QuarterdeckError = Unreachable(f"chain {name}: no node with a copy responds")
+        has_synced = False
         for node in sources:
             member = self._members().get(node)
             if member is None or not member.present:
                 continue
             try:
                 await self._sync_until_current(member, name)
-                got = True
+                has_synced = True
             except QuarterdeckError as error:
-                last = error
-        if not got:
-            raise last
+                logger.debug("chain %s: syncing with %016x failed: %s", name, node, type(error).__name__)
+                last_error = error
+        if not has_synced:
+            raise last_error
 
     async def _sync_until_current(self, member: Peer, name: str) -> None:
         for _ in range(SYNC_ROUNDS_MAX):
@@ -331,12 +370,12 @@ class UserChains:
             self._data.add_wanted_holding(self._holding_of(name))
 
     def _own_end_number(self, name: str) -> int:
-        """Number of this node's newest record in a chain that it dropped."""
+        """Returns the number of this node's newest record in a chain that it dropped."""
         end = self._state.ends.get(name)
         return 0 if end is None else end.id
 
     async def _save(self) -> None:
-        self._unsaved = False
+        self._has_unsaved_state = False
         await self._store.write_note(STATE_KEY, msgspec.msgpack.encode(self._state))
 
     def _holding_of(self, name: str) -> Item:
@@ -348,19 +387,19 @@ class UserChains:
         return name in self._state.held
 
     def holders(self, name: str) -> list[int]:
-        """Live nodes that hold the chain, as far as this node knows: this node first, then the leader."""
+        """Returns the ids of the chain's live holders: this node first, then the others starting with the leader."""
         if self._data is None:
             return []
         key: Key = ("chain", name)
-        found = sorted(self._data.holdings.live_holders(key), reverse=True)
-        return sorted(found, key=lambda node: node != self._me)
+        holders = sorted(self._data.holdings.live_holders(key), reverse=True)
+        return sorted(holders, key=lambda node: node != self._me)
 
     def size(self, name: str) -> int:
-        """Size of the chain's records on this node, in bytes."""
+        """Returns the size of the chain's records on this node, in bytes."""
         return sum(feed.bytes for feed in self._store.feeds(name))
 
     def unheld(self) -> dict[str, tuple[int, str]]:
-        """Chains of the spec without a live holder: the replica count of each, and the reason for the wait."""
+        """Returns (replica count, reason for the delay) for each chain of the spec that has no live holder."""
         if self._data is None:
             return {}
         candidates = self._data.candidates()
@@ -372,7 +411,7 @@ class UserChains:
         }
 
     async def wait_for_holder(self, name: str) -> None:
-        """Waits until a node holds a chain that the spec got a moment ago. Returns at once for any other."""
+        """Waits up to HOLDER_TIMEOUT_S for a chain that was just added to the spec to be created."""
         until = time.monotonic() + HOLDER_TIMEOUT_S
         while name in self._spec and not self.holders(name) and self._eligible_nodes():
             if time.monotonic() >= until:
@@ -380,10 +419,13 @@ class UserChains:
             await asyncio.sleep(HOLDER_INTERVAL_S)
 
     def _eligible_nodes(self) -> frozenset[int]:
-        """Nodes that may begin a chain. A workstation does so only if no host can."""
+        """Returns the nodes that may create a chain. Workstations are included only if no host is available."""
         candidates = self._data.candidates() if self._data is not None else {}
-        able = [c for c in candidates.values() if c.live and not c.cordoned and not c.draining]
-        return frozenset(c.id for c in [c for c in able if not c.workstation] or able)
+        available = [
+            node for node in candidates.values() if node.live and not node.cordoned and not node.draining
+        ]
+        hosts = [node for node in available if not node.workstation]
+        return frozenset(node.id for node in hosts or available)
 
     def _waiting_reason(
         self, name: str, eligible: frozenset[int], candidates: Mapping[int, HolderCandidate]
@@ -394,20 +436,16 @@ class UserChains:
         return placement_obstacle(candidates.values(), ()) or ""
 
     def not_held_error(self, name: str) -> Refused:
-        """Error for a request about a chain that this node does not hold. It names the holders."""
+        """Returns the error for a request about a chain that this node does not hold. It names the holders."""
         names = ", ".join(self._name_of(node) for node in self.holders(name) if node != self._me)
         if names:
-            return Refused(
-                "not_held",
-                f"chain {name[:64]}: this node has no copy, but {names} "
-                f"ha{'s' if ',' not in names else 've'} one",
-            )
-        cure = (
-            "a node will create it soon, try again"
-            if name in self._spec
-            else "declare it in a [[chain]] of the spec"
-        )
-        return Refused("not_held", f"chain {name[:64]}: no running node has it; {cure}")
+            verb = "have" if "," in names else "has"
+            return Refused("not_held", f"chain {name[:64]}: this node has no copy, but {names} {verb} one")
+        if name in self._spec:
+            fix = "a node will create it soon, try again"
+        else:
+            fix = "declare it in a [[chain]] of the spec"
+        return Refused("not_held", f"chain {name[:64]}: no running node has it; {fix}")
 
     # --- appending
 
@@ -416,7 +454,7 @@ class UserChains:
     ) -> Committed:
         """Appends the content of an authorised operation to its chain, together with the signed message.
 
-        Refused `not_held`, `malformed`, `too_large`, `unsettled` or `journal_full`; nothing is written then.
+        Raises Refused `not_held`, `malformed`, `too_large`, `unsettled` or `journal_full`; nothing is written then.
         """
         args = op.args
         if not isinstance(args, Append) or content is None:
@@ -427,6 +465,7 @@ class UserChains:
             )
         if hashlib.sha256(content).hexdigest() != args.sha256:
             raise Refused("malformed", "append: the record differs from the one that was signed")
+
         name = args.chain
         if name not in self._state.held:
             raise self.not_held_error(name)
@@ -434,6 +473,7 @@ class UserChains:
             raise Refused(
                 "unsettled", f"chain {name}: this node is still fetching its own earlier records; try again"
             )
+
         body = {
             "op_id": op.op_id,
             "by": operator_name,
@@ -467,11 +507,12 @@ class UserChains:
         new_records = asyncio.Event()
         self._reader_events[new_records] = name
         try:
-            seen: dict[bytes, int] = {}
-            places = await self._places(name, seen, limit)
-            older_deleted = len(places) <= limit and self._ends_at_cut(name, limit)
-            for place in places[len(places) - min(limit, len(places)) :]:
-                if (row := self._row(name, place)) is not None:
+            cursors: dict[bytes, int] = {}
+            positions = await self._next_positions(name, cursors, limit)
+            older_deleted = len(positions) <= limit and self._reaches_trimmed_start(name, limit)
+            for position in positions[len(positions) - min(limit, len(positions)) :]:
+                row = self._row(name, position)
+                if row is not None:
                     if older_deleted:
                         row["gone"] = True
                         older_deleted = False
@@ -483,50 +524,57 @@ class UserChains:
                     async with asyncio.timeout(CHECK_INTERVAL_S):
                         await new_records.wait()
                 new_records.clear()
-                for place in await self._places(name, seen):
-                    if (row := self._row(name, place)) is not None:
+                for position in await self._next_positions(name, cursors):
+                    row = self._row(name, position)
+                    if row is not None:
                         yield row
         finally:
             del self._reader_events[new_records]
 
-    def _ends_at_cut(self, name: str, limit: int) -> bool:
-        """Returns True if the newest `limit` records of each feed are all that is stored, and older ones of any feed
-        were deleted.
-        """
+    def _reaches_trimmed_start(self, name: str, limit: int) -> bool:
+        """Returns True if retention has deleted records, and no feed has more than `limit` records left."""
         feeds = self._store.feeds(name)
         return any(feed.base.id for feed in feeds) and all(feed.records <= limit for feed in feeds)
 
-    async def _places(
-        self, name: str, seen: dict[bytes, int], limit: int | None = None
+    async def _next_positions(
+        self, name: str, cursors: dict[bytes, int], limit: int | None = None
     ) -> list[_RecordPosition]:
-        """Positions of all records after those in `seen`, in order, with at most the newest `limit` of each feed."""
-        found: list[_RecordPosition] = []
-        for feed in self._store.feeds(name):
-            after = seen.get(feed.writer, 0 if limit is None else max(0, feed.head.id - limit))
-            for stored in self._store.records(name, feed.writer, after) if after < feed.head.id else ():
-                found.append(_RecordPosition(_position_of(stored.record, feed.writer), feed.writer))
-            seen[feed.writer] = feed.head.id
-            await asyncio.sleep(0)
-        return sorted(found)
+        """Returns the sorted positions of unread records, at most the newest `limit` per feed.
 
-    def _row(self, name: str, place: _RecordPosition) -> ChainRecord | None:
-        number = place.position.number
-        parcels = self._store.fetch_spans(name, place.writer, [(number, number)], 1)
+        `cursors` has the number of the last record read from each writer, and is advanced in place.
+        """
+        positions: list[_RecordPosition] = []
+        for feed in self._store.feeds(name):
+            after = cursors.get(feed.writer, 0 if limit is None else max(0, feed.head.id - limit))
+            if after < feed.head.id:
+                for stored in self._store.records(name, feed.writer, after):
+                    positions.append(_RecordPosition(_position_of(stored.record, feed.writer), feed.writer))
+            cursors[feed.writer] = feed.head.id
+            await asyncio.sleep(0)
+        return sorted(positions)
+
+    def _row(self, name: str, location: _RecordPosition) -> ChainRecord | None:
+        number = location.position.number
+        parcels = self._store.fetch_spans(name, location.writer, [(number, number)], 1)
         if not parcels:
             return None
         body = decode(parcels[0].rows[0][0]).body or {}
         content = body.get("content")
         content = content if isinstance(content, bytes) else b""
-        signer = self._verified_signer(name, place.position, body, content)
+        signer = self._verified_signer(name, location.position, body, content)
         claimed = body.get("by")
+        author = signer
+        if author is None and isinstance(claimed, str):
+            author = claimed[:128]
+
         op_id = body.get("op_id")
         row: ChainRecord = {
-            "at_ms": place.position.wall_ms,
-            "node": self._name_of(place.position.node),
+            "at_ms": location.position.wall_ms,
+            "node": self._name_of(location.position.node),
             "op_id": op_id if isinstance(op_id, str) else None,
             "text": None,
             "base64": None,
-            "by": signer if signer is not None else claimed[:128] if isinstance(claimed, str) else None,
+            "by": author,
             "verified": signer is not None,
         }
         try:
@@ -538,29 +586,29 @@ class UserChains:
     def _verified_signer(
         self, name: str, position: Position, body: Mapping[str, object], content: bytes
     ) -> str | None:
-        """Name of the operator who signed exactly this record; None if that can't be proved."""
-        message, signature = body.get("message"), body.get("signature")
+        """Returns the name of the operator who signed exactly this record, or None if that can't be proved."""
+        message = body.get("message")
+        signature = body.get("signature")
         if not isinstance(message, bytes) or not isinstance(signature, str):
             return None
+
         try:
             signer = sshsig.verify(message, signature, NAMESPACE)
             op = decode_op(message)
-            about = (op.message.mesh, op.message.target, op.op_id)
-            if not isinstance(op.args, Append) or about != (
-                self._mesh,
-                id_text(position.node),
-                body.get("op_id"),
-            ):
+            signed_for = (op.message.mesh, op.message.target, op.op_id)
+            expected = (self._mesh, id_text(position.node), body.get("op_id"))
+            if not isinstance(op.args, Append) or signed_for != expected:
                 return None
             if (op.args.chain, op.args.sha256) != (name, hashlib.sha256(content).hexdigest()):
                 return None
             return self._identify_signer(signer, op, position)
-        except QuarterdeckError:
+        except QuarterdeckError as error:
+            logger.debug("chain %s: record %s is unverified: %s", name, position.number, type(error).__name__)
             return None
 
 
 def _position_of(record: Record, writer: bytes) -> Position:
-    """Position by the record's stamp, or by its own time if it has no stamp."""
+    """Returns a record's sort position from its hybrid logical clock stamp, or else from its wall-clock time."""
     try:
         stamp = parse_stamp((record.body or {}).get("hlc"))
     except RemoteError:

@@ -28,54 +28,62 @@ class DaemonHandlers:
         self._name_of = name_of
 
     def check(self, target: Service) -> None:
-        """Raises Refused if this node has no such daemon, or takes no ops now."""
-        node, engine, wanted = self._node, self._engine, self._assignments
-        if why := refusal(engine.loop.life.state, "restart_daemon"):
-            raise why
+        """Raises Refused if this node has no such daemon, or its lifecycle state doesn't allow the op."""
+        node = self._node
+        engine = self._engine
+        assignments = self._assignments
+        error = refusal(engine.loop.life.state, "restart_daemon")
+        if error:
+            raise error
         if target.kind != "daemon":
             raise Refused(
                 "unsupported",
                 f"this version of {node} can only do this with daemons, not with a {target.kind}",
             )
+
         name = target.plain
         intent = engine.loop.state.desired.daemons.get(name)
         if name in engine.daemons.names() or (intent is not None and intent.run):
             return
-        if (spec := wanted.daemon(name)) is None:
+        spec = assignments.daemon(name)
+        if spec is None:
             raise Refused(
                 "unknown", f"{node}/{name}: not found; `qd services {node} --all` lists what runs there"
             )
-        placed = wanted.plan.placed.get(name, ()) if wanted.plan is not None else ()
+
+        placed = assignments.plan.placed.get(name, ()) if assignments.plan is not None else ()
         if spec.adopts and self._me in placed:
             raise Refused("unknown", f"{node}/{name}: this host has no {' '.join(spec.adopts)}")
-        where = (
-            f"it runs on {', '.join(map(self._name_of, placed))}"
-            if placed
-            else "no node can run it, `qd daemons` shows why"
-        )
+        if placed:
+            where = f"it runs on {', '.join(map(self._name_of, placed))}"
+        else:
+            where = "no node can run it, `qd daemons` shows why"
         raise Refused("elsewhere", f"{node}/{name}: the spec doesn't place it on this node; {where}")
 
     async def apply(self, op: Op, target: Service, by: str) -> ApplyResult:
-        """Starts, stops or restarts the daemon. The admin chain has the op already, and `wanted` reads from there that the
-        daemon is stopped. The result has the state of the daemon, and its name in the reason, for the audit."""
-        state, name = self._engine.loop.state, target.plain
+        """Starts, stops or restarts a daemon, and returns its state with a reason that names it for the audit log.
+
+        The op is already in the admin chain, from which `Assignments` reads whether the daemon should be stopped.
+        """
+        state = self._engine.loop.state
+        name = target.plain
         daemon = state.daemons.get(name)
-        ran = daemon is not None and daemon.running and not daemon.stopping
+        was_running = daemon is not None and daemon.running and not daemon.stopping
         self._assignments.evaluate()
         verb = cast(AdminVerb, f"{op.verb}_daemon")
         await self._engine.apply_admin_op(AdminOp(verb, self._me, None, by, op.op_id, daemon=name))
+
         if op.verb == "stop":
-            return (
-                ApplyResult("accepted", "stopping", f"{name} is stopping")
-                if ran
-                else ApplyResult("done", "stopped", f"{name} was not running")
-            )
-        if ran and op.verb == "restart":
+            if was_running:
+                return ApplyResult("accepted", "stopping", f"{name} is stopping")
+            return ApplyResult("done", "stopped", f"{name} was not running")
+        if was_running and op.verb == "restart":
             return ApplyResult("accepted", "restarting", f"{name} is restarting")
-        if ran:
+        if was_running:
             return ApplyResult("done", "running", f"{name} is already running")
         if state.draining:
             return ApplyResult("accepted", "stopped", f"{name} starts when the drain of {self._node} ends")
+
         intent = state.desired.daemons.get(name)
         if intent is not None and intent.held:
             return ApplyResult("accepted", "stopped", f"{name} is held back: {intent.held}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import sys
 from collections.abc import Mapping, Sequence
@@ -32,13 +33,15 @@ from discovery.errors import Refused
 from discovery.lifecycle import State
 from discovery.wording import counted
 
+logger = logging.getLogger(__name__)
+
 UPDATE_DEADLINE_MS = 120_000
 UPDATE_COMMAND_TIMEOUT_S = 90.0
 SELF_CHECK_TIMEOUT_S = 60.0
-ANSWER_DELAY_S = 0.1
-"""Time for the answer to an update to be written before the process replaces itself."""
+RESPONSE_DELAY_S = 0.1
+"""Time allowed for sending the response to an `update` op before the process replaces itself."""
 DROP_WAIT_S = 3.0
-"""Time for copies to be deleted before the answer says that they are still here."""
+"""Time that `drop_replicas` waits for copies to be deleted before reporting them as remaining."""
 POLL_S = 0.05
 REASON_CHARS = 300
 ADMIN_OPS = {
@@ -46,7 +49,7 @@ ADMIN_OPS = {
     for name, verb in VERBS.items()
     if verb.by_engine
 }
-"""Ops that the engine carries out, with their names there."""
+"""Maps the verb of each op that the engine applies to the engine's name for it."""
 
 
 class NodeHandlers:
@@ -64,7 +67,7 @@ class NodeHandlers:
         tags: NodeTags,
     ) -> None:
         self._context = context
-        self._life = life
+        self._shutdown = life
         self._engine = engine
         self._invitations = invitations
         self._lock_outs = lock_outs
@@ -72,7 +75,8 @@ class NodeHandlers:
         self._tags = tags
 
     def handlers(self) -> dict[str, Handler]:
-        by_chain = (
+        # These ops take effect when they are committed to a chain, so they need no further step.
+        commit_only = (
             "apply",
             "grant_operator",
             "revoke_operator",
@@ -83,8 +87,8 @@ class NodeHandlers:
             "withdraw_order",
         )
         return {
-            **dict.fromkeys(by_chain, Handler()),
-            **dict.fromkeys(ADMIN_OPS, Handler(self._admin, self._check)),
+            **dict.fromkeys(commit_only, Handler()),
+            **dict.fromkeys(ADMIN_OPS, Handler(self._apply_in_engine, self._check)),
             "update": Handler(self._update, self._check),
             "kill": Handler(self._kill),
             "order": Handler(check=lambda op: check_order(op.args_as(OrderArgs))),
@@ -99,9 +103,10 @@ class NodeHandlers:
     def _check(self, op: Op) -> None:
         """Raises Refused if the node's state forbids the op now."""
         life = self._engine.loop.life
-        if why := refusal(life.state, ADMIN_OPS.get(op.verb, op.verb), life.maintenance.state):
-            raise why
-        if op.verb == "drop_replicas" and not self._may_know(op.chains):
+        error = refusal(life.state, ADMIN_OPS.get(op.verb, op.verb), life.maintenance.state)
+        if error:
+            raise error
+        if op.verb == "drop_replicas" and not self._may_exist(op.chains):
             names = ", ".join(op.chains)
             raise Refused("unknown", f"{self._context.name} has no copy to drop of {names}; see `qd chains`")
 
@@ -136,44 +141,52 @@ class NodeHandlers:
         return ApplyResult("accepted", self._engine.loop.life.state.word, reason)
 
     async def _kill(self, op: Op, by: str) -> ApplyResult:
-        """Ends the node. The result is accepted, not done, while daemons still have to end."""
-        if self._life.replacing:
+        """Shuts the node down. The result is `accepted` instead of `done` if daemons still have to stop."""
+        if self._shutdown.replacing:
             raise Refused("in_update", "the node is updating; try again when it is back")
 
         def leave() -> None:
-            self._life.request_stop("control_op", by, op.op_id)
+            self._shutdown.request_stop("control_op", by, op.op_id)
 
-        if running := self._engine.daemons.names():
+        running = self._engine.daemons.names()
+        if running:
             return ApplyResult("accepted", State.DRAINING.word, f"still to stop: {', '.join(running)}", leave)
         return ApplyResult("done", State.LEAVING.word, None, leave)
 
-    async def _admin(self, op: Op, by: str) -> ApplyResult:
+    async def _apply_in_engine(self, op: Op, by: str) -> ApplyResult:
         """Passes an op to the engine. The result is `accepted` if the op takes time; events report its progress."""
         engine = self._engine
         verb = ADMIN_OPS[op.verb]
-        order = AdminOp(verb, self._context.id, op.deadline_ms, by, op.op_id, tuple(op.chains))
+        admin_op = AdminOp(verb, self._context.id, op.deadline_ms, by, op.op_id, tuple(op.chains))
         async with engine.op_lock:
             before = engine.loop.life.state
-            if why := refusal(before, verb, engine.loop.life.maintenance.state):
-                raise why
-            note = self._note(op, before)
+            error = refusal(before, verb, engine.loop.life.maintenance.state)
+            if error:
+                raise error
+            note = self._describe_effect(op, before)
             stabilising_ms = {name: engine.runtime.executor.stabilising_ms(name) for name in op.chains}
-            await engine.apply_admin_op(order)
-            after, state = engine.loop.life.state, engine.loop.state
+            await engine.apply_admin_op(admin_op)
+            after = engine.loop.life.state
+            state = engine.loop.state
+
         result = "done"
         if op.verb in ("maintenance_enter", "maintenance_exit"):
-            result, note = (
-                "accepted",
-                note or f"maintenance: {state.maintenance.state.value.replace('_', ' ')}",
-            )
-        elif op.verb == "drain" and (left := state.remaining_work()):
-            result, note = "accepted", f"still to stop or move: {', '.join(left)}"
-        elif op.verb == "drop_replicas" and (waits := await self._remaining_copies(stabilising_ms)):
-            result, note = "accepted", "; ".join([*waits, *filter(None, [note])])
+            result = "accepted"
+            note = note or f"maintenance: {state.maintenance.state.value.replace('_', ' ')}"
+        elif op.verb == "drain":
+            remaining = state.remaining_work()
+            if remaining:
+                result = "accepted"
+                note = f"still to stop or move: {', '.join(remaining)}"
+        elif op.verb == "drop_replicas":
+            reasons = await self._remaining_copies(stabilising_ms)
+            if reasons:
+                result = "accepted"
+                note = "; ".join([*reasons, note] if note else reasons)
         return ApplyResult(result, after.word, note)
 
-    def _note(self, op: Op, before: State) -> str | None:
-        """Returns a note on the effect of an op, by the state before it."""
+    def _describe_effect(self, op: Op, before: State) -> str | None:
+        """Returns a message for the operator about an op's effect, or None. Call this before applying the op."""
         state = self._engine.loop.state
         match op.verb:
             case "resume" if before in (State.ALIVE, State.DEGRADED):
@@ -181,11 +194,9 @@ class NodeHandlers:
             case "cordon" if state.life.cordon:
                 return "it was already cordoned"
             case "uncordon" if not state.life.cordon:
-                return (
-                    "the drain keeps the node cordoned: `qd resume` ends both"
-                    if state.life.drain
-                    else "it was not cordoned"
-                )
+                if state.life.drain:
+                    return "the drain keeps the node cordoned: `qd resume` ends both"
+                return "it was not cordoned"
             case "restart_daemons":
                 count = sum(daemon.running for daemon in state.daemons.values())
                 return f"{count} daemon{'s restart' if count != 1 else ' restarts'}"
@@ -193,37 +204,47 @@ class NodeHandlers:
                 count = len(state.avoid)
                 return f"{count} entr{'ies' if count != 1 else 'y'} cleared"
             case "drop_replicas":
-                away = [chain for chain in op.chains if not self._holds(chain)]
-                return f"no copy on this node: {', '.join(away)}" if away else None
+                absent = [chain for chain in op.chains if not self._has_copy(chain)]
+                return f"no copy on this node: {', '.join(absent)}" if absent else None
             case "invalidate_placement":
                 return f"this node manages {counted(len(state.led), 'chain')}"
         return None
 
-    def _holds(self, name: str) -> bool:
+    def _has_copy(self, name: str) -> bool:
         state = self._engine.loop.state
         return name in state.held_by.get(state.this_node, ()) or name in state.local_blobs
 
-    def _may_know(self, names: Sequence[str]) -> bool:
-        """Returns False if no node holds or shall hold any of these. A node that has just started can't know that."""
+    def _may_exist(self, names: Sequence[str]) -> bool:
+        """Returns True if any of the names is a stored or desired chain or artifact.
+
+        Also returns True just after the node starts, while its view of the mesh is incomplete.
+        """
         state = self._engine.loop.state
-        known = (state.chains, state.blobs, state.desired.counts)
-        return not state.surveyed or any(name in among for name in names for among in known)
+        if not state.surveyed:
+            return True
+        return any(
+            name in state.chains or name in state.blobs or name in state.desired.counts for name in names
+        )
 
     async def _remaining_copies(self, stabilising_ms: Mapping[str, int]) -> list[str]:
-        """Returns why copies that shall be dropped are still here. `stabilising_ms`: name → how long its changes had to wait
-        before the op. Copies that may go get a moment to be deleted."""
+        """Waits briefly for copies to be dropped, and returns a reason for each copy that remains.
 
-        def why(name: str) -> str | None:
+        `stabilising_ms` maps each name to the engine's remaining delay on its replica actions, as of before the op.
+        """
+
+        def obstacle(name: str) -> str | None:
             return self._drop_obstacle(name, stabilising_ms[name])
 
         for _ in range(round(DROP_WAIT_S / POLL_S)):
-            if not any(self._holds(name) and not why(name) for name in stabilising_ms):
+            if not any(self._has_copy(name) and not obstacle(name) for name in stabilising_ms):
                 break
             await asyncio.sleep(POLL_S)
-        return [why(name) or f"{name} is not dropped yet" for name in stabilising_ms if self._holds(name)]
+        return [
+            obstacle(name) or f"{name} is not dropped yet" for name in stabilising_ms if self._has_copy(name)
+        ]
 
     def _drop_obstacle(self, name: str, stabilising_ms: int) -> str | None:
-        """Returns the condition for dropping the copy; None if it may be dropped now."""
+        """Returns why the local copy can't be dropped yet, or None if it can."""
         state = self._engine.loop.state
         if name in state.local_blobs:
             return f"{name} stays until its number of copies is set"
@@ -241,48 +262,63 @@ class NodeHandlers:
         return None
 
     async def _update(self, op: Op, by: str) -> ApplyResult:
-        """Checks the code on disk and replaces this process with it, on the same port. Refused changes nothing."""
-        me, engine, life = self._context, self._engine, self._life
+        """Checks the code on disk, and schedules this process to be replaced with it on the same port.
+
+        Raises Refused if the update fails, and the current build keeps running.
+        """
+        context = self._context
+        engine = self._engine
+        shutdown = self._shutdown
         async with engine.op_lock:
-            earlier = engine.loop.life.state
-            if why := refusal(earlier, "update"):
-                raise why
+            previous_state = engine.loop.life.state
+            error = refusal(previous_state, "update")
+            if error:
+                raise error
             await engine.publish(UpdateStarted(deadline_ms=UPDATE_DEADLINE_MS, by=by, op_id=op.op_id))
+
         try:
-            if command := me.settings.update_command:
-                await _run(command, UPDATE_COMMAND_TIMEOUT_S, "update command")
-            check = [sys.executable, *sys.orig_argv[1:], "--self-check"]
-            await _run(check, SELF_CHECK_TIMEOUT_S, "self-check of the code on disk")
-            if life.stopping:
+            command = context.settings.update_command
+            if command:
+                await _run_update_step(command, UPDATE_COMMAND_TIMEOUT_S, "update command")
+            self_check_argv = [sys.executable, *sys.orig_argv[1:], "--self-check"]
+            await _run_update_step(self_check_argv, SELF_CHECK_TIMEOUT_S, "self-check of the code on disk")
+            if shutdown.stopping:
                 raise Refused("leaving", "the node is leaving")
-            await me.journal.set_handover(
-                Handover(op_id=op.op_id, earlier=earlier.word, by=by, started_ms=wall_ms(), build=me.build)
+            await context.journal.set_handover(
+                Handover(
+                    op_id=op.op_id,
+                    earlier=previous_state.word,
+                    by=by,
+                    started_ms=wall_ms(),
+                    build=context.build,
+                )
             )
         except Refused as error:
+            logger.debug("update %s failed: %s", op.op_id, error.code)
             await engine.publish(UpdateFailed(reason=error.sentence))
-            raise Refused(error.code, f"{error.sentence}; still running build {me.build}") from error
+            raise Refused(error.code, f"{error.sentence}; still running build {context.build}") from error
+
         on_disk = build_id.fingerprint()
-        note = f"build {me.build} → {on_disk}"
-        if on_disk == me.build:
+        note = f"build {context.build} → {on_disk}"
+        if on_disk == context.build:
             note = f"nothing changed: build {on_disk} restarts"
 
         def replace() -> None:
-            asyncio.get_running_loop().call_later(ANSWER_DELAY_S, life.request_stop, "update", by, op.op_id)
+            asyncio.get_running_loop().call_later(
+                RESPONSE_DELAY_S, shutdown.request_stop, "update", by, op.op_id
+            )
 
         return ApplyResult("accepted", State.UPDATING.word, note, replace)
 
 
-async def _run(command: Sequence[str], timeout_s: float, what: str) -> None:
-    """Runs a command to its end; raises Refused("update_failed") with its last line if it fails or takes too long."""
+async def _run_update_step(command: Sequence[str], timeout_s: float, description: str) -> None:
+    """Runs a command. Raises Refused `update_failed` if it can't start, times out or exits with an error."""
     try:
         status, output = await run_program(command, timeout_s)
     except TimeoutError as error:
-        raise Refused("update_failed", f"{what} took longer than {timeout_s:.0f} s") from error
+        raise Refused("update_failed", f"{description} took longer than {timeout_s:.0f} s") from error
     except OSError as error:
-        raise Refused("update_failed", f"{what} can't be started: {error.strerror}") from error
+        raise Refused("update_failed", f"{description} can't be started: {error.strerror}") from error
     if status != 0:
-        last = (
-            without_controls(mask_last_line(Source.HOST_COMMAND, output, max_chars=REASON_CHARS))
-            or "no output"
-        )
-        raise Refused("update_failed", f"{what} failed with exit {status}: {last}")
+        last_line = without_controls(mask_last_line(Source.HOST_COMMAND, output, max_chars=REASON_CHARS))
+        raise Refused("update_failed", f"{description} failed with exit {status}: {last_line or 'no output'}")

@@ -1,4 +1,4 @@
-"""The table of what each verb does to this node."""
+"""Dispatches each authorized op to the handler for its verb."""
 
 from __future__ import annotations
 
@@ -14,50 +14,63 @@ from discovery.lifecycle import State
 
 
 class Handler(NamedTuple):
-    """The steps of one verb. Each may raise Refused."""
+    """The callbacks that validate and apply the ops of one verb. Each may raise Refused."""
 
     apply: Callable[[Op, str], Awaitable[ApplyResult | str | None]] | None = None
-    """Takes the op and its operator, and returns when the effect is in force: with its result, or only a note if that is
-    `done`. None for an op that is in force once a chain has it."""
+    """Applies the op, given the op and the operator's name.
+
+    Returns an `ApplyResult`, or just an optional message if the result is `done`. Unset for ops that take effect when
+    they are committed to a chain.
+    """
     check: Callable[[Op], None] | None = None
-    """Runs before anything of the op is committed."""
+    """Validates the op before it is committed."""
     look: Callable[[Op, bytes | None], Awaitable[None]] | None = None
-    """The same, for a check that takes time, or needs the data that came beside the op."""
+    """Asynchronous validation before the commit, for checks that are slow or need the op's attached content."""
 
 
 class OpHandlers:
-    """Applies authorized ops. LocalError unless `handlers` has exactly the verbs that have no method of their own."""
+    """Validates and applies authorized ops.
+
+    The constructor raises LocalError unless `handlers` covers exactly the verbs without an RPC method of their own.
+    """
 
     def __init__(self, life: Shutdown, engine: Engine, handlers: Mapping[str, Handler]) -> None:
-        if odd := handlers.keys() ^ {name for name, verb in VERBS.items() if not verb.own_method}:
-            raise LocalError(f"{', '.join(sorted(odd))}: each verb needs a handler, and each handler a verb")
-        self._life = life
+        mismatched = handlers.keys() ^ {name for name, verb in VERBS.items() if not verb.own_method}
+        if mismatched:
+            raise LocalError(
+                f"{', '.join(sorted(mismatched))}: each verb needs a handler, and each handler a verb"
+            )
+        self._shutdown = life
         self._engine = engine
         self._handlers = handlers
 
     @property
     def state(self) -> State:
-        """The current state of the node: leaving as soon as no daemon runs any more."""
-        gone = self._leaving and not self._engine.daemons.names()
-        return State.LEAVING if gone else self._engine.loop.life.state
+        """The node's lifecycle state. During shutdown, it is LEAVING as soon as the last daemon has exited."""
+        has_stopped = self._is_leaving and not self._engine.daemons.names()
+        return State.LEAVING if has_stopped else self._engine.loop.life.state
 
     @property
-    def _leaving(self) -> bool:
-        return self._life.stopping and not self._life.replacing
+    def _is_leaving(self) -> bool:
+        return self._shutdown.stopping and not self._shutdown.replacing
 
     def check(self, op: Op) -> None:
-        if self._leaving and op.verb != "kill":
+        if self._is_leaving and op.verb != "kill":
             raise Refused("leaving", "the node is leaving")
         if op.verb not in self._handlers:
             raise Refused("unsupported", f"{op.verb}: this method doesn't accept it; use `qd {op.verb}`")
-        if check := self._handlers[op.verb].check:
+        check = self._handlers[op.verb].check
+        if check:
             check(op)
 
     async def look(self, op: Op, content: bytes | None) -> None:
-        if look := self._handlers[op.verb].look:
+        look = self._handlers[op.verb].look
+        if look:
             await look(op, content)
 
     async def apply(self, op: Op, by: str) -> ApplyResult:
         apply = self._handlers[op.verb].apply
-        applied = await apply(op, by) if apply else None
-        return applied if isinstance(applied, ApplyResult) else ApplyResult("done", self.state.word, applied)
+        outcome = await apply(op, by) if apply else None
+        if isinstance(outcome, ApplyResult):
+            return outcome
+        return ApplyResult("done", self.state.word, outcome)

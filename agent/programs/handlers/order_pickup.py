@@ -1,13 +1,13 @@
-"""Orders that operators gave this host while it was away: it obeys them before it starts a daemon.
+"""Applies orders, the ops that operators queued for this host while it was offline.
 
-When the node has met another member, it fetches the newest records of the admin chain from there, and does what they order.
-Until then no daemon is started, but for ORDERS_WAIT_S at most.
+On joining, the node fetches the admin chain from another member and applies its pending orders. Daemons don't start
+until that is done, or until ORDERS_WAIT_S has passed.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import logging
 from typing import TYPE_CHECKING
 
 from agent.chain.admin.orders import Order, waiting_for
@@ -23,6 +23,7 @@ from agent.process.tasks import Tasks
 from agent.programs.assignments import Assignments
 from agent.programs.engine import Engine
 from agent.programs.node_chains import NodeChains
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused
 from discovery.identity import id_text
 from discovery.swim import Swim
@@ -30,13 +31,15 @@ from discovery.swim import Swim
 if TYPE_CHECKING:
     from agent.chain.admin.admin_state import AdminState
 
+logger = logging.getLogger(__name__)
+
 ORDERS_WAIT_S = 10.0
-MEMBERS_ASKED = 3
+SYNC_MEMBERS_MAX = 3
 JOIN_POLL_S = 0.05
 
 
 class OrderPickup:
-    """Has this node obey its orders. `handlers` apply them like any other op."""
+    """Fetches the ops that were queued for this node while it was offline, and applies them through `handlers`."""
 
     def __init__(
         self,
@@ -56,11 +59,11 @@ class OrderPickup:
         self._handlers = handlers
         self._tasks = Tasks("orders")
         self._lock = asyncio.Lock()
-        """Held while orders are obeyed, so that each is obeyed once."""
-        self._fetched = False
+        """Held while orders are applied, so that none is applied twice."""
+        self._has_joined = False
 
     def begin(self) -> None:
-        """Holds back the daemons until the orders are known."""
+        """Blocks daemon starts until the queued orders are applied, or ORDERS_WAIT_S has passed."""
         self._assignments.hold()
         self._tasks.spawn(self._release_later())
 
@@ -68,19 +71,19 @@ class OrderPickup:
         await self._tasks.close()
 
     def joined(self) -> None:
-        """Fetches the orders from members. Call this when the first one is known."""
-        if not self._fetched:
-            self._fetched = True
+        """Starts fetching the queued orders. Call this when the node first reaches another member."""
+        if not self._has_joined:
+            self._has_joined = True
             self._tasks.spawn(self._fetch())
 
     def joined_alone(self, reason: str) -> None:
-        """Lets daemons start: nobody is there who could have an order."""
+        """Unblocks daemon starts, because there is no other member to fetch orders from."""
         self._assignments.release()
 
     def admin_changed(self, state: AdminState) -> None:
-        """Obeys an order that came while this node was back already."""
-        if self._fetched and self._waiting(state) and not self._lock.locked():
-            self._tasks.spawn(self._obey())
+        """Applies orders that arrive in the admin chain after this node has rejoined."""
+        if self._has_joined and self._pending_orders(state) and not self._lock.locked():
+            self._tasks.spawn(self._apply_pending())
 
     async def _release_later(self) -> None:
         await asyncio.sleep(ORDERS_WAIT_S)
@@ -89,28 +92,28 @@ class OrderPickup:
     async def _fetch(self) -> None:
         try:
             async with asyncio.timeout(ORDERS_WAIT_S):
-                for member in list(self._swim.present.values())[:MEMBERS_ASKED]:
-                    with contextlib.suppress(QuarterdeckError):
+                for member in list(self._swim.present.values())[:SYNC_MEMBERS_MAX]:
+                    with log_and_ignore(logger, "fetching the admin chain for orders", QuarterdeckError):
                         await self._chains.replicas.sync(member, ADMIN)
                         break
                 await self._chains.admin.catch_up()
         except TimeoutError:
-            pass
+            logger.debug("fetching orders timed out, using the local admin chain")
         try:
-            await self._obey()
+            await self._apply_pending()
         finally:
             self._assignments.release()
 
-    def _waiting(self, state: AdminState) -> dict[str, Order]:
+    def _pending_orders(self, state: AdminState) -> dict[str, Order]:
         return waiting_for(state.orders, id_text(self._context.id), wall_ms())
 
-    async def _obey(self) -> None:
+    async def _apply_pending(self) -> None:
         async with self._lock:
-            for op_id, order in self._waiting(self._chains.admin.state()).items():
-                await self._obey_one(op_id, order)
+            for op_id, order in self._pending_orders(self._chains.admin.state()).items():
+                await self._apply_order(op_id, order)
 
-    async def _obey_one(self, op_id: str, order: Order) -> None:
-        after_answer = None
+    async def _apply_order(self, op_id: str, order: Order) -> None:
+        after_response = None
         try:
             self._check_rights(order)
             op = op_of_order(order.args, op_id, self._context.mesh, wall_ms())
@@ -118,24 +121,29 @@ class OrderPickup:
                 await asyncio.sleep(JOIN_POLL_S)
             self._handlers.check(op)
             applied = ApplyResult(*await self._handlers.apply(op, order.by))
-            result, reason, after_answer = "done", applied.reason, applied.after_answer
+            result = "done"
+            reason = applied.reason
+            after_response = applied.after_answer
         except QuarterdeckError as error:
-            result, reason = "refused", error.sentence if isinstance(error, Refused) else str(error)
+            result = "refused"
+            reason = error.sentence if isinstance(error, Refused) else str(error)
+
+        logger.debug("order %s (%s): %s", op_id, order.args.op, result)
         record_effect(self._context.journal, order.args.op, op_id, order.by, result, reason)
         await self._chains.admin.commit_own_state("order", order=op_id, result=result, reason=reason)
-        about = {"op": order.args.op, "result": result, "reason": reason}
-        self._context.events.emit("order.obeyed", op_id=op_id, by=order.by, **about)
-        if after_answer is not None:
-            after_answer()
+        fields = {"op": order.args.op, "result": result, "reason": reason}
+        self._context.events.emit("order.obeyed", op_id=op_id, by=order.by, **fields)
+        if after_response is not None:
+            after_response()
 
     def _check_rights(self, order: Order) -> None:
-        """Refused unless the key that signed an order still has the role for it, and this host allows that role."""
+        """Raises Refused unless the key that signed an order still has the role for it, and this host allows that role."""
         require_max_role(
             self._context.name, self._context.settings.max_role, max_role_for(order.args.op), order.args.op
         )
         operator = self._chains.authority.judge_by_roster(order.signer, wall_ms())
-        needed = VERBS[order.args.op].role
-        if not role_suffices(operator.role, needed):
+        required_role = VERBS[order.args.op].role
+        if not role_suffices(operator.role, required_role):
             raise Refused(
-                "role", f"{order.args.op} needs role {needed}, {operator.comment} has {operator.role}"
+                "role", f"{order.args.op} needs role {required_role}, {operator.comment} has {operator.role}"
             )

@@ -1,5 +1,7 @@
-"""Handles the ops that store and remove secrets and contacts. The value comes beside the op, and is on disk before the
-record that names it."""
+"""Handles the ops that store and remove secrets and contacts.
+
+The encrypted value is attached to the op, and is saved to disk before the record that refers to it is committed.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,7 @@ CheckContact = Callable[[AddContact, bytes], Awaitable[None]]
 
 
 class SecretHandlers:
-    """The handlers of one node."""
+    """Validates, stores and replicates the secrets and contacts that operators send to this node."""
 
     def __init__(
         self,
@@ -39,7 +41,9 @@ class SecretHandlers:
 
     def handlers(self) -> dict[str, Handler]:
         return {
-            **dict.fromkeys(("set_secret", "add_contact"), Handler(self._spread, self._check, self._take)),
+            **dict.fromkeys(
+                ("set_secret", "add_contact"), Handler(self._replicate, self._check, self._store_value)
+            ),
             **dict.fromkeys(("remove_secret", "remove_contact"), Handler()),
         }
 
@@ -52,33 +56,41 @@ class SecretHandlers:
         if isinstance(op.args, AddContact) and op.args.report is not None:
             self._build_support.refuse_without_reports()
         state = self._chains.admin.state()
-        if why := past_limit(op.args, state.secrets, state.contacts):  # before a test is sent
-            raise Refused("too_many", why)
+        # Check the limits now, before a test notification is sent to the contact.
+        reason = past_limit(op.args, state.secrets, state.contacts)
+        if reason:
+            raise Refused("too_many", reason)
         if isinstance(op.args, AddContact) and op.args.ping_ms is not None:
             for alert in self._chains.spec.alert:
                 if op.args.name in (alert.to or ()):
-                    why = f"alert {alert.name} has {op.args.name} in `to`, and a --ping contact gets no notifications"
-                    raise Refused("in_use", f"{why}; choose another name")
+                    reason = f"alert {alert.name} has {op.args.name} in `to`, and a --ping contact gets no notifications"
+                    raise Refused("in_use", f"{reason}; choose another name")
 
-    async def _take(self, op: Op, content: bytes | None) -> None:
-        args, me = _args(op), self._context
+    async def _store_value(self, op: Op, content: bytes | None) -> None:
+        """Verifies the op's encrypted value and saves it. Raises Refused if it is invalid or can't be saved."""
+        args = _args(op)
+        context = self._context
         if content is None or digest_of(content) != args.sha256:
             raise Refused("malformed", "the value differs from the one that was signed")
+
         try:
-            value = unseal(content, me.identity)
+            value = unseal(content, context.identity)
         except RemoteError as error:
             raise Refused("malformed", str(error)) from error
         if not value or b"\0" in value:
             raise Refused("malformed", "the value is empty or contains a NUL byte")
         if isinstance(args, AddContact):
             await self._check_contact(args, value)
-        try:
-            me.place.secrets.put(content)
-            await me.place.secrets.wait_until_saved()
-        except OSError as error:
-            raise Refused("disk", f"{me.name} can't store it: {error.strerror}; check its disk") from error
 
-    async def _spread(self, op: Op, by: str) -> str | None:
+        try:
+            context.place.secrets.put(content)
+            await context.place.secrets.wait_until_saved()
+        except OSError as error:
+            raise Refused(
+                "disk", f"{context.name} can't store it: {error.strerror}; check its disk"
+            ) from error
+
+    async def _replicate(self, op: Op, by: str) -> str | None:
         if await self._sync.spread(_args(op).sha256):
             return None
         return f"only {self._context.name} has it so far; the other hosts fetch it once they are reachable"

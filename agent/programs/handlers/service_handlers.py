@@ -1,4 +1,4 @@
-"""Handler of `start`, `stop` and `restart`. A name means a daemon of this node first, then a unit or container."""
+"""Handles `start`, `stop` and `restart`. A daemon takes precedence over a unit or container of the same name."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from discovery.errors import Refused
 
 
 class ServiceHandlers:
-    """Finds what an op is about, and applies it to units and containers."""
+    """Resolves an op's target to a daemon, unit or container, and starts, stops or restarts it."""
 
     def __init__(self, daemons: DaemonHandlers, engine: Engine, host_services: HostServices) -> None:
         self._daemons = daemons
@@ -21,9 +21,9 @@ class ServiceHandlers:
         self._services = host_services
 
     def handlers(self) -> dict[str, Handler]:
-        return dict.fromkeys(("start", "stop", "restart"), Handler(self._apply, look=self._look))
+        return dict.fromkeys(("start", "stop", "restart"), Handler(self._apply, look=self._check_target))
 
-    async def _look(self, op: Op, content: bytes | None) -> None:
+    async def _check_target(self, op: Op, content: bytes | None) -> None:
         """Raises Refused for missing and for protected services."""
         target = await self._resolve(op.args_as(Service))
         if isinstance(target, FoundService):
@@ -41,7 +41,8 @@ class ServiceHandlers:
         if adopted is not None:
             kind, name = adopted.name_on_host
             service = FoundService("unit" if kind == "unit" else "container", name)
-            if op.verb != "stop" and adopted.waits_for_timer:  # the job runs once more now
+            if op.verb != "stop" and adopted.waits_for_timer:
+                # Starting a timer's unit directly runs its job once, outside the schedule.
                 return await self._apply_on_host(op, service)
             if service.kind == "container":
                 containers = self._services.container_control
@@ -51,6 +52,7 @@ class ServiceHandlers:
                 warning = await containers.dependents_warning(op.verb, name)
         if op.verb != "stop":
             self._engine.adopting.allow_start(target.plain)
+
         async with self._engine.op_lock:
             self._daemons.check(target)
             applied = await self._daemons.apply(op, target, by)
@@ -62,20 +64,24 @@ class ServiceHandlers:
         result, state, reason = await self._services.control(op.verb, target)
         return ApplyResult(result, state, reason or f"{target.name} is {state}")
 
-    async def _resolve(self, named: Service) -> Service | FoundService:
+    async def _resolve(self, target: Service) -> Service | FoundService:
         """Returns the daemon, or the unit or container, that has this name."""
-        intent = self._engine.loop.state.desired.daemons.get(named.plain)
-        here = named.plain in self._engine.daemons.names() or (intent is not None and intent.run)
-        if here and named.kind == "daemon":
-            return named
+        intent = self._engine.loop.state.desired.daemons.get(target.plain)
+        is_local_daemon = target.plain in self._engine.daemons.names() or (intent is not None and intent.run)
+        if is_local_daemon and target.kind == "daemon":
+            return target
+
         try:
-            found = await self._services.find(named)
+            service = await self._services.find(target)
         except UnknownService as error:
-            if named.kind == "daemon":
+            if target.kind == "daemon":
                 try:
-                    self._daemons.check(named)
-                except Refused as other:  # it names the nodes that run the daemon
-                    raise Refused(other.code, "; ".join([other.sentence, *error.notes])) from None
+                    self._daemons.check(target)
+                except Refused as daemon_error:
+                    # Prefer this message, which names the nodes that run the daemon.
+                    raise Refused(
+                        daemon_error.code, "; ".join([daemon_error.sentence, *error.notes])
+                    ) from None
             raise
-        daemon = self._services.daemon_of(found)
-        return found if daemon is None else Service(daemon)
+        daemon = self._services.daemon_of(service)
+        return service if daemon is None else Service(daemon)

@@ -12,11 +12,11 @@ from agent.core.daemon_health import Condition
 from agent.spec.spec_file import DaemonSpec
 
 TAKEN_OVER_MS = 1_000
-"""Age from which on a program that is reported as started was not started by this agent."""
+"""Uptime above which a newly reported daemon is considered adopted rather than started by this agent."""
 
 
 def taken_over_text(running_ms: int) -> str:
-    """Returns the reason of a start that was none: the program had run before; empty for a real start."""
+    """Returns the reason for the start event of a daemon that was already running, or "" if it has just started."""
     if running_ms < TAKEN_OVER_MS:
         return ""
     from agent.core.formatting import age  # imported here because an idle agent needs no views
@@ -25,12 +25,12 @@ def taken_over_text(running_ms: int) -> str:
 
 
 class AdoptedUnit(Protocol):
-    """One unit or container."""
+    """A systemd unit or container that the spec manages as a daemon."""
 
     spec: DaemonSpec
     up: bool
     unknown_reason: str
-    """Says that its manager doesn't answer; empty while it does."""
+    """Error message while systemd or the container engine is unresponsive, and otherwise empty."""
 
     @property
     def stop_requested(self) -> bool:
@@ -41,15 +41,15 @@ class AdoptedUnit(Protocol):
 
     @property
     def health_known(self) -> bool:
-        """True if some health check of it has a result."""
+        """True if any of the unit's health checks has a result."""
 
     @property
     def timer_trouble(self) -> str:
-        """Says that the timer which has to start the unit is stopped; empty if it isn't."""
+        """Error message if the systemd timer that should start the unit is stopped, and otherwise empty."""
 
     @property
     def status(self) -> str:
-        """Says in a few words what the unit is, and what it does now."""
+        """A short description of the unit and its current state."""
 
     @property
     def pid(self) -> int | None: ...
@@ -70,4 +70,4 @@ class AdoptedUnits(Protocol):
     def all(self) -> Sequence[AdoptedUnit]: ...
 
     def release(self) -> None:
-        """Leaves all of them running, because the agent ends."""
+        """Stops managing the units and leaves them running. Called when the agent exits."""

@@ -13,13 +13,14 @@ from agent.spec.spec_file import DaemonSpec, Resources
 from discovery.errors import LocalError
 
 LOAD_TIMEOUT_S = 30.0
-"""Time for the import of the class. Less than the engine gives a start (60 s), so that the reason is told."""
+"""Timeout for importing the class. Shorter than the engine's start timeout (60 s), so the real cause is reported."""
 
 
 async def read_requirements(context: SupervisorContext, spec: DaemonSpec) -> Resources | None:
-    """Returns the resources that the class of a daemon requires; None when it requires nothing.
+    """Returns the resources that a daemon's class requires, or None if it declares none.
 
-    Loads the class in a process that ends right after. DispatchError says why the class can't be loaded or asked."""
+    Loads the class in a short-lived process. Raises DispatchError if loading or querying the class fails.
+    """
     env = context.environment(new_run(spec))
     command = [*command_of(spec), "--requirements"]
     end, last_line = await run_command(command, env, spec, LOAD_TIMEOUT_S)

@@ -1,8 +1,9 @@
-"""Sends controls, such as a drain, to one daemon: as datagrams for the SDK, and by the hooks of its spec.
+"""Delivers control messages, such as a drain, to a daemon: as datagrams for the SDK, and through the spec's hooks.
 
-The daemon binds the abstract socket that QD_CONTROL_SOCKET names, and the agent sends one JSON object a datagram to
-that name. There is no connection, so a restarted agent or a restarted SDK goes on at once. A program without the SDK
-binds nothing and gets no datagrams. The daemon never sends on this socket."""
+The daemon binds the abstract socket in QD_CONTROL_SOCKET, and the agent sends one JSON object per datagram. There is no
+connection to re-establish after either side restarts. A program without the SDK binds nothing and gets no datagrams.
+The daemon never sends on this socket.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +29,7 @@ from agent.spec.spec_file import ControlHooks, DaemonSpec, Hook
 
 HOOK_TIMEOUT_S = 30.0
 QUEUE_MAX = 16
-"""Controls that wait, for a hook to end or for space in the daemon's socket; after that the oldest are dropped."""
+"""Maximum number of control messages queued for the hooks or the socket. The oldest are dropped beyond that."""
 RETRY_INTERVAL_S = 0.1
 RETRIES_MAX = 50
 
@@ -47,7 +48,7 @@ def hook_for(hooks: ControlHooks, control: DaemonControl) -> Hook | None:
 
 
 def limit_grace(control: DaemonControl, spec: DaemonSpec) -> DaemonControl:
-    """Limits the time in a DrainStart to the daemon's own grace period, because its stop comes at the same moment."""
+    """Caps the grace period of a DrainStart at the daemon's own, because the daemon is stopped when the drain starts."""
     if isinstance(control, DrainStart):
         return DrainStart(min(control.grace_period_ms, round(spec.grace_s * 1000)))
     return control
@@ -108,6 +109,7 @@ class ControlSender:
         except OSError as error:
             self._retry(f"controls not sent: {error.strerror}")
             return
+
         with sock:
             while self._datagrams:
                 try:
@@ -116,13 +118,14 @@ class ControlSender:
                     if self._retry("controls not delivered: the daemon doesn't read its control socket"):
                         return
                 except OSError:
+                    # A daemon without the SDK doesn't bind the socket.
                     self._datagrams.clear()
                 else:
                     self._datagrams.popleft()
                 self._retries = 0
 
     def _retry(self, failure: str) -> bool:
-        """Schedules another try and returns True. After 5 s it drops the datagrams and reports the failure."""
+        """Schedules a retry and returns True. After 5 s, drops the datagrams, reports `failure` and returns False."""
         self._retries += 1
         if self._retries <= RETRIES_MAX:
             self._retry_timer = asyncio.get_running_loop().call_later(RETRY_INTERVAL_S, self._send_datagrams)
@@ -155,15 +158,17 @@ class ControlSender:
             env["QD_GRACE_MS"] = str(control.grace_period_ms)
         elif isinstance(control, BackpressureOn):
             env["QD_LEVEL"] = f"{control.level:g}"
+
         end, last_line = await run_command(hook, env, self._spec, HOOK_TIMEOUT_S)
         name = type(control).__name__
         if end is None:
             self._on_failure(f"{name} hook: not finished within {HOOK_TIMEOUT_S:g} s, killed")
         elif end.status != 0:
-            self._on_failure(f"{name} hook: {end.words()}" + (f": {last_line}" if last_line else ""))
+            detail = f": {last_line}" if last_line else ""
+            self._on_failure(f"{name} hook: {end.words()}{detail}")
 
 
 def hook_environment(env: Mapping[str, str], pid: int) -> dict[str, str]:
-    """Returns the environment of a hook or health check: the daemon's, without the variables of its own process."""
-    own = ("QD_DAEMON_RUN", "QD_CONTROL_SOCKET", "WATCHDOG_USEC")
-    return {**{name: value for name, value in env.items() if name not in own}, "QD_PID": str(pid)}
+    """Returns the daemon's environment for a hook or health check, without the variables meant for the main process."""
+    main_only = ("QD_DAEMON_RUN", "QD_CONTROL_SOCKET", "WATCHDOG_USEC")
+    return {**{name: value for name, value in env.items() if name not in main_only}, "QD_PID": str(pid)}

@@ -32,6 +32,7 @@ from agent.programs.supervisor import safe_files
 from agent.programs.supervisor.log_line import LogLine, log_line
 from agent.programs.supervisor.log_rotation import OLD_FILE_MAX_BYTES, Rotated, data_begin, drop_hole, rotate
 from agent.programs.supervisor.log_timestamps import MARKS_MAX, FileId, LogTimestamps, timestamps_path
+from discovery.error_log import log_and_ignore
 
 logger = logging.getLogger(__name__)
 
@@ -39,7 +40,7 @@ MEMORY_LINES = 2048
 MEMORY_BYTES = 1 << 20
 LINE_MAX_BYTES = 16 * 1024
 READ_MAX_BYTES = 1 << 20
-"""Most bytes of one read. When a daemon has written more since the last one, the older part is only in the file."""
+"""Maximum size of one read. If a daemon writes more between polls, the older output isn't loaded into memory."""
 RELOAD_BYTES = 256 * 1024
 """Bytes at the end of an existing file that are read into memory when the log is opened."""
 ROTATE_BYTES = 10 << 20
@@ -48,7 +49,7 @@ FOLLOWER_LINES_MAX = 4096
 
 
 class DaemonLog:
-    """Reads and rotates the log of one daemon. `on_follow` is called when somebody starts to follow the log."""
+    """Reads and rotates the log of one daemon. `on_follow` is called when a client starts following the log."""
 
     def __init__(
         self,
@@ -69,19 +70,19 @@ class DaemonLog:
         self._lines_bytes = 0
         self.added = 0
         """Number of lines that were read since this log was opened."""
-        self._is_cut = False
+        self._has_older_lines = False
         """True if the file has lines that are no longer in memory."""
         self._partial_line = b""
         self._skip_line = False
-        """True while the rest of a line is left out that was too long or began before the first byte read."""
+        """True while discarding input up to the next newline, because the line is too long or its start wasn't read."""
         self._offset = 0
         self.file: FileId | None = None
-        """The file that `_offset` belongs to."""
+        """Device and inode of the file that is being read."""
         self._data_begin = 0
         """Offset of the first data: a rotation may leave a hole before it."""
         self._timestamps = LogTimestamps()
         self._appended_marks: int | None = None
-        """Number of times that marks were appended to the timestamps file. None: the file has to be written whole."""
+        """Number of appends to the timestamps file since it was last rewritten, or None if it must be rewritten."""
         self._fd: int | None = None
         """Descriptor of the file that a process writes to. It stays valid when the file is renamed or deleted."""
         self._file_missing = False
@@ -92,7 +93,10 @@ class DaemonLog:
         self._reload()
 
     async def open(self) -> int:
-        """Returns a descriptor for a daemon to append to. Its file is read until `release`. OSError."""
+        """Opens the log and returns a descriptor for the daemon's output.
+
+        Polling follows this file until `release`, even if it is renamed. May raise OSError.
+        """
         if self._data_begin and self._fd is None and self._rotation is None:
             self._rotation = asyncio.ensure_future(self._drop_hole())
             await asyncio.wait([self._rotation])
@@ -104,25 +108,26 @@ class DaemonLog:
             return os.dup(file.fileno())
 
     async def _drop_hole(self) -> None:
-        """Replaces a file that begins with a hole, before a process starts to write. An OSError is ignored."""
+        """Removes the sparse hole that rotation left at the start of the log, before a new process writes to it."""
         try:
             if _file_id(self.path.lstat()) != self.file:
                 return
-            if removed := await run_on_disk(drop_hole, self.path, self._rotate_bytes):
+            removed = await run_on_disk(drop_hole, self.path, self._rotate_bytes)
+            if removed:
                 self.file = _file_id(self.path.lstat())
                 self._shift_offsets(Rotated(removed, 0))
                 self._appended_marks = None
                 self._save_timestamps()
         except OSError as error:
-            logger.debug("the hole in %s stays: %s", self.path, error)
+            logger.debug("removing the hole in %s failed: %s", self.path, type(error).__name__)
         finally:
             self._rotation = None
 
     def adopt(self, pid: int, file: FileId | None) -> None:
         """Attaches to the output of a process that an earlier agent has started. `file` is its log file, if known."""
-        for number in (1, 2):
-            path = f"/proc/{pid}/fd/{number}"
-            with contextlib.suppress(OSError):
+        for fd in (1, 2):
+            path = f"/proc/{pid}/fd/{fd}"
+            with log_and_ignore(logger, "attaching to a daemon's output", OSError):
                 if _file_id(os.stat(path)) == (file or self.file):  # noqa: PTH116
                     self._attach(path)
                     return
@@ -147,9 +152,14 @@ class DaemonLog:
             self._reload()
 
     def _reset(self, file: FileId | None) -> None:
-        """Starts at the beginning of a file."""
-        self.file, self._offset, self._data_begin, self._partial_line = file, 0, 0, b""
-        self._timestamps, self._appended_marks, self._skip_line = LogTimestamps(), None, False
+        """Resets the read position and timestamps to the start of `file`."""
+        self.file = file
+        self._offset = 0
+        self._data_begin = 0
+        self._partial_line = b""
+        self._timestamps = LogTimestamps()
+        self._appended_marks = None
+        self._skip_line = False
 
     @property
     def followed(self) -> bool:
@@ -164,17 +174,19 @@ class DaemonLog:
         if size == self._offset:
             return False
         if size < self._offset:
+            # Another program truncated the file.
             self._reset(self.file)
             if self._fd is not None:
                 self._add(log_line(self._wall_ms(), "… this log was emptied"))
+
         self._read(size)
         if size - self._data_begin >= self._rotate_bytes and not self._file_readers:
             self._start_rotation()
         return True
 
     @contextlib.asynccontextmanager
-    async def unrotated(self) -> AsyncIterator[int]:
-        """Keeps the files as they are, for a reader of them. Returns the offset behind the last line that is in memory."""
+    async def pause_rotation(self) -> AsyncIterator[int]:
+        """Suspends rotation while the log files are read. Yields the offset after the last complete line in memory."""
         if self._rotation is not None:
             await asyncio.wait([self._rotation])
         self._file_readers += 1
@@ -185,37 +197,38 @@ class DaemonLog:
             self._file_readers -= 1
 
     def has_in_memory(self, limit: int) -> bool:
-        """Returns True if the last `limit` lines are in memory, or all that there are."""
+        """Returns True if the last `limit` lines can be served without reading the files."""
         self.poll()
-        older = self._is_cut or self.path.with_name(f"{self.path.name}.1").exists()
-        return len(self._lines) >= limit or not older
+        has_older_lines = self._has_older_lines or self.path.with_name(f"{self.path.name}.1").exists()
+        return len(self._lines) >= limit or not has_older_lines
 
     def unfinished_line(self) -> list[LogLine]:
-        """Returns the last line if it has no end yet."""
+        """Returns a list with the trailing line that has no newline yet, or an empty list."""
         if not self._partial_line:
             return []
         return [decode_line(self._wall_ms(), self._partial_line)]
 
     def tail(self, limit: int) -> list[LogLine]:
-        """Returns the last `limit` lines, oldest first. A line without its end yet comes last."""
+        """Returns the last `limit` lines, oldest first, including a trailing line that has no newline yet."""
         self.poll()
         lines = [*self._lines, *self.unfinished_line()]
-        return lines[max(0, len(lines) - limit) :] if limit > 0 else []
+        return lines[-limit:] if limit > 0 else []
 
     def newer(self, added: int) -> list[LogLine]:
-        """Returns the complete lines that were read after the first `added`, as far as they are in memory."""
+        """Returns the complete lines in memory that were read since `self.added` had the value `added`."""
         count = min(self.added - added, len(self._lines))
         return list(islice(reversed(self._lines), count))[::-1]
 
     async def follow(self, limit: int = 0) -> AsyncGenerator[LogLine, None]:
         """Yields the last `limit` complete lines, and then each new line.
 
-        A reader that is too slow gets a line that tells how many lines were dropped."""
+        If the reader is too slow, lines are dropped and replaced by a notice with their count."""
         self.poll()
         follower = _Follower()
-        lines = list(self._lines)
-        for line in lines[max(0, len(lines) - limit) :] if limit > 0 else []:
-            follower.put(line)
+        if limit > 0:
+            for line in list(self._lines)[-limit:]:
+                follower.put(line)
+
         self._followers.append(follower)
         self._on_follow()
         try:
@@ -226,7 +239,7 @@ class DaemonLog:
             self._followers.remove(follower)
 
     def cause(self, limit: int = 120) -> str:
-        """Returns the line that says why the program has failed, without secrets, and cut to `limit` characters."""
+        """Returns the recent line that best explains a failure, masked and truncated to `limit` characters."""
         text = cause_line((each.at_ms, each.line) for each in self.tail(LINES_READ)).strip()
         return text if len(text) <= limit else text[: limit - 1] + "…"
 
@@ -239,9 +252,10 @@ class DaemonLog:
         await writes_done()
 
     def _save_timestamps(self) -> None:
-        """Saves the time of new lines at once, because a kill of the agent leaves no time for it later.
+        """Saves the timestamps of new lines right away, so that they survive if the agent is killed.
 
-        Not flushed to the disk: the lines aren't either."""
+        There is no fsync, because the log itself isn't synced either.
+        """
         if self.file is None or not self._timestamps:
             return
         path = self._timestamps_path
@@ -265,7 +279,7 @@ class DaemonLog:
         return safe_files.size_of(self.path) if self._fd is None else os.fstat(self._fd).st_size
 
     def _check_path(self) -> None:
-        """Reports once that somebody has renamed or deleted the file while the daemon writes to it.
+        """Reports once if the file was renamed or deleted while the daemon writes to it.
 
         The file is still read and rotated. The next start of the daemon creates a new one."""
         if self._fd is None or self._file_missing:
@@ -274,6 +288,7 @@ class DaemonLog:
             file = _file_id(self.path.lstat())
         except OSError:
             file = None
+
         if file != self.file:
             self._file_missing = True
             change = "moved" if os.fstat(self._fd).st_nlink else "deleted"
@@ -288,18 +303,21 @@ class DaemonLog:
         """Reads the end of an existing file into memory."""
         try:
             with os.fdopen(self._open_to_read(), "rb") as file:
-                stat, self._data_begin = os.fstat(file.fileno()), data_begin(file.fileno())
+                stat = os.fstat(file.fileno())
+                self._data_begin = data_begin(file.fileno())
         except OSError:
             return
+
         self.file = _file_id(stat)
         with (
             contextlib.suppress(OSError),
             os.fdopen(safe_files.open_file(self._timestamps_path, os.O_RDONLY), "rb") as timestamps,
         ):
             self._timestamps.load(timestamps.read(), self.file, stat.st_size)
+
         self._offset = max(self._data_begin, stat.st_size - RELOAD_BYTES)
         self._skip_line = self._offset > 0
-        self._is_cut = self._is_cut or self._offset > self._data_begin
+        self._has_older_lines = self._has_older_lines or self._offset > self._data_begin
         self._read(stat.st_size, is_new=False)
 
     def _open_to_read(self) -> int:
@@ -313,35 +331,43 @@ class DaemonLog:
         if size - self._offset > READ_MAX_BYTES:
             skipped = size - READ_MAX_BYTES - self._offset
             self._offset += skipped
-            self._is_cut = True
-            self._partial_line, self._skip_line = b"", True
+            self._has_older_lines = True
+            self._partial_line = b""
+            self._skip_line = True
             self._add(log_line(at_ms, f"… {skipped:,} bytes not shown; they are in the file"))
+
         try:
             with os.fdopen(self._open_to_read(), "rb") as file:
                 file.seek(self._offset)
                 data = file.read(size - self._offset)
-        except OSError:
+        except OSError as error:
+            logger.debug("reading %s failed: %s", self.path, type(error).__name__)
             return
+
         line_end = self._offset
         self._offset += len(data)
         if at_ms is not None:
             self._timestamps.add(line_end, self._offset, at_ms)
             self._save_timestamps()
-        *parts, rest = data.split(b"\n")
-        for part in parts:
-            line_end += len(part) + 1
+
+        *raw_lines, rest = data.split(b"\n")
+        for raw_line in raw_lines:
+            line_end += len(raw_line) + 1
             at_ms = at_ms if is_new else self._timestamps.time_of(line_end)
-            line, self._partial_line = self._partial_line + part, b""
+            line = self._partial_line + raw_line
+            self._partial_line = b""
             if self._skip_line:
                 self._skip_line = False
             else:
                 self._add(decode_line(at_ms, line))
+
         if self._skip_line:
             return
         self._partial_line += rest
         if len(self._partial_line) > LINE_MAX_BYTES:
             self._add(decode_line(at_ms, self._partial_line))
-            self._partial_line, self._skip_line = b"", True
+            self._partial_line = b""
+            self._skip_line = True
 
     def _add(self, line: LogLine) -> None:
         self._lines.append(line)
@@ -349,7 +375,7 @@ class DaemonLog:
         self._lines_bytes += len(line.line)
         while len(self._lines) > MEMORY_LINES or (self._lines_bytes > MEMORY_BYTES and len(self._lines) > 1):
             self._lines_bytes -= len(self._lines.popleft().line)
-            self._is_cut = True
+            self._has_older_lines = True
         for follower in self._followers:
             follower.put(line)
 
@@ -374,9 +400,9 @@ class DaemonLog:
             self._save_timestamps()
 
     def _save_old_timestamps(self, rotated: Rotated) -> None:
-        """Saves the times of the lines that are in the newest old file now, and moves those of the others along."""
+        """Rotates the timestamps files along with the logs, and writes the timestamps of the new `log.1`."""
         paths = [self.path.with_name(f"{self.path.name}.{number}") for number in range(1, OLD_FILES + 1)]
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "rotating log timestamps", OSError):
             for older, newer in reversed(list(zip(paths[1:], paths, strict=False))):
                 with contextlib.suppress(FileNotFoundError):
                     timestamps_path(newer).replace(timestamps_path(older))
@@ -385,14 +411,17 @@ class DaemonLog:
             write_file(timestamps_path(paths[0]), times.dump(_file_id(info)), durable=False)
 
     def _shift_offsets(self, rotated: Rotated) -> None:
-        """Adapts all offsets to the part of the file that is left."""
+        """Adjusts the read position and timestamps after the start of the file was removed."""
         self._timestamps.cut(rotated.removed)
         self._offset = max(0, self._offset - rotated.removed)
         self._data_begin = rotated.data_begin
 
 
 def _open_to_append(path: Path) -> tuple[BinaryIO, bool]:
-    """Opens a log as `open_or_replace` does. A file object closes itself if the caller was cancelled meanwhile."""
+    """Opens a log for appending. Returns (file, True if a link or special file had to be replaced).
+
+    Unlike a bare descriptor, the file object closes itself if the caller has been cancelled.
+    """
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     fd, replaced = safe_files.open_or_replace(path, os.O_WRONLY | os.O_APPEND)
     return os.fdopen(fd, "wb", buffering=0), replaced
@@ -424,7 +453,8 @@ class _Follower:
         while not self._lines:
             self._has_lines = asyncio.get_running_loop().create_future()
             await self._has_lines
-        lines, dropped = list(self._lines), self._dropped
+        lines = list(self._lines)
+        dropped = self._dropped
         self._lines.clear()
         self._dropped = 0
         if dropped:

@@ -1,9 +1,9 @@
-"""One process of a daemon, from its start or adoption to its end."""
+"""Supervises one process of a daemon, from its start or adoption until it exits."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import logging
 import math
 import os
 import signal
@@ -54,19 +54,22 @@ from agent.programs.supervisor.run_files import RunFile, new_run
 from agent.programs.supervisor.supervisor_context import SupervisorContext
 from agent.programs.supervisor.watchdog import Watchdog
 from agent.spec.spec_file import DaemonSpec
+from discovery.error_log import log_and_ignore
+
+logger = logging.getLogger(__name__)
 
 EARLY_EXIT_S = 60.0
-"""An exit before this time is taken for a fault of the command or its settings, and explained with its output."""
+"""An exit within this time of the start suggests a wrong command or setting, so its output is reported."""
 GROUP_CHECK_INTERVAL_S = 0.1
 ABORT_TIMEOUT_S = 2.0
 """Time from SIGABRT to SIGKILL after a watchdog timeout: enough to write a core dump."""
 KILL_TIMEOUT_S = 5.0
 """A process that still exists this long after SIGKILL is reported as a failure."""
 STOP_TIME_STEP_S = 0.01
-"""The smallest change of its stop time that a daemon is told."""
+"""Smallest change of the kill deadline for which a stopping daemon gets a new Shutdown message."""
 SNAPSHOT_SAVED = "saved"
 ADOPTED_START_TIMEOUT_S = 20.0
-"""Least time to become ready after an adoption, because an unheard READY=1 has to be sent again."""
+"""Minimum start timeout after adoption. The daemon has to repeat a READY=1 that it sent while no agent ran."""
 
 
 class DaemonProcess:
@@ -77,9 +80,9 @@ class DaemonProcess:
         self.adopted = adopted
         self.status = ""
         self.stopping = False
-        """True once the daemon has sent STOPPING=1, or was told to stop."""
+        """True once the daemon has sent STOPPING=1, or a stop was requested."""
         self.code_changed = False
-        """True for a class whose files on disk are newer than those that it runs."""
+        """True if the source files of the daemon's class have changed since the process loaded them."""
         self.health_known = False
         """True once the daemon or its health check has reported a health."""
         self.has_snapshots = False
@@ -101,30 +104,31 @@ class DaemonProcess:
             on_failure=self._report_failure,
         )
         self._failure = ""
-        """Reason for which the agent ends the daemon, though nobody asked for a stop."""
+        """Why the agent is terminating the daemon, such as a watchdog timeout. Empty for a requested stop."""
         self._start_deadline: float | None = None
         self._error_number: int | None = None
         """ERRNO= of the daemon, sent before a failure."""
         self._snapshot_result = SNAPSHOT_SAVED
-        """Last report about its snapshots."""
+        """The daemon's last X_QD_SNAPSHOT value: `saved`, or an error message."""
         self._kill_at: float | None = None
         self._grace_deadline: float | None = None
         """End of the daemon's own grace period, with its extensions. None until the stop."""
         self._stopped_at = 0.0
         self._stop_deadline = math.inf
-        """Latest end that the last caller of `stop` allows."""
+        """Deadline set by the most recent call of `stop`."""
         watchdog_s = run.spec.watchdog_s if run.watchdog_s is None else run.watchdog_s
         self._watchdog = Watchdog(watchdog_s, self._on_watchdog_timeout)
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._health_check: asyncio.Task[None] | None = None
         self._early_notifications: list[Notification] = []
-        """Notifications that came before `start` had learnt the pid."""
+        """Notifications that arrived before `start` had the pid."""
         self._killed = self._closed = False
 
     @classmethod
     async def start(cls, context: SupervisorContext, spec: DaemonSpec, log: DaemonLog) -> DaemonProcess:
-        """Executes the daemon's command. DispatchError says why that is impossible; nothing is left behind then."""
+        """Starts the daemon's command. On failure, cleans up and raises DispatchError."""
         run = new_run(spec)
+        # Validate the spec before anything is created. Each call may raise DispatchError.
         stop_signal(spec)
         other_user(spec)
         context.require_secrets(spec)
@@ -144,20 +148,23 @@ class DaemonProcess:
             if isinstance(error, OSError):
                 raise DispatchError(f"{path.parent}: {resource_error(error)}") from error
             raise
+
         process._leader_fd = process._main_fd = fd
         process.run.leader = identify(pid)
         process._write_run_file()
         process._supervise()
-        early, process._early_notifications = process._early_notifications, []
+        early = process._early_notifications
+        process._early_notifications = []
         for notification in early:
             process._on_notification(notification)
         return process
 
     @classmethod
     def adopt(cls, context: SupervisorContext, run: RunFile, log: DaemonLog) -> DaemonProcess | None:
-        """Supervises a process that an earlier agent has started. Returns None when that process is gone.
+        """Supervises a process that an earlier agent has started. Returns None if that process is gone.
 
-        After the agent has executed itself anew the process is still a child, and its exit status can be read."""
+        If the agent replaced itself with exec, the process is still its child, so the exit status can be read.
+        """
         if run.leader is None:
             return None
         leader_fd = pidfd_of(run.leader)
@@ -166,8 +173,10 @@ class DaemonProcess:
             if leader_fd is not None:
                 os.close(leader_fd)
             return None
+
         process = cls(context, run, log, adopted=True)
-        process._leader_fd, process._main_fd = leader_fd, main_fd
+        process._leader_fd = leader_fd
+        process._main_fd = main_fd
         process.stopping = run.stop_requested
         log.adopt(process.pid, run.log_file)
         try:
@@ -192,7 +201,7 @@ class DaemonProcess:
 
     @property
     def spec(self) -> DaemonSpec:
-        """The spec of the start, with the later changes that needed no new process."""
+        """The spec that the process was started with, plus later changes that needed no restart."""
         return self.run.spec
 
     @property
@@ -208,12 +217,13 @@ class DaemonProcess:
         return round(self.spec.grace_s * 1000)
 
     @property
-    def _exits_early(self) -> bool:
+    def _is_early_exit(self) -> bool:
         return time.time() - self.run.started_ms / 1000 < EARLY_EXIT_S
 
     def update_spec(self, spec: DaemonSpec) -> None:
-        """Applies a changed spec to the running process. A stop under way keeps its times."""
-        previous, self.run.spec = self.run.spec, spec
+        """Applies a changed spec to the running process. A stop in progress keeps its deadlines."""
+        previous = self.run.spec
+        self.run.spec = spec
         self._write_run_file()
         self._controls.update_spec(spec)
         if self.run.ready and previous.health != spec.health:
@@ -227,11 +237,13 @@ class DaemonProcess:
     def stop(self, timeout_s: float) -> None:
         """Sends the stop signal, and kills the process group after the grace period.
 
-        `timeout_s` counts instead if it is less. Later calls only change that limit."""
+        `timeout_s` caps the grace period. Later calls only change that cap."""
         now = self._loop.time()
         is_first_call = self._grace_deadline is None
         if self._grace_deadline is None:
-            self._stopped_at, self._grace_deadline = now, now + self.spec.grace_s
+            self._stopped_at = now
+            self._grace_deadline = now + self.spec.grace_s
+
         self._stop_deadline = now + timeout_s
         if not self.run.stop_requested:
             self.run.stop_requested = self.stopping = True
@@ -240,13 +252,16 @@ class DaemonProcess:
         self._watchdog.stop()
         if self._failure or self._killed:
             return
+
         self._schedule_kill(now)
         if is_first_call:
-            for number in (stop_signal(self.spec), signal.SIGCONT):
-                self._signal_all(number)
+            logger.debug("daemon %s: stopping process %s", self.run.daemon, self.pid)
+            # SIGCONT lets a suspended process handle the stop signal.
+            for signum in (stop_signal(self.spec), signal.SIGCONT):
+                self._signal_all(signum)
 
     def _schedule_kill(self, now: float) -> None:
-        """Sets the time of SIGKILL, and tells the daemon how much time is left if that has changed."""
+        """Schedules SIGKILL, and sends the daemon its remaining time if the deadline has changed."""
         assert self._grace_deadline is not None
         kill_at = min(self._grace_deadline, self._stop_deadline)
         if self._kill_at is None or abs(kill_at - self._kill_at) >= STOP_TIME_STEP_S:
@@ -255,7 +270,7 @@ class DaemonProcess:
             self._set_timer("kill", kill_at, self._kill)
 
     def send_control(self, control: DaemonControl) -> None:
-        """Sends any control but Shutdown, which belongs to `stop`."""
+        """Sends a control message to the daemon. Ignores Shutdown, which only `stop` sends."""
         if not isinstance(control, Shutdown):
             self._controls.send(limit_grace(control, self.spec))
 
@@ -279,20 +294,21 @@ class DaemonProcess:
         if name is None or readiness_of(self.spec) == "none":
             return
         uids = {0, os.geteuid()}
-        if (user := user_of(self.spec)) is not None:
+        user = user_of(self.spec)
+        if user is not None:
             uids.add(user.pw_uid)
         self.notify_socket = NotifySocket(name, uids, self._on_notification)
 
     def _supervise(self, running_s: float = 0.0) -> None:
-        """Watches for the end of a process that has run for `running_s`, and waits until the daemon is ready."""
+        """Starts watching for the process to become ready and to exit. `running_s` is the uptime of an adopted process."""
         for fd in self._pidfds():
             self._loop.add_reader(fd, self._on_process_end, fd)
         if self.run.ready or readiness_of(self.spec) != "sd_notify":
             self._set_ready(running_s)
             return
         self._publish_start("starting", running_s)
-        least_s = ADOPTED_START_TIMEOUT_S if self.adopted else 0.0
-        self._start_deadline = self._loop.time() + max(least_s, self.spec.start_timeout_s - running_s)
+        min_timeout_s = ADOPTED_START_TIMEOUT_S if self.adopted else 0.0
+        self._start_deadline = self._loop.time() + max(min_timeout_s, self.spec.start_timeout_s - running_s)
         self._set_timer("start", self._start_deadline, self._on_start_timeout)
 
     def _publish_start(self, signal: Literal["starting", "started"], running_s: float) -> None:
@@ -316,7 +332,7 @@ class DaemonProcess:
         self._start_health_check()
 
     def _start_health_check(self) -> None:
-        """Starts the health check of the spec, and cancels the one before."""
+        """Starts the spec's health check, replacing any running check."""
         if self._health_check is not None:
             self._health_check.cancel()
             self._health_check = None
@@ -335,12 +351,30 @@ class DaemonProcess:
         if self.run.leader is None:
             self._early_notifications.append(notification)
             return
+
         if notification.status is not None:
             self.status = notification.status
         if notification.main_pid is not None:
             self._set_main_process(notification.main_pid)
         if notification.error_number is not None:
             self._error_number = notification.error_number
+
+        self._update_watchdog(notification)
+        if notification.stopping:
+            self.stopping = True
+            self._watchdog.stop()
+        if notification.extend_s is not None:
+            self._extend_timeout(notification.extend_s)
+
+        self._update_health(notification)
+        self.code_changed |= notification.code_changed
+        if notification.snapshot is not None:
+            self._on_snapshot_report(notification.snapshot)
+        if notification.ready and not self.run.ready and not self._failure:
+            self._set_ready()
+        self._health.publish()
+
+    def _update_watchdog(self, notification: Notification) -> None:
         if notification.watchdog:
             self._watchdog.feed()
         if notification.watchdog_s is not None:
@@ -349,25 +383,16 @@ class DaemonProcess:
             self._watchdog.set_period(notification.watchdog_s)
         if notification.watchdog_trigger and self.run.ready and not self.stopping:
             self._fail("watchdog: requested by the daemon itself", signal.SIGABRT)
-        if notification.stopping:
-            self.stopping = True
-            self._watchdog.stop()
-        if notification.extend_s is not None:
-            self._extend_timeout(notification.extend_s)
+
+    def _update_health(self, notification: Notification) -> None:
         if notification.health is not None:
             self._health.reported = notification.health
             self.health_known = True
         if notification.saturation is not None:
             self._health.saturation = notification.saturation
-        self.code_changed |= notification.code_changed
-        if notification.snapshot is not None:
-            self._take_snapshot_report(notification.snapshot)
-        if notification.ready and not self.run.ready and not self._failure:
-            self._set_ready()
-        self._health.publish()
 
-    def _take_snapshot_report(self, result: str) -> None:
-        """Reports a snapshot that could not be saved, once for each reason."""
+    def _on_snapshot_report(self, result: str) -> None:
+        """Handles the daemon's X_QD_SNAPSHOT notification. A repeated error is reported only once."""
         self.has_snapshots = True
         if result not in (SNAPSHOT_SAVED, self._snapshot_result):
             self._report_failure(f"snapshot not saved, the previous one is kept: {result}")
@@ -375,7 +400,7 @@ class DaemonProcess:
         self._context.on_snapshot(self.run.daemon)
 
     def _extend_timeout(self, extension_s: float) -> None:
-        """Extends the time limit of the start or stop that is under way; nothing else has a time limit."""
+        """Extends the timeout of a start or stop in progress, as requested by EXTEND_TIMEOUT_USEC."""
         now = self._loop.time()
         if self._grace_deadline is not None:
             self._grace_deadline = max(self._grace_deadline, now + extension_s)
@@ -397,16 +422,20 @@ class DaemonProcess:
         """Makes another process the main one, after MAINPID=. Ignores processes that don't belong to this daemon.
 
         A process belongs to the daemon by its session, its group, or the run id in its environment."""
-        leader, stat = self.run.leader, stat_of(pid)
+        leader = self.run.leader
+        stat = stat_of(pid)
         if leader is None or pid == self.pid or stat is None:
             return
         if leader.pid not in (stat.session, stat.group) and run_id_of(pid) != self.run.id:
+            logger.debug("daemon %s: ignoring MAINPID=%s of an unrelated process", self.run.daemon, pid)
             return
+
         main = identify(pid)
         fd = None if main is None else pidfd_of(main)
         if fd is None:
             return
-        previous_fd, self._main_fd = self._main_fd, fd
+        previous_fd = self._main_fd
+        self._main_fd = fd
         if previous_fd is not None and previous_fd != self._leader_fd:
             self._loop.remove_reader(previous_fd)
             os.close(previous_fd)
@@ -416,8 +445,8 @@ class DaemonProcess:
 
     # --- end
 
-    def _fail(self, reason: str, number: signal.Signals) -> None:
-        """Ends a daemon that doesn't work, which counts as a crash."""
+    def _fail(self, reason: str, signum: signal.Signals) -> None:
+        """Terminates a hung or failed daemon with the signal. The exit is reported as a crash with `reason`."""
         if self._failure or self.run.stop_requested:
             return
         self._failure = reason
@@ -426,14 +455,15 @@ class DaemonProcess:
         if self.run.ready:
             self._health.reported = (DaemonHealth.UNHEALTHY, reason)
             self._health.publish()
-        if number == signal.SIGKILL:
+        if signum == signal.SIGKILL:
             self._kill()
             return
-        self._signal_main(number)
+        self._signal_main(signum)
         self._signal_main(signal.SIGCONT)
         self._set_timer("kill", self._loop.time() + ABORT_TIMEOUT_S, self._kill)
 
     def _kill(self) -> None:
+        logger.debug("daemon %s: sending SIGKILL", self.run.daemon)
         self._killed = True
         self._signal_all(signal.SIGKILL)
         self._set_timer("killed", self._loop.time() + KILL_TIMEOUT_S, self._on_kill_timeout)
@@ -442,65 +472,75 @@ class DaemonProcess:
         self._report_failure(f"process {self.pid} is still running {KILL_TIMEOUT_S:g} s after SIGKILL")
 
     def _on_process_end(self, fd: int) -> None:
+        """Handles the exit of the process whose pidfd is `fd`."""
         if self.notify_socket is not None:
             self.notify_socket.drain()
+        # A MAINPID= among the last notifications may have replaced this process.
         if fd not in (self._main_fd, self._leader_fd):
             return
+
         end = end_of(fd, reap=False)
         if end is None:
             return
         self._loop.remove_reader(fd)
         if fd != self._main_fd:
+            # Only the launcher exited. The process that MAINPID= named is still running.
             end_of(fd, reap=True)
         elif self._failure:
-            self._context.run_in_background(self._find_cause(fd, end))
+            self._context.run_in_background(self._diagnose_and_finish(fd, end))
         elif self._killed:
             self._finish(fd, end)
         elif self.run.stop_requested:
             self._context.run_in_background(self._wait_for_group(fd, end))
-        elif end.status == 0 and self._exits_early:
-            self._context.run_in_background(self._end_background_processes(fd, end))
+        elif end.status == 0 and self._is_early_exit:
+            # A quick, successful exit may mean that the program forked into the background.
+            self._context.run_in_background(self._kill_background_processes(fd, end))
         elif end.status == 0 and self.run.ready:
             self._finish(fd, end)
         else:
-            self._context.run_in_background(self._find_cause(fd, end))
+            self._context.run_in_background(self._diagnose_and_finish(fd, end))
 
     async def _wait_for_group(self, fd: int, end: ProcessEnd) -> None:
-        """Gives the rest of the process group the same time to end: a shell ends before the program that it runs."""
+        """Waits until the rest of the process group exits or is killed. A wrapper shell may exit before its program."""
         groups = {process.pid for process in (self.run.leader, self.run.main) if process is not None}
         while not self._killed and not self._closed:
-            with contextlib.suppress(
-                OSError
-            ):  # without a free descriptor nothing is known, so the group still counts
+            # If the scan fails for lack of descriptors, assume that the group is still running.
+            with log_and_ignore(logger, "scanning a process group", OSError):
                 if not await asyncio.to_thread(any_of_groups, groups):
                     break
             await asyncio.sleep(GROUP_CHECK_INTERVAL_S)
         if not self._closed:
             self._finish(fd, end)
 
-    async def _end_background_processes(self, fd: int, end: ProcessEnd) -> None:
-        """Kills and names the processes of a program that went into the background right after its start.
+    async def _kill_background_processes(self, fd: int, end: ProcessEnd) -> None:
+        """Kills and reports the processes left by a program that forked into the background right after starting.
 
-        The next start would begin another one beside them."""
-        found: dict[str, list[int]] = {}
-        with contextlib.suppress(OSError):
-            found = await asyncio.to_thread(processes_of_run, {self.run.id})
-        pids = [pid for pid in found.get(self.run.id, ()) if pid != self.pid]
+        Otherwise the next start would run a second instance beside them.
+        """
+        pids_by_run: dict[str, list[int]] = {}
+        with log_and_ignore(logger, "searching for background processes", OSError):
+            pids_by_run = await asyncio.to_thread(processes_of_run, {self.run.id})
+        pids = [pid for pid in pids_by_run.get(self.run.id, ()) if pid != self.pid]
         names = dict.fromkeys(filter(None, map(name_of, pids)))
         kill_run(pids, self.run.id)
         if not self._closed:
-            await self._find_cause(fd, end, " and ".join(names))
+            await self._diagnose_and_finish(fd, end, " and ".join(names))
 
-    async def _find_cause(self, fd: int, end: ProcessEnd, background: str = "") -> None:
-        """Looks for the cause of a crash in the daemon's files and disks, as far as they answer, and then finishes."""
+    async def _diagnose_and_finish(self, fd: int, end: ProcessEnd, background: str = "") -> None:
+        """Checks the daemon's command and disks for the cause of a crash, then publishes the exit.
+
+        Hung paths are skipped.
+        """
         if self._closed:
             return
         self._signal_all(signal.SIGKILL)
         self._cancel_timers("start")
         self._watchdog.stop()
-        hint, command, cwd = "", command_of(self.spec), self.spec.cwd
-        if end.status and self._exits_early:
-            with contextlib.suppress(OSError):
+        hint = ""
+        command = command_of(self.spec)
+        cwd = self.spec.cwd
+        if end.status and self._is_early_exit:
+            with log_and_ignore(logger, "inspecting a failed command", OSError):
                 hint = await call_on_path(cwd or command[0], lambda: failure_hint(command, self._env, cwd))
         full_disk = await self._context.find_full_disk(self.spec)
         if not self._closed:
@@ -522,11 +562,12 @@ class DaemonProcess:
             self._leader_fd = None
         if self._closed:
             return
+
         self._closed = True
         self.poll_log()
-        event = with_full_disk(
-            explain_exit(self.run, end, self._exit_context(end, background, hint)), full_disk
-        )
+        event = explain_exit(self.run, end, self._exit_context(end, background, hint))
+        event = with_full_disk(event, full_disk)
+        logger.debug("daemon %s: %s", self.run.daemon, event.signal)
         self._close()
         self._remove_files()
         self._publish(event)
@@ -538,7 +579,7 @@ class DaemonProcess:
             killed_after_s=self._loop.time() - self._stopped_at if self._killed else None,
             background=background,
             error_number=self._error_number,
-            last_line=self.log.cause() if end != CLEAN_END or self._exits_early else "",
+            last_line=self.log.cause() if end != CLEAN_END or self._is_early_exit else "",
             hint=hint,
         )
 
@@ -569,7 +610,7 @@ class DaemonProcess:
         return {fd for fd in (self._leader_fd, self._main_fd) if fd is not None}
 
     def _publish(self, event: DaemonLifecycle) -> None:
-        """Publishes an event. Saves a reported health before, so that the next agent knows it."""
+        """Publishes an event. A change of self-reported health is first saved in the run file for the next agent."""
         if event.signal == "health" and event.health is not None:
             reported = self._health.reported
             if reported != (self.run.health, self.run.reason) and not self._failure:
@@ -590,21 +631,22 @@ class DaemonProcess:
             f"agent may have to search for it"
         )
 
-    def _signal_main(self, number: signal.Signals) -> bool:
-        return self._main_fd is not None and signal_one(self._main_fd, number)
+    def _signal_main(self, signum: signal.Signals) -> bool:
+        return self._main_fd is not None and signal_one(self._main_fd, signum)
 
-    def _signal_all(self, number: signal.Signals) -> None:
-        """Signals the process group of the daemon; that of its main process too, where MAINPID= named another one."""
-        leader, main = self.run.leader, self.run.main
+    def _signal_all(self, signum: signal.Signals) -> None:
+        """Signals the daemon's process group, and the MAINPID= process too if it is outside that group."""
+        leader = self.run.leader
+        main = self.run.main
         if leader is not None:
-            signal_group(self._leader_fd, leader.pid, self.run.id, number)
+            signal_group(self._leader_fd, leader.pid, self.run.id, signum)
         stat = None if main is None else stat_of(main.pid)
         if main is None or stat is None or (leader is not None and stat.group == leader.pid):
             return
         if stat.group == main.pid:
-            signal_group(self._main_fd, main.pid, self.run.id, number)
+            signal_group(self._main_fd, main.pid, self.run.id, signum)
         else:
-            self._signal_main(number)
+            self._signal_main(signum)
 
     def _set_timer(self, name: str, at: float, callback: Callable[[], None]) -> None:
         self._cancel_timers(name)
@@ -612,5 +654,6 @@ class DaemonProcess:
 
     def _cancel_timers(self, *names: str) -> None:
         for name in names:
-            if (timer := self._timers.pop(name, None)) is not None:
+            timer = self._timers.pop(name, None)
+            if timer is not None:
                 timer.cancel()

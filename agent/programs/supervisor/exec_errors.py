@@ -38,7 +38,7 @@ MACHINES = {
     258: "loongarch64",
 }
 """Values of e_machine in an ELF header, with the names of `uname -m`."""
-RESOURCE_CURES = {
+RESOURCE_FIXES = {
     errno.EMFILE: "the agent has reached its limit of open files; raise it, in a unit with LimitNOFILE=",
     errno.ENFILE: "this host has reached its limit of open files; raise fs.file-max",
     errno.EAGAIN: "the limit of processes is reached; raise it, in a unit with TasksMax=",
@@ -47,17 +47,20 @@ RESOURCE_CURES = {
 
 
 def resource_error(error: OSError) -> str:
-    """Explains an error that came before the command was executed: a missing resource of the agent or host."""
-    cure = RESOURCE_CURES.get(error.errno or 0)
-    return f"{error.strerror}; {cure}" if cure else str(error.strerror)
+    """Returns the error's message, with a suggested fix if the agent or host has run out of a resource."""
+    fix = RESOURCE_FIXES.get(error.errno or 0)
+    return f"{error.strerror}; {fix}" if fix else str(error.strerror)
 
 
 async def start_error(program: Program, error: Exception) -> str:
     """Explains why a program was not started, and names the program or its directory."""
-    name, cwd = escape_controls(program.words[0]), program.cwd
+    name = escape_controls(program.words[0])
+    cwd = program.cwd
     env = os.environ if program.env is None else program.env
-    if not isinstance(error, OSError) or isinstance(error, PathHangs):
-        return escape_controls(str(error)) if isinstance(error, PathHangs) else f"{name}: {error}"
+    if isinstance(error, PathHangs):
+        return escape_controls(str(error))
+    if not isinstance(error, OSError):
+        return f"{name}: {error}"
 
     def explain() -> str:
         if cwd is not None and not os.path.isdir(cwd):  # noqa: PTH112 - never raises
@@ -93,23 +96,24 @@ def _explain(command: Sequence[str], env: Mapping[str, str], cwd: str | None, er
 
 
 def failure_hint(command: Sequence[str], env: Mapping[str, str], cwd: str | None) -> str:
-    """Returns a probable cause for the failure of a program that was executed; "" when none is known.
+    """Returns a probable cause for the failure of a program that was executed, or "" when none is known.
 
-    The causes are `~/` in an argument, which only a shell expands, and a script with the line ends of Windows. Blocks."""
-    for word in command[1:]:
-        if word.startswith("~/"):
-            return f"`~` is not expanded in `{escape_controls(word)}`; {_whole_path_hint(word, env)}"
-    for word in command:
-        announce_path(Path(cwd or ".") / word)
-        if _first_line(_head(Path(cwd or ".") / word)).endswith(b"\r"):
-            return f"{escape_controls(word)} has Windows line endings; save it with Unix line endings"
+    The causes are `~/` in an argument, which only a shell expands, and a script with the line ends of Windows. Blocks.
+    """
+    for arg in command[1:]:
+        if arg.startswith("~/"):
+            return f"`~` is not expanded in `{escape_controls(arg)}`; {_full_path_hint(arg, env)}"
+    for arg in command:
+        announce_path(Path(cwd or ".") / arg)
+        if _first_line(_read_head(Path(cwd or ".") / arg)).endswith(b"\r"):
+            return f"{escape_controls(arg)} has Windows line endings; save it with Unix line endings"
     return ""
 
 
 def directory_error(cwd: str, env: Mapping[str, str]) -> str:
     """Explains why a daemon can't start in its `cwd`."""
     if cwd.startswith("~"):
-        return f"`~` is not expanded here; {_whole_path_hint(cwd, env)}"
+        return f"`~` is not expanded here; {_full_path_hint(cwd, env)}"
     return "is not a directory" if os.path.exists(cwd) else "no such directory; create it"  # noqa: PTH110
 
 
@@ -122,15 +126,15 @@ def _find_program(program: str, env: Mapping[str, str], cwd: str | None) -> Path
 
 def _explain_missing(program: str, env: Mapping[str, str], system_error: str) -> str:
     if program.startswith("~"):
-        return f"`~` is not expanded here; {_whole_path_hint(program, env)}"
+        return f"`~` is not expanded here; {_full_path_hint(program, env)}"
     if "$" in program:
         return '`$` is not expanded here; write the value itself, or use ["sh", "-c", "…"]'
     try:
-        words = shlex.split(program)
+        argv = shlex.split(program)
     except ValueError:
-        words = program.split()
-    if len(words) > 1:
-        listed = ", ".join(f'"{escape_controls(word)}"' for word in words)
+        argv = program.split()
+    if len(argv) > 1:
+        listed = ", ".join(f'"{escape_controls(arg)}"' for arg in argv)
         return f"no program has this name; `command` is a list of arguments: [{listed}]"
     if "/" in program:
         return system_error
@@ -138,11 +142,11 @@ def _explain_missing(program: str, env: Mapping[str, str], system_error: str) ->
     return f"{system_error}: not in PATH ({folders}); install it or use its full path"
 
 
-def _whole_path_hint(word: str, env: Mapping[str, str]) -> str:
+def _full_path_hint(arg: str, env: Mapping[str, str]) -> str:
     home = env.get("HOME")
-    if home is None or not word.startswith("~/"):
+    if home is None or not arg.startswith("~/"):
         return "use the full path"
-    return f"write {escape_controls(home.rstrip('/') + word[1:])}"
+    return f"write {escape_controls(home.rstrip('/') + arg[1:])}"
 
 
 def _explain_permission(path: Path) -> str:
@@ -150,15 +154,15 @@ def _explain_permission(path: Path) -> str:
         return f"it is not executable: chmod +x {escape_controls(str(path))}"
     if os.statvfs(path).f_flag & os.ST_NOEXEC:
         return "its file system is mounted `noexec`"
-    interpreter = _interpreter(_head(path))
+    interpreter = _interpreter(_read_head(path))
     if interpreter and not os.access(interpreter, os.X_OK):
         return f"its interpreter {escape_controls(interpreter)} is not executable"
     return "the daemon's user may not execute it"
 
 
 def _explain_format(path: Path) -> str:
-    """Explains why an existing file is no program for this host."""
-    head = _head(path)
+    """Explains why an existing file's format can't be executed on this host."""
+    head = _read_head(path)
     if head.startswith(ELF):
         return _explain_elf(head)
     if head.startswith(SHEBANG):
@@ -178,6 +182,7 @@ def _explain_format(path: Path) -> str:
 
 
 def _explain_elf(head: bytes) -> str:
+    # The offsets are EI_DATA (5), EI_CLASS (4) and e_machine (18) of elf(5).
     order = ">" if head[5:6] == b"\x02" else "<"
     is_64_bit = head[4:5] == b"\x02"
     try:
@@ -192,29 +197,34 @@ def _explain_elf(head: bytes) -> str:
 
 
 def _elf_loader(head: bytes, order: str, is_64_bit: bool) -> str:
-    """Returns the path of the loader that an ELF file names; "" for a static program."""
-    (table,) = struct.unpack_from(f"{order}{'Q' if is_64_bit else 'I'}", head, 32 if is_64_bit else 28)
-    size, count = struct.unpack_from(f"{order}2H", head, 54 if is_64_bit else 42)
-    for number in range(count):
-        at = table + number * size
-        if struct.unpack_from(f"{order}I", head, at)[0] == PT_INTERP:
-            (offset,) = struct.unpack_from(
-                f"{order}{'Q' if is_64_bit else 'I'}", head, at + (8 if is_64_bit else 4)
-            )
+    """Returns the path of the loader that an ELF file names, or "" for a static program."""
+    # Layout of the file header and the program headers, named as in elf(5).
+    offset_format = order + ("Q" if is_64_bit else "I")
+    e_phoff_at = 32 if is_64_bit else 28
+    e_phentsize_at = 54 if is_64_bit else 42
+    p_offset_at = 8 if is_64_bit else 4
+
+    (table_start,) = struct.unpack_from(offset_format, head, e_phoff_at)
+    entry_size, entry_count = struct.unpack_from(f"{order}2H", head, e_phentsize_at)
+    for index in range(entry_count):
+        entry_start = table_start + index * entry_size
+        (entry_type,) = struct.unpack_from(f"{order}I", head, entry_start)
+        if entry_type == PT_INTERP:
+            (offset,) = struct.unpack_from(offset_format, head, entry_start + p_offset_at)
             return os.fsdecode(head[offset:].partition(b"\0")[0])
     return ""
 
 
 def _interpreter(head: bytes) -> str:
-    words = _first_line(head).removeprefix(SHEBANG).split()
-    return os.fsdecode(words[0]) if head.startswith(SHEBANG) and words else ""
+    argv = _first_line(head).removeprefix(SHEBANG).split()
+    return os.fsdecode(argv[0]) if head.startswith(SHEBANG) and argv else ""
 
 
 def _first_line(head: bytes) -> bytes:
     return head.partition(b"\n")[0]
 
 
-def _head(path: Path) -> bytes:
+def _read_head(path: Path) -> bytes:
     """Returns the first bytes of a regular file; b"" for anything else."""
     try:
         if stat.S_ISREG(path.stat().st_mode):

@@ -1,4 +1,4 @@
-"""Judges the end of a daemon's process: a clean exit, a crash or a kill, and the reason in words."""
+"""Classifies the exit of a daemon's process as clean, crashed or killed, and describes the reason."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ CLEAN_END = ProcessEnd(0, None)
 
 
 class ExitContext(NamedTuple):
-    """Facts about the end of a process that its exit status doesn't tell."""
+    """The circumstances of a process's exit, beyond its exit status."""
 
     failure: str = ""
-    """Reason for which the agent ended a daemon that nobody had asked to stop."""
+    """Why the agent terminated the daemon, such as a watchdog timeout. Empty for a requested stop."""
     killed_after_s: float | None = None
     """Time from the stop signal to SIGKILL, where that was necessary."""
     background: str = ""
-    """Names of the daemon's processes that ran on in the background."""
+    """Names of the processes that the daemon left running in the background."""
     error_number: int | None = None
-    """ERRNO= of the daemon."""
+    """The error number that the daemon sent with sd_notify's ERRNO=."""
     last_line: str = ""
-    """Last line of output; "" after a clean exit that wasn't early."""
+    """The log line that best explains the exit. Empty if the daemon exited cleanly long after its start."""
     hint: str = ""
 
 
 def explain_exit(run: RunFile, end: ProcessEnd, context: ExitContext) -> DaemonLifecycle:
-    """Returns the event that tells the end of a process."""
+    """Returns the lifecycle event for a process's exit: `exited_cleanly`, `crashed` or `killed`."""
     if context.failure:
         return DaemonLifecycle(run.daemon, "crashed", reason=context.failure)
     if run.stop_requested:
@@ -51,14 +51,14 @@ def explain_exit(run: RunFile, end: ProcessEnd, context: ExitContext) -> DaemonL
         )
         return DaemonLifecycle(run.daemon, "crashed", reason=reason)
     if end.status == 0 and run.ready:
-        # Right after the start even exit status 0 may be a crash, so its last line is told too.
+        # Right after the start, even exit status 0 may be a failure, so the last log line is included.
         reason = f"{end.words()}: {context.last_line}" if context.last_line else ""
         return DaemonLifecycle(run.daemon, "exited_cleanly", reason=reason)
     return DaemonLifecycle(run.daemon, "crashed", reason=_crash_reason(run, end, context))
 
 
 def with_full_disk(event: DaemonLifecycle, full: FullDisk | None) -> DaemonLifecycle:
-    """Returns a crash with the full disk in its reason. Other events stay as they are."""
+    """Adds the full disk, if there is one, to the reason of a crash event. Returns other events unchanged."""
     if full is None or event.signal != "crashed":
         return event
     reason = f"{event.reason}; disk {full.mount} is full: remove some files, and it starts immediately"
@@ -67,7 +67,8 @@ def with_full_disk(event: DaemonLifecycle, full: FullDisk | None) -> DaemonLifec
 
 def _crash_reason(run: RunFile, end: ProcessEnd, context: ExitContext) -> str:
     reason = end.words() if run.ready else f"{end.words()} before READY=1"
-    if (number := context.error_number) is not None:
+    number = context.error_number
+    if number is not None:
         reason += f", {errno.errorcode.get(number, number)} ({os.strerror(number)})"
     if end != UNKNOWN_END and context.last_line:
         reason += f": {context.last_line}"
@@ -75,9 +76,9 @@ def _crash_reason(run: RunFile, end: ProcessEnd, context: ExitContext) -> str:
 
 
 def _stop_reason(run: RunFile, end: ProcessEnd) -> str:
-    """Returns how a stopped process ended; "" for the expected ways: exit status 0, or its stop signal."""
-    if end in (UNKNOWN_END, CLEAN_END) or (
-        end.signal is not None and signal_name(end.signal) == run.spec.stop_signal
-    ):
+    """Returns how a stopped process ended, or "" for the expected ways: exit status 0, or its stop signal."""
+    if end in (UNKNOWN_END, CLEAN_END):
+        return ""
+    if end.signal is not None and signal_name(end.signal) == run.spec.stop_signal:
         return ""
     return end.words()

@@ -1,8 +1,9 @@
-"""The last lines that failed commands of `qd run` printed. Their host keeps them for a day, readable for its agent alone."""
+"""Stores the last output lines of failed `qd run` commands for a day, in files that only the agent can read."""
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import time
 from collections.abc import Sequence
@@ -18,24 +19,28 @@ from agent.process.host_text import host_text
 from agent.process.masking import Source, mask
 from agent.process.system.disk_threads import write_later
 from agent.process.system.small_files import write_file
+from discovery.error_log import log_and_ignore
+
+logger = logging.getLogger(__name__)
 
 LOG_PREFIX = COMMAND_LOG_PREFIX
-"""Stands before the id of a command where the name of a log is expected."""
+"""Prefix that turns a command's op id into a log name."""
 FOLDER = "failed_commands"
 KEPT_S = 24 * 3600
 COMMANDS_MAX = 100
-LINES_MAX, BYTES_MAX = 100, 16 * 2**10
-"""Limits for the output that is kept of one command."""
+LINES_MAX = 100
+BYTES_MAX = 16 * 2**10
+"""Maximum size of the stored output of one command."""
 
 
 def keep_lines(node_folder: Path, op_id: str, output: bytes) -> None:
-    """Keeps the end of what a command has printed. An OSError is ignored: the command is on record all the same."""
+    """Saves the masked tail of a command's output. Ignores disk errors, because the command is audited anyway."""
     masked = mask(Source.FAILED_COMMAND, host_text(output))
     tail = masked.encode()[-BYTES_MAX:]
     lines = [escape_controls(host_text(line)) for line in tail.splitlines()[-LINES_MAX:]]
     if not lines:
         return
-    with contextlib.suppress(OSError):
+    with log_and_ignore(logger, "saving a failed command's output", OSError):
         folder = node_folder / FOLDER
         folder.mkdir(exist_ok=True, mode=0o700)
         write_file(folder / op_id, msgspec.json.encode(lines), durable=False)
@@ -43,7 +48,7 @@ def keep_lines(node_folder: Path, op_id: str, output: bytes) -> None:
 
 
 def kept_lines(node_folder: Path, op_id: str) -> Sequence[str]:
-    """Returns the lines of a command; empty if none are kept."""
+    """Returns the saved output lines of a failed command, or an empty list if they are missing or expired."""
     write_later(node_folder / FOLDER, partial(delete_old, node_folder))
     path = node_folder / FOLDER / op_id
     try:
@@ -55,9 +60,10 @@ def kept_lines(node_folder: Path, op_id: str) -> Sequence[str]:
 
 
 def delete_old(node_folder: Path) -> None:
-    """Deletes what is older than a day, and all but the newest commands."""
+    """Deletes saved output that is older than a day, or beyond the newest COMMANDS_MAX commands."""
+    # The folder doesn't exist until a command fails.
     with contextlib.suppress(OSError):
         files = sorted((entry.stat().st_mtime, entry.path) for entry in os.scandir(node_folder / FOLDER))
-        for at, (written_s, path) in enumerate(files):
-            if at < len(files) - COMMANDS_MAX or time.time() - written_s > KEPT_S:
+        for index, (written_s, path) in enumerate(files):
+            if index < len(files) - COMMANDS_MAX or time.time() - written_s > KEPT_S:
                 os.unlink(path)  # noqa: PTH108

@@ -1,56 +1,68 @@
-"""Folders of daemons that have left the spec: their logs and snapshots stay for a week, and are then deleted.
+"""Deletes the logs and snapshots of daemons a week after they are removed from the spec.
 
-The week begins when an agent first finds the folder without its daemon, and marks it. So the time in which a host was off
-doesn't count, and neither does a start at which the spec is not known yet.
+The week starts when an agent first finds the unused folder and puts a marker file in it. So files don't expire just
+because the host was off, or because the agent started before it had the spec.
 """
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import re
 import shutil
 import time
 from collections.abc import Collection
 from pathlib import Path
 
+from discovery.error_log import log_and_ignore
+
+logger = logging.getLogger(__name__)
+
 KEPT_S = 7 * 24 * 3600
 LOGS_MAX_BYTES = 512 << 20
-"""Limit for the logs of all former daemons. Beyond it those of the daemons that left first are deleted."""
+"""Total size limit for the logs of removed daemons. The logs of the earliest removed daemons are deleted first."""
 MARK = "left"
 DAEMON_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 
 
 def has_log(folder: Path, name: str) -> bool:
-    """Returns True if the folder of all daemons has a log under this name, which may come from the network."""
+    """Returns True if `folder` contains a log for the daemon. `name` is validated, because it may come from a peer."""
     return DAEMON_NAME.fullmatch(name) is not None and (folder / name / "log").exists()
 
 
 def delete_former(folder: Path, present: Collection[str], logs_max_bytes: int = LOGS_MAX_BYTES) -> None:
-    """Deletes what is too old or too much of all daemons but the present ones. What the disk refuses waits for the next
-    call."""
+    """Applies the age and size limits to the files of daemons that aren't in `present`.
+
+    Disk errors are ignored, and the next call tries again.
+    """
     former: list[tuple[float, Path]] = []
     for daemon in folder.glob("[!.]*"):
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "checking a daemon's folder", OSError):
             if daemon.name in present:
                 (daemon / MARK).unlink(missing_ok=True)
             elif daemon.is_dir() and not daemon.is_symlink():
                 former.append((_left_at_s(daemon), daemon))
+
     total = 0
     for left_at_s, daemon in sorted(former, reverse=True):
         if time.time() - left_at_s > KEPT_S:
             shutil.rmtree(daemon, ignore_errors=True)
             continue
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "deleting a removed daemon's logs", OSError):
             logs = list(daemon.glob("log*"))
             total += sum(path.lstat().st_blocks * 512 for path in logs)  # a rotated log may begin with a hole
-            for path in logs if total > logs_max_bytes else ():
-                path.unlink()
+            if total > logs_max_bytes:
+                for path in logs:
+                    path.unlink()
 
 
 def _left_at_s(daemon: Path) -> float:
-    """Returns when a daemon has left, and marks it the first time. One that was back between two calls has newer files
-    than its mark."""
+    """Returns the Unix time at which a daemon was removed, and creates its marker file if needed.
+
+    The newest file decides, because the daemon may have run again since the marker was created.
+    """
     if not (daemon / MARK).exists():
-        with contextlib.suppress(OSError):  # on a full disk its newest file counts
+        with log_and_ignore(
+            logger, "marking a removed daemon", OSError
+        ):  # on a full disk its newest file counts
             (daemon / MARK).touch(0o600)
     return max((path.lstat().st_mtime for path in daemon.iterdir()), default=0.0)

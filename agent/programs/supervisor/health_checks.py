@@ -1,7 +1,7 @@
-"""Health checks of a daemon: the exit status of a command, a TCP connection, or an HTTP answer.
+"""Checks a daemon's health with a command, a TCP connection or an HTTP request.
 
-One failure makes a daemon degraded, because it may be a chance; two in a row make it unhealthy. One success makes it
-healthy again.
+One failure makes a daemon degraded, because it may be transient. Two in a row make it unhealthy, and one success makes
+it healthy again.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from agent.spec.spec_file import DaemonSpec, HealthCheck
 from discovery.errors import LocalError
 
 FIRST_CHECK_S = 1.0
-"""Time before the first check; a shorter interval counts instead."""
+"""Delay before the first check, unless the check's interval is shorter."""
+PAUSE_MIN_S = 0.05
 UNHEALTHY_FAILURES = 2
 REASON_MAX = 160
 
@@ -42,11 +43,12 @@ async def run_checks(
         else:
             health = DaemonHealth.UNHEALTHY if failures >= UNHEALTHY_FAILURES else DaemonHealth.DEGRADED
             on_result((health, reason[:REASON_MAX]))
-        await asyncio.sleep(max(0.05, check.interval_s - (time.monotonic() - started)))
+        elapsed_s = time.monotonic() - started
+        await asyncio.sleep(max(PAUSE_MIN_S, check.interval_s - elapsed_s))
 
 
 async def check_once(check: HealthCheck, spec: DaemonSpec, env: Mapping[str, str]) -> str:
-    """Runs one check. Returns the reason of its failure; "" after a success."""
+    """Runs one check. Returns the reason of its failure, or "" after a success."""
     if check.exec is None:
         return await _check_address(check)
     try:
@@ -66,7 +68,8 @@ async def _check_exec(argv: list[str], spec: DaemonSpec, env: Mapping[str, str],
         return f"exec check: not finished within {timeout_s:g} s"
     if end.status == 0:
         return ""
-    return f"exec check: {end.words()}" + (f": {last_line}" if last_line else "")
+    detail = f": {last_line}" if last_line else ""
+    return f"exec check: {end.words()}{detail}"
 
 
 async def _check_address(check: HealthCheck) -> str:
@@ -77,11 +80,11 @@ async def _check_address(check: HealthCheck) -> str:
         endpoint = parse_endpoint(check.tcp or check.http or "")
     except LocalError as error:
         return f"{kind} check: {escape_controls(str(error))}"
-    found = await probe(endpoint, check.timeout_s)
-    if found.ok:
+    outcome = await probe(endpoint, check.timeout_s)
+    if outcome.ok:
         return ""
-    if found.result == "timeout":
+    if outcome.result == "timeout":
         return f"{kind} check: no response within {check.timeout_s:g} s"
-    if found.status is not None:
-        return f"http check: returned {found.detail}"
-    return f"{kind} check: {endpoint.host_header}: {found.detail}"
+    if outcome.status is not None:
+        return f"http check: returned {outcome.detail}"
+    return f"{kind} check: {endpoint.host_header}: {outcome.detail}"

@@ -1,4 +1,4 @@
-"""Starts processes: a daemon with its environment, user and directory, and short commands about a daemon."""
+"""Starts daemons, and their hooks and health checks, with the spec's environment, user and directory."""
 
 from __future__ import annotations
 
@@ -33,10 +33,13 @@ LINE_MAX_CHARS = 512
 
 
 def environment(spec: DaemonSpec, variables: Mapping[str, str]) -> dict[str, str]:
-    """Returns the environment of a daemon. Later parts win: the agent's, the user's, the spec's `env`,
-    `variables`."""
+    """Returns a daemon's environment.
+
+    In rising precedence: the agent's environment, the user's account, the spec's `env`, and `variables`.
+    """
     env = {name: value for name, value in os.environ.items() if not WITHHELD.fullmatch(name)}
-    if (user := user_of(spec)) is not None:
+    user = user_of(spec)
+    if user is not None:
         if user.pw_uid != os.geteuid():
             env = {name: value for name, value in env.items() if not USER_VARIABLES.fullmatch(name)}
         env |= {
@@ -56,14 +59,15 @@ def command_of(spec: DaemonSpec) -> list[str]:
 
 
 def readiness_of(spec: DaemonSpec) -> str:
-    """Returns the `readiness` that is in force. It is always `sd_notify` for a class, because the SDK sends
-    READY=1."""
+    """Returns the effective `readiness`. It is always `sd_notify` for a class, because the SDK sends READY=1."""
     return spec.readiness if spec.entry_point is None else "sd_notify"
 
 
 def other_user(spec: DaemonSpec) -> pwd.struct_passwd | None:
-    """Returns the daemon's user if that is not the agent's. DispatchError when the agent can't start it as that
-    user."""
+    """Returns the account to switch to, or None if the daemon runs as the agent's user.
+
+    Raises DispatchError if the user doesn't exist or the agent isn't root.
+    """
     user = _find_user(spec)
     if user is None or user.pw_uid == os.geteuid():
         return None
@@ -73,7 +77,7 @@ def other_user(spec: DaemonSpec) -> pwd.struct_passwd | None:
 
 
 def user_of(spec: DaemonSpec) -> pwd.struct_passwd | None:
-    """Returns the user that the spec names. None when it names none, or one that this host doesn't know."""
+    """Returns the account of the spec's `user`, or None if it is unset or doesn't exist on this host."""
     try:
         return _find_user(spec)
     except DispatchError:
@@ -81,9 +85,10 @@ def user_of(spec: DaemonSpec) -> pwd.struct_passwd | None:
 
 
 def _program(command: Sequence[str], env: Mapping[str, str], spec: DaemonSpec) -> Program:
-    """Returns a command as it runs for a daemon: as its user, in its directory."""
+    """Returns a `Program` that runs the command as the daemon's user, in the daemon's directory."""
     account = None
-    if (user := other_user(spec)) is not None:
+    user = other_user(spec)
+    if user is not None:
         account = Account(user.pw_uid, user.pw_gid, os.getgrouplist(user.pw_name, user.pw_gid))
     return Program(command, env, spec.cwd, account)
 
@@ -100,12 +105,12 @@ def _find_user(spec: DaemonSpec) -> pwd.struct_passwd | None:
 
 
 def stop_signal(spec: DaemonSpec) -> signal.Signals:
-    """Returns the stop signal. DispatchError when this host has no signal of that name."""
+    """Returns the stop signal. Raises DispatchError if this host has no signal of that name."""
     return signal_by_name(spec.stop_signal)
 
 
 def signal_by_name(name: str) -> signal.Signals:
-    """Returns the signal of a name like `SIGUSR1`. DispatchError when this host has none."""
+    """Returns the signal of a name like `SIGUSR1`. Raises DispatchError if this host has none."""
     try:
         return signal.Signals[name]
     except KeyError:
@@ -113,12 +118,13 @@ def signal_by_name(name: str) -> signal.Signals:
 
 
 async def launch(spec: DaemonSpec, env: Mapping[str, str], output: int) -> Child:
-    """Executes a daemon's command in a session of its own. DispatchError says why it failed.
+    """Starts a daemon's command in a new session. Raises DispatchError on failure.
 
     The forked child shares all descriptors of the agent, with the supervisor's lock among them, until it has executed
     the program. Therefore `close_fds` is False, and every descriptor is set to close on exec, inherited ones too."""
     for name in os.listdir("/proc/self/fd"):  # noqa: PTH208
-        if (fd := int(name)) > 2:
+        fd = int(name)
+        if fd > 2:
             with contextlib.suppress(OSError):
                 os.set_inheritable(fd, False)
     program = _program(command_of(spec), env, spec)
@@ -131,10 +137,11 @@ async def launch(spec: DaemonSpec, env: Mapping[str, str], output: int) -> Child
 async def run_command(
     command: Sequence[str], env: Mapping[str, str], spec: DaemonSpec, timeout_s: float
 ) -> tuple[ProcessEnd | None, str]:
-    """Runs a short command as the daemon's user in its directory. Returns its end and its last line of output.
+    """Runs a short command as the daemon's user, in the daemon's directory.
 
-    The end is None when the command was killed after `timeout_s`. DispatchError when the command can't be
-    executed."""
+    Returns (exit status, last output line), where the status is None after a timeout. Raises DispatchError if the
+    command can't be executed.
+    """
     program = _program(command, env, spec)
     try:
         end, output = await run_to_end(program, timeout_s, end_group=True)

@@ -1,4 +1,4 @@
-"""Reads a daemon's log from its files: the one that it writes to, and the older ones beside it."""
+"""Runs log queries against a daemon's current and rotated log files."""
 
 from __future__ import annotations
 
@@ -23,33 +23,38 @@ from agent.programs.supervisor.log_timestamps import LogTimestamps, timestamps_p
 
 READ_BYTES = 64 * 1024
 T = TypeVar("T")
-LINES_PER_TURN = 500
-"""Lines that a thread reads before they are passed on."""
+LINES_PER_BATCH = 500
+"""Number of lines that the disk thread reads before passing them to the event loop."""
 
 
 async def read_log(log: DaemonLog, query: LogQuery) -> AsyncGenerator[LogLine, None]:
-    """Yields the wanted lines of a log, oldest first, and with `follow` each new one. Files are only read where the memory
-    doesn't have enough."""
+    """Yields the lines that match the query, oldest first, and then new lines if `query.follow` is set.
+
+    The files are read only if the lines in memory aren't enough.
+    """
     if not query.selects and query.limit is not None and log.has_in_memory(query.limit):
-        if not query.follow:
+        if query.follow:
+            async for line in log.follow(query.limit):
+                yield line
+        else:
             for line in log.tail(query.limit):
                 yield line
-            return
-        async for line in log.follow(query.limit):
-            yield line
         return
+
+    # Subscribe before reading the files, so that no line is lost in between.
     new_lines = log.follow(0) if query.follow else None
     first_new = None if new_lines is None else asyncio.ensure_future(anext(new_lines))
     try:
-        await asyncio.sleep(0)  # from here on no new line is missed
-        async with log.unrotated() as end:
+        await asyncio.sleep(0)  # Lets the `first_new` task run and subscribe.
+        async with log.pause_rotation() as end:
             unfinished = () if query.follow else log.unfinished_line()
             lines = read_files(log.path, end, query, unfinished)
-            while part := await run_on_disk(lambda: list(islice(lines, LINES_PER_TURN))):
-                for line in part:
+            while batch := await run_on_disk(lambda: list(islice(lines, LINES_PER_BATCH))):
+                for line in batch:
                     yield line
         if new_lines is None or first_new is None:
             return
+
         line = await first_new
         while True:
             if query.matches(line.at_ms, line.line):
@@ -63,8 +68,7 @@ async def read_log(log: DaemonLog, query: LogQuery) -> AsyncGenerator[LogLine, N
 
 
 def read_files(path: Path, end: int, query: LogQuery, more: Sequence[LogLine] = ()) -> Iterator[LogLine]:
-    """Yields the wanted lines of all files of a log, oldest first, and of `more`. The newest file is read up to the offset
-    `end`."""
+    """Yields the matching lines of the rotated files, the current file up to offset `end`, and `more`, in that order."""
     with ExitStack() as stack:
         files: list[tuple[_LogFile, int | None]] = []
         for number in range(OLD_FILES + 1):
@@ -74,47 +78,48 @@ def read_files(path: Path, end: int, query: LogQuery, more: Sequence[LogLine] = 
             except OSError:
                 continue
             files.insert(0, (_LogFile(name, file), None if number else end))
-        recent = [
-            (file, last)
-            for file, last in files
-            if query.since_ms is None or query.from_line is not None or file.changed_ms >= query.since_ms
-        ]
+
+        # Files older than `since_ms` can be skipped, unless their lines have to be counted for line numbers.
+        if query.since_ms is not None and query.from_line is None:
+            files = [(file, last) for file, last in files if file.changed_ms >= query.since_ms]
+
         first, end_number = query.lines_between()
-        rows = _rows(recent, more, first, _block_filter(query))
+        rows = _numbered_rows(files, more, first, _block_filter(query))
         rows = dropwhile(lambda row: row[0] < first, rows)
         if end_number is not None:
             rows = takewhile(lambda row: row[0] < end_number, rows)
         if query.looks_at_lines:
-            yield from _chosen(_matching(rows, query), query)
+            yield from _apply_limit(_matching_lines(rows, query), query)
         else:
-            yield from (_line(row, query) for row in _chosen(rows, query))
+            yield from (_decode_row(row, query) for row in _apply_limit(rows, query))
 
 
-def _chosen(found: Iterator[T], query: LogQuery) -> Iterable[T]:
-    """Returns as many as the query wants, from the begin or the end."""
+def _apply_limit(items: Iterator[T], query: LogQuery) -> Iterable[T]:
+    """Returns the last `query.limit` items, or the first if `query.oldest` is set."""
     if query.oldest or query.limit is None:
-        return islice(found, query.limit)
-    return deque(found, maxlen=query.limit)
+        return islice(items, query.limit)
+    return deque(items, maxlen=query.limit)
 
 
-def _matching(rows: Iterator[tuple[int, Row | LogLine]], query: LogQuery) -> Iterator[LogLine]:
-    """Yields the lines whose time and text are wanted. Most others are left out before they are decoded."""
-    known_ms, has_text = query.first_known_ms, _text_filter(query)
+def _matching_lines(rows: Iterator[tuple[int, Row | LogLine]], query: LogQuery) -> Iterator[LogLine]:
+    """Yields the lines that match the query's time range and text. Most others are skipped without being decoded."""
+    last_time_ms = query.first_known_ms
+    has_text = _text_filter(query)
     for number, row in rows:
         if not isinstance(row, LogLine):
             file, line_end, raw = row
             at_ms = file.time_of(line_end)
-            known_ms = known_ms if at_ms is None else at_ms
-            if not query.is_in_time(known_ms) or not has_text(raw):
+            last_time_ms = last_time_ms if at_ms is None else at_ms
+            if not query.is_in_time(last_time_ms) or not has_text(raw):
                 continue
-        line = _line((number, row), query)
-        known_ms = known_ms if line.at_ms is None else line.at_ms
-        if query.matches(known_ms, line.line):
+        line = _decode_row((number, row), query)
+        last_time_ms = last_time_ms if line.at_ms is None else line.at_ms
+        if query.matches(last_time_ms, line.line):
             yield line
 
 
 def _text_filter(query: LogQuery) -> Callable[[bytes], bool]:
-    """Returns a function that is False for bytes of a file in which no line can have the wanted text."""
+    """Returns a fast prefilter that is False for raw bytes that can't contain the query's text."""
     if not query.text.isascii() or "\\" in query.text:
         return lambda raw: True  # the text can differ from what is in the file
     text = query.text.encode()
@@ -124,8 +129,10 @@ def _text_filter(query: LogQuery) -> Callable[[bytes], bool]:
 
 
 def _block_filter(query: LogQuery) -> Callable[[bytes], bool]:
-    """Returns a function that is False for blocks without a wanted line. With a limit of time every line is looked at,
-    because one without a time has that of the line before."""
+    """Returns a prefilter that is False for blocks that can't contain a matching line.
+
+    With a time range, no block is skipped, because a line without a timestamp inherits the previous line's.
+    """
     is_timed = query.since_ms is not None or query.until_ms is not None
     return (lambda block: True) if is_timed else _text_filter(query)
 
@@ -143,22 +150,24 @@ class _LogFile:
             with os.fdopen(safe_files.open_file(timestamps_path(path), os.O_RDONLY), "rb") as saved:
                 self._timestamps.load(saved.read(), (info.st_dev, info.st_ino), info.st_size)
         except OSError:
-            pass  # of an earlier build, or written while no agent ran
+            pass  # An earlier version wrote the log, or no agent was running at the time.
         self._ends, self._times = self._timestamps.columns()
 
     def blocks(self, end: int | None) -> Iterator[tuple[int, bytes]]:
-        """Yields the content up to the offset `end` in blocks of whole lines, each with its offset. A block without a line
-        end is a part of a long line, or of one that a rotation cut in two."""
-        at = data_begin(self._file.fileno())
+        """Yields (offset, block of whole lines) up to the offset `end`.
+
+        A block without a newline is part of a long line, or of a line that rotation split.
+        """
+        offset = data_begin(self._file.fileno())
         last = self._size if end is None else end
-        while at < last:
-            self._file.seek(at)
-            block = self._file.read(min(last - at, READ_BYTES))
+        while offset < last:
+            self._file.seek(offset)
+            block = self._file.read(min(last - offset, READ_BYTES))
             if not block:
                 return
             block = block[: block.rfind(b"\n") + 1] or block
-            yield at, block
-            at += len(block)
+            yield offset, block
+            offset += len(block)
 
     def time_of(self, line_end: int) -> int | None:
         index = bisect_left(self._ends, line_end)
@@ -166,35 +175,41 @@ class _LogFile:
 
 
 Row = tuple[_LogFile, int, bytes]
-"""A line as it is in its file, and the offset of its end."""
+"""An undecoded line, as (file, offset of the line's end, raw bytes)."""
 
 
-def _rows(
+def _numbered_rows(
     files: Sequence[tuple[_LogFile, int | None]],
     more: Iterable[LogLine],
     first: int,
     is_wanted: Callable[[bytes], bool],
 ) -> Iterator[tuple[int, Row | LogLine]]:
-    """Yields the complete lines of files that follow each other, then `more`, with their numbers. Leaves out blocks that end
-    before the line `first` or are not wanted."""
-    number, begun = 0, b""
+    """Yields (line number, row) for the complete lines of consecutive files, and then for `more`.
+
+    Skips blocks that end before line `first`, or that `is_wanted` rejects.
+    """
+    number = 0
+    pending = b""
     for file, end in files:
         for line_end, block in file.blocks(end):
             count = block.count(b"\n")
-            if count and not begun and (number + count <= first or not is_wanted(block)):
+            if count and not pending and (number + count <= first or not is_wanted(block)):
                 number += count
                 continue
             for part in BytesIO(block):
                 line_end += len(part)
-                begun += part[: LINE_MAX_BYTES + 1 - len(begun)] if len(begun) <= LINE_MAX_BYTES else b""
+                # One byte beyond the limit is kept, so that `decode_line` detects the truncation.
+                if len(pending) <= LINE_MAX_BYTES:
+                    pending += part[: LINE_MAX_BYTES + 1 - len(pending)]
                 if part.endswith(b"\n"):
-                    yield number, (file, line_end, begun)
-                    number, begun = number + 1, b""
+                    yield number, (file, line_end, pending)
+                    number = number + 1
+                    pending = b""
     yield from enumerate(more, number)
 
 
-def _line(numbered: tuple[int, Row | LogLine], query: LogQuery) -> LogLine:
-    """Returns a line with its time, and with its number if the query has one."""
+def _decode_row(numbered: tuple[int, Row | LogLine], query: LogQuery) -> LogLine:
+    """Decodes a row into a `LogLine`, which includes the line number if the query sets `from_line`."""
     number, row = numbered
     if isinstance(row, LogLine):
         line = row

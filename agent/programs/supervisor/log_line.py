@@ -14,10 +14,10 @@ class LogLine(NamedTuple):
     at_ms: int | None
     line: Masked
     number: int | None = None
-    """Its place in the log, where that was asked for."""
+    """The line number, if the query requested numbering."""
 
     def data(self) -> SentLine:
-        """Returns the line as it is sent."""
+        """Returns the line in its wire format."""
         data: SentLine = {"at_ms": self.at_ms, "line": self.line}
         return data if self.number is None else {**data, "number": self.number}
 

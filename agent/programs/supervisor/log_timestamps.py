@@ -1,4 +1,4 @@
-"""Times at which the parts of a daemon's log were read.
+"""Records when each byte range of a daemon's log was read, which gives the lines their timestamps.
 
 They are saved in a file beside the log, so that lines keep their time when the agent is updated or killed.
 """
@@ -18,13 +18,14 @@ MARKS_MAX = 2048
 FileId = tuple[int, int]
 """Device and inode of a file."""
 Mark = tuple[int, int | None]
-"""An offset, and the Unix time in ms at which the bytes between the mark before and this offset were read.
+"""A pair (end offset, Unix time in ms): the bytes since the previous mark were read at that time.
 
-The time is None for bytes that were written while no agent ran."""
+The time is None for bytes that were written while no agent ran.
+"""
 
 
 class SavedTimestamps(msgspec.Struct, frozen=True):
-    """First line of a timestamps file; each later line is one more mark. `file` is the log of the offsets."""
+    """The first line of a timestamps file. `file` identifies the log. Each later line is one more `Mark`."""
 
     file: FileId
     begin: int
@@ -32,7 +33,7 @@ class SavedTimestamps(msgspec.Struct, frozen=True):
 
 
 class LogTimestamps:
-    """Marks of one log file, ordered by offset."""
+    """Maps byte ranges of one log file to the times at which they were read."""
 
     def __init__(self) -> None:
         self._begin = 0
@@ -47,17 +48,19 @@ class LogTimestamps:
         """Sets the time of the bytes from `begin` to `end`."""
         if not self._marks:
             self._begin = begin
-        elif self._marks[-1][0] != begin:
-            self._append((begin, None))
-        elif self._marks[-1][1] == at_ms:
-            self._marks.pop()
+        else:
+            last_end, last_ms = self._marks[-1]
+            if last_end != begin:
+                self._append((begin, None))  # The skipped bytes have no time.
+            elif last_ms == at_ms:
+                self._marks.pop()  # The new mark extends the previous range.
         self._append((end, at_ms))
 
     def _append(self, mark: Mark) -> None:
         self._marks.append(mark)
         self._unsaved.append(mark)
         if len(self._marks) > MARKS_MAX:
-            self._marks = deque(_thinned(list(self._marks)))
+            self._marks = deque(_downsample(list(self._marks)))
 
     def cut(self, length: int) -> None:
         """Shifts all marks after `length` bytes were removed from the head of the file."""
@@ -65,23 +68,24 @@ class LogTimestamps:
         self._marks = deque((end - length, at_ms) for end, at_ms in self._marks if end > length)
 
     def head(self, end: int, size: int) -> LogTimestamps:
-        """Returns the times of the bytes before the offset `end`, for a file that has only the last `size` of them."""
-        found, shift = LogTimestamps(), end - size
-        found._begin = max(0, self._begin - shift)
-        found._marks = deque((min(mark, end) - shift, at_ms) for mark, at_ms in self._marks if mark > shift)
-        while len(found._marks) > 1 and found._marks[-2][0] >= size:
-            found._marks.pop()
-        return found
+        """Returns the timestamps for a rotated file that contains the `size` bytes before the offset `end`."""
+        rotated = LogTimestamps()
+        shift = end - size
+        rotated._begin = max(0, self._begin - shift)
+        rotated._marks = deque((min(mark, end) - shift, at_ms) for mark, at_ms in self._marks if mark > shift)
+        while len(rotated._marks) > 1 and rotated._marks[-2][0] >= size:
+            rotated._marks.pop()
+        return rotated
 
     def time_of(self, line_end: int) -> int | None:
-        """Returns the time of the line that ends at this offset; None when it is unknown."""
+        """Returns the time of the line that ends at this offset, or None if it is unknown."""
         if line_end <= self._begin:
             return None
         index = bisect_left(self._marks, line_end, key=lambda mark: mark[0])
         return self._marks[index][1] if index < len(self._marks) else None
 
     def columns(self) -> tuple[list[int], list[int | None]]:
-        """Returns the ends of all parts and their times, to look up many lines."""
+        """Returns (end offsets, times) as parallel lists, for fast lookup of many lines."""
         marks = [(self._begin, None), *self._marks] if self._marks else []
         return [end for end, _ in marks], [at_ms for _, at_ms in marks]
 
@@ -105,6 +109,7 @@ class LogTimestamps:
             saved = msgspec.json.decode(first, type=SavedTimestamps)
         except msgspec.MsgspecError:
             return
+
         marks = saved.marks
         with contextlib.suppress(msgspec.MsgspecError):
             for line in later:
@@ -112,8 +117,9 @@ class LogTimestamps:
         marks.sort(key=lambda mark: mark[0])
         if saved.file == file and marks and marks[-1][0] <= size:  # a smaller file was emptied since
             while len(marks) > MARKS_MAX:
-                marks = _thinned(marks)
-            self._begin, self._marks = saved.begin, deque(marks)
+                marks = _downsample(marks)
+            self._begin = saved.begin
+            self._marks = deque(marks)
 
 
 def timestamps_path(log: Path) -> Path:
@@ -122,14 +128,17 @@ def timestamps_path(log: Path) -> Path:
     return log.with_name(f"{name}.times.{number}" if dot and number.isdecimal() else f"{log.name}.times")
 
 
-def _thinned(marks: list[Mark]) -> list[Mark]:
-    """Returns fewer marks for the same bytes. Those whose mark is left out get the time of the next one, which is little
-    later."""
+def _downsample(marks: list[Mark]) -> list[Mark]:
+    """Returns fewer marks by merging ranges that are close in time. A merged range gets the later time."""
     times = [at_ms for _, at_ms in marks if at_ms is not None]
     step_ms = 2 * (max(times) - min(times)) / len(marks) if times else 0
     kept = marks[-1:]
     for mark in reversed(marks[:-1]):
-        at_ms, next_ms = mark[1], kept[-1][1]
+        at_ms = mark[1]
+        next_ms = kept[-1][1]
         if at_ms is None or next_ms is None or next_ms - at_ms >= step_ms:
             kept.append(mark)
-    return kept[::-1] if len(kept) < len(marks) else marks[len(marks) // 4 :]
+    if len(kept) < len(marks):
+        return kept[::-1]
+    # Nothing could be merged, so drop the oldest quarter.
+    return marks[len(marks) // 4 :]

@@ -15,8 +15,9 @@ def find_lost_runs(context: SupervisorContext, names: Collection[str]) -> dict[s
     """Returns the processes of these daemons, oldest first, by daemon and run id. Blocks.
 
     The run id is "" for a program that has overwritten its environment, as nginx and PostgreSQL do."""
-    found: dict[str, dict[str, list[int]]] = {}
-    folder, own_run = context.folder.resolve(), os.environ.get(RUN_MARK)
+    runs: dict[str, dict[str, list[int]]] = {}
+    folder = context.folder.resolve()
+    own_run = os.environ.get(RUN_MARK)
     for _, pid in sorted((stat.start, pid) for pid in pids() if (stat := stat_of(pid)) is not None):
         env = environment_of(pid)
         run_id = env.get(RUN_MARK, "")
@@ -26,15 +27,16 @@ def find_lost_runs(context: SupervisorContext, names: Collection[str]) -> dict[s
         if not name and run_id and env.get("QD_NODE") == context.node_id:
             name = env.get("QD_DAEMON", "")
             snapshot = str(context.snapshot_file(name))
-            if env.get("QD_SNAPSHOT", snapshot) != snapshot:  # of a copy of this node in another folder
+            # A different path means that the process belongs to a copy of this node in another folder.
+            if env.get("QD_SNAPSHOT", snapshot) != snapshot:
                 continue
         if name in names:
-            found.setdefault(name, {}).setdefault(run_id, []).append(pid)
-    return found
+            runs.setdefault(name, {}).setdefault(run_id, []).append(pid)
+    return runs
 
 
 def _log_owner(folder: Path, pid: int) -> str:
-    """Returns the daemon to whose log a process writes its output; "" for none."""
+    """Returns the name of the daemon whose log is the process's stdout or stderr, or "" if there is none."""
     for fd in (1, 2):
         with contextlib.suppress(OSError):
             target = Path(f"/proc/{pid}/fd/{fd}").readlink()

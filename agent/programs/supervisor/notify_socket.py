@@ -1,8 +1,9 @@
-"""Receives the notifications of one daemon by systemd's sd_notify protocol: datagrams of `NAME=VALUE` lines.
+"""Receives a daemon's notifications by systemd's sd_notify protocol: datagrams of `NAME=VALUE` lines.
 
-The socket has an abstract name that only the daemon gets. A restarted agent binds the same name, so a daemon that
-runs on is heard again. The kernel tells who sends: only the agent's user, root and the daemon's user are accepted. A
-daemon that sends too much blocks in its own send until the agent reads again."""
+The socket has an abstract name that only the daemon gets. A restarted agent binds the same name, so running daemons can
+still reach it. The kernel supplies the sender's uid, and only root, the agent's user and the daemon's user are
+accepted. A daemon that sends too much blocks until the agent reads again.
+"""
 
 from __future__ import annotations
 
@@ -31,37 +32,37 @@ EXTENSION_MAX_S = 3600.0
 ERRNO_MAX = 4095
 """Highest error number of Linux (MAX_ERRNO)."""
 READS_PER_EVENT = 16
-"""Datagrams that are read before other work of the event loop has its turn."""
+"""Maximum number of datagrams to read before yielding to the event loop."""
 QUEUE_MAX = 64
-"""More datagrams than the kernel queues for a socket (net.unix.max_dgram_qlen)."""
+"""Maximum number of reads in `drain`. Exceeds the kernel's queue length (net.unix.max_dgram_qlen)."""
 RATE_LIMIT = 200
-"""Datagrams that are read in one window."""
+"""Maximum number of datagrams to read per RATE_WINDOW_S."""
 RATE_WINDOW_S = 1.0
 _CREDENTIALS = struct.Struct("3i")
 
 
 class Notification(msgspec.Struct, frozen=True, kw_only=True):
-    """One datagram. None and False: it has no such line."""
+    """A parsed sd_notify datagram. A field is None or False if the datagram doesn't set it."""
 
     ready: bool = False
     reloading: bool = False
     stopping: bool = False
     watchdog: bool = False
     watchdog_trigger: bool = False
-    """WATCHDOG=trigger: the daemon wants to be treated like after a watchdog timeout."""
+    """True for WATCHDOG=trigger, with which the daemon requests an immediate watchdog timeout."""
     status: str | None = None
     main_pid: int | None = None
     extend_s: float | None = None
     watchdog_s: float | None = None
     """New watchdog period; 0 is no watchdog."""
     error_number: int | None = None
-    """ERRNO= of a failure that the daemon is about to end with."""
+    """The error number that a failing daemon sends with ERRNO= before it exits."""
     health: tuple[DaemonHealth, str] | None = None
     saturation: float | None = None
     code_changed: bool = False
-    """X_QD_CODE_CHANGED=1: the files of the daemon's class on disk are newer than those that it runs."""
+    """True for X_QD_CODE_CHANGED=1: the source files of the daemon's class have changed since it loaded them."""
     snapshot: str | None = None
-    """X_QD_SNAPSHOT: `saved` when the daemon has a new snapshot or will have one; else why it could not save one."""
+    """The value of X_QD_SNAPSHOT: `saved` if the daemon has saved a snapshot or will, and otherwise an error message."""
 
 
 def parse(data: bytes) -> tuple[Notification, int]:
@@ -83,18 +84,20 @@ def parse(data: bytes) -> tuple[Notification, int]:
                     fields["reloading"] = value == "1"
                 case "STOPPING":
                     fields["stopping"] = value == "1"
+                case "WATCHDOG" if value == "1":
+                    fields["watchdog"] = True
                 case "WATCHDOG":
-                    fields["watchdog" if value == "1" else "watchdog_trigger"] = value in ("1", "trigger")
+                    fields["watchdog_trigger"] = value == "trigger"
                 case "STATUS":
                     fields["status"] = _safe_text(value)[:STATUS_MAX]
                 case "MAINPID":
-                    fields["main_pid"] = _number(value, 2**31 - 1)
+                    fields["main_pid"] = _parse_positive(value, 2**31 - 1)
                 case "EXTEND_TIMEOUT_USEC":
-                    fields["extend_s"] = min(EXTENSION_MAX_S, _number(value, 2**64) / 1e6)
+                    fields["extend_s"] = min(EXTENSION_MAX_S, _parse_positive(value, 2**64) / 1e6)
                 case "WATCHDOG_USEC":
-                    fields["watchdog_s"] = 0.0 if value == "0" else _number(value, 2**64) / 1e6
+                    fields["watchdog_s"] = 0.0 if value == "0" else _parse_positive(value, 2**64) / 1e6
                 case "ERRNO":
-                    fields["error_number"] = _number(value, ERRNO_MAX)
+                    fields["error_number"] = _parse_positive(value, ERRNO_MAX)
                 case "X_QD_HEALTH":
                     health, _, reason = value.partition(":")
                     fields["health"] = (DaemonHealth(health.strip()), _safe_text(reason).strip()[:REASON_MAX])
@@ -105,7 +108,7 @@ def parse(data: bytes) -> tuple[Notification, int]:
                     fields["saturation"] = min(1.0, max(0.0, saturation))
                 case "X_QD_CODE_CHANGED":
                     fields["code_changed"] = value == "1"
-                case "X_QD_SNAPSHOT" if value == "saved":  # a keyword, even if a secret is part of it
+                case "X_QD_SNAPSHOT" if value == "saved":  # Masking must not alter this keyword.
                     fields["snapshot"] = value
                 case "X_QD_SNAPSHOT":
                     fields["snapshot"] = _safe_text(value).strip()[:REASON_MAX]
@@ -115,12 +118,12 @@ def parse(data: bytes) -> tuple[Notification, int]:
 
 
 def _safe_text(text: str) -> Masked:
-    """Returns a daemon's text without secrets and control characters. The text reaches every role, and notifications."""
+    """Masks secrets and removes control characters, because a daemon's status is shown to all roles and in alerts."""
     return mask(Source.DAEMON_STATUS, without_controls(text))
 
 
-def _number(text: str, maximum: int) -> int:
-    """Returns a positive decimal number. ValueError for anything else."""
+def _parse_positive(text: str, maximum: int) -> int:
+    """Parses a decimal integer from 1 to `maximum`. Raises ValueError for anything else."""
     if not (text.isascii() and text.isdigit() and len(text) <= 20 and 0 < int(text) <= maximum):
         raise ValueError(f"not a number: {text[:32]}")
     return int(text)
@@ -135,13 +138,14 @@ class NotifySocket:
     """Receives the notifications of one daemon, and passes each one to `on_notification`."""
 
     def __init__(self, name: str, uids: set[int], on_notification: Callable[[Notification], None]) -> None:
-        """Binds the socket and accepts datagrams of the users in `uids`. OSError when the name is taken."""
+        """Binds the socket and accepts datagrams of the users in `uids`. Raises OSError if the name is taken."""
         self.name = name
         self.received = self.invalid = self.foreign = self.pauses = 0
         self._uids = uids
         self._on_notification = on_notification
         self._loop = asyncio.get_running_loop()
-        self._window_start, self._reads_in_window = 0.0, 0
+        self._window_start = 0.0
+        self._reads_in_window = 0
         self._resume_timer: asyncio.TimerHandle | None = None
         self._sock = socket.socket(
             socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
@@ -155,7 +159,7 @@ class NotifySocket:
         self._loop.add_reader(self._sock, self._on_readable)
 
     def close(self) -> None:
-        """Closes the socket and drops the datagrams that wait in it. Safe to call twice."""
+        """Closes the socket and discards queued datagrams. Safe to call twice."""
         if self._resume_timer is not None:
             self._resume_timer.cancel()
         if self._sock.fileno() >= 0:
@@ -163,7 +167,7 @@ class NotifySocket:
             self._sock.close()
 
     def drain(self) -> None:
-        """Reads all datagrams that wait, such as the last ones of a process that has ended."""
+        """Reads all queued datagrams, such as the last ones from a process that has exited."""
         for _ in range(QUEUE_MAX):
             if self._sock.fileno() < 0 or not self._receive():
                 return
@@ -171,7 +175,8 @@ class NotifySocket:
     def _on_readable(self) -> None:
         now = self._loop.time()
         if now - self._window_start >= RATE_WINDOW_S:
-            self._window_start, self._reads_in_window = now, 0
+            self._window_start = now
+            self._reads_in_window = 0
         for _ in range(READS_PER_EVENT):
             if self._sock.fileno() < 0 or not self._receive():
                 return
@@ -192,7 +197,7 @@ class NotifySocket:
         self._loop.add_reader(self._sock, self._on_readable)
 
     def _receive(self) -> bool:
-        """Reads one datagram. Returns False when none waits."""
+        """Reads and handles one datagram. Returns False if there is none."""
         ancillary_size = socket.CMSG_SPACE(_CREDENTIALS.size)
         flags = socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
         try:
@@ -202,12 +207,14 @@ class NotifySocket:
         except OSError:
             self.invalid += 1
             return False
+
         uid = -1
         for level, kind, value in ancillary:
             if level == socket.SOL_SOCKET and kind == socket.SCM_CREDENTIALS:
                 _, uid, _ = _CREDENTIALS.unpack_from(value)
             elif level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
                 _close_descriptors(value)
+
         if uid not in self._uids:
             self.foreign += 1
         elif received_flags & socket.MSG_TRUNC or not data:

@@ -1,8 +1,9 @@
-"""Kills daemons that outlived their agent, for those who remove a whole home or demo fleet."""
+"""Kills daemons that outlived their agent. Used when a Quarterdeck home or a demo fleet is removed."""
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -11,8 +12,10 @@ from agent.process.process_id import kill_run, processes_of_run
 from agent.programs.supervisor.run_files import SupervisorLock, read_run
 from discovery.errors import LocalError
 
+logger = logging.getLogger(__name__)
+
 FORK_TIMEOUT_S = 0.5
-"""Time in which the forked child of a killed agent executes its program, and so releases the lock."""
+"""Time to wait for the supervisor lock, which a killed agent's forked child holds until it calls exec."""
 SEARCHES_MAX = 20
 SEARCH_INTERVAL_S = 0.05
 
@@ -27,20 +30,26 @@ def end_daemons(folders: Iterable[Path]) -> list[str]:
     with contextlib.ExitStack() as locks:
         runs = []
         for folder in folders:
-            found = [run for path in folder.glob("*/run.json") if (run := read_run(path)) is not None]
-            if not found:
+            folder_runs = [run for path in folder.glob("*/run.json") if (run := read_run(path)) is not None]
+            if not folder_runs:
                 continue
             lock = SupervisorLock(folder / ".lock")
             try:
                 lock.acquire(FORK_TIMEOUT_S)
-            except (LocalError, OSError):
+            except (LocalError, OSError) as error:
+                logger.debug(
+                    "skipping the daemons in %s, which can't be locked: %s", folder, type(error).__name__
+                )
                 continue
             locks.callback(lock.release)
-            runs += found
+            runs += folder_runs
+        if not runs:
+            return []
+
         run_ids = {run.id for run in runs}
         killed: set[str] = set()
         empty_searches = 0
-        for _ in range(SEARCHES_MAX if runs else 0):
+        for _ in range(SEARCHES_MAX):
             processes = processes_of_run(run_ids)
             for run_id, pids in processes.items():
                 kill_run(pids, run_id)

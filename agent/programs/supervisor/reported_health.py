@@ -15,17 +15,17 @@ _SEVERITY = {DaemonHealth.HEALTHY: 0, DaemonHealth.DEGRADED: 1, DaemonHealth.UNH
 
 
 def worse(one: Condition, other: Condition) -> Condition:
-    """Returns the worse of two conditions; both reasons when they are equally bad."""
-    if _SEVERITY[one[0]] != _SEVERITY[other[0]]:
-        return max(one, other, key=lambda condition: _SEVERITY[condition[0]])
-    reasons = dict.fromkeys(filter(None, (one[1], other[1])))
-    return one[0], "; ".join(reasons)
+    """Returns the worse of two conditions. If they are equally severe, their reasons are joined."""
+    health, reason = one
+    other_health, other_reason = other
+    if _SEVERITY[health] != _SEVERITY[other_health]:
+        return one if _SEVERITY[health] > _SEVERITY[other_health] else other
+    reasons = dict.fromkeys(filter(None, (reason, other_reason)))
+    return health, "; ".join(reasons)
 
 
 class HealthState:
-    """Publishes changes of a daemon's health and saturation as events, one set every 0.2 s at most.
-
-    `start` comes first: nothing is published before the daemon runs."""
+    """Publishes changes of a daemon's health and saturation, at most every 0.2 s and only after `start`."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class HealthState:
         return worse(self.reported, self.check_result)
 
     def start(self) -> None:
-        """Publishes what differs from a healthy daemon now, and changes from now on."""
+        """Starts publishing changes, beginning with the current state if it differs from the healthy default."""
         self._started = True
         self.publish()
 
@@ -56,7 +56,8 @@ class HealthState:
         """Publishes changes, at once or when 0.2 s have passed since the last ones."""
         if not self._started or self._timer is not None or not self._has_changes():
             return
-        if (condition := self.condition) != self._published:
+        condition = self.condition
+        if condition != self._published:
             self._published = condition
             self._on_event(DaemonLifecycle(self._daemon, "health", *condition))
         if self._saturation_has_changed():
@@ -65,7 +66,7 @@ class HealthState:
         self._timer = asyncio.get_running_loop().call_later(PUBLISH_INTERVAL_S, self._on_timer)
 
     def close(self) -> None:
-        """Publishes nothing more."""
+        """Stops publishing."""
         self._started = False
         if self._timer is not None:
             self._timer.cancel()

@@ -33,29 +33,29 @@ from discovery.errors import LocalError
 
 LOCK_TIMEOUT_S = 5.0
 PLACEMENT_KEYS = ("on", "count", "all", "after", "restart_on_update", "copy_log", "snapshot", "resources")
-"""Keys of a spec about where and when a daemon runs. They say nothing about its process."""
+"""Spec keys that control where and when a daemon runs, and don't affect its process."""
 LATER_KEYS = ("resources", "unit", "container", "copy_log", "snapshot", "secrets")
-"""Keys of a spec that an agent of an earlier version refuses to read in a run file."""
+"""Spec keys that are omitted from run files, because earlier agent versions would reject them."""
 _DEFAULTS = DaemonSpec(name="")
 
 
 class RunFile(msgspec.Struct, kw_only=True):
-    """One process of a daemon. The file exists from before the fork to the end of the process."""
+    """The saved state of a daemon's process. The file exists from before the fork until the process exits."""
 
     version: int = 1
     daemon: str
     id: str
     """Random run id; the process has it in QD_DAEMON_RUN."""
     token: str
-    """Random end of the names of the daemon's sockets."""
+    """Random suffix of the daemon's socket names."""
     boot: str
     spec: DaemonSpec
     started_ms: int
-    """Unix milliseconds."""
+    """Start time of the process, in Unix milliseconds."""
     leader: ProcessId | None = None
     """The process that was started, which leads its session and group."""
     main: ProcessId | None = None
-    """The main process, where MAINPID= named another one than the leader."""
+    """The process that the daemon named with MAINPID=, if it differs from `leader`."""
     ready: bool = False
     stop_requested: bool = msgspec.field(default=False, name="asked")
     health: DaemonHealth = DaemonHealth.HEALTHY
@@ -64,13 +64,15 @@ class RunFile(msgspec.Struct, kw_only=True):
     watchdog_s: float | None = None
     """Watchdog period that the daemon has set by WATCHDOG_USEC=, instead of that in the spec. 0 is no watchdog."""
     log_file: FileId | None = None
-    """The file that the output goes to, even if somebody has renamed it."""
+    """Device and inode of the output file, which identify it even after a rename."""
     secret_names: dict[str, str] = {}
-    """In the file: `secrets` of the spec, at a place where earlier versions ignore it."""
+    """The spec's `secrets`, stored outside `spec` so that earlier versions ignore them."""
 
     def writer(self, path: Path) -> Callable[[], None]:
-        """Returns a function that writes the present state to the file, whole or not at all, or raises OSError. Leaves out
-        keys that earlier versions refuse."""
+        """Returns a function that atomically writes the current state to `path`, or raises OSError.
+
+        Spec keys that earlier versions would reject are omitted.
+        """
         fields = msgspec.to_builtins(self) | {"secret_names": self.spec.secrets}
         for key in LATER_KEYS:
             del fields["spec"][key]
@@ -90,7 +92,7 @@ def new_run(spec: DaemonSpec) -> RunFile:
 
 
 def read_run(path: Path) -> RunFile | None:
-    """Reads a run file. Returns None when it is missing or damaged."""
+    """Reads a run file. Returns None if it is missing or damaged."""
     try:
         with os.fdopen(safe_files.open_file(path, os.O_RDONLY), "rb") as file:
             run = msgspec.json.decode(file.read(), type=RunFile)
@@ -101,11 +103,12 @@ def read_run(path: Path) -> RunFile | None:
 
 
 def fingerprint_of(spec: DaemonSpec) -> str:
-    """Returns a hash that tells whether a changed spec needs a new process: `PROCESS` or `PROCESS.SUPERVISION`.
+    """Returns a hash of a daemon's spec, as `PROCESS` or `PROCESS.SUPERVISION`, to detect if a change needs a restart.
 
-    PROCESS is of the keys that only a new process can apply. SUPERVISION is of the keys that the running process can
-    get, such as the health check. Keys about the placement don't count, nor do keys at their default: a later
-    version, which has more keys, computes the same hash."""
+    PROCESS covers the keys that need a restart. SUPERVISION covers the keys that can be applied to a running process,
+    such as the health check. Placement keys are excluded. So are keys at their default, so that a later version with
+    more keys computes the same hash.
+    """
     if spec.adopts is not None:  # no other key of an adopted unit needs a restart
         return _digest("\0".join(spec.adopts).encode())
     fields = {
@@ -132,7 +135,7 @@ class SupervisorLock:
         self._fd: int | None = None
 
     def acquire(self, timeout_s: float | None = None) -> None:
-        """Waits for the lock, 5 s by default: as long as another agent takes to end. LocalError after that."""
+        """Waits for the lock, and raises LocalError after the timeout. The default of 5 s allows another agent to exit."""
         if self._fd is not None:
             return
         fd = open_lock(self._path)

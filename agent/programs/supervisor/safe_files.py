@@ -17,15 +17,16 @@ MODE = 0o600
 
 
 def open_file(path: Path, flags: int) -> int:
-    """Returns a descriptor of a regular file. OSError; with ELOOP for a link or anything else."""
+    """Opens a regular file and returns its descriptor. Raises OSError, with ELOOP for a link or special file."""
     with _open_folder(path) as folder:
         return _open(path.name, flags, folder)
 
 
 def open_or_replace(path: Path, flags: int) -> tuple[int, bool]:
-    """Returns a descriptor of a regular file, which is created if necessary.
+    """Opens or creates a regular file.
 
-    A link, or anything else with that name, is deleted before. The second value is True then."""
+    Returns (descriptor, replaced), where `replaced` is True if a link or special file had to be deleted first.
+    """
     with _open_folder(path) as folder:
         try:
             return _open(path.name, flags | os.O_CREAT, folder), False
@@ -37,7 +38,7 @@ def open_or_replace(path: Path, flags: int) -> tuple[int, bool]:
 
 
 def open_new(path: Path, flags: int) -> int:
-    """Returns a descriptor of a new file, and deletes an older one of that name before. OSError."""
+    """Creates a file, replacing any existing one, and returns its descriptor. May raise OSError."""
     with _open_folder(path) as folder:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path.name, dir_fd=folder)

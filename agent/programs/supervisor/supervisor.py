@@ -7,7 +7,7 @@ order in which they happen. One timer polls the logs of all daemons; everything 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import logging
 import math
 import os
 import time
@@ -33,17 +33,20 @@ from agent.programs.supervisor.lost_runs import find_lost_runs
 from agent.programs.supervisor.run_files import RunFile, SupervisorLock, fingerprint_of, new_run, read_run
 from agent.programs.supervisor.supervisor_context import SupervisorContext
 from agent.spec.spec_file import DaemonSpec, Resources
+from discovery.error_log import log_and_ignore
 from discovery.topic import Topic
 
 if TYPE_CHECKING:  # loaded when it is first needed
     from agent.programs.supervisor.daemon_log import DaemonLog
     from agent.programs.supervisor.daemon_process import DaemonProcess
 
+logger = logging.getLogger(__name__)
+
 POLL_INTERVAL_S = 1.0
 ACTIVE_POLL_INTERVAL_S = 0.2
-"""Interval while a daemon writes, or somebody follows a log."""
+"""Log polling interval while a daemon is writing or a client is following a log."""
 KILL_MARGIN_S = 5.0
-"""Time that `stop_all` waits for the ends of processes after SIGKILL."""
+"""Time that `stop_all` waits for processes to exit after SIGKILL."""
 SEARCH_INTERVAL_S = 0.05
 STOPPING_RETRY_MS = 500
 UNWATCHED_END = "exited while no agent was running"
@@ -57,16 +60,16 @@ class DaemonFacts(msgspec.Struct, frozen=True, kw_only=True):
     ready: bool = False
     stopping: bool = False
     adopted: bool = False
-    """An earlier agent process has started the daemon."""
+    """True if an earlier agent process started the daemon, or if it is a unit or container."""
     status: str = ""
-    """STATUS= of the daemon, for people."""
+    """The human-readable status that the daemon sent with STATUS=."""
     health: DaemonHealth | None = None
     """None until the daemon or its health check has reported one."""
     reason: str = ""
     saturation: float | None = None
     notifications: int = 0
     refused_notifications: int = 0
-    """Invalid lines and datagrams, and datagrams of other users."""
+    """Number of invalid notification lines and datagrams, plus datagrams from other users."""
     notification_pauses: int = 0
     """Times that the daemon had to wait because it sent too many notifications."""
 
@@ -76,12 +79,13 @@ async def _no_full_disk(spec: DaemonSpec) -> None:
 
 
 class Supervisor:
-    """Supervises the daemons whose files are in `folder`, from one event loop. `adopt_processes` comes first.
+    """Supervises the daemons whose files are in `folder`. Call `adopt_processes` before any other method.
 
-    `on_event` gets the events for the engine. `on_failure(daemon, reason)` gets failures of the supervisor itself,
-    after which it goes on. `admit(daemon, resources)` returns True when the node has enough free for a class with
-    these requirements. `adopted_units` are the units and containers that the spec names as daemons. `find_full_disk`
-    returns the full disk that may have made a daemon crash, and `secret` the value of a secret."""
+    `on_event` receives the events for the engine, and `on_failure(daemon, reason)` the supervisor's own non-fatal
+    errors. `admit(daemon, resources)` returns True if the node has the resources that a class requires. `adopted_units`
+    are the units and containers that the spec names as daemons. `find_full_disk` returns a full disk that may have
+    caused a crash, and `secret` returns a secret's value.
+    """
 
     def __init__(
         self,
@@ -100,7 +104,7 @@ class Supervisor:
         self._admit = admit
         self._adopted_units = adopted_units
         self.snapshots: Topic[[str]] = Topic()
-        """A daemon has saved a snapshot, or its process has begun or ended; with its name."""
+        """Published with a daemon's name when it saves a snapshot, starts or exits."""
         self._context = SupervisorContext(
             folder,
             node_id,
@@ -122,30 +126,31 @@ class Supervisor:
         """Daemons whose command is being executed now; the event is set when that has succeeded or failed."""
         self._logs: dict[str, DaemonLog] = {}
         self.output: Topic[[str]] = Topic()
-        """A daemon wrote to its log; with its name."""
+        """Published with a daemon's name when its log has new output."""
         self._timer: asyncio.TimerHandle | None = None
         self._is_active = False
         """True while logs are polled at the shorter interval."""
         self._end_waiters: list[asyncio.Future[None]] = []
         self._closed = False
         self._stop_all_deadline = math.inf
-        """Latest end of all daemons once `stop_all` was called. Later calls of `stop` don't extend it."""
+        """Deadline that `stop_all` set for all daemons to exit. Later calls of `stop` don't extend it."""
 
     async def adopt_processes(self, specs: Mapping[str, DaemonSpec]) -> list[str]:
         """Adopts the processes that an earlier agent left running, and returns the names of their daemons.
 
-        Daemons that are in no spec any more are adopted too, so that the engine can stop them. LocalError while
-        another agent supervises this folder."""
+        Daemons that are in no spec any more are adopted too, so that the engine can stop them. Raises LocalError while
+        another agent supervises this folder.
+        """
         self.set_specs(specs)
         folder = self._context.folder
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         await run_on_disk(self._lock.acquire)
         runs = [run for path in sorted(folder.glob("*/run.json")) if (run := read_run(path)) is not None]
-        runs = [
-            run for run in runs if run.daemon not in self._processes
-        ]  # an earlier try may have failed halfway
+        # An earlier call may have adopted some processes before it failed.
+        runs = [run for run in runs if run.daemon not in self._processes]
         await self._find_leaders([run for run in runs if run.leader is None])
         lost = await self._recover_runs({*self._processes, *(run.daemon for run in runs)})
+
         ended = []
         for run in (*runs, *lost):
             from agent.programs.supervisor.daemon_process import DaemonProcess
@@ -153,13 +158,17 @@ class Supervisor:
             self._starting[run.daemon] = run.spec
             process = DaemonProcess.adopt(self._context, run, self._open_log(run.daemon))
             del self._starting[run.daemon]
-            if process is not None:
-                self._processes[run.daemon] = process
-                self._update_process(run.daemon)
-                if run in lost:  # the spec that it was started with is unknown
-                    process.stop(math.inf)
-            else:
+            if process is None:
+                logger.debug("daemon %s: exited before it could be adopted", run.daemon)
                 ended.append(run)
+                continue
+            logger.debug("daemon %s: adopted process %s", run.daemon, process.pid)
+            self._processes[run.daemon] = process
+            self._update_process(run.daemon)
+            if run in lost:
+                # Without the run file, the spec that the process was started with is unknown.
+                process.stop(math.inf)
+
         if ended:
             await self._clean_up(ended)
         self._schedule_poll()
@@ -178,42 +187,44 @@ class Supervisor:
                 del self._logs[name]
 
     def fingerprint(self, name: str) -> str | None:
-        """Returns `fingerprint_of` the spec that the running process was started with; None when none runs.
+        """Returns the fingerprint of the running process's spec, or None if the daemon isn't running.
 
-        Valid from the first event of a new process on."""
-        if (unit := self._adopted_unit(name)) is not None:
+        The value is already available when a new process publishes its first event.
+        """
+        unit = self._adopted_unit(name)
+        if unit is not None:
             return unit.version
         process = self._processes.get(name)
         spec = self._starting.get(name) if process is None else process.spec
         return None if spec is None else fingerprint_of(spec)
 
     async def start(self, name: str) -> None:
-        """Starts a daemon; does nothing when it runs. DispatchError when its command can't be executed.
+        """Starts a daemon unless it is already running.
 
-        That error is published as a crash too, so that the engine counts it. A daemon that still stops is no crash:
-        the error then says when to try again."""
-        if (unit := self._adopted_unit(name)) is not None:
+        Raises DispatchError if the command can't be executed, and also publishes a crash for the engine to count. If
+        the daemon is still stopping, the DispatchError has a retry delay and no crash is published.
+        """
+        unit = self._adopted_unit(name)
+        if unit is not None:
             await unit.start()
             return
-        if (process := self._processes.get(name)) is not None:
+
+        process = self._processes.get(name)
+        if process is not None:
             if process.stop_requested:
                 raise DispatchError(f"daemon {name}: is still stopping", STOPPING_RETRY_MS)
             return
         if name in self._starting or self._closed:
             return
+
         spec = self._specs.get(name)
         try:
             if spec is None:
                 raise DispatchError(f"daemon {name}: no spec of that name")
             self._starting[name] = spec
-            if spec.entry_point and spec.resources is None:
-                from agent.programs.supervisor.class_requirements import read_requirements
-
-                folder = self._context.daemon_folder(name)
-                await write_in_order(folder.mkdir, parents=True, exist_ok=True, mode=0o700)
-                resources = await read_requirements(self._context, spec)
-                if name not in self._starting or not self._admit(name, resources):
-                    return  # stopped meanwhile, or held back by the engine
+            if not await self._check_class_requirements(name, spec):
+                logger.debug("daemon %s: not started, stopped meanwhile or short of resources", name)
+                return
             if not spec.entry_point and not spec.command:
                 raise DispatchError(f"daemon {name}: neither `command` nor `entry_point`; set one of them")
             await self._launch(spec)
@@ -225,7 +236,8 @@ class Supervisor:
             raise DispatchError(f"daemon {name}: {reason}") from error
         except DispatchError as error:
             crash = DaemonLifecycle(name, "crashed", reason=f"not started: {error.reason}")
-            if spec is not None and spec.entry_point:  # its code has run, and may have written
+            # Loading a class runs its code, which may have failed on a full disk.
+            if spec is not None and spec.entry_point:
                 crash = with_full_disk(crash, await self._context.find_full_disk(spec))
             self._context.on_event(crash)
             raise
@@ -234,6 +246,20 @@ class Supervisor:
         self._update_process(name)
         self._schedule_poll()
         self.snapshots.publish(name)
+
+    async def _check_class_requirements(self, name: str, spec: DaemonSpec) -> bool:
+        """Reads the resources that a daemon's class requires, unless the spec sets them.
+
+        Returns False if the node lacks the resources, or the daemon was stopped while the class was loading.
+        """
+        if not spec.entry_point or spec.resources is not None:
+            return True
+        from agent.programs.supervisor.class_requirements import read_requirements
+
+        folder = self._context.daemon_folder(name)
+        await write_in_order(folder.mkdir, parents=True, exist_ok=True, mode=0o700)
+        resources = await read_requirements(self._context, spec)
+        return name in self._starting and self._admit(name, resources)
 
     async def _launch(self, spec: DaemonSpec) -> None:
         self._launching[spec.name] = asyncio.Event()
@@ -247,7 +273,7 @@ class Supervisor:
             self._launching.pop(spec.name).set()
 
     async def _wait_for_launches(self) -> None:
-        """Waits until no command is being executed. A path that hangs delays this by its limit."""
+        """Waits for all launches in progress. A launch from a hung file system ends when its path call times out."""
         while self._launching:
             await next(iter(self._launching.values())).wait()
 
@@ -255,7 +281,8 @@ class Supervisor:
         """Stops a daemon, and kills it after its grace period, or after `limit_ms` if that is less.
 
         A daemon that doesn't run is published as ended, because the engine waits for that event."""
-        if (unit := self._adopted_unit(name)) is not None:
+        unit = self._adopted_unit(name)
+        if unit is not None:
             unit.stop(self._timeout_s(limit_ms))
             return
         while name in self._launching:
@@ -268,7 +295,7 @@ class Supervisor:
             process.stop(self._timeout_s(limit_ms))
 
     def limit_stops(self, limit_ms: int | None) -> None:
-        """Gives the daemons that are stopping now another time limit. None: only their own grace periods count."""
+        """Changes the timeout of all stops in progress. With None, only each daemon's own grace period applies."""
         processes: list[DaemonProcess | AdoptedUnit] = [*self._processes.values()]
         if self._adopted_units is not None:
             processes += self._adopted_units.all()
@@ -287,9 +314,10 @@ class Supervisor:
                 process.send_control(control)
 
     async def stop_all(self, grace_s: float, keep: Callable[[DaemonSpec], bool] = lambda spec: False) -> None:
-        """Stops all daemons at the same time, and waits until they have ended: `grace_s` and 5 s at most.
+        """Stops all daemons concurrently, and waits up to `grace_s` plus KILL_MARGIN_S for them to exit.
 
-        Daemons run on if `keep` returns True for their latest spec."""
+        A daemon is left running if `keep` returns True for its latest spec.
+        """
         stopping = {}
         await self._wait_for_launches()
         self._starting.clear()
@@ -298,36 +326,40 @@ class Supervisor:
             if not keep(self._specs.get(name, process.spec)):
                 stopping[name] = process
                 process.stop(grace_s)
+
         deadline = self._stop_all_deadline + KILL_MARGIN_S
         while any(self._processes.get(name) is process for name, process in stopping.items()):
-            left_s = deadline - time.monotonic()
-            if left_s <= 0:
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
+                logger.debug("gave up waiting for daemons to exit")
                 return
             process_end = asyncio.get_running_loop().create_future()
             self._end_waiters.append(process_end)
-            await asyncio.wait([process_end], timeout=left_s)
+            await asyncio.wait([process_end], timeout=remaining_s)
 
     def outdated_classes(self) -> list[str]:
-        """Returns the names of the daemon classes whose files on disk are newer than those that they run."""
+        """Returns the names of the class-based daemons whose source files have changed since they started."""
         return sorted(name for name, process in self._processes.items() if process.code_changed)
 
     def _adopted_unit(self, name: str) -> AdoptedUnit | None:
-        """Returns the unit or container of a daemon; None while a process that had this name before still ends."""
+        """Returns a daemon's unit or container, or None if it has none or an earlier process of that name still runs."""
         if self._adopted_units is None or name in self._processes:
             return None
         return self._adopted_units.of(name)
 
     def names(self) -> list[str]:
-        """Returns the names of all daemons with a process, also of those that start or stop now."""
+        """Returns the names of all daemons that have a process, including starting and stopping daemons."""
         return sorted(self._processes)
 
     def facts(self, name: str) -> DaemonFacts:
         """Returns the present state of a daemon, running or not."""
-        if (unit := self._adopted_unit(name)) is not None:
+        unit = self._adopted_unit(name)
+        if unit is not None:
             return _unit_facts(name, unit)
         process = self._processes.get(name)
         if process is None:
             return DaemonFacts(name=name)
+
         health, reason = process.condition
         notify_socket = process.notify_socket
         return DaemonFacts(
@@ -346,7 +378,7 @@ class Supervisor:
         )
 
     def log(self, name: str) -> DaemonLog | None:
-        """Returns the log of a daemon, with the output of earlier runs. None when there never was any."""
+        """Returns a daemon's log, including earlier runs, or None if the daemon is unknown or has no log."""
         if name not in self._specs and name not in self._processes:
             return None
         if name not in self._logs and not (self._context.daemon_folder(name) / "log").exists():
@@ -354,7 +386,7 @@ class Supervisor:
         return self._open_log(name)
 
     def former_log(self, name: str) -> DaemonLog | None:
-        """Returns the log of a daemon that has left the spec, while `former_daemons` keeps it."""
+        """Returns the log of a daemon that was removed from the spec, or None if the log no longer exists."""
         return self._open_log(name) if former_daemons.has_log(self._context.folder, name) else None
 
     def delete_former(self) -> None:
@@ -366,7 +398,7 @@ class Supervisor:
         )
 
     def run_id(self, name: str) -> str | None:
-        """Returns the id of the process of a daemon; None while none runs."""
+        """Returns the random run id of a daemon's process, or None if the daemon isn't running."""
         process = self._processes.get(name)
         return None if process is None else process.run.id
 
@@ -395,7 +427,9 @@ class Supervisor:
             self._adopted_units.release()
         if self._timer is not None:
             self._timer.cancel()
-        processes, self._processes = list(self._processes.values()), {}
+
+        processes = list(self._processes.values())
+        self._processes = {}
         for process in processes:
             process.detach()
         for log in self._logs.values():
@@ -407,61 +441,76 @@ class Supervisor:
 
     def _update_process(self, name: str) -> None:
         """Passes a changed spec to the running process, unless the change needs a new one."""
-        process, spec = self._processes.get(name), self._specs.get(name)
+        process = self._processes.get(name)
+        spec = self._specs.get(name)
         if process is None or spec is None or spec == process.spec:
             return
         if same_process(fingerprint_of(process.spec), fingerprint_of(spec)):
             process.update_spec(spec)
 
     async def _find_leaders(self, runs: list[RunFile]) -> None:
-        """Searches the processes of runs whose agent was killed before it could write down their pid."""
+        """Finds and sets `leader` for runs whose agent was killed before it could save the pid."""
         for attempt in range(2):
             run_ids = {run.id for run in runs if run.leader is None}
             if not run_ids:
                 return
             if attempt:
                 await asyncio.sleep(SEARCH_INTERVAL_S)
-            found = await asyncio.to_thread(processes_of_run, run_ids)
+            pids_by_run = await asyncio.to_thread(processes_of_run, run_ids)
             for run in runs:
                 if run.leader is None:
-                    run.leader = leader_among(found.get(run.id, ()))
+                    run.leader = leader_among(pids_by_run.get(run.id, ()))
 
-    async def _recover_runs(self, known: set[str]) -> list[RunFile]:
-        """Reports damaged and missing run files, and returns a new run for the oldest process of each such daemon.
+    async def _recover_runs(self, exclude: set[str]) -> list[RunFile]:
+        """Reports damaged and missing run files, and returns new runs for the daemons that are still running."""
+        context = self._context
+        names = {*self._specs, *(path.name for path in context.folder.glob("[!.]*"))} - exclude
+        lost = await asyncio.to_thread(find_lost_runs, context, names) if names else {}
 
-        Processes of other runs of that daemon are killed, and so are those of a run without a leader."""
-        context, runs = self._context, []
-        names = {*self._specs, *(path.name for path in context.folder.glob("[!.]*"))} - known
-        found = await asyncio.to_thread(find_lost_runs, context, names) if names else {}
+        runs = []
         for name in sorted(names):
-            path, run = context.run_file(name), None
+            path = context.run_file(name)
             is_damaged = os.path.lexists(path)
-            for run_id, pids in found.get(name, {}).items():
-                if run is None and (leader := leader_among(pids)) is not None:
-                    run = new_run(self._specs.get(name) or DaemonSpec(name=name))
-                    run.id, run.leader, run.ready = run_id or run.id, leader, True
-                    runs.append(run)
-                else:
-                    group = run and run.leader and run.leader.pid  # it ends with its leader
-                    kill_run(
-                        [p for p in pids if (stat := stat_of(p)) and stat.group != group], run_id or None
-                    )
-            if is_damaged or name in found:
-                with contextlib.suppress(OSError):
+            run = self._recover_run(name, lost.get(name, {}))
+            if run is not None:
+                runs.append(run)
+            if is_damaged or name in lost:
+                with log_and_ignore(logger, "deleting a damaged run file", OSError):
                     path.parent.mkdir(exist_ok=True, mode=0o700)
                     path.unlink()
-                left = "stopping processes left from its last run" if name in found else "it was not running"
-                context.on_failure(name, f"{path} was {'damaged' if is_damaged else 'missing'}; {left}")
+                outcome = (
+                    "stopping processes left from its last run" if name in lost else "it was not running"
+                )
+                context.on_failure(name, f"{path} was {'damaged' if is_damaged else 'missing'}; {outcome}")
         return runs
 
-    async def _clean_up(self, runs: list[RunFile]) -> None:
-        """Cleans up after daemons that ended while no agent ran: kills their other processes, publishes a crash.
+    def _recover_run(self, name: str, pids_by_run: Mapping[str, list[int]]) -> RunFile | None:
+        """Returns a new run file for the daemon's oldest run that still has a session leader, and kills the other runs."""
+        run = None
+        recovered_group = None
+        for run_id, pids in pids_by_run.items():
+            leader = leader_among(pids) if run is None else None
+            if leader is not None:
+                run = new_run(self._specs.get(name) or DaemonSpec(name=name))
+                run.id = run_id or run.id
+                run.leader = leader
+                run.ready = True
+                recovered_group = leader.pid
+            else:
+                # The recovered process group is spared, because it is stopped along with its leader.
+                strays = [pid for pid in pids if (stat := stat_of(pid)) and stat.group != recovered_group]
+                kill_run(strays, run_id or None)
+        return run
 
-        After a reboot the end is no crash of the daemon."""
-        found = await asyncio.to_thread(processes_of_run, {run.id for run in runs})
+    async def _clean_up(self, runs: list[RunFile]) -> None:
+        """Kills the leftover processes of daemons that exited while no agent ran, and publishes their crashes.
+
+        If the host has rebooted, the exit is reported but doesn't count as a crash.
+        """
+        pids_by_run = await asyncio.to_thread(processes_of_run, {run.id for run in runs})
         for run in runs:
-            kill_run(found.get(run.id, ()), run.id)
-            with contextlib.suppress(OSError):  # a read-only disk
+            kill_run(pids_by_run.get(run.id, ()), run.id)
+            with log_and_ignore(logger, "deleting a stale run file", OSError):  # a read-only disk
                 self._context.run_file(run.daemon).unlink()
             if run.leader is None or run.stop_requested:
                 continue
@@ -482,7 +531,8 @@ class Supervisor:
         self._processes.pop(name, None)
         self.output.publish(name)  # its last lines
         self.snapshots.publish(name)
-        waiters, self._end_waiters = self._end_waiters, []
+        waiters = self._end_waiters
+        self._end_waiters = []
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_result(None)
@@ -501,7 +551,7 @@ class Supervisor:
         self._schedule_poll()
 
     def _poll_soon(self) -> None:
-        """Switches to the shorter interval at once, because somebody follows a log."""
+        """Switches to the shorter polling interval immediately, because a client has started following a log."""
         if not self._is_active:
             self._is_active = True
             if self._timer is not None:

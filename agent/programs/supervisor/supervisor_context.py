@@ -20,26 +20,26 @@ from agent.spec.spec_file import DaemonSpec
 
 
 class SupervisorContext(msgspec.Struct):
-    """One context for each supervisor. The callbacks are those that the supervisor was given."""
+    """The node's identity, file locations and callbacks, shared by a supervisor and its daemon processes."""
 
     folder: Path
-    """Has a folder for each daemon."""
+    """The folder that contains one subfolder per daemon."""
     node_id: str
     node_name: str
     mesh: str
     on_event: Callable[[DaemonLifecycle], None]
     on_failure: Callable[[str, str], None]
     on_exit: Callable[[str], None]
-    """Gets the name of a daemon whose process has ended, after the event that tells why."""
+    """Called with a daemon's name after its exit event has been published."""
     on_snapshot: Callable[[str], None]
-    """Gets the name of a daemon that has reported a new snapshot, or that it will have one."""
+    """Called with a daemon's name when it sends a snapshot notification."""
     find_full_disk: Callable[[DaemonSpec], Awaitable[FullDisk | None]]
     secret: Callable[[str], bytes | None]
     """Returns the value of the secret with that name, if this host has it."""
     background_tasks: set[asyncio.Task[None]] = msgspec.field(default_factory=set)
 
     def run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
-        """Runs a coroutine as a task, and keeps the reference that asyncio doesn't keep."""
+        """Runs a coroutine as a task, and holds a reference so that the task isn't garbage collected."""
         task = asyncio.get_running_loop().create_task(work)
         self.background_tasks.add(task)
         task.add_done_callback(self.background_tasks.discard)
@@ -71,6 +71,7 @@ class SupervisorContext(msgspec.Struct):
             variables["QD_NODE_NAME"] = self.node_name
         if self.mesh:
             variables["QD_MESH"] = self.mesh
+
         user = user_of(run.spec)
         if user is None or user.pw_uid == os.geteuid():
             variables["QD_SNAPSHOT"] = str(self.snapshot_file(run.daemon))
@@ -86,6 +87,6 @@ class SupervisorContext(msgspec.Struct):
             raise DispatchError(f"secret {spec.secrets[variable]} is missing")
 
     def secrets_of(self, spec: DaemonSpec) -> dict[str, str]:
-        """Returns the values that this host has, by the variable that takes each."""
+        """Returns the daemon's secret values by environment variable, omitting secrets that this host doesn't have."""
         values = {variable: self.secret(name) for variable, name in spec.secrets.items()}
         return {variable: os.fsdecode(value) for variable, value in values.items() if value is not None}

@@ -1,9 +1,12 @@
-"""The watchdog timer of one daemon, after systemd's `WatchdogSec=`."""
+"""A daemon's watchdog timer, modelled on systemd's `WatchdogSec=`."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
+
+logger = logging.getLogger(__name__)
 
 LATE_S = 0.5
 """A timer that fires later than this shows that the agent itself was blocked: the daemon gets another period."""
@@ -55,5 +58,7 @@ class Watchdog:
             self._on_timeout(self._period_s)
             return
         if late_s > 0:
+            # The agent was blocked, so the daemon's keep-alive may still be unread.
+            logger.debug("watchdog timer fired %.1f s late, starting a new period", late_s)
             self.feed()
         self._set_timer()

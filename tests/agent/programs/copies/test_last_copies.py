@@ -7,7 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from agent.programs.copies.last_copies import ASKED_MAX, LastCopies
+from agent.programs.copies.last_copies import FIND_NODES_MAX, LastCopies
 from discovery.errors import Refused
 from discovery.rpc import Method
 
@@ -54,7 +54,7 @@ def test_copies_are_found_at_those_who_kept_them_also_after_others_came(tmp_path
 def test_large_mesh_is_not_asked_as_a_whole(tmp_path: Path) -> None:
     mesh = Mesh(500)
     assert asyncio.run(mesh.copies_of(ME, tmp_path).find(DEAD, "last_seen")) is None
-    assert len(mesh.asked) == len(set(mesh.asked)) == ASKED_MAX
+    assert len(mesh.asked) == len(set(mesh.asked)) == FIND_NODES_MAX
 
 
 def test_older_nodes_keep_nothing_and_the_next_ones_take_their_place(tmp_path: Path) -> None:

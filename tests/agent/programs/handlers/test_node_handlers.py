@@ -102,7 +102,7 @@ def self_check(monkeypatch: pytest.MonkeyPatch) -> None:
     async def passes(*_: object) -> None:
         await asyncio.sleep(0.01)
 
-    monkeypatch.setattr(agent.programs.handlers.node_handlers, "_run", passes)
+    monkeypatch.setattr(agent.programs.handlers.node_handlers, "_run_update_step", passes)
     monkeypatch.setattr(agent.programs.handlers.node_handlers.build_id, "fingerprint", lambda: "build")
 
 
@@ -217,7 +217,7 @@ def test_kill_during_the_self_check_leaves_no_handover(monkeypatch: pytest.Monke
         begun.set()
         await passed.wait()
 
-    monkeypatch.setattr(agent.programs.handlers.node_handlers, "_run", passes_later)
+    monkeypatch.setattr(agent.programs.handlers.node_handlers, "_run_update_step", passes_later)
 
     async def meet(bench: Bench) -> None:
         update = asyncio.create_task(bench.acts.apply(op("update", "1"), "by"))
