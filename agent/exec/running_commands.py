@@ -25,7 +25,7 @@ from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from agent.process.system.disk_threads import run_on_disk
 from agent.process.tasks import Tasks, report_errors
-from agent.programs.supervisor.failed_commands import BYTES_MAX, keep_lines
+from agent.programs.supervisor.failed_commands import BYTES_MAX, save_output
 from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.links import Link
@@ -209,7 +209,7 @@ def keep_last_lines(context: NodeContext, command: RemoteCommand) -> None:
     with contextlib.suppress(OSError):
         from agent.exec.remote_command import last_output
 
-        keep_lines(context.place.path, command.record.op_id, last_output(command.folder, BYTES_MAX))
+        save_output(context.place.path, command.record.op_id, last_output(command.folder, BYTES_MAX))
 
 
 def spare_folder(node_id: int) -> Path | None:

@@ -123,28 +123,28 @@ class NodePutPolicy:
             max_role=context.settings.max_role,
         )
 
-    def judge(self, message: bytes, signature: str, peer_addr: str | None) -> AuthorizedPut:
+    def authorize(self, message: bytes, signature: str, peer_addr: str | None) -> AuthorizedPut:
         """Returns an accepted put. A refused one is recorded like any refused op."""
         try:
-            judged = self._authorize(message, signature, peer_addr)
-            if judged.put.args.replicas > 1:
+            authorized = self._authorize(message, signature, peer_addr)
+            if authorized.put.args.replicas > 1:
                 signer = sshsig.verify(message, signature, NAMESPACE)
                 self._authority.require_roster_role(
-                    signer.blob, VERBS["put"].role, wall_ms(), f"put {judged.put.args.name}"
+                    signer.blob, VERBS["put"].role, wall_ms(), f"put {authorized.put.args.name}"
                 )
-            return judged
+            return authorized
         except Refused as error:
             self._processor.record_refused_op(error, message, signature, "put")
             raise
 
-    def vouch(self, signer: SignerKey, put: Put) -> None:
+    def check_signer(self, signer: SignerKey, put: Put) -> None:
         operator = self._authority.judge_for_peer(signer.blob, put.message.issued_at_ms)
         if not role_suffices(operator.role, VERBS["put"].role):
             raise Refused("role", f"{operator.comment} may not put: has role {operator.role}")
 
-    def record(self, entry: ArtifactEntry, judged: AuthorizedPut) -> None:
+    def record(self, entry: ArtifactEntry, authorized: AuthorizedPut) -> None:
         """Records an accepted put with its signed message."""
-        about = {"op_id": entry.op_id, "op": "put", "target": entry.name, "operator": judged.by}
+        about = {"op_id": entry.op_id, "op": "put", "target": entry.name, "operator": authorized.by}
         signed = {
             "hash": entry.hash,
             "size": entry.size,
@@ -157,5 +157,5 @@ class NodePutPolicy:
             "control.result", about | {"result": "done", "reason": None}, at_ms=at_ms
         )
         self._context.events.emit(
-            "artifact.put", op_id=entry.op_id, by=judged.by, artifact=entry.name, size=entry.size
+            "artifact.put", op_id=entry.op_id, by=authorized.by, artifact=entry.name, size=entry.size
         )

@@ -142,7 +142,7 @@ def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) ->
     latest("copies", topics.replica_counts_changed, data.set_replica_counts)
     latest("alerts", topics.alert_records_changed, alerts.chain_changed)
 
-    once("copies", engine.daemons.output, parts.workload.log_copies.wrote)
+    once("copies", engine.daemons.output, parts.workload.log_copies.schedule_backup)
     once("copies", engine.daemons.snapshots, restore.forget_origin, snapshots.changed)
     latest("placement", restore.holds_changed, assignments.evaluate_soon)
     latest("placement", assignments.overlap.released, assignments.evaluate_soon)

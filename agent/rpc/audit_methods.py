@@ -213,7 +213,9 @@ class AuditMethods:
         listed = (decode_row(ListedChain, row) for row in rows)
         known_chains = {row.name for row in listed if row.kind == "chain"}
         unheld = {
-            name: each for name, each in self._chains.users.unheld().items() if name not in known_chains
+            name: each
+            for name, each in self._chains.users.chains_without_holders().items()
+            if name not in known_chains
         }
         rows += unheld_rows(unheld, mesh)
         rows += mesh_rows(kept, mesh, self._name_of, kept.keys() - self._chains.replicas.non_hosts())

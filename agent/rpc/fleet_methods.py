@@ -103,7 +103,7 @@ class FleetMethods:
         return rows[-ROWS_PER_NODE:]
 
     def _reported_failures(self, node: int, name: str) -> list[Row]:
-        copy = self._last_copies.find_here(node, PART)
+        copy = self._last_copies.find_local(node, PART)
         report = None if copy is None else decode_report(copy)
         if copy is None or report is None:
             return []

@@ -136,7 +136,9 @@ class ServiceMethods:
 
     async def _command_lines(self, name: str) -> AsyncGenerator[SentLine, None]:
         me = self._context
-        lines = failed_commands.kept_lines(me.place.path, name.removeprefix(failed_commands.LOG_PREFIX))
+        lines = failed_commands.read_saved_output(
+            me.place.path, name.removeprefix(failed_commands.LOG_PREFIX)
+        )
         if not lines:
             raise Refused(
                 "unknown",

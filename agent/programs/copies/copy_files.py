@@ -24,8 +24,8 @@ PART_BYTES = 256 * 1024
 SLACK_BYTES = PART_BYTES
 """Bytes that a log may have above its limit before it is shortened, because that writes the whole file."""
 NODE_BYTES = 6 << 20
-ALL_BYTES = 64 << 20
-KEPT_S = 7 * 24 * 3600.0
+TOTAL_MAX_BYTES = 64 << 20
+RETENTION_S = 7 * 24 * 3600.0
 """Time after a node's last update at which its backups are deleted."""
 FREE_MIN_BYTES = 256 << 20
 """Minimum free disk space for storing other nodes' backups."""
@@ -128,6 +128,6 @@ class CopyFiles:
         total = 0
         for changed_at, size, folder in sorted(by_age, reverse=True):
             total += size
-            if total > ALL_BYTES or time.time() - changed_at > KEPT_S:
+            if total > TOTAL_MAX_BYTES or time.time() - changed_at > RETENTION_S:
                 logger.debug("deleting the backups of node %s", folder.name)
                 shutil.rmtree(folder)

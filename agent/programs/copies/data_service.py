@@ -92,13 +92,13 @@ def keys_of(name: str) -> tuple[Key, Key]:
 class PutPolicy(Protocol):
     """Authorises and records artifact uploads (puts), whether from a client or replicated from another node."""
 
-    def judge(self, message: bytes, signature: str, peer_addr: str | None) -> AuthorizedPut:
+    def authorize(self, message: bytes, signature: str, peer_addr: str | None) -> AuthorizedPut:
         """Verifies a signed upload op and returns it decoded. Raises Refused if the signer may not upload."""
 
     def record(self, entry: ArtifactEntry, authorized: AuthorizedPut) -> None:
         """Records an accepted put in the journal and the event log."""
 
-    def vouch(self, signer: SignerKey, put: Put) -> None:
+    def check_signer(self, signer: SignerKey, put: Put) -> None:
         """Raises Refused unless the signer of a replicated put may upload now, or could when the put was signed."""
 
 
@@ -160,7 +160,7 @@ class DataService:
             context,
             changed=self._own_holdings_changed,
             on_bad_chunk=self._emit_bad_chunk,
-            check_put=puts.vouch,
+            check_put=puts.check_signer,
             reject_holding=self._reject_holding,
         )
         exempt = exempt_chains(context.node_id)
@@ -184,7 +184,7 @@ class DataService:
             artifacts=self.artifacts,
             replica_actions=self.replica_actions,
             blob_server=self.blob_server,
-            authorize=puts.judge,
+            authorize=puts.authorize,
             on_put=puts.record,
             reserved=frozenset(exempt),
         )

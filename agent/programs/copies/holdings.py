@@ -42,7 +42,7 @@ logger = logging.getLogger(__name__)
 
 ITEMS_MAX = 20_000
 """Maximum number of items per node. A longer announcement is rejected."""
-CHANGES_KEPT = 256
+DELTA_CHANGES_MAX = 256
 """Maximum number of changes in a delta. A node that is further behind gets the full list."""
 DEPARTED_EXPIRY_MS = 60_000
 """Time for which a node's copies still count after it leaves gracefully. The same as for a node that vanished."""
@@ -176,7 +176,7 @@ class OwnHoldings:
         self.held = ItemSet()
         self.incarnation = incarnation
         self.number = 0
-        self._changes: deque[tuple[int, Change]] = deque(maxlen=CHANGES_KEPT)
+        self._changes: deque[tuple[int, Change]] = deque(maxlen=DELTA_CHANGES_MAX)
 
     @property
     def version(self) -> Version:

@@ -18,7 +18,7 @@ from agent.core.api.copies import KEEP_COPIES, KEPT_COPY, KeepCopiesRequest, Kep
 from agent.mesh.network.router import Router
 from agent.process.system.disk_threads import refuse_if_stalled, write_in_order
 from agent.programs.copies.copy_files import CopyFiles
-from agent.programs.copies.member_fitness import copy_keepers
+from agent.programs.copies.member_fitness import backup_candidates
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.links import Handler, Link
@@ -66,14 +66,14 @@ class LastCopies:
         """Incarnation of each node that is too old to store backups. A node is tried again after it restarts."""
         self.counters: Counter[str] = Counter()
 
-    def keepers(self) -> list[Member]:
+    def backup_nodes(self) -> list[Member]:
         """Returns the two nodes that store this node's backups, preferring nodes on other hosts.
 
         They are chosen among the holders of this node's journal, because links to them are already open.
         """
         candidates = {
             node: member
-            for node, member in copy_keepers(self._swim.members).items()
+            for node, member in backup_candidates(self._swim.members).items()
             if self._old_builds.get(node) != member.record.incarnation
         }
         holders = self._placement.holders(node_chain(self._node_id), {self._node_id, *candidates})
@@ -84,7 +84,9 @@ class LastCopies:
 
     async def put(self, part: str, data: bytes) -> None:
         """Replaces one part of this node's backup on each backup node. Unreachable nodes are skipped."""
-        await asyncio.gather(*(self.send(backup_node, [Part(part, data)]) for backup_node in self.keepers()))
+        await asyncio.gather(
+            *(self.send(backup_node, [Part(part, data)]) for backup_node in self.backup_nodes())
+        )
 
     async def send(self, backup_node: Member, parts: Sequence[Part]) -> bool:
         """Sends backup updates to one node. Returns False if the call fails."""
@@ -103,7 +105,7 @@ class LastCopies:
         """Deletes expired backups, which would otherwise be cleaned up only when a new one arrives. May raise OSError."""
         await write_in_order(self._files.delete_old)
 
-    def find_here(self, node: int, part: str) -> Copy | None:
+    def find_local(self, node: int, part: str) -> Copy | None:
         """Returns a part of another node's backup from the local disk, or None if it isn't stored here."""
         stored = self._files.read(node, part)
         if stored is None:
@@ -116,10 +118,10 @@ class LastCopies:
 
         The likeliest holders are queried first, up to FIND_NODES_MAX nodes.
         """
-        live = copy_keepers(self._swim.members)
+        live = backup_candidates(self._swim.members)
         likely = rendezvous.holders(node_chain(node), live, FIND_NODES_MAX)
         members = [live[other] for other in likely]
-        local_copy = self.find_here(node, part)
+        local_copy = self.find_local(node, part)
         copies = [] if local_copy is None else [local_copy]
         for start in range(0, len(members), FIND_BATCH_SIZE):
             responses = await asyncio.gather(

@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 
 FIRST_AFTER_S = 1.0
 INTERVAL_S = 5.0
-SENT_BYTES = 64 * 1024
+BATCH_MAX_BYTES = 64 * 1024
 """Maximum size of one batch to a backup node, for all programs together."""
 PROGRAMS_AT_ONCE = 32
 BYTES_PER_S = 512
 """Sustained rate limit for all programs together. It is low because backup nodes may write to SD cards."""
-LEAST_BYTES = 2048
+BATCH_MIN_BYTES = 2048
 """Minimum batch size for a rate-limited program. If several programs are limited, each sends less often."""
 
 
@@ -60,7 +60,7 @@ def decode_lines(data: bytes) -> Iterator[LogLine]:
         yield log_line(at_ms or None, text)
 
 
-class Shares:
+class LogRateLimiter:
     """Rate-limits log backups with a token bucket per program. A quiet program can burst up to PART_BYTES. Pure."""
 
     def __init__(self) -> None:
@@ -74,7 +74,9 @@ class Shares:
             bucket = self._buckets[program] = self._buckets.get(program) or TokenBucket(PART_BYTES, now_s)
             bucket.fill(BYTES_PER_S / len(programs), now_s)
             if bucket.tokens > 0:
-                limits[program] = max(LEAST_BYTES, min(int(bucket.tokens), SENT_BYTES // len(programs)))
+                limits[program] = max(
+                    BATCH_MIN_BYTES, min(int(bucket.tokens), BATCH_MAX_BYTES // len(programs))
+                )
         return limits
 
     def spend(self, program: str, size: int) -> None:
@@ -91,12 +93,12 @@ class LogCopies:
         """Programs with new lines, the one that has waited longest first."""
         self._sent: dict[tuple[int, str], tuple[DaemonLog, int]] = {}
         """Maps (node id, program) to (log, number of the last line sent to that node)."""
-        self._rate_limiter = Shares()
+        self._rate_limiter = LogRateLimiter()
         self._timer: asyncio.TimerHandle | None = None
         self._sent_at = float("-inf")
         self._tasks = Tasks("copies", PEER_ERRORS)
 
-    def wrote(self, program: str) -> None:
+    def schedule_backup(self, program: str) -> None:
         """Schedules a backup because a program has written new lines."""
         self._waiting.setdefault(program)
         if self._timer is None:
@@ -121,14 +123,16 @@ class LogCopies:
         }
 
         try:
-            sizes = await asyncio.gather(*(self._send_to(each, limits) for each in self._copies.keepers()))
+            sizes = await asyncio.gather(
+                *(self._send_to(each, limits) for each in self._copies.backup_nodes())
+            )
             for program in limits:
                 self._rate_limiter.spend(program, max((each.get(program, 0) for each in sizes), default=0))
         finally:
             self._sent_at = asyncio.get_running_loop().time()
             self._timer = None
             for program in list(self._waiting):
-                self.wrote(program)
+                self.schedule_backup(program)
 
     async def _send_to(self, backup_node: Member, limits: Mapping[str, int]) -> dict[str, int]:
         """Sends a node the lines that it doesn't have yet. Returns the bytes that have arrived, by program."""

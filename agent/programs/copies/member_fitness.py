@@ -38,7 +38,7 @@ def is_draining(member: Member) -> bool:
     return member.state is State.DRAINING or member.record.maintenance in _DRAINING_STATES
 
 
-def copy_keepers(members: Mapping[int, Member]) -> dict[int, Member]:
+def backup_candidates(members: Mapping[int, Member]) -> dict[int, Member]:
     """Returns the live hosts by id. Only they store backups of other nodes' state, logs and snapshots."""
     return {node: member for node, member in members.items() if member.present and member.record.is_host}
 

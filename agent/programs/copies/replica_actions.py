@@ -51,7 +51,7 @@ PULL_START_TIMEOUT_S = 0.5
 """Time that `dispatch` waits for a pull to fail. A later failure reaches the engine as an `ActionOutcome`."""
 CONCURRENT_PULLS_MAX = 4
 PULLS_MAX = 1024
-CANDIDATES_ASKED_MAX = 3
+CANDIDATES_MAX = 3
 """Maximum number of nodes to try in turn before a placement is postponed."""
 PLACEMENT_WAIT_S = 45.0
 """Time that a node gets to download an accepted copy before another node is tried.
@@ -309,7 +309,7 @@ class ReplicaActions:
         self._prune_pending_placements(now)
         last_error: QuarterdeckError | None = None
         no_room = ""
-        for node in self._rank_targets(key, action.exclude, overdue, now)[:CANDIDATES_ASKED_MAX]:
+        for node in self._rank_targets(key, action.exclude, overdue, now)[:CANDIDATES_MAX]:
             try:
                 await self._context.call(node, PLACE, self._request_for(key), CALL_TIMEOUT_S)
             except QuarterdeckError as error:
@@ -453,7 +453,7 @@ class ReplicaActions:
             others = [
                 node for node in self._context.holdings.live_holders(key) if node != self._context.node_id
             ]
-            await self._verify_holders(key, others[:CANDIDATES_ASKED_MAX])
+            await self._verify_holders(key, others[:CANDIDATES_MAX])
             leader = self._context.holdings.leader(key)
         if leader != caller:
             raise self._count_refusal(

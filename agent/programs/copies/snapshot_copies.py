@@ -27,7 +27,7 @@ from agent.process.system.disk_threads import refuse_if_stalled, run_on_disk, wr
 from agent.process.tasks import PEER_ERRORS, Tasks
 from agent.programs.copies.disk_errors import disk_refusal
 from agent.programs.copies.local_snapshots import LocalSnapshots
-from agent.programs.copies.member_fitness import copy_keepers
+from agent.programs.copies.member_fitness import backup_candidates
 from agent.programs.copies.snapshot_files import SnapshotFiles
 from agent.programs.copies.snapshot_version import SnapshotReport, SnapshotVersion
 from agent.programs.supervisor.former_daemons import DAEMON_NAME
@@ -88,14 +88,14 @@ class SnapshotCopies:
 
     def may_exist(self, name: str) -> bool:
         """Returns True if a copy of the daemon's snapshot is stored here, or any other host is live and could have one."""
-        return bool(copy_keepers(self._swim.members)) or self._files.version(name) is not None
+        return bool(backup_candidates(self._swim.members)) or self._files.version(name) is not None
 
     async def collect_reports(self, name: str) -> tuple[list[SnapshotReport], list[int]]:
         """Queries a daemon's backup nodes, and the nodes that started it, for their newest snapshot versions.
 
         Returns (reports, ids of the nodes that didn't respond). The reports include any copy on this node.
         """
-        members = copy_keepers(self._swim.members)
+        members = backup_candidates(self._swim.members)
         reports = []
         unresponsive = []
         stored = self._files.version(name)
@@ -185,7 +185,7 @@ class SnapshotCopies:
         running = self._local.moving.intersection(running)
         if not running:
             return
-        members = copy_keepers(self._swim.members)
+        members = backup_candidates(self._swim.members)
         candidates = {node: member.record.incarnation for node, member in members.items()}
         have_hosts_changed = candidates != self._last_candidates
         self._last_candidates = candidates
@@ -210,7 +210,7 @@ class SnapshotCopies:
 
     async def _offer(self, name: str, version: SnapshotVersion) -> None:
         """Offers a snapshot to the candidates in order, until BACKUP_NODES of them have stored it."""
-        members = copy_keepers(self._swim.members)
+        members = backup_candidates(self._swim.members)
         own_host = self._swim.local.record.host
         remaining = sorted(
             self._holders(name, members), key=lambda node: members[node].record.host == own_host

@@ -26,8 +26,8 @@ from discovery.identity import Identity
 
 logger = logging.getLogger(__name__)
 
-ALL_BYTES = 512 << 20
-KEPT_S = 7 * 24 * 3600.0
+TOTAL_MAX_BYTES = 512 << 20
+RETENTION_S = 7 * 24 * 3600.0
 """Retention of a snapshot after its daemon is removed from the spec."""
 _HEADER = struct.Struct(">BQQQQ")
 """File header: format number, snapshot version (start, node, number), and arrival time in Unix ms."""
@@ -84,7 +84,7 @@ class SnapshotFiles:
         try:
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             used_bytes = sum(path.stat().st_size for path in self._folder.iterdir() if path.name != daemon)
-            if free_bytes(self._folder) < FREE_MIN_BYTES or used_bytes + len(sealed) > ALL_BYTES:
+            if free_bytes(self._folder) < FREE_MIN_BYTES or used_bytes + len(sealed) > TOTAL_MAX_BYTES:
                 raise Refused("disk_full", "too little space to keep snapshots for other nodes")
             write_file(self._folder / daemon, header + nonce + sealed, durable=True)
         except OSError as error:
@@ -101,7 +101,7 @@ class SnapshotFiles:
         for path in self._folder.iterdir():
             if path.name in moving:
                 os.utime(path)
-            elif path.name in staying or time.time() - path.stat().st_mtime > KEPT_S:
+            elif path.name in staying or time.time() - path.stat().st_mtime > RETENTION_S:
                 path.unlink(missing_ok=True)
 
     @staticmethod

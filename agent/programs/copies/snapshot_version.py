@@ -11,7 +11,7 @@ import msgspec
 
 from discovery.errors import RemoteError
 
-SILENT_S = 15.0
+UNRESPONSIVE_WAIT_S = 15.0
 """Time that a daemon's start waits for unresponsive nodes, which may have the newest snapshot.
 
 Dead nodes are detected sooner, and are then no longer queried.
@@ -82,7 +82,7 @@ def choose_snapshot(
     running = [report for report in all_reports if report.runs]
     if running:
         return Wait(max(running, key=_version).node)
-    if silent and waited_s < SILENT_S:
+    if silent and waited_s < UNRESPONSIVE_WAIT_S:
         return Wait(None)
 
     newest = max(all_reports, key=_version, default=None)

@@ -398,7 +398,7 @@ class UserChains:
         """Returns the size of the chain's records on this node, in bytes."""
         return sum(feed.bytes for feed in self._store.feeds(name))
 
-    def unheld(self) -> dict[str, tuple[int, str]]:
+    def chains_without_holders(self) -> dict[str, tuple[int, str]]:
         """Returns (replica count, reason for the delay) for each chain of the spec that has no live holder."""
         if self._data is None:
             return {}

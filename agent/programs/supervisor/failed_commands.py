@@ -26,14 +26,14 @@ logger = logging.getLogger(__name__)
 LOG_PREFIX = COMMAND_LOG_PREFIX
 """Prefix that turns a command's op id into a log name."""
 FOLDER = "failed_commands"
-KEPT_S = 24 * 3600
+RETENTION_S = 24 * 3600
 COMMANDS_MAX = 100
 LINES_MAX = 100
 BYTES_MAX = 16 * 2**10
 """Maximum size of the stored output of one command."""
 
 
-def keep_lines(node_folder: Path, op_id: str, output: bytes) -> None:
+def save_output(node_folder: Path, op_id: str, output: bytes) -> None:
     """Saves the masked tail of a command's output. Ignores disk errors, because the command is audited anyway."""
     masked = mask(Source.FAILED_COMMAND, host_text(output))
     tail = masked.encode()[-BYTES_MAX:]
@@ -47,12 +47,12 @@ def keep_lines(node_folder: Path, op_id: str, output: bytes) -> None:
     delete_old(node_folder)
 
 
-def kept_lines(node_folder: Path, op_id: str) -> Sequence[str]:
+def read_saved_output(node_folder: Path, op_id: str) -> Sequence[str]:
     """Returns the saved output lines of a failed command, or an empty list if they are missing or expired."""
     write_later(node_folder / FOLDER, partial(delete_old, node_folder))
     path = node_folder / FOLDER / op_id
     try:
-        if not is_op_id(op_id) or time.time() - path.stat().st_mtime > KEPT_S:
+        if not is_op_id(op_id) or time.time() - path.stat().st_mtime > RETENTION_S:
             return []
         return msgspec.json.decode(path.read_bytes(), type=list[str])
     except (OSError, msgspec.MsgspecError):
@@ -65,5 +65,5 @@ def delete_old(node_folder: Path) -> None:
     with contextlib.suppress(OSError):
         files = sorted((entry.stat().st_mtime, entry.path) for entry in os.scandir(node_folder / FOLDER))
         for index, (written_s, path) in enumerate(files):
-            if index < len(files) - COMMANDS_MAX or time.time() - written_s > KEPT_S:
+            if index < len(files) - COMMANDS_MAX or time.time() - written_s > RETENTION_S:
                 os.unlink(path)  # noqa: PTH108

@@ -17,7 +17,7 @@ from discovery.error_log import log_and_ignore
 
 logger = logging.getLogger(__name__)
 
-KEPT_S = 7 * 24 * 3600
+RETENTION_S = 7 * 24 * 3600
 LOGS_MAX_BYTES = 512 << 20
 """Total size limit for the logs of removed daemons. The logs of the earliest removed daemons are deleted first."""
 MARK = "left"
@@ -44,7 +44,7 @@ def delete_former(folder: Path, present: Collection[str], logs_max_bytes: int = 
 
     total = 0
     for left_at_s, daemon in sorted(former, reverse=True):
-        if time.time() - left_at_s > KEPT_S:
+        if time.time() - left_at_s > RETENTION_S:
             shutil.rmtree(daemon, ignore_errors=True)
             continue
         with log_and_ignore(logger, "deleting a removed daemon's logs", OSError):

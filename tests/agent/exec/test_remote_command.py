@@ -18,7 +18,7 @@ from agent.exec.command_monitor import STDERR, STDOUT, Output
 from agent.exec.remote_command import CommandRecord, RemoteCommand, last_output, program_environment
 from agent.exec.running_commands import describe
 from agent.process.system.disk_threads import writes_done
-from agent.programs.supervisor.failed_commands import BYTES_MAX, keep_lines, kept_lines
+from agent.programs.supervisor.failed_commands import BYTES_MAX, read_saved_output, save_output
 from discovery.errors import Refused
 from tests.waiting import async_wait_until
 
@@ -66,8 +66,8 @@ def test_last_lines_of_a_command_are_kept(tmp_path: Path) -> None:
     async def story() -> None:
         command = await start(tmp_path / "a", ["sh", "-c", "seq 30000; echo no such file; exit 3"])
         await command.wait()
-        keep_lines(tmp_path, "01MAM7R11Z77GB30KFB4BMS3X3", last_output(command.folder, BYTES_MAX))
-        lines = kept_lines(tmp_path, "01MAM7R11Z77GB30KFB4BMS3X3")
+        save_output(tmp_path, "01MAM7R11Z77GB30KFB4BMS3X3", last_output(command.folder, BYTES_MAX))
+        lines = read_saved_output(tmp_path, "01MAM7R11Z77GB30KFB4BMS3X3")
         assert len(lines) == 100 and {"no such file", "30000"} <= set(lines)
 
     run_async(story)

@@ -117,12 +117,12 @@ class UnknownFlags:
 
 
 class FixedPutPolicy:
-    """Put policy of a node. `vouch` may refuse puts of other nodes."""
+    """Put policy of a node. `check_signer` may refuse puts of other nodes."""
 
-    def __init__(self, judge: PutAuthorizer, vouch: Any) -> None:
-        self.judge, self.vouch = judge, vouch
+    def __init__(self, authorize: PutAuthorizer, check_signer: Any) -> None:
+        self.authorize, self.check_signer = authorize, check_signer
 
-    def record(self, entry: ArtifactEntry, judged: Any) -> None: ...
+    def record(self, entry: ArtifactEntry, authorized: Any) -> None: ...
 
 
 class DataNode:
@@ -158,7 +158,7 @@ class DataNode:
             is_draining=lambda: self.runtime.loop.state.draining,
             emit=lambda kind, **fields: self.emitted.append((kind, fields)),
         )
-        judge = PutAuthorizer(
+        authorize = PutAuthorizer(
             mesh=MESH,
             target=id_text(self.id),
             authority=self.roll,
@@ -168,7 +168,7 @@ class DataNode:
             max_role="admin",
         )
         more = dict(self.more)
-        puts = FixedPutPolicy(judge, more.pop("vouch", lambda signer, put: None))
+        puts = FixedPutPolicy(authorize, more.pop("check_signer", lambda signer, put: None))
         self.data = DataService(self.place, context, puts, UnknownFlags(), **more)
         self.data.store.reserve_bytes = 0
         sock = bound()

@@ -362,11 +362,11 @@ def test_chain_rows_show_counts_holders_leader_and_pulls_of_other_nodes(tmp_path
 
 
 def test_chain_rows_show_that_put_of_revoked_operator_is_not_copied(tmp_path: Path) -> None:
-    def vouch(signer: Any, put: Any) -> None:
+    def check_signer(signer: Any, put: Any) -> None:
         raise Refused("revoked", "key SHA256:x was revoked by ops1")
 
     async def run() -> None:
-        async with running_nodes(tmp_path, 2, vouch=vouch) as (holder, other):
+        async with running_nodes(tmp_path, 2, check_signer=check_signer) as (holder, other):
             other.cordoned = True
             await holder.take("model", DATA, replicas=2)
             await async_wait_until(lambda: other.data.holdings.key_of("model") is not None)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from agent.programs.copies import copy_files
-from agent.programs.copies.copy_files import KEPT_S, PART_BYTES, SLACK_BYTES, CopyFiles
+from agent.programs.copies.copy_files import PART_BYTES, RETENTION_S, SLACK_BYTES, CopyFiles
 from discovery.errors import RemoteError
 
 
@@ -68,9 +68,9 @@ def test_copies_that_are_old_or_beyond_the_limit_are_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(copy_files, "CHECK_AFTER_S", 0.0)
-    monkeypatch.setattr(copy_files, "ALL_BYTES", 2500)
+    monkeypatch.setattr(copy_files, "TOTAL_MAX_BYTES", 2500)
     files = CopyFiles(tmp_path)
-    for node, age_s in ((1, KEPT_S + 60), (2, 300), (3, 200), (4, 100)):
+    for node, age_s in ((1, RETENTION_S + 60), (2, 300), (3, 200), (4, 100)):
         files.write(node, "last_seen", bytes(1000), append=False)
         (path,) = (tmp_path / f"{node:016x}").iterdir()
         os.utime(path, (time.time() - age_s,) * 2)

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.programs.copies.holdings import (
-    CHANGES_KEPT,
+    DELTA_CHANGES_MAX,
     DEPARTED_EXPIRY_MS,
     MISSING_EXPIRY_MS,
     Change,
@@ -194,7 +194,7 @@ def test_announcement_is_delta_or_full_list_for_node_too_far_behind() -> None:
     reported = own.announcement(fold_.version(7))
     assert reported.since == 10 and len(reported.changes) == 1
     assert fold_.apply_announcement(7, reported) and len(fold_.items_of(7)) == 9
-    for at in range(CHANGES_KEPT + 1):
+    for at in range(DELTA_CHANGES_MAX + 1):
         own.add(item(f"b{at}"))
     assert own.announcement(fold_.version(7)).since is None
     assert own.announcement((1, own.number + 1)).since is None, "a version that never was"

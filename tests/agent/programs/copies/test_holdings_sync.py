@@ -163,12 +163,12 @@ def test_version_without_authorized_put_is_rejected_and_valid_one_stays(tmp_path
     stranger = Identity.from_seed(b"q" * 32)
     forged = entry_for("model", b"forged", replicas=2, at_ms=2_000, signer=stranger)
 
-    def vouch(signer: Any, put: Any) -> None:
+    def check_signer(signer: Any, put: Any) -> None:
         if signer.fingerprint == forged.put_by:
             raise Refused("unknown_key", "not an operator here")
 
     async def run() -> None:
-        async with running_nodes(tmp_path, 4, vouch=vouch) as stations:
+        async with running_nodes(tmp_path, 4, check_signer=check_signer) as stations:
             true = await stations[0].take("model", DATA, replicas=2)
             holding = await wait_for_holders(stations, "model", 2)
             liar = next(s for s in reversed(stations) if s not in holding)

@@ -43,7 +43,7 @@ class Mesh:
 
 def test_copies_are_found_at_those_who_kept_them_also_after_others_came(tmp_path: Path) -> None:
     mesh = Mesh(40)
-    keepers = [member.id for member in mesh.copies_of(DEAD, tmp_path / "dead").keepers()]
+    keepers = [member.id for member in mesh.copies_of(DEAD, tmp_path / "dead").backup_nodes()]
     assert len(keepers) == 2
     mesh.copies = {keepers[0]: (b"older", 9_000), keepers[1]: (b"newest", 1_000)}
     mesh.members |= {node: mesh._member(node) for node in range(1_000, 1_040)}
@@ -60,8 +60,8 @@ def test_large_mesh_is_not_asked_as_a_whole(tmp_path: Path) -> None:
 def test_older_nodes_keep_nothing_and_the_next_ones_take_their_place(tmp_path: Path) -> None:
     mesh = Mesh(10)
     copies = mesh.copies_of(ME, tmp_path)
-    first = [member.id for member in copies.keepers()]
+    first = [member.id for member in copies.backup_nodes()]
     mesh.old = {first[0]}
     asyncio.run(copies.put("last_seen", b"{}"))
-    second = [member.id for member in copies.keepers()]
+    second = [member.id for member in copies.backup_nodes()]
     assert first[0] not in second and first[1] in second and len(second) == 2

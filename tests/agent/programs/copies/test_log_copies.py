@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from agent.programs.copies.log_copies import Shares, decode_lines, encode_lines
+from agent.programs.copies.log_copies import LogRateLimiter, decode_lines, encode_lines
 from agent.programs.supervisor.log_line import LogLine
 
 
@@ -30,7 +30,7 @@ def test_lines_beyond_the_limit_leave_out_the_oldest_and_say_so() -> None:
         assert len(encode_lines(kept, 10_000)) <= limit
 
 
-def send_for_an_hour(shares: Shares, programs: list[str], from_s: int) -> Counter[str]:
+def send_for_an_hour(shares: LogRateLimiter, programs: list[str], from_s: int) -> Counter[str]:
     """Returns the bytes of programs that always have more lines than they may send."""
     sent = Counter[str]()
     for now_s in range(from_s, from_s + 3600, 5):
@@ -42,7 +42,7 @@ def send_for_an_hour(shares: Shares, programs: list[str], from_s: int) -> Counte
 
 @pytest.mark.parametrize("count", [1, 3, 32])
 def test_loud_programs_share_less_than_two_megabytes_an_hour(count: int) -> None:
-    shares, programs = Shares(), [f"loud-{number}" for number in range(count)]
+    shares, programs = LogRateLimiter(), [f"loud-{number}" for number in range(count)]
     send_for_an_hour(shares, programs, 0)
     sent = send_for_an_hour(shares, programs, 3600)
     assert 1.7e6 < sent.total() < 2e6
@@ -50,7 +50,7 @@ def test_loud_programs_share_less_than_two_megabytes_an_hour(count: int) -> None
 
 
 def test_burst_of_a_quiet_program_is_sent_beside_a_loud_one() -> None:
-    shares = Shares()
+    shares = LogRateLimiter()
     shares.limits(["quiet"], 0)
     shares.spend("quiet", 60_000)
     send_for_an_hour(shares, ["loud"], 0)

@@ -6,7 +6,7 @@ import os
 import time
 from pathlib import Path
 
-from agent.programs.copies.snapshot_files import KEPT_S, SnapshotFiles
+from agent.programs.copies.snapshot_files import RETENTION_S, SnapshotFiles
 from agent.programs.copies.snapshot_version import SnapshotVersion
 from discovery.identity import Identity
 
@@ -46,7 +46,7 @@ def test_snapshots_go_when_the_spec_keeps_them_on_their_host_or_a_week_after_it_
         files.write(name, VERSION, b"data")
     files.clean({"moves"}, {"stays"})
     assert sorted(path.name for path in tmp_path.iterdir()) == ["moves", "removed"]
-    old = time.time() - KEPT_S - 60
+    old = time.time() - RETENTION_S - 60
     for path in tmp_path.iterdir():
         os.utime(path, (old, old))
     files.clean({"moves"}, set())

@@ -7,7 +7,7 @@ from itertools import pairwise, permutations, product
 import pytest
 
 from agent.programs.copies.snapshot_version import (
-    SILENT_S,
+    UNRESPONSIVE_WAIT_S,
     SnapshotReport,
     SnapshotVersion,
     Wait,
@@ -47,7 +47,7 @@ def test_newest_version_is_of_the_last_start_then_the_last_snapshot() -> None:
         (NEW, [SnapshotReport(B, OLD, runs=True)], [], 99, Wait(B)),
         (None, [SnapshotReport(B, None, runs=True)], [], 0, Wait(B)),
         (OLD, [SnapshotReport(B, NEW)], [C], 0, Wait(None)),
-        (OLD, [SnapshotReport(B, NEW)], [C], SILENT_S, SnapshotReport(B, NEW)),
+        (OLD, [SnapshotReport(B, NEW)], [C], UNRESPONSIVE_WAIT_S, SnapshotReport(B, NEW)),
     ],
 )
 def test_daemon_starts_from_the_newest_snapshot_once_it_runs_nowhere_else(

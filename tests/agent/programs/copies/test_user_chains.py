@@ -402,13 +402,13 @@ def test_spec_chain_without_holder_shows_reason_for_wait(tmp_path: Path) -> None
             one.cordoned = two.cordoned = True
             one.wants(log=2, admin=3)
             why = "no node can take it: 2 accepting no new copies"
-            assert one.users.unheld() == {"log": (2, why)}
+            assert one.users.chains_without_holders() == {"log": (2, why)}
             one.cordoned = False
-            assert one.users.unheld()["log"][1].startswith(
+            assert one.users.chains_without_holders()["log"][1].startswith(
                 f"{one.name} creates it when the list of members has not changed"
             )
             await async_wait_until(lambda: one.users.holds("log"))
-            assert one.users.unheld() == {}
+            assert one.users.chains_without_holders() == {}
 
     run(go)
 

@@ -159,7 +159,7 @@ def test_second_update_at_the_same_moment_is_refused() -> None:
 def test_kill_between_the_answer_and_the_restart_of_an_update_wins(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(agent.programs.handlers.node_handlers, "ANSWER_DELAY_S", 0.01)
+    monkeypatch.setattr(agent.programs.handlers.node_handlers, "RESPONSE_DELAY_S", 0.01)
 
     async def meet(bench: Bench) -> None:
         updated = await bench.acts.apply(op("update", "1"), "by")
@@ -195,7 +195,7 @@ def test_kill_is_accepted_while_daemons_stop_and_done_once_nothing_runs() -> Non
 def test_kill_while_the_process_replaces_itself_is_refused_for_a_retry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(agent.programs.handlers.node_handlers, "ANSWER_DELAY_S", 0.0)
+    monkeypatch.setattr(agent.programs.handlers.node_handlers, "RESPONSE_DELAY_S", 0.0)
 
     async def meet(bench: Bench) -> None:
         updated = await bench.acts.apply(op("update", "1"), "by")
@@ -235,7 +235,7 @@ def test_kill_during_the_self_check_leaves_no_handover(monkeypatch: pytest.Monke
 
 
 def test_update_without_other_ops_replaces_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(agent.programs.handlers.node_handlers, "ANSWER_DELAY_S", 0.0)
+    monkeypatch.setattr(agent.programs.handlers.node_handlers, "RESPONSE_DELAY_S", 0.0)
 
     async def alone(bench: Bench) -> None:
         updated = await bench.acts.apply(op("update", "1"), "by")

@@ -10,33 +10,35 @@ from agent.programs.supervisor.failed_commands import (
     BYTES_MAX,
     COMMANDS_MAX,
     FOLDER,
-    KEPT_S,
     LINES_MAX,
-    keep_lines,
-    kept_lines,
+    RETENTION_S,
+    read_saved_output,
+    save_output,
 )
 
 OP_IDS = [f"01MAM7R11Z77GB30KFB4BMS{at:03}" for at in range(COMMANDS_MAX + 1)]
 
 
 def test_end_of_long_output_is_kept_without_what_could_harm_a_terminal(tmp_path: Path) -> None:
-    keep_lines(tmp_path, OP_IDS[0], b"".join(b"%d\n" % at for at in range(3 * LINES_MAX)))
-    assert kept_lines(tmp_path, OP_IDS[0]) == [str(at) for at in range(2 * LINES_MAX, 3 * LINES_MAX)]
-    keep_lines(tmp_path, OP_IDS[1], b"x" * 3 * BYTES_MAX + b"\nno such file\x1b[2J\n")
-    first, last = kept_lines(tmp_path, OP_IDS[1])
+    save_output(tmp_path, OP_IDS[0], b"".join(b"%d\n" % at for at in range(3 * LINES_MAX)))
+    assert read_saved_output(tmp_path, OP_IDS[0]) == [str(at) for at in range(2 * LINES_MAX, 3 * LINES_MAX)]
+    save_output(tmp_path, OP_IDS[1], b"x" * 3 * BYTES_MAX + b"\nno such file\x1b[2J\n")
+    first, last = read_saved_output(tmp_path, OP_IDS[1])
     assert len(first) < BYTES_MAX and last == "no such file\\x1b[2J"
-    keep_lines(tmp_path, OP_IDS[2], b"")
-    assert kept_lines(tmp_path, OP_IDS[2]) == []
+    save_output(tmp_path, OP_IDS[2], b"")
+    assert read_saved_output(tmp_path, OP_IDS[2]) == []
 
 
 def test_output_is_private_and_gone_after_a_day_or_many_commands(tmp_path: Path) -> None:
     for age_s, op_id in enumerate(OP_IDS[:0:-1], start=60):
-        keep_lines(tmp_path, op_id, b"no such file\n")
+        save_output(tmp_path, op_id, b"no such file\n")
         os.utime(tmp_path / FOLDER / op_id, (time.time() - age_s,) * 2)
     assert (tmp_path / FOLDER).stat().st_mode & 0o077 == 0
     assert (tmp_path / FOLDER / OP_IDS[1]).stat().st_mode & 0o077 == 0
-    keep_lines(tmp_path, OP_IDS[0], b"one more\n")
-    assert kept_lines(tmp_path, OP_IDS[1]) == [] and kept_lines(tmp_path, OP_IDS[2]) == ["no such file"]
-    os.utime(tmp_path / FOLDER / OP_IDS[2], (time.time() - KEPT_S - 1,) * 2)
-    assert kept_lines(tmp_path, OP_IDS[2]) == []
-    assert kept_lines(tmp_path, f"../{FOLDER}/{OP_IDS[3]}") == []
+    save_output(tmp_path, OP_IDS[0], b"one more\n")
+    assert read_saved_output(tmp_path, OP_IDS[1]) == [] and read_saved_output(tmp_path, OP_IDS[2]) == [
+        "no such file"
+    ]
+    os.utime(tmp_path / FOLDER / OP_IDS[2], (time.time() - RETENTION_S - 1,) * 2)
+    assert read_saved_output(tmp_path, OP_IDS[2]) == []
+    assert read_saved_output(tmp_path, f"../{FOLDER}/{OP_IDS[3]}") == []

@@ -6,7 +6,7 @@ import os
 import time
 from pathlib import Path
 
-from agent.programs.supervisor.former_daemons import KEPT_S, MARK, delete_former, has_log
+from agent.programs.supervisor.former_daemons import MARK, RETENTION_S, delete_former, has_log
 
 
 def daemon(folder: Path, name: str) -> Path:
@@ -23,14 +23,14 @@ def age(folder: Path, seconds: float) -> None:
 
 def test_week_counts_from_the_first_look_and_spares_present_daemons(tmp_path: Path) -> None:
     gone, quiet = daemon(tmp_path, "gone"), daemon(tmp_path, "quiet")
-    age(gone, 10 * KEPT_S)
-    age(quiet, 10 * KEPT_S)
+    age(gone, 10 * RETENTION_S)
+    age(quiet, 10 * RETENTION_S)
     delete_former(tmp_path, {"quiet"})
     assert has_log(tmp_path, "gone")
-    age(gone, KEPT_S - 60)
+    age(gone, RETENTION_S - 60)
     delete_former(tmp_path, {"quiet"})
     assert has_log(tmp_path, "gone")
-    age(gone, KEPT_S + 60)
+    age(gone, RETENTION_S + 60)
     delete_former(tmp_path, {"quiet"})
     assert list(tmp_path.iterdir()) == [quiet] and has_log(tmp_path, "quiet")
 
@@ -38,7 +38,7 @@ def test_week_counts_from_the_first_look_and_spares_present_daemons(tmp_path: Pa
 def test_daemon_that_came_back_gets_a_new_week(tmp_path: Path) -> None:
     back = daemon(tmp_path, "back")
     delete_former(tmp_path, ())
-    age(back, 2 * KEPT_S)
+    age(back, 2 * RETENTION_S)
     delete_former(tmp_path, {"back"})
     assert not (back / MARK).exists()
     delete_former(tmp_path, ())
