@@ -596,6 +596,7 @@ class DaemonProcess:
             os.close(fd)
         self._leader_fd = self._main_fd = None
         self._cancel_timers(*self._timers)
+        self._watchdog.stop()
         if self._health_check is not None:
             self._health_check.cancel()
         self._controls.close()
