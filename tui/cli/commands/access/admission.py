@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import shlex
 import time
 from collections.abc import Sequence
@@ -22,7 +23,6 @@ from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail, error_line
 from tui.ops.scope import Scope, print_notice, require_mesh
 
 if TYPE_CHECKING:
-    from agent.core.api.admission import MeshPreview
     from agent.core.api.nodes import AwaySummary
     from agent.mesh.admission.bootstrap import JoinPlan
     from agent.mesh.admission.invitations import Token
@@ -31,14 +31,19 @@ if TYPE_CHECKING:
     from discovery.member import Addr
     from tui.client.client import Client
 
+logger = logging.getLogger(__name__)
+
+
 DIAL_TIMEOUT_S = 4.0
 CALL_TIMEOUT_S = 10.0
 CLOCK_WARNING_MS = 30_000
-POLL_EVERY_S = 0.2
-DEAD_SHOWN_MS = 60_000
-"""Members keep a dead node in view for this long."""
-VIEWS_DIFFER_S = 2.0
-"""One member may notice a death this much later than another."""
+POLL_INTERVAL_S = 0.2
+DEAD_RETENTION_MS = 60_000
+"""Time for which a dead node stays in the other members' views."""
+VIEW_LAG_S = 2.0
+"""Maximum delay between two members detecting the same dead node."""
+GENERATIONS_PER_ROTATION = 2
+"""The key ring's generation rises once when the new key is added, and again when the mesh switches to that key."""
 TOKEN_MAX_CHARS = 4096
 
 
@@ -68,25 +73,25 @@ async def _invite(scope: Scope) -> None:
         raise Fail(USAGE, "invite: a token's lifetime must be from 1 s to 24 h; change --ttl")
     async with await scope.attach() as client:
         require_mesh(client, scope.mesh, "invite")
-        given = await ask_token(scope, client, ttl_ms)
-    given["token"] = await pin_first_keys(scope, given["token"])
+        invitation = await ask_token(scope, client, ttl_ms)
+    invitation["token"] = await pin_first_keys(scope, invitation["token"])
     if scope.json:
-        print_json(given)
+        print_json(invitation)
         return
-    print_text(str(given["token"]))
+    print_text(str(invitation["token"]))
     print_notice(
         f"single-use token, valid for {span_text(ttl_ms)}. On the new host, which must be able to reach {client.name} at "
-        f"{', '.join(given['addrs'])}, run:"
+        f"{', '.join(invitation['addrs'])}, run:"
     )
     print_notice("  qd join TOKEN")
-    if all(_loopback(addr) for addr in given["addrs"]):
+    if all(_is_loopback(addr) for addr in invitation["addrs"]):
         print_notice(
             f"{client.name} listens on loopback only, so the token works only on this host; start it "
             "with --bind :: to admit other hosts"
         )
 
 
-def _loopback(addr: str) -> bool:
+def _is_loopback(addr: str) -> bool:
     from agent.core.settings.option_parsers import host_port
     from agent.process.system.addresses import is_loopback
 
@@ -110,13 +115,13 @@ def join(scope: Scope, token: str) -> None:
     """
     from agent.mesh.admission.invitations import decode_token
 
-    if token == "-":
+    if token == STDIN:
         token = read_text(STDIN, TOKEN_MAX_CHARS, "token", "; this is not a token")
     run_async(_join(scope, decode_token(token)))
 
 
 def join_with(scope: Scope, text: str) -> str:
-    """Joins the mesh of a token that a person has pasted, and returns the mesh's name."""
+    """Joins the mesh of the invitation token `text`, and returns the mesh's name."""
     from agent.mesh.admission.invitations import decode_token
 
     token = decode_token(text)
@@ -129,23 +134,29 @@ async def _join(scope: Scope, token: Token) -> None:
     from agent.mesh.admission.genesis_file import check_first_keys
     from agent.process.home.permissions import fix_permissions
 
-    home, mesh = scope.home, token.mesh
-    late_s = time.time() - token.expires_s
-    if late_s > 0:
+    home = scope.home
+    mesh = token.mesh
+    expired_for_s = time.time() - token.expires_s
+    if expired_for_s > 0:
         print_notice(
-            f"by this host's clock the token expired {span_text(late_s * 1000)} ago; trying anyway, as "
+            f"by this host's clock the token expired {span_text(expired_for_s * 1000)} ago; trying anyway, as "
             "the inviting host's clock decides"
         )
-    link, met = await _knock(token)
+
+    link, inviter_addrs = await _connect_to_inviter(token)
     try:
         preview = await _call(link, ADMISSION)
         if preview.mesh != mesh:
-            raise RemoteError(f"token: issued for mesh {mesh}, but {met[0]} belongs to another mesh")
-        _tell_clock(preview)
-        same = has_same_mesh(home, preview)
-        if same and preview.state != "open":
-            _tell_same(scope, preview)
+            raise RemoteError(
+                f"token: issued for mesh {mesh}, but {inviter_addrs[0]} belongs to another mesh"
+            )
+        _warn_of_clock_skew(preview)
+        if has_same_mesh(home, preview) and preview.state != "open":
+            logger.debug("mesh %s: already joined, and the invitation is no longer open", mesh)
+            _print_already_joined(scope, preview)
             return
+
+        # Prepare the folders first, because the JOIN request uses up the token.
         make_folders(home, mesh)
         for folder in fix_permissions(home):
             print_notice(f"{folder}: was writable by other users; permissions fixed")
@@ -158,30 +169,33 @@ async def _join(scope: Scope, token: Token) -> None:
             ) from error
     finally:
         await link.close()
+
     try:
         check_first_keys(bundle.genesis, token.first_keys, mesh, preview.node)
-        joining = join_mesh(home, mesh, bundle, met)
+        plan = join_mesh(home, mesh, bundle, inviter_addrs)
     except LocalError as error:
         text = with_advice(str(error), "see `qd doctor`")
         raise Fail(
             FAILED, f"{text}; then get a new token with `qd invite`: this one has been used"
         ) from error
     if scope.json:
-        print_json(_joined(home, joining, preview.node))
+        print_json(_join_json(home, plan, preview.node))
     else:
-        print_text(_joining_text(home, joining, preview.node))
+        print_text(_join_text(home, plan, preview.node))
 
 
-async def _knock(token: Token) -> tuple[Link, list[Addr]]:
-    """Connects to the agent that issued the token. Returns the connection and the agent's addresses, first the one
-    that answered. A loopback address is dropped if there are others: `qd deploy` of 0.3.0 makes this one call through
-    its own ssh."""
+async def _connect_to_inviter(token: Token) -> tuple[Link, list[Addr]]:
+    """Connects to the agent that issued the token.
+
+    Returns (link, addresses), where the agent's addresses start with the one that responded. Loopback addresses are
+    omitted if there are others, because `qd deploy` of 0.3.0 tunnels only this call through its ssh connection.
+    """
     from agent.process.system.addresses import is_loopback
     from discovery.links import dial
     from discovery.member import addr_text
 
-    missed: list[str] = []
-    other: Refused | None = None
+    errors: list[str] = []
+    host_key_error: Refused | None = None
     for addr in token.addrs:
         try:
             link = await dial(
@@ -192,9 +206,11 @@ async def _knock(token: Token) -> tuple[Link, list[Addr]]:
                 timeout_s=DIAL_TIMEOUT_S,
                 by_steps=True,
             )
-            places = [addr, *(a for a in token.addrs if a != addr)]
-            return link, [a for a in places if not is_loopback(a)] or places
+            addrs = [addr, *(other for other in token.addrs if other != addr)]
+            remote_addrs = [each for each in addrs if not is_loopback(each)]
+            return link, remote_addrs or addrs
         except Refused as error:
+            logger.debug("login with the token was refused: %s", error.code)
             if error.code == "login":
                 raise Fail(
                     FAILED,
@@ -202,12 +218,16 @@ async def _knock(token: Token) -> tuple[Link, list[Addr]]:
                 ) from error
             if error.code != "host_key":
                 raise
-            other = error
+            # A different host has this address. The inviter may still respond at the next one.
+            host_key_error = error
         except (Unreachable, RemoteError) as error:
-            missed.append(str(error))
-    if other is not None:
-        raise Fail(FAILED, f"token: {other.sentence}; nothing was sent: get a new one with `qd invite`")
-    raise Unreachable(f"token: {', '.join(missed)}; check that the node is running and reachable from here")
+            logger.debug("connecting to an address of the inviter failed: %s", type(error).__name__)
+            errors.append(str(error))
+    if host_key_error is not None:
+        raise Fail(
+            FAILED, f"token: {host_key_error.sentence}; nothing was sent: get a new one with `qd invite`"
+        )
+    raise Unreachable(f"token: {', '.join(errors)}; check that the node is running and reachable from here")
 
 
 async def _call(link: Link, method: Method[Empty, Response]) -> Response:
@@ -219,22 +239,27 @@ async def _call(link: Link, method: Method[Empty, Response]) -> Response:
         ) from error
 
 
-def _tell_clock(preview: MeshPreview) -> None:
-    off_ms = preview.wall_ms - time.time() * 1000
-    if abs(off_ms) > CLOCK_WARNING_MS:
-        way = "ahead of" if off_ms > 0 else "behind"
+def _warn_of_clock_skew(preview: MeshPreview) -> None:
+    skew_ms = preview.wall_ms - time.time() * 1000
+    if abs(skew_ms) > CLOCK_WARNING_MS:
+        direction = "ahead of" if skew_ms > 0 else "behind"
         print_notice(
-            f"{preview.node}: its clock is {span_text(abs(off_ms))} {way} this host's; check time sync on both hosts"
+            f"{preview.node}: its clock is {span_text(abs(skew_ms))} {direction} this host's; check time sync on both hosts"
         )
 
 
-def _tell_same(scope: Scope, preview: MeshPreview) -> None:
-    """Says that this home had joined before: using a token twice changes nothing."""
+def _print_already_joined(scope: Scope, preview: MeshPreview) -> None:
+    """Reports that this home is already in the mesh, so that using the token again changed nothing."""
     if scope.json:
         print_json(
-            {"mesh": preview.mesh, "home": _root(scope.home), "config": str(scope.home.config)}
-            | {"created": False, "made": [], "changed": [], "by": preview.node}
-            | {
+            {
+                "mesh": preview.mesh,
+                "home": _root(scope.home),
+                "config": str(scope.home.config),
+                "created": False,
+                "made": [],
+                "changed": [],
+                "by": preview.node,
                 "generation": preview.ring[0],
                 "operators": {"added": 0, "had": None},
                 "seeds": [],
@@ -248,26 +273,26 @@ def _tell_same(scope: Scope, preview: MeshPreview) -> None:
         )
 
 
-def _joined(home: Home, joining: JoinPlan, by: str) -> dict[str, object]:
+def _join_json(home: Home, plan: JoinPlan, inviter: str) -> dict[str, object]:
     from discovery.member import addr_text
 
     return {
-        "mesh": joining.mesh,
+        "mesh": plan.mesh,
         "home": _root(home),
         "config": str(home.config),
-        "created": joining.created,
-        "made": [str(path) for path in joining.made],
-        "changed": [str(path) for path in joining.changed],
-        "by": by,
-        "generation": joining.generation,
+        "created": plan.created,
+        "made": [str(path) for path in plan.made],
+        "changed": [str(path) for path in plan.changed],
+        "by": inviter,
+        "generation": plan.generation,
         "operators": {"added": 0, "had": 0},
-        "seeds": [addr_text(addr) for addr in joining.seeds],
-        "operator": joining.operator_fingerprint,
-        "grant": _grant(home),
+        "seeds": [addr_text(addr) for addr in plan.seeds],
+        "operator": plan.operator_fingerprint,
+        "grant": _grant_command(home),
     }
 
 
-def _grant(home: Home) -> str:
+def _grant_command(home: Home) -> str:
     """Returns the command that gives this home's operator access to the whole mesh."""
     from tui.keys.signers import grant_command
 
@@ -275,26 +300,26 @@ def _grant(home: Home) -> str:
     return grant_command(path.with_name(f"{path.name}.pub").read_text(encoding="utf-8").strip())
 
 
-def _joining_text(home: Home, joining: JoinPlan, by: str) -> str:
-    """Describes what was received and the next steps."""
-    mesh = joining.mesh
-    here = f" --home {shlex.quote(str(home.root))}" if home.root else ""
-    done = "joined" if joining.created else "already existed; updated"
-    lines = [f"mesh {mesh} {done}, invited by {by}, in {home.config}"]
-    lines += [f"  created {path}" for path in joining.made]
-    lines += [f"  changed {path}" for path in joining.changed]
+def _join_text(home: Home, plan: JoinPlan, inviter: str) -> str:
+    """Returns the output of `qd join`: the files that were written, and the next steps."""
+    mesh = plan.mesh
+    home_option = f" --home {shlex.quote(str(home.root))}" if home.root else ""
+    outcome = "joined" if plan.created else "already existed; updated"
+    lines = [f"mesh {mesh} {outcome}, invited by {inviter}, in {home.config}"]
+    lines += [f"  created {path}" for path in plan.made]
+    lines += [f"  changed {path}" for path in plan.changed]
     lines.append(
-        f"  your key on this machine is {joining.operator_fingerprint}; it can control the nodes on this machine."
+        f"  your key on this machine is {plan.operator_fingerprint}; it can control the nodes on this machine."
     )
     lines.append("  to let it control all nodes of the mesh, run this where you ran `qd invite`:")
-    lines.append(f"    {_grant(home)}")
+    lines.append(f"    {_grant_command(home)}")
     lines += [
         "",
         "start a node here, and list all nodes:",
-        f"  qd agent --mesh {mesh}{here}    (with --kind console it runs no daemons)",
-        f"  qd nodes{here}",
+        f"  qd agent --mesh {mesh}{home_option}    (with --kind console it runs no daemons)",
+        f"  qd nodes{home_option}",
     ]
-    if not joining.created:
+    if not plan.created:
         lines.append("nodes already running here will use the new key within seconds")
     return "\n".join(lines)
 
@@ -334,7 +359,8 @@ async def _rotate(scope: Scope) -> int:
         before = await client.ask(KEYS, Empty())
         signer = await scope.signer()
         away_summary = (await all_nodes(client, client.mesh, away=False)).get("away")
-        if away := _away(away_summary, before["away"]):
+        away = _away_names(away_summary, before["away"])
+        if away:
             print_notice(
                 f"away: {away}; they can rejoin within {span_text(retire_ms)}, after which they need a new `qd invite`"
             )
@@ -342,24 +368,30 @@ async def _rotate(scope: Scope) -> int:
             others = sum(row["state"] != "dead" for row in before["members"])
             effect = f"mesh {client.mesh}: {client.name} and {others} other nodes get a new key"
             require_yes("rotate-key", "replace the key?", f"{effect}; signed as {signer.fingerprint}")
-        if retire_ms < DEAD_SHOWN_MS:
-            before = await _without_the_dead(client, before)
-        began = loop.time()
+        if retire_ms < DEAD_RETENTION_MS:
+            before = await _wait_for_dead_to_expire(client, before)
+
+        started_s = loop.time()
         (result,) = await send_op(scope, "rotate_key", [(Target.agent(client), {"retire_ms": retire_ms})])
         after = before
         if result["result"] == "accepted":
-            after = await _wait_switched(client, before["generation"] + 2, began + scope.timeout_s)
+            generation = before["generation"] + GENERATIONS_PER_ROTATION
+            after = await _wait_for_switch(client, generation, started_s + scope.timeout_s)
             await take_new_key(scope, client)
-        result["took_ms"] = round((loop.time() - began) * 1000, 1)
+        result["took_ms"] = round((loop.time() - started_s) * 1000, 1)
+
     if scope.json:
         print_json([{**result, "keys": after}])
-    failed = print_failure("rotate-key", client.name, result)
-    return failed or _tell_rotated(scope, client.mesh, after, before, retire_ms)
+    failure_status = print_failure("rotate-key", client.name, result)
+    return failure_status or _report_rotation(scope, client.mesh, after, before, retire_ms)
 
 
-async def _without_the_dead(client: Client, keys: KeysResponse) -> KeysResponse:
-    """Waits until no member has a dead node in view any more, and returns the state of the keys. A node in view is
-    still let in by its own key, and would be given the new mesh key. Raises Fail if one comes back."""
+async def _wait_for_dead_to_expire(client: Client, keys: KeysResponse) -> KeysResponse:
+    """Waits until the dead nodes have expired from every member's view, and returns the current key state.
+
+    A node that is still in a view can log in with its node key, and would receive the new mesh key.
+    Raises Fail if a dead node returns during the wait.
+    """
     dead = {row["id"]: row["name"] for row in keys["members"] if row["state"] == "dead"}
     if not dead:
         return keys
@@ -368,18 +400,21 @@ async def _without_the_dead(client: Client, keys: KeysResponse) -> KeysResponse:
         f"{names}: stopped less than a minute ago, and could still get the new key; waiting for the minute to pass"
     )
     while dead.keys() & {row["id"] for row in keys["members"]}:
-        await asyncio.sleep(POLL_EVERY_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
         keys = await client.ask(KEYS, Empty())
-        if back := [row["name"] for row in keys["members"] if row["id"] in dead and row["state"] != "dead"]:
-            why = "is back, and would get the new key; stop its agent and run the command again: nothing was sent"
-            raise Fail(FAILED, f"{', '.join(back)}: {why}")
-    await asyncio.sleep(VIEWS_DIFFER_S)
+        returned = [row["name"] for row in keys["members"] if row["id"] in dead and row["state"] != "dead"]
+        if returned:
+            reason = "is back, and would get the new key; stop its agent and run the command again: nothing was sent"
+            raise Fail(FAILED, f"{', '.join(returned)}: {reason}")
+    await asyncio.sleep(VIEW_LAG_S)
     return keys
 
 
-def _away(away_summary: AwaySummary | None, dead: Sequence[str]) -> str:
-    """Names the nodes that can miss the new key. An agent of an older build only names those that were present a
-    minute ago."""
+def _away_names(away_summary: AwaySummary | None, dead: Sequence[str]) -> str:
+    """Returns the names of the offline nodes, which may miss the new key.
+
+    Older agents send no `away_summary`. The fallback, `dead`, has only the nodes that stopped in the last minute.
+    """
     if not isinstance(away_summary, dict):
         return ", ".join(dead)
     return some_names((str(name) for name, _ in away_summary["named"]), total=away_summary["count"])
@@ -395,39 +430,39 @@ def _check_retire(retire_ms: int) -> None:
         )
 
 
-async def _wait_switched(client: Client, generation: int, until: float) -> KeysResponse:
-    """Returns the state of the keys when every present member uses the new one, or when the time is over."""
+async def _wait_for_switch(client: Client, generation: int, deadline_s: float) -> KeysResponse:
+    """Polls until every online member uses the new key or the deadline passes, and returns the last key state."""
     loop = asyncio.get_running_loop()
     while True:
         keys = await client.ask(KEYS, Empty())
         switched = keys["generation"] >= generation and keys["stage"] != "spreading"
-        if (switched and not keys["waiting_for"]) or loop.time() >= until:
+        if (switched and not keys["waiting_for"]) or loop.time() >= deadline_s:
             return keys
-        await asyncio.sleep(POLL_EVERY_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def _tell_rotated(scope: Scope, mesh: str, keys: KeysResponse, before: KeysResponse, retire_ms: int) -> int:
+def _report_rotation(
+    scope: Scope, mesh: str, keys: KeysResponse, before: KeysResponse, retire_ms: int
+) -> int:
+    """Prints the result of the rotation. Returns TIMED_OUT if a node still lacks the new key, and otherwise OK."""
     waiting = keys["waiting_for"]
-    spreading = keys["generation"] < before["generation"] + 2
-    if spreading or waiting:
+    is_spreading = keys["generation"] < before["generation"] + GENERATIONS_PER_ROTATION
+    if is_spreading or waiting:
         reasons = {row["name"]: row["reason"] for row in keys["members"]}
-        names = (
-            ", ".join(f"{n} ({reasons[n]})" if reasons.get(n) else n for n in waiting)
-            or "the node that distributes it"
-        )
-        where = (
-            "all nodes still use the old one, and switch automatically once it arrives"
-            if spreading
-            else "all other nodes already use it"
-        )
-        text = f"mesh {mesh}: the new key has not reached {names} yet; {where}"
+        labels = [f"{name} ({reasons[name]})" if reasons.get(name) else name for name in waiting]
+        names = ", ".join(labels) or "the node that distributes it"
+        if is_spreading:
+            progress = "all nodes still use the old one, and switch automatically once it arrives"
+        else:
+            progress = "all other nodes already use it"
+        text = f"mesh {mesh}: the new key has not reached {names} yet; {progress}"
         click.echo(error_line(text, TIMED_OUT, "rotate-key"), err=True)
         return TIMED_OUT
     if not scope.json:
         count = sum(row["state"] not in ("dead", "leaving") for row in keys["members"]) + 1
         print_text(
             f"mesh {mesh}: key rotated, generation {keys['generation']}; "
-            f"{counted(count, 'node')} use{'s' * (count == 1)} it, "
+            f"{counted(count, 'node')} {'uses' if count == 1 else 'use'} it, "
             f"the old one still works for {span_text(retire_ms)}"
         )
     return OK

@@ -1,4 +1,4 @@
-"""`qd forget`: removes missing nodes that won't come back, by one signed record each on the mesh's admin chain."""
+"""`qd forget`: removes permanently offline nodes, by adding a signed record for each to the mesh's admin chain."""
 
 from __future__ import annotations
 
@@ -61,25 +61,27 @@ async def _forget(scope: Scope, nodes: tuple[str, ...]) -> int:
             incarnations[node["id"]] = node["incarnation"]
             return unlisted_target(node, client)
 
-        away, missed = await resolve_targets(resolver, VERB, nodes, resolve)
-        names = [node.name for node in away]
+        offline, unresolved = await resolve_targets(resolver, VERB, nodes, resolve)
+        names = [node.name for node in offline]
         if scope.options["dry_run"]:
             if scope.json:
                 planned = [{**blank_result(VERB, name), "dry_run": True} for name in names]
-                print_json([*(row for _, _, row in missed), *planned])
+                print_json([*(row for _, _, row in unresolved), *planned])
             else:
                 print_text("\n".join([f"would forget {name}" for name in names] + ["nothing was sent"]))
-            return max((status for _, status, _ in missed), default=OK)
+            return max((status for _, status, _ in unresolved), default=OK)
+
         ops = [
             (
                 Target.agent(node.client),
                 {"node": node.id, "name": node.name, "incarnation": incarnations[node.id]},
             )
-            for node in away
+            for node in offline
         ]
         results = await send_op(scope, VERB, ops, f"forget {', '.join(names)}?")
-    for node, result in zip(away, results, strict=True):
+
+    for node, result in zip(offline, results, strict=True):
         result |= {**node.named_in(result), "state": None}
         if result["result"] in TAKEN:
             forget_host(scope.home, node.id)
-    return report(scope, VERB, results, missed)
+    return report(scope, VERB, results, unresolved)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import time
 from collections.abc import Mapping, Sequence
@@ -26,8 +27,11 @@ from tui.ops.scope import Scope, for_operator, print_notice, require_mesh
 if TYPE_CHECKING:
     from tui.client.client import Client
 
+logger = logging.getLogger(__name__)
+
+
 KEYFILE_MAX_BYTES = 64 * 1024
-KEY_ITSELF = re.compile(r"(^|\s)(ssh|ecdsa|sk)-\S+ AAAA")
+PUBLIC_KEY_PATTERN = re.compile(r"(^|\s)(ssh|ecdsa|sk)-\S+ AAAA")
 """Matches a public key, as opposed to the name of a key file."""
 REVOKE = "operators revoke"
 
@@ -88,7 +92,7 @@ def grant(scope: Scope, key: str, role: str) -> None:
       qd operators grant ~/.ssh/id_ed25519.pub --role operate
     """
     line = _grant_line(key, role)
-    name = line.split()[-1] if KEY_ITSELF.search(key) else key
+    name = line.split()[-1] if PUBLIC_KEY_PATTERN.search(key) else key
     raise click.exceptions.Exit(
         run_async(_grant(choose_mesh(scope), line, f"grant the role {role} to {name}"))
     )
@@ -135,15 +139,15 @@ def revoke(scope: Scope, who: str, from_now: bool, stolen: bool, keep: tuple[str
     raise click.exceptions.Exit(run_async(_revoke(choose_mesh(scope), who, from_now)))
 
 
-async def _revoke(scope: Scope, who: str, from_now: bool) -> int:
+async def _revoke(scope: Scope, key_name: str, from_now: bool) -> int:
     from tui.keys.signers import choose_signer
     from tui.ops.revocation import granted_keys, made_by, revocation_fields, save_for_rebuild
 
-    change = f"revoke all access for {who}"
+    change = f"revoke all access for {key_name}"
     async with await scope.attach() as client:
         require_mesh(client, scope.mesh, "operators")
-        key, keys = await _find_key(client, who)
-        made = await made_by(client, key.fingerprint)
+        key, keys = await _find_key(client, key_name)
+        created = await made_by(client, key.fingerprint)
         granted = granted_keys(keys, {key.fingerprint})
         if scope.options["dry_run"]:
             result = blank_result("revoke_operator", client.name)
@@ -156,24 +160,29 @@ async def _revoke(scope: Scope, who: str, from_now: bool) -> int:
         if result["result"] == "done":
             signer = await choose_signer(await scope.signer(), client, client.id, "revoke_operator")
             save_for_rebuild(scope.home, client.mesh, key, keys, signer, result["op_id"])
-    details = {"made": made, "granted": [granted_key.fingerprint for granted_key in granted]}
+    details = {"made": created, "granted": [granted_key.fingerprint for granted_key in granted]}
     status = _report(scope, client, result, change, details)
     if status == OK:
-        await _print_consequences(scope, client.mesh, key, made, granted)
+        await _print_consequences(scope, client.mesh, key, created, granted)
     return status
 
 
-async def _find_key(client: Client, who: str) -> tuple[ListedOperator, list[ListedOperator]]:
-    """Returns the key with this name or fingerprint, and all listed keys. Asks the hosts only for an unknown name."""
+async def _find_key(client: Client, key_name: str) -> tuple[ListedOperator, list[ListedOperator]]:
+    """Returns (key, keys): the key with this name or fingerprint, and all listed keys.
+
+    Queries each host for its local keys only if no active operator of the mesh has the name.
+    """
     from tui.ops.revocation import FINGERPRINT, find_key
 
     keys = (await client.fetch(OPERATORS, Query(mesh=client.mesh))).typed_rows()
-    if not FINGERPRINT.fullmatch(who) and all(key.comment != who or key.revoked for key in keys):
+    if not FINGERPRINT.fullmatch(key_name) and all(key.comment != key_name or key.revoked for key in keys):
+        logger.debug("no operator of the mesh has the name; querying the hosts' local keys")
         keys = (await client.fetch(OPERATORS, Query(mesh=client.mesh, all=True))).typed_rows()
-    key = find_key(keys, who, REVOKE)
-    if key.revoked and who != key.fingerprint:
+    key = find_key(keys, key_name, REVOKE)
+    if key.revoked and key_name != key.fingerprint:
         raise Fail(
-            USAGE, f"{REVOKE}: {who}: no such key in the mesh; {key.fingerprint} had that name and is revoked"
+            USAGE,
+            f"{REVOKE}: {key_name}: no such key in the mesh; {key.fingerprint} had that name and is revoked",
         )
     return key, keys
 
@@ -182,14 +191,14 @@ async def _print_consequences(
     scope: Scope,
     mesh: str,
     key: ListedOperator,
-    made: Mapping[str, list[str]],
+    created: Mapping[str, list[str]],
     granted: Sequence[ListedOperator],
 ) -> None:
-    """Names what a revoked key leaves behind."""
+    """Prints the items and grants that outlast the revocation, and the key's remaining access to other meshes."""
     from tui.ops.revocation import access_in_other_meshes, key_label
 
     lines = []
-    for kind, names in made.items():
+    for kind, names in created.items():
         listed = ", ".join(names)
         if kind == "patch":
             lines.append(
@@ -239,16 +248,15 @@ def _report(
 
 
 def _grant_line(key: str, role: str) -> str:
-    """Returns the `authorized_keys` line for a public key, given as a file or as text. Keeps options in front of the
-    key."""
+    """Returns the `authorized_keys` line for a public key, given as a path or as text. Keeps the key's options."""
     from agent.chain.admin.admin_state import parse_grant
     from agent.core.ops.operators_file import InvalidLine, portable_line
     from agent.process.system.textfiles import decode_text
 
     text = key
-    what = "the key given"
-    if not KEY_ITSELF.search(key):
-        what = key
+    source = "the key given"
+    if not PUBLIC_KEY_PATTERN.search(key):
+        source = key
         try:
             with Path(key).open("rb") as file:
                 text = decode_text(file.read(KEYFILE_MAX_BYTES), "replace")
@@ -256,17 +264,18 @@ def _grant_line(key: str, role: str) -> str:
             raise Fail(
                 USAGE, f"operators grant: {key}: {error.strerror}; specify a public key file"
             ) from error
+
     lines = [line.strip() for line in text.splitlines() if line.strip() and not line.strip().startswith("#")]
     if len(lines) != 1 or "PRIVATE KEY" in text:
-        raise Fail(USAGE, f"operators grant: {what}: not a public key; specify the .pub file")
+        raise Fail(USAGE, f"operators grant: {source}: not a public key; specify the .pub file")
     try:
         line = portable_line(lines[0], role)
         grant, parsed = parse_grant(line)
     except (InvalidLine, RemoteError, LocalError) as error:
-        raise Fail(USAGE, f"operators grant: {what}: {error}") from error
+        raise Fail(USAGE, f"operators grant: {source}: {error}") from error
     if parsed.expires_s is not None and parsed.expires_s <= time.time():
         raise Fail(
             USAGE,
-            f"operators grant: {what}: the key of {grant.comment} has expired; give it a later expiry-time",
+            f"operators grant: {source}: the key of {grant.comment} has expired; give it a later expiry-time",
         )
     return line

@@ -1,7 +1,8 @@
-"""`qd rekey`: gives a node of this home a new key, for two hosts that have the same one."""
+"""`qd rekey`: replaces the key of a local node, for example after a cloned disk gave two hosts the same key."""
 
 from __future__ import annotations
 
+import logging
 import shlex
 
 import click
@@ -11,6 +12,8 @@ from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, print_notice
+
+logger = logging.getLogger(__name__)
 
 
 @click.command(cls=QdCommand)
@@ -32,23 +35,15 @@ def rekey(scope: Scope, node: str) -> None:
     """
     from agent.mesh.admission.rekey import replace_node_key, replace_shared_keys
     from agent.process.home.host_home import deployed_home, service_command
-    from tui.model.did_you_mean import suggest
 
-    home, deployed = scope.home, deployed_home()
-    if deployed and home.root is None and all(name != node for _, name in _nodes(home)):
+    home = scope.home
+    deployed = deployed_home()
+    if deployed and home.root is None and all(name != node for _, name in _local_nodes(home)):
+        logger.debug("node %s is not in the default home; using the home of the deployed agent", node)
         home = deployed
-    found = _nodes(home)
-    meshes = sorted(mesh for mesh, name in found if name == node and scope.mesh in (None, mesh))
-    if not meshes:
-        near = suggest(node, {name for _, name in found})
-        hint = f"did you mean {near}? Otherwise " if near else ""
-        raise Fail(
-            USAGE,
-            f"{node}: no such node on this machine; {hint}run on its own host, as root: `{_there(node)}`",
-        )
-    if len(meshes) > 1:
-        raise Fail(USAGE, f"{node}: exists in several meshes, {', '.join(meshes)}; name one with --mesh")
-    done = replace_node_key(home, meshes[0], node)
+    mesh = _find_mesh(home, node, scope.mesh)
+
+    node_ids = replace_node_key(home, mesh, node)
     shared = run_async(replace_shared_keys(home))
     backups = [str(path) for path in shared.backups]
     if backups:
@@ -63,23 +58,44 @@ def rekey(scope: Scope, node: str) -> None:
             "this command"
         )
     if scope.json:
-        identities = {"node": node, "mesh": meshes[0], "before": done.before, "id": done.after}
+        identities = {"node": node, "mesh": mesh, "before": node_ids.before, "id": node_ids.after}
         print_json({**identities, "backups": backups, "kept": shared.kept})
         return
-    was = f"; it was {done.before}" if done.before else ""
-    how = f": `{service_command('systemctl', 'start')}`" if home == deployed else ""
-    print_text(f"{node}: has a new key, and the id {done.after}{was}. Start its agent now{how}")
+    former_id = f"; it was {node_ids.before}" if node_ids.before else ""
+    start_hint = f": `{service_command('systemctl', 'start')}`" if home == deployed else ""
+    print_text(
+        f"{node}: has a new key, and the id {node_ids.after}{former_id}. Start its agent now{start_hint}"
+    )
 
 
-def _nodes(home: Home) -> set[tuple[str, str]]:
-    """Returns mesh and folder name of each node of a home."""
-    return {(path.parts[-3], path.parts[-2]) for path in home.state.glob("*/*/identity_ed25519")}
+def _find_mesh(home: Home, node: str, selected_mesh: str | None) -> str:
+    """Returns the mesh of the local node with this name. Raises a usage error unless exactly one node matches."""
+    from tui.model.did_you_mean import suggest
+
+    nodes = _local_nodes(home)
+    meshes = sorted(mesh for mesh, name in nodes if name == node and selected_mesh in (None, mesh))
+    if not meshes:
+        similar = suggest(node, {name for _, name in nodes})
+        hint = f"did you mean {similar}? Otherwise " if similar else ""
+        command = _deployed_host_command(node)
+        raise Fail(
+            USAGE, f"{node}: no such node on this machine; {hint}run on its own host, as root: `{command}`"
+        )
+    if len(meshes) > 1:
+        raise Fail(USAGE, f"{node}: exists in several meshes, {', '.join(meshes)}; name one with --mesh")
+    return meshes[0]
 
 
-def _there(node: str) -> str:
-    """Returns the command for a host that `qd deploy` made, where `qd` isn't in the PATH."""
+def _local_nodes(home: Home) -> set[tuple[str, str]]:
+    """Returns (mesh, folder name) for each node that has a key in the home."""
+    folders = [path.parent for path in home.state.glob("*/*/identity_ed25519")]
+    return {(folder.parent.name, folder.name) for folder in folders}
+
+
+def _deployed_host_command(node: str) -> str:
+    """Returns the shell command that rekeys a host installed by `qd deploy`, where `qd` isn't in the PATH."""
     from agent.process.systemd_unit import CODE, HOME, NAME
 
     service = NAME.removesuffix(".service")
-    rekeying = f"QD_HOME={HOME} {CODE}/current/bin/qd rekey {shlex.quote(node)}"
-    return f"systemctl stop {service} && {rekeying} && systemctl start {service}"
+    rekey_command = f"QD_HOME={HOME} {CODE}/current/bin/qd rekey {shlex.quote(node)}"
+    return f"systemctl stop {service} && {rekey_command} && systemctl start {service}"

@@ -61,25 +61,27 @@ class LockOutReport(TypedDict):
     problems: list[str]
 
 
-async def lock_out_key(scope: Scope, who: str, keep: Sequence[str]) -> int:
+async def lock_out_key(scope: Scope, key_name: str, keep: Sequence[str]) -> int:
     """Runs `qd operators revoke KEY --stolen`, and returns the exit status."""
     command = "operators revoke"
     async with aclosing(await _open_session(scope, command)) as session:
         view = await session.view()
-        key = find_key(view.keys, who, command)
-        kept = frozenset(find_key(view.keys, text, command).fingerprint for text in keep)
-        if key.fingerprint in kept:
-            raise Fail(USAGE, f"{command}: {who} is the stolen key, so --keep can't keep it")
-        return await _lock_out(session, command, Theft(frozenset({key.fingerprint}), keep=kept), view, [])
+        key = find_key(view.keys, key_name, command)
+        keys_to_keep = frozenset(find_key(view.keys, text, command).fingerprint for text in keep)
+        if key.fingerprint in keys_to_keep:
+            raise Fail(USAGE, f"{command}: {key_name} is the stolen key, so --keep can't keep it")
+        return await _lock_out(
+            session, command, Theft(frozenset({key.fingerprint}), keep=keys_to_keep), view, []
+        )
 
 
 async def lock_out_hosts(scope: Scope, names: Sequence[str], keep: Sequence[str]) -> int:
     """Runs `qd forget HOST --stolen`, and returns the exit status."""
     command = "forget"
-    async with aclosing(await _open_session(_in_mesh_of(scope, names), command, names)) as session:
+    async with aclosing(await _open_session(_scope_for_hosts(scope, names), command, names)) as session:
         view = await session.view()
         hosts = dict(host for name in names for host in _find_hosts(view, name))
-        kept = frozenset(find_key(view.keys, text, command).fingerprint for text in keep)
+        keys_to_keep = frozenset(find_key(view.keys, text, command).fingerprint for text in keep)
         keys: set[str] = set()
         problems = []
         for host_id, name in hosts.items():
@@ -94,10 +96,12 @@ async def lock_out_hosts(scope: Scope, names: Sequence[str], keep: Sequence[str]
                     "`qd operators revoke KEY --stolen` for any key that was on that host"
                 )
             keys |= stored
-        return await _lock_out(session, command, Theft(frozenset(keys - kept), hosts, kept), view, problems)
+        return await _lock_out(
+            session, command, Theft(frozenset(keys - keys_to_keep), hosts, keys_to_keep), view, problems
+        )
 
 
-def _in_mesh_of(scope: Scope, names: Collection[str]) -> Scope:
+def _scope_for_hosts(scope: Scope, names: Collection[str]) -> Scope:
     """Returns the scope for the mesh that has the named hosts."""
     meshes = {host.mesh for host in KnownHosts(scope.home).all() if host.name in names or host.id in names}
     if scope.mesh is None and scope.via is None and len(meshes) == 1:
@@ -106,8 +110,10 @@ def _in_mesh_of(scope: Scope, names: Collection[str]) -> Scope:
 
 
 def _find_hosts(view: MeshView, text: str) -> list[tuple[str, str]]:
-    """Returns the id and name of the node with exactly this name or id. A lock-out is permanent, so prefixes and
-    filters aren't accepted."""
+    """Returns (id, name) of the node with exactly this name or id, or else of all such forgotten nodes.
+
+    A lock-out is permanent, so prefixes and filters aren't accepted.
+    """
     listed = [(node.id, node.name) for node in view.nodes]
     matches = [node for node in listed if text in node]
     if len(matches) > 1:
@@ -115,8 +121,10 @@ def _find_hosts(view: MeshView, text: str) -> list[tuple[str, str]]:
         raise Fail(USAGE, f"forget: {text}: several nodes have that name; use an id: {ids}")
     matches = matches or [node for node in view.forgotten.items() if text in node]
     if not matches:
-        near = suggest(text, {name for _, name in listed})
-        hint = f"did you mean {near}?" if near else "--stolen needs the full name, as in `qd nodes --all`"
+        similar = suggest(text, {name for _, name in listed})
+        hint = (
+            f"did you mean {similar}?" if similar else "--stolen needs the full name, as in `qd nodes --all`"
+        )
         raise Fail(USAGE, f"forget: {text}: no such node; {hint}")
     return matches
 
@@ -126,8 +134,8 @@ def _ask_for_keys(host: str, guessed: Collection[str], keys: Sequence[ListedOper
     for label in dict.fromkeys(key_label(key) for key in keys if not key.revoked):
         print_notice(f"  {label}")
     question = f"which of them were stored on {host}? Enter fingerprints, or `none`"
-    answer = ask_text(question, default=" ".join(sorted(guessed)) or "none")
-    return {find_key(keys, text, "forget").fingerprint for text in answer.split() if text != "none"}
+    reply = ask_text(question, default=" ".join(sorted(guessed)) or "none")
+    return {find_key(keys, text, "forget").fingerprint for text in reply.split() if text != "none"}
 
 
 async def _open_session(scope: Scope, command: str, stolen_names: Collection[str] = ()) -> LockOutSession:
@@ -152,27 +160,32 @@ async def _open_session(scope: Scope, command: str, stolen_names: Collection[str
 
 
 async def _is_admin(session: LockOutSession, *, quiet: bool = False) -> bool:
-    """Returns True if the signer is an admin of the mesh. `quiet`: a refused login returns False instead of raising."""
+    """Returns True if the signer is an admin of the mesh. With `quiet`, a refusal returns False instead of raising."""
     try:
         client = await session.client()
         roles = await allowed_roles(await session.signer(), client, client.id)
     except Refused as error:
+        logger.debug("the request for the signer's roles was refused: %s", error.code)
         if error.code == "unknown_method":
-            return True  # 0.1.0 can't be asked, and checks the role when it gets the first command
+            return True  # 0.1.0 doesn't report roles, but checks the role of the first command.
         if quiet:
             return False
         raise
-    return roles is None or roles[1] == "admin"
+    if roles is None:
+        return True
+    _, mesh_role = roles
+    return mesh_role == "admin"
 
 
 async def _lock_out(
     session: LockOutSession, command: str, theft: Theft, view: MeshView, problems: list[str]
 ) -> int:
+    """Plans, confirms and runs the lock-out, and prints the report. Returns FAILED if any problems remain."""
     scope = session.scope
     mesh = str(scope.mesh)
     if len(scope.home.meshes()) > 1:
         suggest_mesh(mesh)
-    plan = plan_theft(theft, view, await session.signer_keys(), _running_here(scope.home), wall_ms())
+    plan = plan_theft(theft, view, await session.signer_keys(), _running_node_ids(scope.home), wall_ms())
     _check_plan(plan, command)
     if plan.older:
         problems.append(
@@ -183,6 +196,7 @@ async def _lock_out(
             f"{name} stores the stolen key, so the thief may have its other keys too; stop its agent, run "
             f"`qd rekey {name}` there, start the agent, and repeat this command"
         )
+
     report = LockOutReport(
         mesh=mesh,
         dry_run=scope.options["dry_run"],
@@ -198,10 +212,11 @@ async def _lock_out(
     )
     lines = _plan_lines(plan, theft, mesh)
     if report["dry_run"]:
-        _print(scope, report, [*lines, "nothing was sent"])
+        _print_report(scope, report, [*lines, "nothing was sent"])
         return OK
     if needs_confirmation(scope):
         require_yes(command, "continue?", *lines)
+
     await session.use_one_of(plan.coordinators or plan.hosts)
     try:
         await _run_steps(session, theft, plan, report)
@@ -212,11 +227,11 @@ async def _lock_out(
         raise Fail(status_of(error), text) from error
     await _add_next_steps(session, theft, plan, report)
     report["next_steps"] = [for_operator(step) for step in report["next_steps"]]
-    _print(scope, report, ["still to do:", *(f"  {step}" for step in report["next_steps"])])
+    _print_report(scope, report, ["still to do:", *(f"  {step}" for step in report["next_steps"])])
     return FAILED if problems else OK
 
 
-def _running_here(home: Home) -> set[str]:
+def _running_node_ids(home: Home) -> set[str]:
     """Returns the ids of the nodes that run on this machine. A restored folder can have the keys of other nodes too."""
     return {entry.id for entry in home.running()}
 
@@ -260,7 +275,7 @@ async def _run_steps(session: LockOutSession, theft: Theft, plan: TheftPlan, rep
     """Replaces the keys of this machine, revokes the stolen keys, and replaces the mesh key, in that order."""
     scope = session.scope
     home = scope.home
-    is_folder_stolen = _held_stolen_key(home, theft)
+    is_folder_stolen = _is_home_stolen(home, theft)
     if plan.needs_new_key:
         report["new_key"] = await _replace_signer(session, theft)
     if is_folder_stolen and replace_client_key(home):
@@ -272,13 +287,28 @@ async def _run_steps(session: LockOutSession, theft: Theft, plan: TheftPlan, rep
         report["revoked"].append(key.fingerprint)
         # Only the plan has the name of a key that the mesh doesn't list.
         planned = next((each for each in plan.revoke if each.fingerprint == key.fingerprint), key)
-        _progress(scope, f"revoked {key_label(planned)}")
+        _print_progress(scope, f"revoked {key_label(planned)}")
 
     await session.revoke(theft, on_revoked)
     if not plan.coordinators:
+        logger.debug("keeping the mesh key, because no host can coordinate its replacement")
         report["hosts"] = []
         return
     own_consoles = _own_consoles(home, report["mesh"], await session.view()) if is_folder_stolen else {}
+    await _replace_mesh_key(session, theft, plan, report, own_consoles)
+    for host_id in theft.hosts:
+        forget_host(home, host_id)
+    _rekey_local_nodes(home, own_consoles.values(), report)
+
+
+async def _replace_mesh_key(
+    session: LockOutSession, theft: Theft, plan: TheftPlan, report: LockOutReport, own_consoles: Iterable[str]
+) -> None:
+    """Gives a new mesh key to the plan's hosts, and locks out the stolen hosts and the node ids in `own_consoles`.
+
+    Hosts that don't receive the key are added to `plan.offline`.
+    """
+    scope = session.scope
     remaining = await session.replace_mesh_key(
         [host.id for host in plan.hosts], {*theft.hosts, *own_consoles}
     )
@@ -287,21 +317,26 @@ async def _run_steps(session: LockOutSession, theft: Theft, plan: TheftPlan, rep
     report["left_out"] += _names(failed)
     report["hosts"] = _names(host for host in plan.hosts if host.id in remaining)
     if theft.hosts:
-        _progress(scope, f"locked out {', '.join(report['stolen'])}")
-    _progress(scope, f"gave a new mesh key to {', '.join(report['hosts'])}")
-    for host_id in theft.hosts:
-        forget_host(home, host_id)
-    for name in own_consoles.values():
+        _print_progress(scope, f"locked out {', '.join(report['stolen'])}")
+    _print_progress(scope, f"gave a new mesh key to {', '.join(report['hosts'])}")
+
+
+def _rekey_local_nodes(home: Home, names: Iterable[str], report: LockOutReport) -> None:
+    """Replaces the keys of local nodes. Adds a manual step to the report for each node that is still running."""
+    for name in names:
         try:
             replace_node_key(home, report["mesh"], name)
-        except Refused:
+        except Refused as error:
+            logger.debug("node %s: key not replaced: %s", name, error.code)
             rekey = f"qd rekey {name} --mesh {report['mesh']}"
             report["next_steps"].append(f"stop the node {name} on this machine, and run `{rekey}`")
 
 
-def _held_stolen_key(home: Home, theft: Theft) -> bool:
-    """Returns True if the thief has a copy of this configuration folder, as when it was restored from the stolen
-    machine's backup."""
+def _is_home_stolen(home: Home, theft: Theft) -> bool:
+    """Returns True if a current or former operator key of this home is stolen.
+
+    The thief then has a copy of the whole folder, as when the home was restored from the stolen machine's backup.
+    """
     own_keys = {key_fingerprint(home.operator_key_file), *former_operator_keys(home)}
     return not theft.keys.isdisjoint(own_keys)
 
@@ -320,7 +355,7 @@ async def _replace_signer(session: LockOutSession, theft: Theft) -> str:
     if not is_replaced and own_key in (None, *theft.keys):
         await session.adopt_new_key()
         path = home.operator_key_file
-    _progress(session.scope, f"your new admin key is {path}")
+    _print_progress(session.scope, f"your new admin key is {path}")
     return str(path)
 
 
@@ -333,7 +368,7 @@ def _own_consoles(home: Home, mesh: str, view: MeshView) -> dict[str, str]:
 async def _add_next_steps(
     session: LockOutSession, theft: Theft, plan: TheftPlan, report: LockOutReport
 ) -> None:
-    """Lists what the thief still knows or can do, with the step that ends it."""
+    """Adds the manual steps that remove the thief's remaining access to the report, such as changing secrets."""
     scope = session.scope
     home = scope.home
     client = await session.client()
@@ -351,8 +386,8 @@ async def _add_next_steps(
             f"{name} stores a stolen key: run `qd forget {name} --stolen` if that is the stolen machine; otherwise "
             f"run `qd rekey {name}` on it, then `qd deploy {name}`"
         )
-    if _held_stolen_key(home, theft):
-        own_nodes = _running_here(home)
+    if _is_home_stolen(home, theft):
+        own_nodes = _running_node_ids(home)
         for name in _names(host for host in plan.hosts if host.id in own_nodes):
             steps.append(
                 f"{name} runs on this machine and keeps its node key; if the thief also has {home.state}, run "
@@ -397,18 +432,19 @@ async def _spec_steps(client: Client) -> list[str]:
 
 
 async def _other_mesh_steps(scope: Scope, theft: Theft) -> list[str]:
+    """Returns a step for each other mesh that a stolen key may still access."""
     home = scope.home
     backups = former_operator_keys(home)
     replaced = sorted(theft.keys & backups.keys())
     if replaced:
-        # The other meshes know only the old key, which was in the same folder as their mesh keys.
+        # The other meshes accept only the old key, which was in the same folder as their mesh keys.
         key = replaced[0]
-        asking = scope.with_key(backups[key])
+        login_scope = scope.with_key(backups[key])
         option = f" --operator-key {shlex.quote(str(backups[key]))}"
     else:
-        asking = scope
+        login_scope = scope
         option = ""
-    remaining = await access_in_other_meshes(asking, str(scope.mesh), theft.keys)
+    remaining = await access_in_other_meshes(login_scope, str(scope.mesh), theft.keys)
     return [
         f"a stolen key {access} in mesh {mesh}: run `qd operators revoke {key} --stolen --mesh {mesh}{option}`"
         for key, mesh, access in remaining
@@ -419,12 +455,12 @@ def _names(nodes: Iterable[ListedNode]) -> list[str]:
     return [node.name for node in nodes]
 
 
-def _progress(scope: Scope, line: str) -> None:
+def _print_progress(scope: Scope, line: str) -> None:
     if not scope.json:
         print_text(for_operator(line))
 
 
-def _print(scope: Scope, report: LockOutReport, lines: Iterable[str]) -> None:
+def _print_report(scope: Scope, report: LockOutReport, lines: Iterable[str]) -> None:
     if scope.json:
         print_json(report)
     else:

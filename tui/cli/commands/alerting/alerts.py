@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import re
 import shutil
 import sys
@@ -18,6 +18,7 @@ from agent.core.lists.checks import CHECKS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing, Query
 from agent.spec.selector import ALL_HOSTS
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.levels import HOST_FILTERS, supports, too_old
 from discovery.wording import some_names
@@ -39,9 +40,14 @@ if TYPE_CHECKING:
     from agent.views.locator import Locator
     from tui.client.client import Client
     from tui.keys.signers import Fields
-    from tui.ops.sender import Target
+    from tui.ops.op_result import OpResult
+    from tui.ops.sender import Target, TargetResolver
 
-TEST_S = 80.0
+logger = logging.getLogger(__name__)
+
+
+TEST_TIMEOUT_S = 80.0
+AMBIGUOUS_SHOWN_MAX = 8
 PIPED_CELLS = 1000
 """Width of `qd alerts show` in a pipe, where each contact has to stay on one line."""
 
@@ -73,19 +79,19 @@ def alerts(ctx: click.Context, scope: Scope, selection: RowSelection, name: str 
     if (rules or name is not None) and selection.is_filtered:
         raise Fail(USAGE, "alerts: --rules and --test take no hosts or filters; omit them")
     if rules:
-        return run_async(_rules(scope))
-    return run_async(_alerts(scope, selection) if name is None else _test(choose_mesh(scope), name))
+        return run_async(_print_rules(scope))
+    return run_async(_list_alerts(scope, selection) if name is None else _send_test(choose_mesh(scope), name))
 
 
 @retry_on_lost_link
-async def _alerts(scope: Scope, selection: RowSelection) -> int:
+async def _list_alerts(scope: Scope, selection: RowSelection) -> int:
     from agent.views.alerts import VIEW
     from agent.views.locator import Locator
 
     async with await scope.attach() as client:
-        found = await all_alerts(scope, client)
-    found.rows = [dict(row) for row in VIEW.select_documents(found.rows, Locator("alerts"))]
-    return print_list(scope, ALERTS, found, selection)
+        listing = await all_alerts(scope, client)
+    listing.rows = [dict(row) for row in VIEW.select_documents(listing.rows, Locator("alerts"))]
+    return print_list(scope, ALERTS, listing, selection)
 
 
 async def all_alerts(scope: Scope, client: Client) -> Listing[ListedAlert]:
@@ -135,7 +141,7 @@ async def _explained_row(scope: Scope, client: Client, text: str) -> Row:
     """Returns the row of the alert that `text` selects, with its timeline and decisions if its sender provides them."""
     listed = await all_alerts(scope, client)
     try:
-        alert = _meant(text, listed.typed_rows(), or_resolved=True)
+        alert = _find_alert(text, listed.typed_rows(), or_resolved=True)
     except Refused:
         say_missing(listed)  # A host that didn't respond may have the alert.
         raise
@@ -155,7 +161,7 @@ def _require_own_mesh(scope: Scope, client: Client, flag: str) -> None:
 
 
 @retry_on_lost_link
-async def _rules(scope: Scope) -> int:
+async def _print_rules(scope: Scope) -> int:
     from tui.ops.alert_rules import fetch_rules, rules_toml
 
     async with await scope.attach() as client:
@@ -173,24 +179,24 @@ async def _rules(scope: Scope) -> int:
     return OK
 
 
-async def _test(scope: Scope, name: str) -> int:
+async def _send_test(scope: Scope, name: str) -> int:
     async with await scope.attach() as client:
         _require_own_mesh(scope, client, "--test")
-        response = await client.call(TEST_ALERT, AlertTestRequest(name=name), TEST_S)
+        response = await client.call(TEST_ALERT, AlertTestRequest(name=name), TEST_TIMEOUT_S)
     failed = response.get("failed")
     errors = dict(failed) if isinstance(failed, dict) else {}
     skipped = response.get("skipped") or {}
-    by = response.get("node")
+    sender = response.get("node")
     if scope.json:
-        about = {"id": "test", "name": name, "mesh": client.mesh, "subject": "test", "state": "firing"}
-        print_json([ALERTS.complete({**about, "by": by, "failed": errors, "skipped": skipped})])
+        test_alert = {"id": "test", "name": name, "mesh": client.mesh, "subject": "test", "state": "firing"}
+        print_json([ALERTS.complete({**test_alert, "by": sender, "failed": errors, "skipped": skipped})])
     elif not errors:
         contacts = (", ".join(response.get("sent", ())) or "no contact") if skipped else "all contacts"
-        print_text(f"{name}: test sent to {contacts} by {by}")
+        print_text(f"{name}: test sent to {contacts} by {sender}")
     for contact, reason in skipped.items():
         print_notice(f"{contact}: not tested, because {reason}")
     for receiver, reason in errors.items():
-        print_notice(f"{receiver}: {by} could not send the test: {reason}")
+        print_notice(f"{receiver}: {sender} could not send the test: {reason}")
     return FAILED if errors else OK
 
 
@@ -220,23 +226,27 @@ async def _ack(scope: Scope, ids: Sequence[str], reason: Fields) -> int:
 
     async with await scope.attach() as client:
         rows = (await all_alerts(scope, client)).typed_rows()
-        chosen: dict[str, list[ListedAlert]] = {}
+        selected: dict[str, list[ListedAlert]] = {}
         for text in dict.fromkeys(ids):
-            row = _meant(text, rows)
-            chosen.setdefault(str(row.mesh), []).append(row)
-        ops = [
-            (await _node_of(client, mesh), {"ids": [row.id for row in found], **reason})
-            for mesh, found in chosen.items()
-        ]
-        operation = AlertOperation("ack", [_alert_row(row) for found in chosen.values() for row in found])
+            row = _find_alert(text, rows)
+            selected.setdefault(str(row.mesh), []).append(row)
+
+        # One op acknowledges all selected alerts of a mesh.
+        ops = []
+        alert_rows: list[AlertRow] = []
+        for mesh, mesh_alerts in selected.items():
+            receiver = await _committing_node(client, mesh)
+            ops.append((receiver, {"ids": [row.id for row in mesh_alerts], **reason}))
+            alert_rows.extend(map(_alert_row, mesh_alerts))
         first_receiver, _ = ops[0]
-        await confirm_mesh_operation(scope, operation, first_receiver, "acknowledge?")
-        results = zip(await send_op(scope, "ack", ops), chosen.values(), strict=True)
-    return report(
-        scope,
-        "ack",
-        [{**each, "target": row.id, "state": None} for each, found in results for row in found],
-    )
+        await confirm_mesh_operation(scope, AlertOperation("ack", alert_rows), first_receiver, "acknowledge?")
+        mesh_results = await send_op(scope, "ack", ops)
+
+    results: list[OpResult] = []
+    for result, mesh_alerts in zip(mesh_results, selected.values(), strict=True):
+        for row in mesh_alerts:
+            results.append({**result, "target": row.id, "state": None})
+    return report(scope, "ack", results)
 
 
 def _alert_row(alert: ListedAlert) -> AlertRow:
@@ -245,31 +255,41 @@ def _alert_row(alert: ListedAlert) -> AlertRow:
     return AlertRow(msgspec.to_builtins(alert), 0.0)
 
 
-def _meant(text: str, rows: Sequence[ListedAlert], *, or_resolved: bool = False) -> ListedAlert:
-    """Returns the alert whose id begins with `text`, or else whose subject it is. Refused `unknown`, `ambiguous`.
+def _find_alert(text: str, rows: Sequence[ListedAlert], *, or_resolved: bool = False) -> ListedAlert:
+    """Returns the one alert that `text` selects by id, id prefix or subject.
 
     With `or_resolved`, a subject without a current alert selects the alert that resolved last.
+    Raises Refused (`unknown` or `ambiguous`) unless exactly one alert matches.
     """
-    exact = [row for row in rows if row.id == text]
-    found = exact or [row for row in rows if text and row.id.startswith(text)] or _about(text, rows)
-    if not found and or_resolved:
+    matches = _alerts_with_id(text, rows) or _current_alerts_about(text, rows)
+    if not matches and or_resolved:
         resolved = [row for row in rows if _has_subject(row, text)]
-        found = sorted(resolved, key=lambda row: row.since_ms or 0)[:1]
-    if not found:
+        matches = sorted(resolved, key=lambda row: row.since_ms or 0)[:1]
+    if not matches:
         raise Refused("unknown", f"{text}: no such alert; `qd alerts` lists them")
-    if len(found) > 1:
-        matches = ", ".join(f"{row.id} (mesh {row.mesh})" for row in found[:8])
-        raise Refused("ambiguous", f"{text}: matches the alerts {matches}; specify one id")
-    return found[0]
+    if len(matches) > 1:
+        labels = ", ".join(f"{row.id} (mesh {row.mesh})" for row in matches[:AMBIGUOUS_SHOWN_MAX])
+        raise Refused("ambiguous", f"{text}: matches the alerts {labels}; specify one id")
+    return matches[0]
 
 
-def _about(text: str, rows: Sequence[ListedAlert]) -> list[ListedAlert]:
-    """Returns the alerts about a host, check or service that last. Those that were sent stand for the others."""
+def _alerts_with_id(text: str, rows: Sequence[ListedAlert]) -> list[ListedAlert]:
+    """Returns the alerts whose id is `text`, or else the alerts whose id starts with `text`."""
+    exact = [row for row in rows if row.id == text]
+    return exact or [row for row in rows if text and row.id.startswith(text)]
+
+
+def _current_alerts_about(text: str, rows: Sequence[ListedAlert]) -> list[ListedAlert]:
+    """Returns the unresolved alerts about the host, check or service `text`.
+
+    If some of the alerts caused a notification, the others are omitted.
+    """
     current = [row for row in rows if row.state != "over"]
-    found = [row for row in current if _has_subject(row, text)] or [
-        row for row in current if row.node == text
-    ]
-    return [row for row in found if row.told_at_ms] or found
+    matches = [row for row in current if _has_subject(row, text)]
+    if not matches:
+        matches = [row for row in current if row.node == text]
+    notified = [row for row in matches if row.told_at_ms]
+    return notified or matches
 
 
 def _has_subject(row: ListedAlert, text: str) -> bool:
@@ -301,12 +321,10 @@ def silence(scope: Scope, locator: tuple[str, ...], lasting: str, reason: str | 
     return run_async(_silence(scope, " ".join(locator), lasting, reason_field("silence", reason)))
 
 
-async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int:
-    from agent.alerts.silence.alert_silence import alert_locator
-    from agent.core.quantities import duration_ms
+def _parse_silence_locator(text: str) -> Locator:
+    """Parses the LOCATOR of `qd silence`. Raises a usage error if it is invalid or names a view without alerts."""
     from agent.spec.alert_rules import VIEWS, with_view
     from agent.views.registry import LocatorError, parse_locator
-    from tui.ops.prepare import AlertOperation, MeshOperation, SilenceOperation
 
     try:
         locator = parse_locator(with_view(text))
@@ -320,53 +338,93 @@ async def _silence(scope: Scope, text: str, lasting: str, reason: Fields) -> int
             f"silence {text!r}: alerts don't apply to {locator.view}; use a filter for fleet, daemons "
             "or meshes, or `alerts NAME`",
         )
+    return locator
+
+
+async def _silence(scope: Scope, text: str, duration: str, reason: Fields) -> int:
+    from agent.core.quantities import duration_ms
+    from agent.views.registry import parse_locator
+    from tui.ops.prepare import AlertOperation, MeshOperation, SilenceOperation
+
+    locator = _parse_silence_locator(text)
     try:
-        for_ms = duration_ms(lasting)
+        for_ms = duration_ms(duration)
     except ValueError as error:
-        raise Fail(USAGE, f"silence: --for {lasting}: {error}") from error
+        raise Fail(USAGE, f"silence: --for {duration}: {error}") from error
+    ends_silence = not for_ms
+
     async with scope.resolver() as resolver:
         client = await resolver.first()
         if text == ALL_HOSTS and await means_all_hosts(resolver, "silence", scope.mesh, acts=True):
             text = f"fleet {EVERY_HOST}"
             locator = parse_locator(text)
-        named_mesh = scope.mesh or (locator.mesh if locator.view != "meshes" else None)
-        named_mesh = named_mesh or await _mesh_of_host(scope, client, text)
-        alert = await _alert_of(scope, client, text, named_mesh or client.mesh, locator)
-        if named_mesh is None and alert is None:
-            mesh = choose_mesh(scope).mesh or client.mesh
-            elsewhere = (
-                await matches_elsewhere(resolver, [mesh], locator, False) if locator.view == "fleet" else ""
-            )
-            if elsewhere:
-                print_notice(elsewhere)
-        else:
-            mesh = named_mesh or client.mesh
-        target = text
-        operation: MeshOperation = SilenceOperation("filter", [text], ends_silence=not for_ms)
+        mesh, alert = await _resolve_silence(scope, resolver, client, text, locator)
+
+        operation: MeshOperation
         if alert is not None:
-            operation = AlertOperation("silence", [_alert_row(alert)], ends_silence=not for_ms)
-            mesh = str(alert.mesh)
-            target = alert_locator(alert.id, alert.name, str(alert.subject))
-            if not for_ms:
-                target = alert.silence or target
-            print_notice(f"silence: {alert.name}: {alert.subject}" + ("" if for_ms else f": ends {target}"))
-        elif for_ms and locator.view in ("fleet", "map"):
-            print_notice(f"silence: selects {await _selection(scope, client, mesh, text, locator)}")
-        if alert is None and for_ms:
-            await _check_spelling(scope, client, mesh, locator)
-        if for_ms:
-            question = f"mute alerts about {text} in mesh {mesh} for {lasting}?"
+            operation = AlertOperation("silence", [_alert_row(alert)], ends_silence=ends_silence)
+            target = _announce_alert_silence(alert, ends_silence=ends_silence)
         else:
+            operation = SilenceOperation("filter", [text], ends_silence=ends_silence)
+            target = text
+            if not ends_silence:
+                await _review_filter(scope, client, mesh, text, locator)
+
+        if ends_silence:
             question = f"end the silence of {text}?"
-        receiver = await _node_of(client, mesh)
+        else:
+            question = f"mute alerts about {text} in mesh {mesh} for {duration}?"
+        receiver = await _committing_node(client, mesh)
         await confirm_mesh_operation(scope, operation, receiver, question)
         fields = {"locator": target, "for_ms": for_ms, **reason}
         (result,) = await send_op(scope, "silence", [(receiver, fields)])
     return report(scope, "silence", [{**result, "target": text, "state": None}])
 
 
-async def _check_spelling(scope: Scope, client: Client, mesh: str, locator: Locator) -> None:
-    """Guards a new silence whose filter version 0.5.0 reads differently."""
+async def _resolve_silence(
+    scope: Scope, resolver: TargetResolver, client: Client, text: str, locator: Locator
+) -> tuple[str, ListedAlert | None]:
+    """Returns (mesh, alert): the mesh that stores the silence, and the alert that `text` names, or None for a filter."""
+    named_mesh = scope.mesh or (locator.mesh if locator.view != "meshes" else None)
+    named_mesh = named_mesh or await _mesh_of_host(scope, client, text)
+    alert = await _alert_to_silence(scope, client, text, named_mesh or client.mesh, locator)
+    if alert is not None:
+        return str(alert.mesh), alert
+    if named_mesh is not None:
+        return named_mesh or client.mesh, None
+
+    mesh = choose_mesh(scope).mesh or client.mesh
+    logger.debug("the silence names no mesh; using %s", mesh)
+    if locator.view == "fleet":
+        # A silence applies to one mesh, so matching hosts of other meshes would keep alerting.
+        elsewhere = await matches_elsewhere(resolver, [mesh], locator, False)
+        if elsewhere:
+            print_notice(elsewhere)
+    return mesh, None
+
+
+def _announce_alert_silence(alert: ListedAlert, *, ends_silence: bool) -> str:
+    """Prints which alert is affected, and returns the locator of the silence to start or end."""
+    from agent.alerts.silence.alert_silence import alert_locator
+
+    target = alert_locator(alert.id, alert.name, str(alert.subject))
+    notice = f"silence: {alert.name}: {alert.subject}"
+    if ends_silence:
+        target = alert.silence or target  # A broader silence may be muting the alert.
+        notice += f": ends {target}"
+    print_notice(notice)
+    return target
+
+
+async def _review_filter(scope: Scope, client: Client, mesh: str, text: str, locator: Locator) -> None:
+    """Prints what the filter of a new silence selects, because a short filter can match more than expected."""
+    if locator.view in ("fleet", "map"):
+        print_notice(f"silence: selects {await _describe_selection(scope, client, mesh, text, locator)}")
+    await _check_filter_compatibility(scope, client, mesh, locator)
+
+
+async def _check_filter_compatibility(scope: Scope, client: Client, mesh: str, locator: Locator) -> None:
+    """Warns if version 0.5.0 interprets the filter differently, and asks to confirm any additional hosts that match."""
     from agent.views.host_terms import comma_warning, host_filter, reinterpreted_terms
     from agent.views.registry import VIEWS
     from tui.cli.host_filters import confirm_added_hosts
@@ -405,20 +463,24 @@ async def _mesh_of_host(scope: Scope, client: Client, name: str) -> str | None:
     return client.mesh
 
 
-async def _alert_of(
+async def _alert_to_silence(
     scope: Scope, client: Client, text: str, mesh: str, locator: Locator
 ) -> ListedAlert | None:
-    """Returns the alert with this id, or with this subject if the word selects no node; None if the text is a filter."""
+    """Returns the current alert whose id or subject is `text`, or None if `text` is a filter.
+
+    A word that matches a node counts as a filter, not as a subject. Raises Fail for a check without a current alert.
+    """
     if not re.fullmatch(r"[\w@.-]+", text):
         return None
     rows = [row for row in (await all_alerts(scope, client)).typed_rows() if row.state != "over"]
     if any(row.id == text for row in rows):
-        return _meant(text, rows)
-    if locator.view != "fleet" or await _covered(client, mesh, locator):
+        return _find_alert(text, rows)
+    if locator.view != "fleet" or await _matching_node_names(client, mesh, locator):
         return None
-    if about := _about(text, rows):
-        return _meant(text, about)
-    with contextlib.suppress(Refused):  # an agent of 0.3.0 has no checks
+    matches = _current_alerts_about(text, rows)
+    if matches:
+        return _find_alert(text, matches)
+    with log_and_ignore(logger, "listing the checks", Refused):  # An agent of 0.3.0 has no checks.
         if not (await client.fetch(CHECKS, Query(mesh=scope.mesh, name=text))).rows:
             return None
         raise Fail(
@@ -428,27 +490,27 @@ async def _alert_of(
     return None
 
 
-async def _selection(scope: Scope, client: Client, mesh: str, text: str, locator: Locator) -> str:
-    """Names the nodes that a silence selects now, and the alerts whose name or subject has its words."""
+async def _describe_selection(scope: Scope, client: Client, mesh: str, text: str, locator: Locator) -> str:
+    """Returns a phrase that lists the nodes matching a silence's filter, and the alerts matching its search words."""
     from agent.alerts.silence.silence_matcher import search_words
     from tui.ops.alert_rules import fetch_rules
 
-    nodes = await _covered(client, mesh, locator)
+    nodes = await _matching_node_names(client, mesh, locator)
     words = search_words(text)
-    found = set()
+    labels = set()
     if words:
         for row in (await all_alerts(scope, client)).typed_rows():
             if row.mesh == mesh and row.state != "over" and words.matches(row.name, str(row.subject)):
-                found.add(row.name if words.matches(row.name, "") else f"{row.name}: {row.subject}")
+                labels.add(row.name if words.matches(row.name, "") else f"{row.name}: {row.subject}")
         if mesh == client.mesh:
-            with contextlib.suppress(Refused):  # An old agent can't list its rules.
-                found.update(rule.name for rule in await fetch_rules(client) if words.matches(rule.name, ""))
-    alerts = f"the alerts {some_names(sorted(map(repr, found)))}" if found else ""
+            with log_and_ignore(logger, "listing the alert rules", Refused):  # Old agents can't list them.
+                labels.update(rule.name for rule in await fetch_rules(client) if words.matches(rule.name, ""))
+    alerts = f"the alerts {some_names(sorted(map(repr, labels)))}" if labels else ""
     return ", and ".join(filter(None, (nodes, alerts))) or "no node at the moment"
 
 
-async def _covered(client: Client, mesh: str, locator: Locator) -> str:
-    """Names the nodes that a locator matches now, as a short filter can match more than expected."""
+async def _matching_node_names(client: Client, mesh: str, locator: Locator) -> str:
+    """Returns an abbreviated list of the nodes that the locator matches, or "" if there are none."""
     from agent.views.registry import VIEWS
     from tui.client.all_nodes import list_all_nodes
 
@@ -457,14 +519,16 @@ async def _covered(client: Client, mesh: str, locator: Locator) -> str:
     return some_names(names)
 
 
-async def _node_of(client: Client, mesh: str) -> Target:
+async def _committing_node(client: Client, mesh: str) -> Target:
     """Returns the node that commits an op to the admin chain of a mesh."""
     from tui.ops.sender import Target, target_of
 
     client = await client.closest_to(mesh)
     if mesh == client.mesh:
         return Target.agent(client)
-    up = [r for r in await client.nodes(mesh) if r.state in ("alive", "degraded") and not r.expired]
-    if not up:
+    running = [
+        row for row in await client.nodes(mesh) if row.state in ("alive", "degraded") and not row.expired
+    ]
+    if not running:
         raise Refused("unknown_mesh", f"mesh {mesh}: {client.name} sees no running node in that mesh")
-    return target_of(min(up, key=lambda row: (row.kind != "gateway", row.name)), client)
+    return target_of(min(running, key=lambda row: (row.kind != "gateway", row.name)), client)

@@ -54,9 +54,9 @@ def _parse_date(option: str, text: str, now_ms: float) -> date:
     return day
 
 
-def uptime_output(found: Listing[ListedCheck], days: DateRange, cells: int) -> tuple[Row, list[Line]]:
-    """Returns the JSON document and the page for the only check in `found`."""
-    [check] = found.typed_rows()
+def uptime_output(listing: Listing[ListedCheck], days: DateRange, cells: int) -> tuple[Row, list[Line]]:
+    """Returns the JSON document and the page for the only check in `listing`."""
+    [check] = listing.typed_rows()
     history = check.history
     if history is None or not history.days:
         raise Fail(UNREACHABLE, f"{check.name}: no host that stores its history responds; see `qd nodes`")
@@ -65,5 +65,5 @@ def uptime_output(found: Listing[ListedCheck], days: DateRange, cells: int) -> t
         print_notice(f"the responding node {too_old(to=f'report more than {len(history.days)} days')}")
     now_ms = history.now_ms or round(time.time() * 1000)
     report = uptime_report(history, days.since, days.until, now_ms)
-    row = {**found.rows[0], "uptime": report.uptime, "period": msgspec.to_builtins(report)}
+    row = {**listing.rows[0], "uptime": report.uptime, "period": msgspec.to_builtins(report)}
     return row, report_lines(clean(check.name), report, now_ms, cells)

@@ -28,7 +28,7 @@ class ChecksGroup(ListGroup):
         return check if cmd_name == "show" else super().get_command(ctx, cmd_name)
 
     def names_subcommand(self, ctx: click.Context, positional: Sequence[str], args: Sequence[str]) -> bool:
-        """A subcommand's name without further arguments is a host, as in 0.5.0."""
+        """Returns True if the arguments invoke a subcommand. A subcommand's name alone is a host name, as in 0.5.0."""
         wants_help = ctx.resilient_parsing or not set(ctx.help_option_names).isdisjoint(args)
         is_subcommand = bool(positional) and self.get_command(ctx, positional[0]) is not None
         return is_subcommand and (len(positional) > 1 or wants_help)
@@ -50,23 +50,19 @@ def checks(scope: Scope, selection: RowSelection) -> int:
         return OK
     nodes = selection.hosts
     try:
-        found = run_async(read_list(scope, CHECKS, nodes))
+        listing = run_async(read_list(scope, CHECKS, nodes))
     except Refused as error:
-        if error.code == "unknown" and len(nodes) == 1 and nodes[0] in checks.commands:
-            arguments = "NAME URL" if nodes[0] == "add" else "NAME"
-            raise Fail(
-                USAGE, f"checks {nodes[0]}: no check given; use `qd checks {nodes[0]} {arguments}`"
-            ) from error
-        if (
-            error.code == "unknown"
-            and len(nodes) == 1
-            and run_async(read_list(scope, CHECKS, name=nodes[0])).rows
-        ):
-            raise Fail(
-                USAGE, f"{nodes[0]}: this is a check, not a node; use `qd check {nodes[0]}`"
-            ) from error
+        if error.code != "unknown" or len(nodes) != 1:
+            raise
+        # The only argument isn't a host, so it may have been meant as a subcommand or a check.
+        (name,) = nodes
+        if name in checks.commands:
+            arguments = "NAME URL" if name == "add" else "NAME"
+            raise Fail(USAGE, f"checks {name}: no check given; use `qd checks {name} {arguments}`") from error
+        if run_async(read_list(scope, CHECKS, name=name)).rows:
+            raise Fail(USAGE, f"{name}: this is a check, not a node; use `qd check {name}`") from error
         raise
-    return print_list(scope, CHECKS, found, selection)
+    return print_list(scope, CHECKS, listing, selection)
 
 
 existing_check = click.argument("name", shell_complete=check_names)
@@ -95,7 +91,7 @@ def add(scope: Scope, name: str, url: str, contains: str | None, every: str | No
     keys = {"url": url, "contains": contains, "every": every, "on": on}
     entry = Entry(name, {key: value for key, value in keys.items() if value is not None})
     parse_check(entry)
-    return _change(scope, "checks add", AddChecks([entry]))
+    return _edit_spec(scope, "checks add", AddChecks([entry]))
 
 
 @checks.command()
@@ -110,7 +106,7 @@ def remove(scope: Scope, name: str) -> int:
     """
     from tui.model.spec.spec_edits import RemoveCheck
 
-    return _change(scope, "checks remove", RemoveCheck(name))
+    return _edit_spec(scope, "checks remove", RemoveCheck(name))
 
 
 @checks.command()
@@ -125,7 +121,7 @@ def pause(scope: Scope, name: str) -> int:
     """
     from tui.model.spec.spec_edits import SetCheckEnabled
 
-    return _change(scope, "checks pause", SetCheckEnabled(name, enabled=False))
+    return _edit_spec(scope, "checks pause", SetCheckEnabled(name, enabled=False))
 
 
 @checks.command()
@@ -140,10 +136,10 @@ def resume(scope: Scope, name: str) -> int:
     """
     from tui.model.spec.spec_edits import SetCheckEnabled
 
-    return _change(scope, "checks resume", SetCheckEnabled(name, enabled=True))
+    return _edit_spec(scope, "checks resume", SetCheckEnabled(name, enabled=True))
 
 
-def _change(scope: Scope, command: str, change: SpecEdit) -> int:
+def _edit_spec(scope: Scope, command: str, change: SpecEdit) -> int:
     from tui.cli.commands.spec.edit import apply_edit
 
     return run_async(apply_edit(choose_mesh(scope), command, change))
@@ -172,27 +168,26 @@ def check(scope: Scope, name: str, since: str | None, until: str | None) -> int:
     from tui.model.alerting.check_page import check_page
 
     days = parse_range(since, until)
-    found = run_async(read_list(scope, CHECKS, name=name, since_ms=days.since_ms if days else None))
-    if not found.rows:
+    listing = run_async(read_list(scope, CHECKS, name=name, since_ms=days.since_ms if days else None))
+    if not listing.rows:
         names = [row.name for row in run_async(read_list(scope, CHECKS)).typed_rows()]
-        say_missing(found)
-        near = nearest(name, names)
-        raise Fail(
-            USAGE,
-            f"{name}: no such check; " + (f"did you mean {near}?" if near else "`qd checks` lists them"),
-        )
-    if len(found.rows) > 1:
-        meshes = ", ".join(sorted(str(row.mesh) for row in found.typed_rows()))
+        say_missing(listing)
+        similar = nearest(name, names)
+        hint = f"did you mean {similar}?" if similar else "`qd checks` lists them"
+        raise Fail(USAGE, f"{name}: no such check; {hint}")
+    if len(listing.rows) > 1:
+        meshes = ", ".join(sorted(str(row.mesh) for row in listing.typed_rows()))
         raise Fail(USAGE, f"{name}: this check exists in meshes {meshes}; select one with --mesh")
+
     if days is None:
-        row = found.rows[0]
+        row = listing.rows[0]
         page = check_page(row, 0.0, PAGE_CELLS)
     else:
-        row, page = uptime_output(found, days, PAGE_CELLS)
+        row, page = uptime_output(listing, days, PAGE_CELLS)
     if scope.json:
         print_json(row)
     else:
         if mesh_choices(scope):
-            print_notice(f"check {name} of mesh {found.typed_rows()[0].mesh}:")
+            print_notice(f"check {name} of mesh {listing.typed_rows()[0].mesh}:")
         print_text("\n".join(line_text(line).removeprefix(" ").rstrip() for line in page))
-    return say_missing(found)
+    return say_missing(listing)

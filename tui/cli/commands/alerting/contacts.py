@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -19,6 +19,7 @@ from agent.core.quantities import duration_ms
 from agent.process.system.os_info import timezone_name
 from agent.secrets.contact_url import scheme_of, url_problem
 from agent.spec.schedule import check_timezone, local_text, next_time
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from discovery.wording import span_text
 from tui.cli.commands.spec.secrets import check_name, checked_value, print_outcome, read_value, remove_named
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
     from tui.client.client import Client
     from tui.keys.signers import Fields
 
+logger = logging.getLogger(__name__)
+
 
 @click.group(cls=ListGroup)
 @scoped()
@@ -51,9 +54,9 @@ def contacts(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
       qd contacts
     """
     if ctx.invoked_subcommand is None:
-        found = run_async(read_list(scope, CONTACTS))
-        print_list(scope, CONTACTS, replace(found), selection, empty="no contacts")
-        _say_gap(found)
+        listing = run_async(read_list(scope, CONTACTS))
+        print_list(scope, CONTACTS, replace(listing), selection, empty="no contacts")
+        _print_gaps(listing)
 
 
 @contacts.command("add")
@@ -92,14 +95,9 @@ def add(
       qd contacts add phone ntfys://ntfy.sh/TOPIC
     """
     check_name("contacts add", name)
-    what, ping_ms = f"contacts add {name}", None if ping is None else _interval_ms(ping)
-    given = read_value(what, "URL") if url == STDIN else checked_value(what, "URL", url.encode())
-    try:
-        url = given.decode("utf-8-sig").strip()
-    except UnicodeDecodeError:
-        raise Fail(USAGE, f"{what}: the URL is not UTF-8; save it in that encoding") from None
-    if why := url_problem(url, ping=ping_ms is not None):
-        raise Fail(FAILED, f"{what}: {why}")
+    command = f"contacts add {name}"
+    ping_ms = None if ping is None else _ping_interval_ms(ping)
+    url = _read_url(command, url, is_ping=ping_ms is not None)
     service = scheme_of(url) if ping_ms else service_of(url)
     fields: dict[str, object] = {
         "name": name,
@@ -108,30 +106,51 @@ def add(
         "ping_ms": ping_ms,
         "test": not no_test,
     }
-    does = f"is pinged every {span_text(ping_ms)}" if ping_ms else "gets the built-in alerts"
-    does = "gets the alerts that name it" if no_builtin and not ping_ms else does
+
+    if ping_ms:
+        purpose = f"is pinged every {span_text(ping_ms)}"
+    elif no_builtin:
+        purpose = "gets the alerts that name it"
+    else:
+        purpose = "gets the built-in alerts"
     if report is not None:
-        times = _report_times(what, report, service, is_ping=ping_ms is not None)
+        times = _report_times(command, report, service, is_ping=ping_ms is not None)
         fields["report"] = msgspec.to_builtins(times)
         first_ms = next_time(times.schedule, times.timezone, round(time.time() * 1000)) or 0
-        does = "gets only reports" if no_builtin else f"{does} and reports"
-        does += f", the first on {local_text(first_ms, times.timezone)}"
-    return run_async(_add(choose_mesh(scope), fields, url, does))
+        purpose = "gets only reports" if no_builtin else f"{purpose} and reports"
+        purpose += f", the first on {local_text(first_ms, times.timezone)}"
+    return run_async(_add(choose_mesh(scope), fields, url, purpose))
 
 
-def _report_times(what: str, schedule: str, service: str, *, is_ping: bool) -> ReportTimes:
+def _read_url(command: str, argument: str, *, is_ping: bool) -> str:
+    """Returns the contact's URL from the argument, or from standard input for `-`. Raises Fail if the URL is invalid."""
+    data = (
+        read_value(command, "URL") if argument == STDIN else checked_value(command, "URL", argument.encode())
+    )
+    try:
+        url = data.decode("utf-8-sig").strip()
+    except UnicodeDecodeError:
+        raise Fail(USAGE, f"{command}: the URL is not UTF-8; save it in that encoding") from None
+    problem = url_problem(url, ping=is_ping)
+    if problem:
+        raise Fail(FAILED, f"{command}: {problem}")
+    return url
+
+
+def _report_times(command: str, schedule: str, service: str, *, is_ping: bool) -> ReportTimes:
     times = ReportTimes(" ".join(schedule.split()), timezone_name())
     try:
         check_timezone(times.timezone)
     except ValueError:
         fix = "set TZ for the command, such as TZ=Europe/Berlin"
-        raise Fail(FAILED, f"{what}: --report: can't determine this machine's time zone; {fix}") from None
-    if why := report_problem(times, service, is_ping=is_ping):
-        raise Fail(USAGE, f"{what}: --report: {why}")
+        raise Fail(FAILED, f"{command}: --report: can't determine this machine's time zone; {fix}") from None
+    problem = report_problem(times, service, is_ping=is_ping)
+    if problem:
+        raise Fail(USAGE, f"{command}: --report: {problem}")
     return times
 
 
-def _interval_ms(text: str) -> int:
+def _ping_interval_ms(text: str) -> int:
     try:
         interval_ms = duration_ms(text)
     except ValueError as error:
@@ -141,7 +160,7 @@ def _interval_ms(text: str) -> int:
     return interval_ms
 
 
-async def _add(scope: Scope, fields: Fields, url: str, does: str) -> int:
+async def _add(scope: Scope, fields: Fields, url: str, purpose: str) -> int:
     from tui.ops.alert_rules import missed_alerts
     from tui.ops.store_value import store_value
 
@@ -149,11 +168,12 @@ async def _add(scope: Scope, fields: Fields, url: str, does: str) -> int:
     async with await connect_to_mesh(scope) as client:
         result = await store_value(client, await scope.signer(), "add_contact", fields, url.encode(), TEST_S)
         tested = f"{result['target']} sent a test; " if fields["test"] else ""
-        done = f"contact {name}: {tested}it is stored in mesh {client.mesh}, and {does}"
-        code = print_outcome(scope, "contacts add", name, result, done)
-        for line in await missed_alerts(client, name) if code == OK and fields["builtin"] else ():
-            print_notice(line)
-        return code
+        success_text = f"contact {name}: {tested}it is stored in mesh {client.mesh}, and {purpose}"
+        status = print_outcome(scope, "contacts add", name, result, success_text)
+        if status == OK and fields["builtin"]:
+            for line in await missed_alerts(client, name):
+                print_notice(line)
+        return status
 
 
 @contacts.command("test")
@@ -188,13 +208,8 @@ async def _test(scope: Scope, name: str | None) -> int:
     for row in rows:
         if row["error"] is not None:
             fix = "check the service, or replace the URL with `qd contacts add`"
-            print_notice(
-                error_line(
-                    f"contact {row['name']}: {row['node']} could not send the test: {row['error']}; {fix}",
-                    FAILED,
-                    None,
-                )
-            )
+            text = f"contact {row['name']}: {row['node']} could not send the test: {row['error']}; {fix}"
+            print_notice(error_line(text, FAILED, None))
         elif not scope.json:
             print_text(f"contact {row['name']}: {row['node']} sent a test")
     return OK if rows and all(row["error"] is None for row in rows) else FAILED
@@ -214,13 +229,13 @@ def remove(scope: Scope, name: str) -> int:
 
 
 async def say_alert_gap(connect: Callable[[], Awaitable[Client]]) -> None:
-    """Says on stderr if trouble in a mesh would reach nobody, or only through one host."""
-    with contextlib.suppress(QuarterdeckError):
-        _say_gap(await (await connect()).fetch(CONTACTS))
+    """Warns on stderr if a mesh's alerts would reach no contact, or if only one host can send them."""
+    with log_and_ignore(logger, "listing the contacts", QuarterdeckError):
+        _print_gaps(await (await connect()).fetch(CONTACTS))
 
 
-def _say_gap(found: Listing) -> None:
-    for mesh, more in (found.more_by_mesh or {"": found.more}).items():
-        gap = AlertGap.read(more.get(GAP))
+def _print_gaps(listing: Listing) -> None:
+    for mesh, extras in (listing.more_by_mesh or {"": listing.more}).items():
+        gap = AlertGap.read(extras.get(GAP))
         if gap is not None:
             print_notice(gap.sentence_for([mesh]) if mesh else gap.sentence)

@@ -1,4 +1,4 @@
-"""`qd heartbeat`: runs a scheduled job, and tells the mesh how it went."""
+"""`qd heartbeat`: runs a scheduled job, and reports its result to the mesh."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
 logger = logging.getLogger(__name__)
 
 
-class _WithJob(click.Command):
-    """Takes all words after `--` as the job, also if NAME is missing."""
+class _HeartbeatCommand(click.Command):
+    """A command that parses all arguments after `--` as the job's argv, even if NAME is missing."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        at = args.index("--") if "--" in args else len(args)
-        rest = super().parse_args(ctx, args[:at])
+        separator = args.index("--") if "--" in args else len(args)
+        rest = super().parse_args(ctx, args[:separator])
         if ctx.params.get("job") and not ctx.resilient_parsing:
             raise Fail(USAGE, "heartbeat: more than one NAME; use `qd heartbeat NAME -- COMMAND`")
-        ctx.params["job"] = tuple(args[at + 1 :])
+        ctx.params["job"] = tuple(args[separator + 1 :])
         return rest
 
 
-@click.command(cls=_WithJob)
+@click.command(cls=_HeartbeatCommand)
 @click.argument("name")
 @click.argument("job", nargs=-1, metavar="[-- COMMAND...]")
 @click.option(
@@ -45,7 +45,7 @@ class _WithJob(click.Command):
 @click.option(
     "--via", envvar="QD_VIA", metavar="NODE", help="Report only to this agent, if this machine has several."
 )
-def heartbeat(name: str, job: tuple[str, ...], **agent: Any) -> int:
+def heartbeat(name: str, job: tuple[str, ...], **agent_options: Any) -> int:
     """Run a scheduled job on this host, and report its result. Without COMMAND, report a success.
 
     NAME is a check of the spec that has `heartbeat`. Put this command in front of the job in its crontab. COMMAND
@@ -57,41 +57,51 @@ def heartbeat(name: str, job: tuple[str, ...], **agent: Any) -> int:
     Example:
       qd heartbeat backup -- restic backup /srv
     """
-    name, now_ms = host_text(name), time.time_ns() // 10**6
-    marks = RunMarks(name, agent["home"], agent["mesh"], agent["via"])
+    name = host_text(name)
+    now_ms = time.time_ns() // 10**6
+    marks = RunMarks(name, agent_options["home"], agent_options["mesh"], agent_options["via"])
     if job:
         with marks.running(now_ms):
-            _run(Report(name=name, started_at_ms=now_ms), job, agent, marks)
+            _run_job(Report(name=name, started_at_ms=now_ms), job, agent_options, marks)
     end = Report(name=name, started_at_ms=now_ms, ended_at_ms=now_ms, unended_ms=marks.oldest_before(now_ms))
-    if lost := _report(end, **agent):
-        raise lost
+    failure = _send_report(end, **agent_options)
+    if failure:
+        raise failure
     return OK
 
 
-def _run(start: Report, words: tuple[str, ...], agent: dict[str, Any], marks: RunMarks) -> NoReturn:
-    """Runs the job, and ends as it does. If this raises an error the job hasn't started, and `tui.cli.main` runs it."""
-    began = time.monotonic()
-    job, status = WatchedJob(words), FAILED
+def _run_job(
+    start: Report, argv: tuple[str, ...], agent_options: dict[str, Any], marks: RunMarks
+) -> NoReturn:
+    """Runs the job, reports its start and end, and exits with the job's status.
+
+    Raises an exception only if the job hasn't started. `tui.cli.main` then runs the job without reporting.
+    """
+    started_s = time.monotonic()
+    job = WatchedJob(argv)
+    status = FAILED
     try:
-        _report(start, **agent)
+        _send_report(start, **agent_options)
         status = job.wait()
         end = msgspec.structs.replace(
             start,
-            took_ms=round((time.monotonic() - began) * 1000),
+            took_ms=round((time.monotonic() - started_s) * 1000),
             ended_at_ms=time.time_ns() // 10**6,
             status=status,
             lines=last_lines(job.tail()),
             unended_ms=marks.oldest_before(start.started_at_ms),
         )
-        if lost := _report(end, **agent):
-            os.write(2, f"{error_line(str(lost), lost.status, 'heartbeat')}\n".encode())
+        failure = _send_report(end, **agent_options)
+        if failure:
+            os.write(2, f"{error_line(str(failure), failure.status, 'heartbeat')}\n".encode())
     finally:
         end_as(status)
 
 
-def _report(report: Report, home: str | None, mesh: str | None, via: str | None) -> Fail | None:
+def _send_report(report: Report, home: str | None, mesh: str | None, via: str | None) -> Fail | None:
+    """Delivers the report to the local agents. Returns any error instead of raising it, so the job is unaffected."""
     try:
         return deliver(report, find_agents(home, mesh, via))
-    except Exception as error:  # no error may reach the job
+    except Exception as error:
         logger.debug("reporting the heartbeat failed", exc_info=True)
         return Fail(FAILED, f"heartbeat {report.name}: not reported: {error}")

@@ -1,8 +1,9 @@
-"""`qd import`: prints the monitors of another tool as checks, and stores their secrets if it is asked to."""
+"""`qd import`: converts the monitors of another tool to checks, and optionally stores their secrets."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -30,7 +31,10 @@ if TYPE_CHECKING:
     from tui.model.importing.monitor import Source
     from tui.model.importing.targets import MeshTargets
 
-MESH_WAIT_S = 10
+logger = logging.getLogger(__name__)
+
+
+MESH_TIMEOUT_S = 10
 
 
 @click.command("import", cls=QdCommand)
@@ -63,28 +67,32 @@ def import_(scope: Scope, file: str, store_secrets: bool, env_files: tuple[str, 
     from tui.model.importing.conversion import convert
     from tui.model.spec.check_entries import for_mesh
 
-    source = _read(file, _environment(env_files))
+    source = _read_source(file, _environment(env_files))
     scope = choose_mesh(scope)
-    in_force, targets = run_async(_read_mesh(scope))
+    active_checks, targets = run_async(_read_mesh(scope))
     try:
-        conversion = convert(source, in_force, targets)
+        conversion = convert(source, active_checks, targets)
     except LocalError as error:
         raise Fail(USAGE, f"{file}: {error}") from error
-    if store_secrets and (status := run_async(_store(scope, conversion.secrets))):
-        return status
-    stdout = json_out()  # a spec is UTF-8, too
+    if store_secrets:
+        status = run_async(_store_secrets(scope, conversion.secrets))
+        if status:
+            return status
+
+    stdout = json_out()  # Like JSON, a spec must be UTF-8.
     stdout.write(for_mesh(conversion.text, scope.mesh))
     stdout.flush()
+
     for remark in conversion.remarks:
         print_notice(remark)
     for secret in conversion.secrets:
-        by_hand = f"run `qd secrets set {secret.name}`"
+        manual_step = f"run `qd secrets set {secret.name}`"
         if secret.value is None:
             print_notice(
-                f"secret {secret.name}: the file has no usable value for {secret.meaning}; {by_hand}"
+                f"secret {secret.name}: the file has no usable value for {secret.meaning}; {manual_step}"
             )
         elif not store_secrets:
-            print_notice(f"secret {secret.name}: not stored; add --store-secrets, or {by_hand}")
+            print_notice(f"secret {secret.name}: not stored; add --store-secrets, or {manual_step}")
     if conversion.present:
         print_notice(
             f"{counted(conversion.present, 'monitor')} skipped, because the active spec has the same check"
@@ -97,18 +105,20 @@ def import_(scope: Scope, file: str, store_secrets: bool, env_files: tuple[str, 
     return OK
 
 
-def _read(file: str, environment: Mapping[str, str]) -> Source:
+def _read_source(file: str, environment: Mapping[str, str]) -> Source:
     from agent.process.system.textfiles import decode_text
     from tui.client.kuma_database import MAGIC, read_kuma_database
     from tui.model.importing.documents import JSON_MAX_BYTES, TAKES, read_document
     from tui.model.importing.kuma import read_database
 
     try:
-        if file != STDIN and (database := read_kuma_database(Path(file).expanduser())):
+        database = None if file == STDIN else read_kuma_database(Path(file).expanduser())
+        if database:
             source = read_database(database)
-        elif (data := read_input(file, JSON_MAX_BYTES, "file", f"; {TAKES}")).startswith(MAGIC):
-            raise LocalError("a database can't be read from a pipe; specify its path")
         else:
+            data = read_input(file, JSON_MAX_BYTES, "file", f"; {TAKES}")
+            if data.startswith(MAGIC):
+                raise LocalError("a database can't be read from a pipe; specify its path")
             source = read_document(decode_text(data), environment)
     except ValueError as error:
         raise Fail(USAGE, f"{file}: {error} if it is text: {TAKES}") from error
@@ -142,10 +152,12 @@ async def _read_mesh(scope: Scope) -> tuple[Sequence[CheckSpec], MeshTargets]:
     spec = None
     targets = NO_MESH
     try:
-        async with asyncio.timeout(MESH_WAIT_S), await connect_to_mesh(scope) as client:
-            spec = (await read_current(await find_target(client, (), client.mesh), MESH_WAIT_S)).spec
+        async with asyncio.timeout(MESH_TIMEOUT_S), await connect_to_mesh(scope) as client:
+            spec = (await read_current(await find_target(client, (), client.mesh), MESH_TIMEOUT_S)).spec
             targets = await _read_targets(client)
-    except (QuarterdeckError, TimeoutError):
+    except (QuarterdeckError, TimeoutError) as error:
+        logger.debug("reading the mesh for the import failed: %s", type(error).__name__)
+        # A user without a mesh needs no warning.
         if not (scope.via or scope.mesh or scope.home.meshes()):
             return (), NO_MESH
     if spec is None:
@@ -165,13 +177,12 @@ async def _read_targets(client: Client) -> MeshTargets:
         address = urlsplit(f"//{node.addr or ''}").hostname
         if address and node.kind != "console":
             addresses[node.name.lower()] = address
-    services = (
-        await client.fetch(SERVICES, Query(mesh=client.mesh, all=True, usage=False, units=()))
-    ).typed_rows()
+    query = Query(mesh=client.mesh, all=True, usage=False, units=())
+    services = (await client.fetch(SERVICES, query)).typed_rows()
     return MeshTargets(addresses, [row for row in services if row.kind == "container"])
 
 
-async def _store(scope: Scope, secrets: Sequence[Secret]) -> int:
+async def _store_secrets(scope: Scope, secrets: Sequence[Secret]) -> int:
     """Stores the secrets that the mesh lacks, up to the first failure. Returns the exit status."""
     from tui.ops.store_value import store_value
 
@@ -181,11 +192,13 @@ async def _store(scope: Scope, secrets: Sequence[Secret]) -> int:
             if secret.name in existing:
                 print_notice(f"secret {secret.name}: already exists, value unchanged")
             elif secret.value is not None:
-                signer, fields = await scope.signer(), {"name": secret.name}
+                signer = await scope.signer()
+                fields = {"name": secret.name}
                 result = await store_value(
                     client, signer, "set_secret", fields, secret.value, scope.timeout_s
                 )
-                if status := print_failure("import", f"secret {secret.name}", result):
+                status = print_failure("import", f"secret {secret.name}", result)
+                if status:
                     return status
                 print_notice(f"secret {secret.name}: stored in mesh {client.mesh}")
     return OK

@@ -1,4 +1,4 @@
-"""`qd suggest`: checks for the ports on which hosts listen."""
+"""`qd suggest`: proposes checks for the listening ports of hosts."""
 
 from __future__ import annotations
 
@@ -36,37 +36,36 @@ def suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
     names_hosts = not all(map(selects_group, nodes))
     names_mesh = any(word.startswith("@") for word in nodes)
     if not names_hosts and not names_mesh:
-        scope = choose_mesh(scope)  # the output belongs into the spec of one mesh
+        scope = choose_mesh(scope)  # The output is for the spec of one mesh.
     return run_async(_suggest(scope, nodes))
 
 
 async def _suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
-    found = await read_list(scope, SUGGESTIONS, nodes, refresh=True, all=bool(nodes))
-    rows = SUGGESTIONS.parse(found.rows)
+    listing = await read_list(scope, SUGGESTIONS, nodes, refresh=True, all=bool(nodes))
+    rows = SUGGESTIONS.parse(listing.rows)
     meshes = sorted({str(row.mesh) for row in rows})
     if len(meshes) > 1:
-        why = f"the nodes are in the meshes {some_names(meshes)}, and each mesh has its own spec"
-        raise Fail(USAGE, f"suggest: {why}; select nodes from one mesh")
+        reason = f"the nodes are in the meshes {some_names(meshes)}, and each mesh has its own spec"
+        raise Fail(USAGE, f"suggest: {reason}; select nodes from one mesh")
     if rows:
-        entries = suggested_entries(rows, await _names_in_force(scope, meshes[0]))
+        entries = suggested_entries(rows, await _active_check_names(scope, meshes[0]))
         mesh = meshes[0] if mesh_choices(scope) else scope.mesh
         print_text(for_mesh(spec_text(entries), mesh).rstrip("\n"))
-        off = sum(bool(entry.off) for entry in entries)
-        print_notice(
-            counted(len(entries) - off, "check")
-            + f", and {off} commented out" * bool(off)
-            + "; nothing was applied"
-        )
-    elif not found.missing.names:
+        disabled = sum(bool(entry.off) for entry in entries)
+        summary = counted(len(entries) - disabled, "check")
+        if disabled:
+            summary += f", and {disabled} commented out"
+        print_notice(f"{summary}; nothing was applied")
+    elif not listing.missing.names:
         print_notice("nothing to suggest: found no unmonitored TCP port of a running service or container")
-    return say_missing(found, by_name=bool(nodes) or not rows)
+    return say_missing(listing, by_name=bool(nodes) or not rows)
 
 
-async def _names_in_force(scope: Scope, mesh: str) -> list[str]:
+async def _active_check_names(scope: Scope, mesh: str) -> list[str]:
     from tui.ops.apply_spec import find_target, read_current
 
     async with await connect_to_mesh(scope, mesh) as client:
-        now = await read_current(await find_target(client, (), mesh), scope.timeout_s)
-    if now.spec is None:
+        current = await read_current(await find_target(client, (), mesh), scope.timeout_s)
+    if current.spec is None:
         print_notice("can't read the active spec, so check names may conflict with existing ones")
-    return [check.name for check in now.spec.check] if now.spec else []
+    return [check.name for check in current.spec.check] if current.spec else []

@@ -1,9 +1,9 @@
-"""Runs the job of `qd heartbeat` as its shell would have, and keeps the end of its output.
+"""Runs the job of `qd heartbeat` as a shell would, and captures the end of the job's output.
 
-The output passes through a process of its own, the relay. So the job goes on if `qd` is killed, and `qd` ends with the job
-also if that leaves a program behind which still writes.
+A separate process, the relay, copies the output. The job therefore survives if `qd` is killed, and `qd` can exit with
+the job even if the job leaves a background process that still writes.
 
-This module uses the standard library only: it runs the job also if the rest of `qd` is damaged.
+This module keeps its imports minimal, because it must run the job even if the rest of `qd` is damaged.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from agent.process.masking import without_first_line
 TAIL_BYTES = 8192
 READ_BYTES = 65536
 DRAIN_READS = 32
-"""Reads that empty the largest pipe, and end although a program that the job left behind keeps writing."""
-PASSED_ON = (
+"""Maximum reads per pipe after the job exits. Empties the largest pipe, but stops if a background process writes on."""
+FORWARDED_SIGNALS = (
     "SIGHUP",
     "SIGINT",
     "SIGQUIT",
@@ -41,63 +41,76 @@ PASSED_ON = (
     "SIGWINCH",
 )
 SI_KERNEL = 0x80
-"""Origin of a terminal's signals, which the job gets by itself."""
-RELAY_ENDS, RELAY_STAYS = b"e", b"s"
-NOT_FOUND, NOT_EXECUTABLE = 127, 126
+"""The `si_code` of signals from a terminal. The job receives these signals directly, so they aren't forwarded."""
+
+# The first byte of the relay's response. The relay stays if a background process still has the output open.
+RELAY_EXITS = b"e"
+RELAY_STAYS = b"s"
+
+# The exit statuses that shells use.
+NOT_FOUND = 127
+NOT_EXECUTABLE = 126
 
 
-def exec_job(words: Sequence[str]) -> NoReturn:
-    """Replaces this process by the job, and undoes what Python has changed at its start."""
+def exec_job(argv: Sequence[str]) -> NoReturn:
+    """Replaces this process with the job, after restoring the signals and variables that Python changed at startup."""
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
-    environment = _first_environment()
+    environment = _original_environment()
     try:
         try:
-            os.execvpe(words[0], list(words), environment)
+            os.execvpe(argv[0], list(argv), environment)
         except OSError as error:
             if error.errno != errno.ENOEXEC:
                 raise
-        os.execve("/bin/sh", ["sh", "-c", 'exec "$0" "$@"', *words], environment)  # a script without #!
+        os.execve("/bin/sh", ["sh", "-c", 'exec "$0" "$@"', *argv], environment)  # a script without #!
     except (OSError, ValueError) as error:
-        missing = isinstance(error, FileNotFoundError | ValueError)
-        reason = "command not found" if missing else getattr(error, "strerror", error)
+        is_missing = isinstance(error, FileNotFoundError | ValueError)
+        reason = "command not found" if is_missing else getattr(error, "strerror", error)
         with contextlib.suppress(OSError):
-            os.write(2, os.fsencode(f"qd: {words[0]}: {reason}\n"))
-        os._exit(NOT_FOUND if missing else NOT_EXECUTABLE)
+            os.write(2, os.fsencode(f"qd: {argv[0]}: {reason}\n"))
+        os._exit(NOT_FOUND if is_missing else NOT_EXECUTABLE)
 
 
-def _first_environment() -> dict[bytes, bytes]:
-    """Returns the environment that this process was started with. Python adds LC_CTYPE under cron's locale, and that of
-    `qd deploy` adds SSL_CERT_FILE."""
+def _original_environment() -> dict[bytes, bytes]:
+    """Returns the environment that this process was started with.
+
+    `os.environ` differs: Python adds LC_CTYPE under cron's locale, and the Python of `qd deploy` adds SSL_CERT_FILE.
+    """
     try:
         entries = [each.partition(b"=") for each in Path("/proc/self/environ").read_bytes().split(b"\0")]
     except OSError:
         return dict(os.environb)
-    return {name: value for name, mark, value in entries if name and mark}
+    return {name: value for name, separator, value in entries if name and separator}
 
 
 class WatchedJob:
-    """A job that runs. If the constructor raises an error, the job has not started and may be run without it."""
+    """A running job whose output is captured.
 
-    def __init__(self, words: Sequence[str]) -> None:
-        self._signals = {signal.Signals[name] for name in PASSED_ON} | {signal.SIGCHLD}
-        self._next_signal = signal.sigwaitinfo  # other systems than Linux lack it
-        with contextlib.ExitStack() as ours, contextlib.ExitStack() as undo:
-            sources, sinks = _open_outputs(ours)
-            self._relay, theirs = socket.socketpair()
+    If the constructor raises an exception, the job has not started, and the caller can safely run it with `exec_job`.
+    """
+
+    def __init__(self, argv: Sequence[str]) -> None:
+        self._signals = {signal.Signals[name] for name in FORWARDED_SIGNALS} | {signal.SIGCHLD}
+        self._next_signal = signal.sigwaitinfo  # On a system without it, fail before the job starts.
+        with contextlib.ExitStack() as cleanup, contextlib.ExitStack() as undo:
+            sources, sinks = _open_outputs(cleanup)
+            self._relay, relay_end = socket.socketpair()
             undo.enter_context(self._relay)
-            ours.enter_context(theirs)
-            on_child = signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+            cleanup.enter_context(relay_end)
+            sigchld_handler = signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             mask = signal.pthread_sigmask(signal.SIG_BLOCK, self._signals)
-            undo.callback(signal.signal, signal.SIGCHLD, on_child)
+            undo.callback(signal.signal, signal.SIGCHLD, sigchld_handler)
             undo.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
+
             self._relay_pid = os.fork()
             if self._relay_pid == 0:
                 try:
-                    _close_all_but({theirs.fileno(), *sources, *sources.values()})
-                    _Relay(sources).run(theirs)
+                    _close_all_but({relay_end.fileno(), *sources, *sources.values()})
+                    _Relay(sources).run(relay_end)
                 finally:
                     os._exit(0)
+
             self._pid = os.fork()
             if self._pid == 0:
                 try:
@@ -106,32 +119,35 @@ class WatchedJob:
                     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
                         signal.signal(signal.SIGINT, signal.SIG_DFL)
                     undo.close()
-                    exec_job(words)
+                    exec_job(argv)
                 finally:
                     os._exit(NOT_EXECUTABLE)
             undo.pop_all()
 
     def wait(self) -> int:
-        """Passes signals on until the job has ended. Returns its exit status, or minus the number of its signal."""
+        """Forwards signals until the job exits. Returns the exit status, or the negated number of a fatal signal."""
         leads_session = os.getsid(0) == os.getpid()
         while True:
             pid, status = os.waitpid(self._pid, os.WNOHANG)
             if pid:
                 return os.waitstatus_to_exitcode(status)
-            got = self._next_signal(self._signals)
-            only_ours = got.si_code != SI_KERNEL or (got.si_signo == signal.SIGHUP and leads_session)
-            if got.si_signo != signal.SIGCHLD and only_ours:
+            received = self._next_signal(self._signals)
+            # A terminal signals the whole process group, except that a hangup goes only to the session leader.
+            job_missed_signal = received.si_code != SI_KERNEL or (
+                received.si_signo == signal.SIGHUP and leads_session
+            )
+            if received.si_signo != signal.SIGCHLD and job_missed_signal:
                 with contextlib.suppress(OSError):
-                    os.kill(self._pid, got.si_signo)
+                    os.kill(self._pid, received.si_signo)
 
     def tail(self) -> bytes:
-        """Returns the end of the job's output, once all of it has been passed on."""
+        """Waits until the relay has copied the job's output, and returns up to TAIL_BYTES from the end."""
         tail = b""
         with contextlib.suppress(OSError):
             self._relay.shutdown(socket.SHUT_WR)
-            while more := self._relay.recv(TAIL_BYTES):
-                tail += more
-            if tail.startswith(RELAY_ENDS):
+            while chunk := self._relay.recv(TAIL_BYTES):
+                tail += chunk
+            if tail.startswith(RELAY_EXITS):
                 os.waitpid(self._relay_pid, 0)
         output = tail[1:]
         is_truncated = len(output) == TAIL_BYTES
@@ -139,7 +155,7 @@ class WatchedJob:
 
 
 def end_as(status: int) -> NoReturn:
-    """Ends this process as the job has ended."""
+    """Exits with the job's exit status. For a negative status, kills this process with the job's fatal signal."""
     with contextlib.suppress(OSError, ValueError, AttributeError):
         sys.stderr.flush()
     if status < 0:
@@ -152,17 +168,23 @@ def end_as(status: int) -> NoReturn:
 
 
 def _open_outputs(stack: contextlib.ExitStack) -> tuple[dict[int, int], dict[int, int]]:
-    """Returns the real output for each end that the relay reads, and the job's end for each real output.
+    """Creates the pipes that carry the job's stdout and stderr to the relay.
 
-    Outputs that are one file share a pipe, so that their lines keep their order. A terminal gets a terminal."""
+    Returns (sources, sinks), where `sources` maps each read end to the real descriptor (1 or 2), and `sinks` maps each
+    real descriptor to a write end. If stdout and stderr are the same file, they share a pipe to keep the order of lines.
+    An output that is a terminal gets a pseudo-terminal instead of a pipe.
+    """
     files = {}
     for target in (0, 1, 2):
         try:
-            found = os.fstat(target)
-            files[target] = found.st_dev, found.st_ino
-        except OSError:  # it is closed, and stays so for the job; no pipe may get its number
+            stat = os.fstat(target)
+            files[target] = stat.st_dev, stat.st_ino
+        except OSError:
+            # The descriptor is closed. Reserve its number so that no pipe gets it; exec closes it again.
             os.open(os.devnull, os.O_RDWR)
-    sources, sinks = dict[int, int](), dict[int, int]()
+
+    sources: dict[int, int] = {}
+    sinks: dict[int, int] = {}
     for target in sorted(files.keys() - {0}):
         if sinks and files[1] == files[2]:
             sinks[target] = sinks[1]
@@ -174,58 +196,63 @@ def _open_outputs(stack: contextlib.ExitStack) -> tuple[dict[int, int], dict[int
         sources[source] = target
         if os.isatty(target):
             modes = termios.tcgetattr(target)
-            modes[1] &= ~termios.OPOST  # the real terminal turns line ends into its own
+            modes[1] &= ~termios.OPOST  # Output flags: the real terminal already translates line endings.
             termios.tcsetattr(sinks[target], termios.TCSANOW, modes)
             fcntl.ioctl(sinks[target], termios.TIOCSWINSZ, fcntl.ioctl(target, termios.TIOCGWINSZ, bytes(8)))
     return sources, sinks
 
 
-def _close_all_but(kept: set[int]) -> None:
-    """Closes the other descriptors: a lock or an input must not stay open longer than the job keeps it."""
-    for descriptor in {int(each.name) for each in Path("/proc/self/fd").iterdir()} - kept:
+def _close_all_but(keep_open: set[int]) -> None:
+    """Closes all other descriptors, so that the relay doesn't hold an inherited lock or input longer than the job."""
+    for descriptor in {int(each.name) for each in Path("/proc/self/fd").iterdir()} - keep_open:
         with contextlib.suppress(OSError):
             os.close(descriptor)
 
 
 class _Relay:
-    """Copies the job's output until no program has it open any more."""
+    """Copies the job's output to the real stdout and stderr until all writers have closed their pipes."""
 
     def __init__(self, targets: dict[int, int]) -> None:
         self._targets = targets
         self._tail = b""
 
     def run(self, parent: socket.socket) -> None:
-        """Sends the tail when the parent closes its side."""
+        """Copies output until all pipes close. Sends the output's tail to `parent` when that socket reaches EOF."""
         waiting = [parent.fileno()]
         while self._targets or waiting:
-            ready = select.select([*self._targets, *waiting], [], [])[0]
+            ready, _, _ = select.select([*self._targets, *waiting], [], [])
             for source in self._targets.keys() & ready:
                 self._copy(source)
             if waiting and waiting[0] in ready:
                 for source in list(self._targets):
-                    all(self._copy(source) for _ in range(DRAIN_READS))
+                    self._drain(source)
                 with contextlib.suppress(OSError), parent:
-                    parent.sendall((RELAY_STAYS if self._targets else RELAY_ENDS) + self._tail)
+                    parent.sendall((RELAY_STAYS if self._targets else RELAY_EXITS) + self._tail)
                 waiting.clear()
 
+    def _drain(self, source: int) -> None:
+        for _ in range(DRAIN_READS):
+            if not self._copy(source):
+                return
+
     def _copy(self, source: int) -> bool:
-        """Passes on what is there. Returns False if there was no data."""
+        """Copies one chunk of output. Returns False if no data is available, or if either side has closed."""
         try:
             data = os.read(source, READ_BYTES)
         except BlockingIOError:
             return False
-        except OSError:  # the end of a terminal
+        except OSError:  # A pseudo-terminal reports EOF as an error.
             data = b""
         self._tail = (self._tail + data)[-TAIL_BYTES:]
         if data and _write(self._targets[source], data):
             return True
-        os.close(source)  # without a reader the job gets SIGPIPE, as it would have
+        os.close(source)  # If the reader is gone, the job gets SIGPIPE, as it would without the relay.
         os.close(self._targets.pop(source))
         return False
 
 
 def _write(target: int, data: bytes) -> bool:
-    """Returns False if the output has no reader any more. What a full disk refuses is dropped."""
+    """Writes all data. Returns False if the reader is gone. Drops the data on other errors, such as a full disk."""
     while data:
         try:
             data = data[os.write(target, data) :]

@@ -1,4 +1,4 @@
-"""`qd` and `qd console`: connect to an agent, or start the console's own node, and run the screen."""
+"""`qd` and `qd console`: connect to an agent or start a console node, and run the full-screen console."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 GC_THRESHOLDS = (2_000, 2, 1_000)
-"""Keeps the young generations small. With a command's thresholds, a collection takes 0.1 s in a large fleet."""
+"""Garbage collection thresholds for the console. With those of other commands, a pass takes 0.1 s in a large fleet."""
 GC_DELAY_S = 2.0
 THREAD_SWITCH_S = 0.001
-"""A key press passes two threads, which each wait this long for the GIL several times while the event loop is busy."""
+"""The GIL switch interval. A key press crosses two threads, which each wait this long repeatedly if the loop is busy."""
 
 
 @click.command(cls=QdCommand)
@@ -67,16 +67,18 @@ def console(scope: Scope, view: tuple[str, ...]) -> int:
 
         return run_here(scope, " ".join(view))
     if scope.json or not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
-        other = f"`qd view {shlex.quote(' '.join(view))}`" if view else "`qd status`, `qd nodes` or `qd view`"
-        raise Fail(USAGE, f"console: needs a terminal; without one use {other}")
+        alternative = (
+            f"`qd view {shlex.quote(' '.join(view))}`" if view else "`qd status`, `qd nodes` or `qd view`"
+        )
+        raise Fail(USAGE, f"console: needs a terminal; without one use {alternative}")
     os.environ.setdefault("ESCDELAY", "25")
     if scope.options["attach"] is None and scope.via is None:
-        return _on_own_node(scope, " ".join(view))
-    return run_console(_attached(scope, " ".join(view)))
+        return _run_on_local_meshes(scope, " ".join(view))
+    return run_console(_run_attached(scope, " ".join(view)))
 
 
-def _on_own_node(scope: Scope, locator: str) -> int:
-    """Opens the console on the meshes of this machine; in a home without a mesh, after one was made."""
+def _run_on_local_meshes(scope: Scope, locator: str) -> int:
+    """Opens the console on this machine's meshes. Without any, uses the host's agent or offers first-time setup."""
     from tui.client.console_source import ConsoleSource
     from tui.keys.known_hosts import KnownHosts
 
@@ -86,43 +88,50 @@ def _on_own_node(scope: Scope, locator: str) -> int:
         finally:
             await source.stop()
 
-    known = sorted(KnownHosts(scope.home).meshes(), key=lambda mesh: mesh != scope.mesh)
-    own = [scope.mesh] if scope.mesh in known else meshes_to_join(scope.home, scope.mesh)
-    if not own and not known:
+    known_meshes = sorted(KnownHosts(scope.home).meshes(), key=lambda mesh: mesh != scope.mesh)
+    joined_meshes = [scope.mesh] if scope.mesh in known_meshes else meshes_to_join(scope.home, scope.mesh)
+    if not joined_meshes and not known_meshes:
         from tui.client.host_agent import can_access_host_agent
 
         if can_access_host_agent():
-            return run_console(_attached(scope, locator))
-        return first_start(scope.home, partial(_on_own_node, locator=""))
-    source = ConsoleSource(scope.home, scope.operator_key, own, known)
+            logger.debug("this home has no mesh; attaching to the host's agent")
+            return run_console(_run_attached(scope, locator))
+        return first_start(scope.home, partial(_run_on_local_meshes, locator=""))
+    source = ConsoleSource(scope.home, scope.operator_key, joined_meshes, known_meshes)
     source.start()
     return run_console(main(source))
 
 
-async def _attached(scope: Scope, locator: str) -> int:
+async def _run_attached(scope: Scope, locator: str) -> int:
     from tui.cli.commands.interactive.splash import Splash
 
     notices: list[str] = []
     try:
-        # Who is asked for a passphrase first sees where.
+        # The splash screen would hide the passphrase prompt.
         with contextlib.nullcontext() if key_is_locked(scope.home, scope.operator_key) else Splash():
-            return await _on_another(scope, locator, notices.append)
+            return await _attach_and_run(scope, locator, notices.append)
     finally:
         for line in notices:
             print_notice(line)
 
 
-async def _on_another(scope: Scope, locator: str, tell: Callable[[str], None]) -> int:
+async def _attach_and_run(scope: Scope, locator: str, on_notice: Callable[[str], None]) -> int:
     from tui.client.attach import attach
 
-    first: Client | None = await attach(
-        scope.home, scope.via, scope.mesh, scope.operator_key, host=scope.options["attach"], print_line=tell
+    initial_client: Client | None = await attach(
+        scope.home,
+        scope.via,
+        scope.mesh,
+        scope.operator_key,
+        host=scope.options["attach"],
+        print_line=on_notice,
     )
 
     async def connect() -> Client:
-        nonlocal first
-        if first is not None and not first.closed:
-            client, first = first, None
+        nonlocal initial_client
+        if initial_client is not None and not initial_client.closed:
+            client = initial_client
+            initial_client = None
             return client
         return await attach(
             scope.home,
@@ -142,10 +151,13 @@ async def run_app(
     locator: str,
     customize: Callable[[ConsoleOptions], ConsoleOptions] | None = None,
 ) -> int:
-    """Runs the screen until the user leaves. Never waits for an agent. `customize` changes the options."""
+    """Runs the console until the user quits, and returns the exit status.
+
+    The screen opens without waiting for a connection. `customize` can replace the options before the start.
+    """
     from agent.core.settings.config import custom_commands, read_section
 
-    written = read_section("console", scope.home.config)
+    settings = read_section("console", scope.home.config)
     signer = LateSigner(scope.home, scope.operator_key)
     await signer.unlock()
 
@@ -161,10 +173,10 @@ async def run_app(
             locator=locator,
             mesh=scope.mesh,
             read_only=scope.options["read_only"],
-            theme=written["theme"],
-            glyphs=written["glyphs"],
-            bell=written["bell"],
-            keys=written["keys"],
+            theme=settings["theme"],
+            glyphs=settings["glyphs"],
+            bell=settings["bell"],
+            keys=settings["keys"],
             bookmarks=scope.home.config / "bookmarks",
             last_used_file=scope.home.state / "looked.at",
             drafts=drafts_folder(scope.home),
@@ -220,7 +232,7 @@ def _verbose_log_in_file(path: Path) -> Iterator[None]:
 
 
 async def _connect_across(scope: Scope, connect: Connect) -> Client:
-    """Returns the console's client, which follows the directory to every mesh that accepts the operator."""
+    """Returns the console's client, which also connects to each discovered mesh that accepts the operator's key."""
     from tui.client.attach_meshes import across_meshes
     from tui.client.mesh_dialer import MeshDialer
 
@@ -236,7 +248,7 @@ async def _shell_command(scope: Scope, client: Client, row: ListedNode, argv: Se
 
 
 class LateSigner:
-    """Loads the operator's key for the first op, so that painting the screen never waits for the key."""
+    """Loads the operator's key on first use, so that loading the key doesn't delay the console's start."""
 
     def __init__(self, home: Home, operator_key: Path | None) -> None:
         self._home = home
@@ -244,7 +256,7 @@ class LateSigner:
         self._signer: Signer | None = None
 
     async def unlock(self) -> None:
-        """Asks for the key's passphrase, if it has one. Once the screen is up, nobody could type it."""
+        """Prompts for the key's passphrase, if it has one. Must run before the console takes over the terminal."""
         if key_is_locked(self._home, self._operator_key):
             await self.find()
 
@@ -256,7 +268,8 @@ class LateSigner:
         try:
             kind, blob = path.with_name(path.name + ".pub").read_text().split()[:2]
             return f"{kind} {fingerprint(base64.b64decode(blob))}"
-        except (OSError, ValueError):
+        except (OSError, ValueError) as error:
+            logger.debug("reading the operator's public key failed: %s", type(error).__name__)
             return "a key of your ssh-agent" if os.environ.get("SSH_AUTH_SOCK") else ""
 
     async def send(
@@ -267,19 +280,19 @@ class LateSigner:
         args: Mapping[str, object],
         on_stage: Callable[[str], None],
     ) -> OpResult:
-        """Runs one op to its end."""
+        """Signs and sends an op, and waits for its final result."""
         from tui.ops.sender import OpSender
 
         return await OpSender(client, await self.find()).act(verb, target, args, on_stage=on_stage)
 
     async def rights(self, client: Client, target: str) -> tuple[str, str] | None:
-        """Returns the key's roles at that node and in its mesh."""
+        """Returns the key's (role on the target node, role in that node's mesh), or None if the roles are unknown."""
         from tui.keys.signers import allowed_roles
 
         return await allowed_roles(await self.find(), client, target)
 
     async def find(self) -> Signer:
-        """Returns the signer; QuarterdeckError if there is none."""
+        """Returns the signer, loading it on the first call. Raises QuarterdeckError if no key is available."""
         from tui.keys.signers import find_signer
 
         if self._signer is None:
@@ -295,6 +308,7 @@ def key_is_locked(home: Home, operator_key: Path | None) -> bool:
         return False
     if b"ENCRYPTED" in text:
         return True
+    # An OpenSSH key names its key derivation function in the header of the encoded body.
     body = b"".join(line for line in text.splitlines() if not line.startswith(b"-"))
     try:
         return b"bcrypt" in base64.b64decode(body)[:64]

@@ -1,7 +1,7 @@
-"""The console's event loop, which keeps its turns short so that keys don't wait for the network.
+"""The console's event loop, which keeps each iteration short so that network traffic doesn't delay key presses.
 
-asyncio reads every ready socket in one turn, and a key needs several turns to reach the screen. When 50 meshes send their
-metrics at once, each of those turns would decode thousands of rows.
+asyncio reads every ready socket in one iteration, and a key press needs several iterations to reach the screen. When 50
+meshes send their metrics at once, each of those iterations would decode thousands of rows.
 """
 
 from __future__ import annotations
@@ -13,8 +13,10 @@ from collections.abc import Coroutine
 from typing import Any
 
 MAX_BACKLOG_S = 1.0
-"""After this time behind the network, all sockets are read in each turn.
-Otherwise healthy meshes would time out on a busy machine."""
+"""Duration of a read backlog after which every iteration reads all ready sockets.
+
+Without this limit, healthy meshes would time out on a busy machine.
+"""
 
 
 class RoundRobinSelector(selectors.DefaultSelector):

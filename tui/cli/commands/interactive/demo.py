@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import signal
 import sys
@@ -27,7 +28,11 @@ if TYPE_CHECKING:
     from tui.demo.proof import Finding
     from tui.demo.tour import Tour
 
+logger = logging.getLogger(__name__)
+
+
 CONSOLE_MODULES = ("tui.console.app", "tui.demo.activity")
+VERDICT_COLOURS = {"pass": "green", "fail": "red"}
 
 
 @click.command("demo", context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
@@ -90,47 +95,56 @@ def command(
     from tui.demo.demo_fleet import DEFAULT_FLEET, ISOLATED, SIMULATED, Fleet, StaleFleet, parse_plan
 
     require_linux("demo")
-    if showcase and (plan or check):
-        raise Fail(USAGE, "demo: --showcase has its own fleet and incidents; omit --fleet and --check")
     has_console = not (headless or check)
-    if has_console and not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
-        raise Fail(USAGE, "demo: needs a terminal for the console; use --headless")
+    _check_usage(plan, showcase=showcase, check=check, has_console=has_console)
     parsed = parse_plan(plan or DEFAULT_FLEET)
     is_showcase = showcase or (has_console and not plan)
 
     async def run() -> int:
-        ended = Ending()  # before the fleet's folder exists, so that no signal leaves it behind
-        fleet = Fleet.showcase(home, _progress) if is_showcase else Fleet.under(parsed, home, _progress)
+        # Handle signals before the fleet's folder exists, so that the folder is always cleaned up.
+        shutdown = ShutdownSignal()
+        fleet = (
+            Fleet.showcase(home, _print_progress)
+            if is_showcase
+            else Fleet.under(parsed, home, _print_progress)
+        )
         if has_console:
             fleet.machine = SIMULATED
         elif check:
             fleet.machine = ISOLATED
         try:
-            if not await ended.unless(fleet.boot(CONSOLE_MODULES if has_console else ())):
-                return ended.status
+            if not await shutdown.run_until_signal(fleet.boot(CONSOLE_MODULES if has_console else ())):
+                return shutdown.status
             if check:
-                return await _check(fleet, ended, as_json)
+                return await _run_self_test(fleet, shutdown, as_json)
             async with _faults(fleet) as faults, _activity(fleet, is_showcase, faults) as tour:
                 if headless:
-                    return await _stay(fleet, ended, as_json, for_s)
-                return await _console(fleet, ended, for_s, tour)
+                    return await _run_headless(fleet, shutdown, as_json, for_s)
+                return await _run_console(fleet, shutdown, for_s, tour)
         except StaleFleet as error:
             raise Fail(STALE, str(error)) from error
         finally:
-            ended.listen_no_more()
+            shutdown.ignore_signals()
             await fleet.stop()
 
     return asyncio.run(run())
 
 
-def _progress(line: str) -> None:
+def _check_usage(plan: str | None, *, showcase: bool, check: bool, has_console: bool) -> None:
+    if showcase and (plan or check):
+        raise Fail(USAGE, "demo: --showcase has its own fleet and incidents; omit --fleet and --check")
+    if has_console and not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
+        raise Fail(USAGE, "demo: needs a terminal for the console; use --headless")
+
+
+def _print_progress(line: str) -> None:
     with contextlib.suppress(OSError):  # a closed terminal must not interrupt the cleanup
         print_notice(line)
 
 
 @contextlib.asynccontextmanager
 async def _faults(fleet: Fleet) -> AsyncIterator[Faults]:
-    """Yields the faults that a visitor can cause, and heals them after the block, so that all agents can leave."""
+    """Yields the demo's fault injector. Clears all faults after the block, so that the agents can shut down cleanly."""
     from tui.demo.faults import Faults
     from tui.demo.network_cuts import CutFilter
 
@@ -164,31 +178,31 @@ async def _activity(fleet: Fleet, is_showcase: bool, faults: Faults) -> AsyncIte
             await task
 
 
-class Ending:
-    """Turns SIGINT, SIGTERM and SIGHUP into one event, so that the fleet is ended cleanly."""
+class ShutdownSignal:
+    """Turns SIGINT, SIGTERM and SIGHUP into one event, so that the fleet can be stopped cleanly."""
 
     def __init__(self) -> None:
         self.event = asyncio.Event()
         self.number = 0
-        install_handlers(self._take)
+        install_handlers(self._on_signal)
 
     @property
     def status(self) -> int:
         """Returns the exit status for an interrupted run."""
         return 128 + (self.number or signal.SIGINT)
 
-    def listen_no_more(self) -> None:
-        """Ignores further signals while the fleet ends."""
+    def ignore_signals(self) -> None:
+        """Ignores further signals, which would interrupt the fleet's shutdown."""
         loop = asyncio.get_running_loop()
         for number in EXIT_SIGNALS:
             loop.add_signal_handler(number, lambda: None)
 
-    async def unless(self, work: Awaitable[Any], timeout_s: float | None = None) -> bool:
-        """Runs `work` for at most `timeout_s`. Returns False if a signal stopped it."""
+    async def run_until_signal(self, work: Awaitable[Any], timeout_s: float | None = None) -> bool:
+        """Runs `work`, and returns True if it finishes. Cancels it and returns False on a signal or after `timeout_s`."""
         task = asyncio.ensure_future(work)
-        waiting = asyncio.create_task(self.event.wait())
+        signal_task = asyncio.create_task(self.event.wait())
         try:
-            await asyncio.wait({task, waiting}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({task, signal_task}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
             if not task.done():
                 task.cancel()
                 with contextlib.suppress(asyncio.CancelledError):
@@ -197,14 +211,14 @@ class Ending:
             task.result()
             return True
         finally:
-            waiting.cancel()
+            signal_task.cancel()
 
-    def _take(self, number: int) -> None:
+    def _on_signal(self, number: int) -> None:
         self.number = self.number or number
         self.event.set()
 
 
-async def _stay(fleet: Fleet, ended: Ending, as_json: bool, for_s: float | None) -> int:
+async def _run_headless(fleet: Fleet, shutdown: ShutdownSignal, as_json: bool, for_s: float | None) -> int:
     if as_json:
         print_json_line(fleet.document())
     else:
@@ -212,42 +226,50 @@ async def _stay(fleet: Fleet, ended: Ending, as_json: bool, for_s: float | None)
         print_notice("Ctrl+C stops the fleet")
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(for_s):
-            await ended.event.wait()
+            await shutdown.event.wait()
     return OK
 
 
-async def _check(fleet: Fleet, ended: Ending, as_json: bool) -> int:
+async def _run_self_test(fleet: Fleet, shutdown: ShutdownSignal, as_json: bool) -> int:
     from tui.demo.proof import play
 
     findings: list[Finding] = []
 
-    async def played() -> None:
+    async def collect_findings() -> None:
         findings.extend(await play(fleet, print_notice))
 
-    if not await ended.unless(played()):
-        return ended.status
+    if not await shutdown.run_until_signal(collect_findings()):
+        return shutdown.status
     if as_json:
-        print_json(
-            [{"what": f.what, "verdict": f.verdict, "text": f.text, "took_ms": f.took_ms} for f in findings]
-        )
+        rows = [
+            {
+                "what": finding.what,
+                "verdict": finding.verdict,
+                "text": finding.text,
+                "took_ms": finding.took_ms,
+            }
+            for finding in findings
+        ]
+        print_json(rows)
     else:
         print_text(findings_table(findings))
-    return FAILED if any(f.verdict == "fail" for f in findings) else OK
+    return FAILED if any(finding.verdict == "fail" for finding in findings) else OK
 
 
 def findings_table(findings: Sequence[Finding]) -> str:
-    """Formats the results of the checks: promise, outcome, what was seen."""
+    """Returns the table of `qd demo --check`, with each test's name, verdict, duration and observation."""
     from agent.core.formatting import elapsed
     from tui.cli.text_table import table
 
-    rows = [[f.what, f.verdict, elapsed(f.took_ms), f.text] for f in findings]
-    return table(["PROMISE", "VERDICT", "TOOK>", "SEEN"], rows, [COLOURS[f.verdict] for f in findings])
+    rows = [[finding.what, finding.verdict, elapsed(finding.took_ms), finding.text] for finding in findings]
+    return table(
+        ["PROMISE", "VERDICT", "TOOK>", "SEEN"],
+        rows,
+        [VERDICT_COLOURS[finding.verdict] for finding in findings],
+    )
 
 
-COLOURS = {"pass": "green", "fail": "red"}
-
-
-async def _console(fleet: Fleet, ended: Ending, for_s: float | None, tour: Tour) -> int:
+async def _run_console(fleet: Fleet, shutdown: ShutdownSignal, for_s: float | None, tour: Tour) -> int:
     """Runs the console on the fleet's console node, or on a new one."""
     from tui.cli.commands.interactive.console import run_app
     from tui.client.attach import attach
@@ -262,15 +284,16 @@ async def _console(fleet: Fleet, ended: Ending, for_s: float | None, tour: Tour)
     os.environ |= {"QD_BIND": "127.0.0.1", "QD_NO_MDNS": "1", "QD_MACHINE": SIMULATED}
     scope = Scope(fleet.home, None, None, None, False, {"attach": None, "read_only": False})
     node = next((each for each in fleet.nodes if each.kind == "console" and each.entry), None)
-    own = None if node else ConsoleNode(fleet.home, fleet.console_mesh)
+    own_node = None if node else ConsoleNode(fleet.home, fleet.console_mesh)
 
     async def connect() -> Client:
         """Returns a client of the console node, or of another node if the console node has exited."""
-        if own is not None:
-            return await own.connect()
+        if own_node is not None:
+            return await own_node.connect()
         assert node is not None and node.entry is not None
         if node.running():
             return await attach_entry(fleet.home, node.entry)
+        logger.debug("the demo's console node has exited; attaching to another node")
         return await attach(fleet.home)
 
     async def shell_command(client: Client, row: ListedNode, argv: Sequence[str]) -> list[str]:
@@ -282,8 +305,8 @@ async def _console(fleet: Fleet, ended: Ending, for_s: float | None, tour: Tour)
         return replace(options, guide=tour, spawner=spawner, shell_command=shell_command)
 
     try:
-        await ended.unless(run_app(scope, connect, "", customize), for_s)
+        await shutdown.run_until_signal(run_app(scope, connect, "", customize), for_s)
     finally:
-        if own is not None:
-            await own.stop()
+        if own_node is not None:
+            await own_node.stop()
     return OK

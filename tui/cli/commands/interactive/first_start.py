@@ -1,4 +1,4 @@
-"""Chooses the meshes of a console, and helps a user whose home has none yet."""
+"""Selects the meshes that a console joins, and offers first-time setup if this machine has no mesh."""
 
 from __future__ import annotations
 
@@ -17,32 +17,33 @@ if TYPE_CHECKING:
 
 
 def meshes_to_join(home: Home, wanted: str | None) -> list[str]:
-    """Returns the meshes in which a console needs a node of its own to show all meshes that run in this home, or the
-    wanted one. Empty if the home has no mesh.
+    """Returns the meshes in which the console must start a node: `wanted`, or enough to show all meshes of the home.
 
-    Meshes that run in one home see each other, so a node in one of them is enough. Where none runs, each needs one.
+    Meshes that run in one home discover each other, so joining one running mesh is enough. If none is running, the
+    console joins them all. Returns an empty list if the home has no mesh.
     """
-    known = home.meshes()
+    meshes = home.meshes()
     if wanted is not None:
-        if wanted not in known:
-            has = f"which has {', '.join(known)}" if known else "which has none"
+        if wanted not in meshes:
+            available = f"which has {', '.join(meshes)}" if meshes else "which has none"
             raise Fail(
                 USAGE,
-                f"mesh {wanted}: not known on this machine, {has}; create it with `qd init --mesh {wanted}`",
+                f"mesh {wanted}: not known on this machine, {available}; create it with `qd init --mesh {wanted}`",
             )
         return [wanted]
-    running = [entry.mesh for entry in home.running() if entry.mesh in known]
-    return running[:1] or known
+    running = [entry.mesh for entry in home.running() if entry.mesh in meshes]
+    return running[:1] or meshes
 
 
 def first_start(home: Home, open_console: Callable[[Scope], int]) -> int:
-    """Offers to make a mesh, join one, or open the demo, in a home without a mesh. Then opens the console."""
+    """Prompts a new user to create a mesh, join one or try the demo, and then opens the console."""
     from agent.process.home.other_agents import other_agents
 
     print_notice(f"There is no mesh in {home.config} yet.")
-    if reached := [other for other in other_agents(home) if other.options]:
+    reachable = [other for other in other_agents(home) if other.options]
+    if reachable:
         print_notice(
-            f"Another agent was found: {reached[0]}; `qd {reached[0].options}` opens the console there."
+            f"Another agent was found: {reachable[0]}; `qd {reachable[0].options}` opens the console there."
         )
     print_notice("  m  create a mesh on this machine, and open the console")
     print_notice("  j  join a mesh, with the token that `qd invite` prints on one of its hosts")
@@ -52,7 +53,7 @@ def first_start(home: Home, open_console: Callable[[Scope], int]) -> int:
     if choice == "q":
         return 0
     if choice == "d":
-        # The demo opens the console, which imports this module. So the command is found by name, like all commands.
+        # Resolving the command by name avoids an import cycle: the demo imports the console, which imports this module.
         demo: click.Command = pkgutil.resolve_name("tui.cli.commands.interactive.demo:command")
         return int(demo.main([], "qd demo", standalone_mode=False))
     scope = Scope(home, None, None, None, False, {"attach": None, "read_only": False})

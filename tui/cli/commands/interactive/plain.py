@@ -1,4 +1,4 @@
-"""`qd --plain`: the console as a conversation in lines of text, for screen readers and for terminals that can't draw.
+"""`qd --plain`: a line-based console, for screen readers and dumb terminals.
 
 Nothing moves or is overwritten, and nothing is printed unless the user asks.
 """
@@ -35,20 +35,20 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 PROMPT = "qd> "
-LEAVE = frozenset({"q", "quit", "exit", ":q"})
-HELP = frozenset({"?", "help"})
+QUIT_COMMANDS = frozenset({"q", "quit", "exit", ":q"})
+HELP_COMMANDS = frozenset({"?", "help"})
 HELP_TEXT = """\
 Type a view, with filters if you like: fleet state:dead, daemons, failures, events, alerts, audit, chains, meshes.
 Or type a qd command: node NAME, alerts show ID, logs NODE/NAME, logs for all programs, search TEXT, drain NODE.
 Press Enter alone for a summary. Type more for the rest of long output, help for this text, quit to leave."""
 PAGE = 30
-"""Rows that are said at once."""
+"""Number of rows that are printed before the user has to type `more`."""
 Command = Callable[[list[str]], int]
 """Runs one command of `qd` and returns its exit status."""
 
 
 def drawable() -> bool:
-    """Returns True if the terminal can draw a screen."""
+    """Returns True if stdin and stdout are a terminal that supports the full-screen console."""
     return (
         is_terminal(sys.stdin)
         and is_terminal(sys.stdout)
@@ -56,55 +56,61 @@ def drawable() -> bool:
     )
 
 
-def run_here(scope: Scope, first: str) -> int:
-    """Runs the conversation with an agent of this home or the one that was named. If none runs, starts a console node
-    for this time. Every command asks the same agent."""
+def run_here(scope: Scope, first_line: str) -> int:
+    """Runs the plain console on this machine, with `first_line` as its first input.
+
+    If there is no agent to connect to, starts console nodes for the duration of the session.
+    """
     from tui.cli.commands.interactive.first_start import first_start, meshes_to_join
     from tui.cli.program import main as qd
     from tui.client.console_node import start_console_nodes, stop_console_nodes
     from tui.keys.known_hosts import KnownHosts
 
     scope = replace(scope, via=scope.via or scope.options["attach"])
+    # Each command parses its options again, so the environment makes them all use the same agent.
     for name in ("via", "mesh", "operator_key"):
-        if (value := getattr(scope, name)) is not None:
+        value = getattr(scope, name)
+        if value is not None:
             os.environ[f"QD_{name.upper()}"] = str(value)
     if scope.home.root is not None:
         os.environ["QD_HOME"] = str(scope.home.root)
     if scope.via is not None or scope.home.running() or KnownHosts(scope.home).meshes():
-        return converse(scope, first, qd)
-    if not (meshes := meshes_to_join(scope.home, scope.mesh)):
-        return first_start(scope.home, partial(run_here, first=""))
+        return converse(scope, first_line, qd)
+
+    meshes = meshes_to_join(scope.home, scope.mesh)
+    if not meshes:
+        return first_start(scope.home, partial(run_here, first_line=""))
+    logger.debug("no agent is running; starting console nodes in %s meshes", len(meshes))
     nodes = start_console_nodes(scope.home, meshes)
     try:
-        asyncio.run(_answers(nodes[0]))
-        return converse(scope, first, qd)
+        asyncio.run(_wait_until_ready(nodes[0]))
+        return converse(scope, first_line, qd)
     finally:
         asyncio.run(stop_console_nodes(nodes))
 
 
-async def _answers(node: ConsoleNode) -> None:
+async def _wait_until_ready(node: ConsoleNode) -> None:
     async with await node.connect():
         pass
 
 
 class SpokenOutput:
-    """Standard output of a command, without what only eyes can read."""
+    """A wrapper of stdout that removes graphics, which a screen reader can't read aloud."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
-        self._begun = ""
-        """The line that isn't complete yet."""
+        self._partial_line = ""
 
     def write(self, text: str) -> int:
         from agent.views.plain_text import spoken_lines
 
-        *lines, self._begun = (self._begun + text).split("\n")
+        *lines, self._partial_line = (self._partial_line + text).split("\n")
         self._stream.write("".join(f"{line}\n" for line in spoken_lines(lines)))
         return len(text)
 
     def flush(self) -> None:
-        self._stream.write(self._begun)
-        self._begun = ""
+        self._stream.write(self._partial_line)
+        self._partial_line = ""
         self._stream.flush()
 
     def __getattr__(self, name: str) -> Any:
@@ -112,35 +118,40 @@ class SpokenOutput:
 
 
 class Rows:
-    """Says a long view in parts."""
+    """Splits the rows of a view into pages of sentences."""
 
     def __init__(self) -> None:
         self._rest: list[str] = []
 
-    def begin(self, spec: AnyView, found: list[dict[str, object]], locator: Locator, me: str) -> str:
-        """Returns the first rows of a view as sentences; of events the newest."""
+    def begin(self, spec: AnyView, documents: list[dict[str, object]], locator: Locator, me: str) -> str:
+        """Loads the rows of a view, and returns the first page. Events and logs start with the newest by default."""
         from agent.views.plain_text import row_sentence
 
-        items = spec.select_rows(found, locator)
+        items = spec.select_rows(documents, locator)
         if spec.name in ("events", "logs") and not locator.sort:
             items.reverse()
         titles, rows = spec.row_texts(items, me=me, explained=True, wall_ms=time.time() * 1000)
         keys = {column.title or column.key.upper(): column.key for column in spec.columns}
-        shown = [keys.get(title, "reason") for title in titles]
-        self._rest = [row_sentence(shown, row) for row in rows]
+        column_keys = [keys.get(title, "reason") for title in titles]
+        self._rest = [row_sentence(column_keys, row) for row in rows]
         return self.more() if rows else "nothing to show"
 
     def more(self) -> str:
-        """Returns the next rows."""
-        page, self._rest = self._rest[:PAGE], self._rest[PAGE:]
-        rest = [f"{len(self._rest)} more; type more to hear them"] if self._rest else []
-        return "\n".join([*page, *rest]) or "no more output"
+        """Returns the next page, followed by the number of remaining rows."""
+        lines = self._rest[:PAGE]
+        self._rest = self._rest[PAGE:]
+        if self._rest:
+            lines.append(f"{len(self._rest)} more; type more to hear them")
+        return "\n".join(lines) or "no more output"
 
 
-def converse(scope: Scope, first: str, command: Command) -> int:
-    """Describes the state of the fleet, then answers until the user leaves or the input ends."""
-    rows = Rows()
-    _answer(scope, first, command, rows)
+def converse(scope: Scope, first_line: str, command: Command) -> int:
+    """Handles `first_line`, and then prompts for more lines until the user quits or the input ends.
+
+    An empty `first_line` prints the summary of the fleet.
+    """
+    pager = Rows()
+    _handle_line(scope, first_line, command, pager)
     print_text(HELP_TEXT)
     while True:
         sys.stdout.write(PROMPT)
@@ -150,71 +161,82 @@ def converse(scope: Scope, first: str, command: Command) -> int:
         except KeyboardInterrupt:
             print_text("")
             continue
-        if not line or line.strip() in LEAVE:
-            if not line:
-                print_text("")
+        if not line:
+            print_text("")
+            return OK
+        if line.strip() in QUIT_COMMANDS:
             return OK
         try:
-            _answer(scope, line.strip(), command, rows)
+            _handle_line(scope, line.strip(), command, pager)
         except KeyboardInterrupt:
             print_text("")
 
 
-def _answer(scope: Scope, text: str, command: Command, rows: Rows) -> None:
-    """Answers one line of input. An error is answered with a line, too."""
+def _handle_line(scope: Scope, text: str, command: Command, pager: Rows) -> None:
+    """Runs one line of input. Prints any error as one line instead of raising it."""
     try:
-        if text in HELP:
+        if text in HELP_COMMANDS:
             print_text(HELP_TEXT)
         elif text == "more":
-            print_text(rows.more())
+            print_text(pager.more())
         elif not text:
-            asyncio.run(_print_state(scope))
-        elif is_locator(text.split()[0]) and not _has_arguments(text.split()):
-            asyncio.run(show_view(scope, text, rows.begin))
+            asyncio.run(_print_summary(scope))
+        elif is_locator(text.split()[0]) and not _is_command_call(text.split()):
+            asyncio.run(show_view(scope, text, pager.begin))
         else:
-            words = shlex.split(text)
-            if words[0] == "logs" and not any(word.startswith("-") for word in words):
-                words += ["--limit", str(PAGE)]
-            from tui.cli.text_table import SPOKEN
-
-            spoken, token = SpokenOutput(sys.stdout), SPOKEN.set(True)
-            try:
-                with contextlib.redirect_stdout(cast(TextIO, spoken)):
-                    command(words)
-            finally:
-                SPOKEN.reset(token)
-                spoken.flush()
+            _run_command(command, shlex.split(text))
     except (QuarterdeckError, ValueError) as error:
-        print_notice(
-            error_line(
-                text_of(error), status_of(error) if isinstance(error, QuarterdeckError) else USAGE, None
-            )
-        )
+        status = status_of(error) if isinstance(error, QuarterdeckError) else USAGE
+        print_notice(error_line(text_of(error), status, None))
     except Exception as error:
         log_error(logger, "command", error)
         print_notice(f"qd: unexpected {type(error).__name__}: {error}; this is a bug in Quarterdeck")
 
 
-def _has_arguments(words: list[str]) -> bool:
-    """Returns True if a word that names both a view and a command is followed by something that only the command
-    takes."""
-    first, *rest = words
-    named = first == "logs" and not any(":" in word for word in rest)
-    if first in COMMANDS and rest:
-        module, _, name = COMMANDS[first][0].partition(":")
-        named = named or rest[0] in getattr(getattr(importlib.import_module(module), name), "commands", ())
-    return first in COMMANDS and (named or any(word.startswith("-") for word in rest))
+def _run_command(command: Command, argv: list[str]) -> None:
+    """Runs a `qd` command with its output adapted for screen readers. Limits `logs` without options to one page."""
+    from tui.cli.text_table import SPOKEN
+
+    if argv[0] == "logs" and not any(arg.startswith("-") for arg in argv):
+        argv = [*argv, "--limit", str(PAGE)]
+    output = SpokenOutput(sys.stdout)
+    token = SPOKEN.set(True)
+    try:
+        with contextlib.redirect_stdout(cast(TextIO, output)):
+            command(argv)
+    finally:
+        SPOKEN.reset(token)
+        output.flush()
 
 
-async def _print_state(scope: Scope) -> None:
-    """Prints how many nodes there are and everything that is wrong, worst first."""
+def _is_command_call(argv: list[str]) -> bool:
+    """Returns True if a line that starts with a view's name means the command of the same name.
+
+    That is the case if the line has an option or a subcommand, or is `logs` without a filter.
+    """
+    name, *args = argv
+    if name not in COMMANDS:
+        return False
+    if name == "logs" and not any(":" in arg for arg in args):
+        return True
+    if not args:
+        return False
+    module, _, attribute = COMMANDS[name][0].partition(":")
+    command = getattr(importlib.import_module(module), attribute)
+    is_subcommand = args[0] in getattr(command, "commands", ())
+    return is_subcommand or any(arg.startswith("-") for arg in args)
+
+
+async def _print_summary(scope: Scope) -> None:
+    """Prints the node counts of each mesh, and then all problems, worst first."""
     from agent.views.overview import without_lasting_notes
     from agent.views.plain_text import describe_meshes
     from tui.cli.commands.monitor.status import read_status, sentence
 
     status = await read_status(scope)
-    wrong = list(map(sentence, without_lasting_notes(status.troubles)))
-    if firing := status.fleet.firing:
-        wrong.insert(0, f"{counted(firing, 'alert')} firing; type alerts to see them")
+    problems = list(map(sentence, without_lasting_notes(status.troubles)))
+    firing = status.fleet.firing
+    if firing:
+        problems.insert(0, f"{counted(firing, 'alert')} firing; type alerts to see them")
     meshes = describe_meshes(row.fields for row in status.fleet.rows.values())
-    print_text("\n".join([*meshes, *(wrong or ["nothing is wrong"])]))
+    print_text("\n".join([*meshes, *(problems or ["nothing is wrong"])]))

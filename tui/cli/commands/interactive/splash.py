@@ -10,30 +10,37 @@ from agent.views.spans import line_text
 from tui.client.session import JOINING
 from tui.model.view_tabs import tab_names, view_tabs
 
-OPEN, CLOSED = "\x1b[?1049h\x1b[?25l\x1b[2J\x1b[H", "\x1b[?25h\x1b[?1049l"
+ENTER_SCREEN = "\x1b[?1049h\x1b[?25l\x1b[2J\x1b[H"
+"""Escape sequences that switch to the alternate screen, hide the cursor and clear the screen."""
+LEAVE_SCREEN = "\x1b[?25h\x1b[?1049l"
 
 
 class Splash:
-    """Use as `with Splash(): …` around the console, which draws over these lines. Removes them if the console never
-    starts. Can be nested."""
+    """A context manager that shows a splash screen until the console draws over it.
 
-    _there = False
+    Restores the terminal on exit if the console never started. Can be nested.
+    """
+
+    _is_shown = False
 
     def __enter__(self) -> None:
-        if Splash._there:
+        if Splash._is_shown:
             return
-        Splash._there = True
+        Splash._is_shown = True
         cells = shutil.get_terminal_size().columns
         names, _ = view_tabs(tab_names("fleet"), "fleet", cells)
-        self._write(f"{OPEN}{line_text(names)}\r\n ! {JOINING}")
+        self._write(f"{ENTER_SCREEN}{line_text(names)}\r\n ! {JOINING}")
 
-    def __exit__(self, kind: type[BaseException] | None, why: object, where: TracebackType | None) -> None:
+    def __exit__(
+        self, error_type: type[BaseException] | None, error: object, traceback: TracebackType | None
+    ) -> None:
         terminal = sys.modules.get("tui.console.terminal")
-        if Splash._there and (terminal is None or not terminal.TerminalDriver.began):
-            Splash._there = False
-            self._write(CLOSED)
+        if Splash._is_shown and (terminal is None or not terminal.TerminalDriver.began):
+            Splash._is_shown = False
+            self._write(LEAVE_SCREEN)
 
     def _write(self, text: str) -> None:
-        if (terminal := sys.__stderr__) is not None:  # where the console draws, too
+        terminal = sys.__stderr__  # The console also draws on stderr.
+        if terminal is not None:
             terminal.write(text)
             terminal.flush()

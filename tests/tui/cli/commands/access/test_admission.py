@@ -28,12 +28,12 @@ class FakeAgent:
 
 
 def wait_for_dead_members(monkeypatch: pytest.MonkeyPatch, agent: FakeAgent) -> Any:
-    monkeypatch.setattr(admission, "POLL_EVERY_S", 0.0)
-    monkeypatch.setattr(admission, "VIEWS_DIFFER_S", 0.0)
+    monkeypatch.setattr(admission, "POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr(admission, "VIEW_LAG_S", 0.0)
     client: Any = agent
 
     async def main() -> Any:
-        return await admission._without_the_dead(client, await client.ask(KEYS, Empty()))
+        return await admission._wait_for_dead_to_expire(client, await client.ask(KEYS, Empty()))
 
     return asyncio.run(main())
 
