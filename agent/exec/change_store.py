@@ -1,7 +1,7 @@
-"""Unconfirmed changes of this host on its disk, with all that is needed to undo them.
+"""Stores this host's unconfirmed changes on disk, with everything that is needed to undo them.
 
-Each has a folder that only the agent's user can open: `change.json`, and `before` with the file that was replaced. A file
-is put back only if it still is the one that was copied here.
+Each change has a folder that only the agent's user can open. It contains `change.json`, and a backup of the replaced
+file named `before`. The backup is restored only if the new file hasn't been modified since the copy.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import hashlib
+import logging
 import os
 import secrets
 import shutil
@@ -24,120 +25,141 @@ from agent.process.system.deadline import Deadline
 from agent.process.system.file_access import FileAccess, access_of
 from agent.process.system.small_files import sync_folder, write_file
 from agent.programs.copies.chunks import CHUNK_BYTES
+from discovery.error_log import log_and_ignore
 
-RECORD, BEFORE = "change.json", "before"
+logger = logging.getLogger(__name__)
+
+
+RECORD = "change.json"
+BACKUP = "before"
 
 
 class ReplacedFile(msgspec.Struct, frozen=True):
-    """A file that a copy has replaced, or made."""
+    """Describes a file that `qd copy` has replaced or created."""
 
     path: str
-    """Its path without links. This and `link_to` are as `stored_path` has them."""
+    """The file's path with symlinks resolved. `path` and `link_to` are encoded with `stored_path`."""
     new_sha256: str
     link_to: str | None = None
-    """Destination of the link that was there instead of a file."""
+    """Target of the symlink that the copy replaced, if any."""
     access: dict[str, Any] | None = None
-    """Access to the file that was there. Without `access` and `link_to` there was none."""
+    """Ownership and permissions of the previous file. If `link_to` is None too, no previous file existed."""
 
 
 class Change(msgspec.Struct, frozen=True):
-    """A change of this host that is undone unless somebody confirms it."""
+    """A change to this host that is undone unless an operator confirms it."""
 
     op_id: str
     confirm_id: str
     op: str
     """`copy` or `run`."""
     what: str
-    """The file or the command line."""
+    """The copied file's path, or the command line."""
     by: str
     fingerprint: str
     at_ms: int
     deadline: Deadline
     undo: list[str] = []
-    """The program that undoes a `run`, or that runs after a file was put back."""
+    """The argv that undoes a `run`, or that runs after a file has been restored."""
     file: ReplacedFile | None = None
     more: bool = False
     """True if further files of the same command followed."""
     number: int = 0
-    """Place among the changes of this host, whatever the clocks did. 0 in those that 0.3.0 stored."""
+    """Sequence number on this host, which is independent of the clock. 0 if the change was stored by 0.3.0."""
     ways_in: tuple[AccessAddress, ...] = ()
+    """Addresses of this host that the operator's machine could connect to before the change."""
     witness: Witness | None = None
+    """Another node that could connect to this host before the change."""
 
 
 class ChangeStore:
-    """The folder with the unconfirmed changes of one node."""
+    """Reads and writes one node's unconfirmed changes. All I/O is blocking."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
     def load(self) -> list[Change]:
-        """Returns the stored changes, oldest first, and deletes what is incomplete: such a change was never made."""
-        found = []
+        """Returns the stored changes, oldest first. Deletes incomplete entries, whose changes were never applied."""
+        changes = []
         for folder in sorted(self._folder.glob("*")):
             try:
-                found.append(msgspec.json.decode((folder / RECORD).read_bytes(), type=Change))
-            except (OSError, msgspec.MsgspecError):
+                changes.append(msgspec.json.decode((folder / RECORD).read_bytes(), type=Change))
+            except (OSError, msgspec.MsgspecError) as error:
+                logger.debug("deleting the incomplete change %s: %s", folder.name, type(error).__name__)
                 shutil.rmtree(folder, ignore_errors=True)
-        return sorted(found, key=lambda change: (change.number, change.at_ms))
+        return sorted(changes, key=lambda change: (change.number, change.at_ms))
 
-    def place_of(self, change: Change) -> Path:
+    def folder_of(self, change: Change) -> Path:
         return self._folder / change.op_id
 
     def save(self, change: Change) -> None:
-        """Stores a change durably. OSError if the disk can't."""
-        folder = self.place_of(change)
+        """Stores a change durably. Raises OSError if the write fails."""
+        folder = self.folder_of(change)
         folder.mkdir(parents=True, mode=0o700, exist_ok=True)
         self._folder.chmod(0o700)
         write_file(folder / RECORD, msgspec.json.encode(change), durable=True)
         sync_folder(self._folder)
 
     def delete(self, change: Change) -> None:
-        folder = self.place_of(change)
-        with contextlib.suppress(OSError):
-            (folder / RECORD).unlink()  # first, so that a crash leaves no half of a change
-            sync_folder(folder)  # else a power cut could bring back a confirmed change, which would be undone
+        folder = self.folder_of(change)
+        with log_and_ignore(logger, "deleting a change's record", OSError):
+            # The record goes first, so that a crash can't leave a record without its backup.
+            (folder / RECORD).unlink()
+            # Without the sync, a power cut could bring back a confirmed change, which would then be undone.
+            sync_folder(folder)
         shutil.rmtree(folder, ignore_errors=True)
 
-    def keep_file(self, change: Change, path: Path, new_sha256: str) -> Change:
-        """Stores a change with a copy of the file that is about to be replaced. OSError if the disk can't."""
+    def back_up_file(self, change: Change, path: Path, new_sha256: str) -> Change:
+        """Backs up the file that is about to be replaced, and stores the change.
+
+        Returns the change with `file` set. Raises OSError if the write fails.
+        """
         access = access_of(path)
         link_to = stored_path(str(path.readlink())) if path.is_symlink() else None
         if access is not None:
-            folder = self.place_of(change)
+            folder = self.folder_of(change)
             folder.mkdir(parents=True, mode=0o700, exist_ok=True)
-            with path.open("rb") as old, _create_private(folder / BEFORE) as kept:
-                shutil.copyfileobj(old, kept, 2**20)
-                kept.flush()
-                os.fsync(kept.fileno())
-        file = ReplacedFile(
-            stored_path(str(path)), new_sha256, link_to, None if access is None else _packed(access)
-        )
+            with path.open("rb") as old, _create_private(folder / BACKUP) as backup:
+                shutil.copyfileobj(old, backup, 2**20)
+                backup.flush()
+                os.fsync(backup.fileno())
+
+        stored_access = None if access is None else _encode_access(access)
+        file = ReplacedFile(stored_path(str(path)), new_sha256, link_to, stored_access)
         change = msgspec.structs.replace(change, file=file)
         self.save(change)
         return change
 
     def restore_file(self, change: Change) -> bool:
-        """Puts back what was at the path before. Returns False if the file was changed since, and is left as it is. OSError
-        if the disk can't."""
+        """Restores the state of a path from before a copy. Raises OSError if the write fails.
+
+        Returns False, without touching the file, if the file or its directory has changed since the copy.
+        """
         assert change.file is not None
-        file, before = change.file, self.place_of(change) / BEFORE
-        place = Path(restored_path(file.path))
-        with _open_folder(place.parent) as folder:
+        file = change.file
+        backup = self.folder_of(change) / BACKUP
+        target = Path(restored_path(file.path))
+        with _open_folder(target.parent) as folder:
             if folder is None:
                 return False
-            path = folder / place.name
-            now = None if path.is_symlink() or not path.is_file() else _sha256(path)
-            if now != file.new_sha256:
-                return _is_as_before(path, now, file, before)
-            _put_back(path, file, before)
+            path = folder / target.name
+            is_regular_file = not path.is_symlink() and path.is_file()
+            current_sha256 = _sha256(path) if is_regular_file else None
+            if current_sha256 != file.new_sha256:
+                logger.debug("change %s: the copied file is no longer in place", change.op_id)
+                return _is_original(path, current_sha256, file, backup)
+            _restore(path, file, backup)
+            # `folder` is /proc/self/fd/N, so its name is the directory's descriptor.
             os.fsync(int(folder.name))
         return True
 
 
 @contextlib.contextmanager
 def _open_folder(folder: Path) -> Iterator[Path | None]:
-    """Opens a directory, and yields a path that leads there whatever others rename meanwhile. Yields None if another
-    directory, or none, is at its place."""
+    """Opens a directory, and yields a path to it that concurrent renames can't redirect.
+
+    Yields None if the directory is missing, or if its path now resolves to another directory.
+    """
     try:
         fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except (FileNotFoundError, NotADirectoryError):
@@ -150,7 +172,8 @@ def _open_folder(folder: Path) -> Iterator[Path | None]:
         os.close(fd)
 
 
-def _put_back(path: Path, file: ReplacedFile, before: Path) -> None:
+def _restore(path: Path, file: ReplacedFile, backup: Path) -> None:
+    """Atomically restores the previous file or symlink, or deletes the copy if the path didn't exist before."""
     if file.access is None and file.link_to is None:
         path.unlink()
         return
@@ -159,23 +182,23 @@ def _put_back(path: Path, file: ReplacedFile, before: Path) -> None:
         if file.access is None:
             new.symlink_to(restored_path(str(file.link_to)))
         else:
-            _write_with_access(before, new, _unpacked(file.access))
+            _write_with_access(backup, new, _decode_access(file.access))
         new.replace(path)
     finally:
         new.unlink(missing_ok=True)
 
 
-def _is_as_before(path: Path, now: str | None, file: ReplacedFile, before: Path) -> bool:
-    """Returns True if the file was never replaced, because the agent ended a moment too early."""
+def _is_original(path: Path, current_sha256: str | None, file: ReplacedFile, backup: Path) -> bool:
+    """Returns True if the path is in its original state, as when the agent exited just before replacing the file."""
     if file.link_to is not None:
         return path.is_symlink() and stored_path(str(path.readlink())) == file.link_to
     if file.access is None:
         return not path.exists() and not path.is_symlink()
-    return now is not None and now == _sha256(before)
+    return current_sha256 is not None and current_sha256 == _sha256(backup)
 
 
 def _write_with_access(source: Path, new: Path, access: FileAccess) -> None:
-    """Copies a file. Until it is complete only the agent's user can read it."""
+    """Copies a file and applies `access`. Until the copy is complete, only the agent's user can read it."""
     with source.open("rb") as old, _create_private(new) as file:
         shutil.copyfileobj(old, file, 2**20)
         access.apply(file.fileno())
@@ -196,7 +219,7 @@ def _sha256(path: Path) -> str:
         return hasher.hexdigest()
 
 
-def _packed(access: FileAccess) -> dict[str, Any]:
+def _encode_access(access: FileAccess) -> dict[str, Any]:
     acl = None if access.acl is None else base64.b64encode(access.acl).decode()
     attributes = {
         stored_path(name): base64.b64encode(value).decode() for name, value in access.attributes.items()
@@ -204,7 +227,7 @@ def _packed(access: FileAccess) -> dict[str, Any]:
     return {**access._asdict(), "acl": acl, "attributes": attributes}
 
 
-def _unpacked(stored: dict[str, Any]) -> FileAccess:
+def _decode_access(stored: dict[str, Any]) -> FileAccess:
     acl = None if stored["acl"] is None else base64.b64decode(stored["acl"])
     attributes = {
         restored_path(name): base64.b64decode(value) for name, value in stored["attributes"].items()

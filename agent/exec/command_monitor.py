@@ -1,17 +1,17 @@
-"""Monitor of one remote command: a small process of its own, so that the command goes on when the agent ends.
+"""Runs one remote command from a small separate process, so that the command survives the agent's exit.
 
-`python -I -S command_monitor.py FOLDER LIMIT_S` reads the command from its standard input and writes to FOLDER:
+`python -I -S command_monitor.py FOLDER TIMEOUT_S` reads the command from stdin, and writes these files to FOLDER:
 
-- `output.N`: the output in frames, see `append_frame`. Old files are deleted when there are too many.
-- `monitor`: the pid of this process, which locks the file while it lives.
-- `end`: how the command ended, as `Ending` has it.
-- `errors`: the standard error of this process, which the agent opens for it. Empty unless the monitor itself fails.
+- `output.N`: the command's output in frames, see `append_frame`. At most FILES_MAX files are retained.
+- `monitor`: the pid of this process, which holds a lock on the file until it exits.
+- `end`: the exit status, 1 after a timeout or else 0, and the Unix time in milliseconds.
+- `errors`: this process's stderr, which the agent redirects. Empty unless the monitor itself fails.
 
-An agent that reads the output locks `reader`. The command then waits for it when it is slow. Without a reader the oldest
-output is deleted, and the command goes on.
+The agent locks the file `reader` while it reads the output, and a slow reader then blocks the command. Without a reader,
+the oldest output is deleted and the command continues.
 
-SIGTERM ends the command and its whole process group. This file imports little, as it is started for every command, and
-nothing after its start, as an upgrade may replace the code.
+SIGTERM terminates the command and its whole process group. This module imports little, because it starts for every
+command. It imports nothing after startup, because an upgrade may replace the code.
 """
 
 # ruff: noqa: PTH104, PTH108, PTH110  (pathlib takes longer to load than all the rest)
@@ -33,25 +33,33 @@ if TYPE_CHECKING:
 else:
     import _signal as signal  # `signal` only adds enums, which take as long to load as Python takes to start
 
-OUTPUT, MONITOR, READER, END, ERRORS = "output", "monitor", "reader", "end", "errors"
-STDOUT, STDERR, LOST = "out", "err", "lost"
-"""Kinds of a frame. A frame LOST has the number of bytes that could not be written, as on a full disk."""
+OUTPUT = "output"
+MONITOR = "monitor"
+READER = "reader"
+END = "end"
+ERRORS = "errors"
+STDOUT = "out"
+STDERR = "err"
+LOST = "lost"
+"""Kind of a frame that holds the number of bytes that couldn't be written, such as on a full disk."""
 KINDS = (STDOUT, STDERR, LOST)
 FRAME_HEAD_BYTES = 5
 PIECE_BYTES = 32 * 2**10
 FILE_BYTES = 2**20
 FILES_MAX = 16
-"""Files of FILE_BYTES that the output of one command takes at most."""
+"""Maximum number of output files per command."""
 OUTPUT_GRACE_S = 0.5
 """Time for which output is still read after the program ended, because its background processes may keep the pipes
 open.
 """
 TERMINATE_TIMEOUT_S = 3.0
 """Time between SIGTERM and SIGKILL."""
-FULL_PAUSE_S, FULL_PAUSE_MAX_S = 0.02, 0.5
-"""Time between two looks for room. It grows while the reader takes nothing."""
+FULL_PAUSE_S = 0.02
+FULL_PAUSE_MAX_S = 0.5
+"""Maximum interval between checks for free space. The interval grows while the reader is stalled."""
 IDLE_S = 60.0
-READY, STARTED = b"ready\n", b"started\n"
+READY = b"ready\n"
+STARTED = b"started\n"
 
 
 def output_file(folder: str, number: int) -> str:
@@ -59,9 +67,11 @@ def output_file(folder: str, number: int) -> str:
 
 
 def request(argv: list[str]) -> bytes:
-    """Encodes a command for the monitor's standard input. An incomplete request starts nothing. Raises ValueError if a word
-    can't be an argument of a program."""
-    if any("\0" in word for word in argv):
+    """Encodes a command for the monitor's stdin. The leading argument count lets the monitor reject truncated input.
+
+    Raises ValueError if an argument contains a null character or can't be encoded.
+    """
+    if any("\0" in argument for argument in argv):
         raise ValueError("an argument contains a null character")
     return b"\0".join([str(len(argv)).encode(), *map(os.fsencode, argv)]) + b"\0"
 
@@ -71,18 +81,23 @@ class Output:
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
-        self._first = self._last = 0
-        self._size = self._lost = 0
+        self._first_number = self._last_number = 0
+        self._size = self._lost_bytes = 0
         self._reader = os.open(f"{folder}/{READER}", os.O_RDWR | os.O_CREAT, 0o600)
         self._file = self._open()
 
     def has_room(self) -> bool:
-        """Returns False while a reader is behind by as much as may be kept. Without a reader the oldest file is deleted."""
+        """Returns False while the output files are full and a reader still needs them.
+
+        Without a reader, deletes the oldest file to make room.
+        """
         if self._size < FILE_BYTES:
             return True
-        while self._first < self._last and not os.path.exists(output_file(self._folder, self._first)):
-            self._first += 1  # read, and deleted by the agent
-        if self._last - self._first + 1 >= FILES_MAX:
+        while self._first_number < self._last_number and not os.path.exists(
+            output_file(self._folder, self._first_number)
+        ):
+            self._first_number += 1  # read, and deleted by the agent
+        if self._last_number - self._first_number + 1 >= FILES_MAX:
             try:
                 fcntl.flock(self._reader, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except OSError:
@@ -95,17 +110,20 @@ class Output:
         """Appends a frame: its kind as a byte, the length of the data in 4 bytes, and the data."""
         if self._size >= FILE_BYTES:
             os.close(self._file)
-            self._last += 1
-            self._size, self._file = 0, self._open()
-        if self._lost and self._write(LOST, b"%d" % self._lost):
-            self._lost = 0
+            self._last_number += 1
+            self._file = self._open()
+            self._size = 0
+        if self._lost_bytes and self._write(LOST, b"%d" % self._lost_bytes):
+            self._lost_bytes = 0
         if not self._write(kind, data):
-            while self._first < self._last:
+            # The disk is probably full. Free the older files, and retry once.
+            while self._first_number < self._last_number:
                 self._delete_oldest()
             if not self._write(kind, data):
-                self._lost += len(data)
+                self._lost_bytes += len(data)
 
     def _write(self, kind: str, data: bytes) -> bool:
+        """Writes one frame. If the write fails, removes the partial frame and returns False."""
         frame = bytes([KINDS.index(kind)]) + len(data).to_bytes(4, "big") + data
         try:
             if os.write(self._file, frame) == len(frame):
@@ -117,15 +135,15 @@ class Output:
         return False
 
     def _open(self) -> int:
-        path = output_file(self._folder, self._last)
+        path = output_file(self._folder, self._last_number)
         return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
 
     def _delete_oldest(self) -> None:
         try:
-            os.unlink(output_file(self._folder, self._first))
+            os.unlink(output_file(self._folder, self._first_number))
         except OSError:
             pass
-        self._first += 1
+        self._first_number += 1
 
 
 class Command:
@@ -133,18 +151,18 @@ class Command:
 
     def __init__(self, argv: list[str], timeout_s: float) -> None:
         self.pipes: dict[int, str] = {}
-        ends = []
+        write_fds = []
         for kind in (STDOUT, STDERR):
             read, write = os.pipe()
             self.pipes[read] = kind
-            ends.append(write)
-        self.pid = spawn(argv, stdout=ends[0], stderr=ends[1])
-        for write in ends:
+            write_fds.append(write)
+        self.pid = spawn(argv, stdout=write_fds[0], stderr=write_fds[1])
+        for write in write_fds:
             os.close(write)
-        self.exit = end_of_child(self.pid)
+        self.exit = child_exit_fd(self.pid)
         self.status: int | None = None
         self.timed_out = False
-        self._limit_at = time.monotonic() + timeout_s if timeout_s else None
+        self._timeout_at = time.monotonic() + timeout_s if timeout_s else None
         self._kill_at: float | None = None
 
     def terminate(self) -> None:
@@ -159,30 +177,33 @@ class Command:
         except (ProcessLookupError, PermissionError):
             pass
 
-    def check_times(self) -> float:
-        """Ends the command at its time limit, and kills what is left after SIGTERM. Returns the seconds until the next
-        check."""
+    def enforce_deadlines(self) -> float:
+        """Sends SIGTERM after the timeout, and SIGKILL after the grace period. Returns the seconds until the next
+        check.
+        """
         now = time.monotonic()
-        if self._limit_at is not None and now >= self._limit_at and self.status is None:
-            self._limit_at = None
+        if self._timeout_at is not None and now >= self._timeout_at and self.status is None:
+            self._timeout_at = None
             self.timed_out = True
             self.terminate()
         if self._kill_at is not None and now >= self._kill_at:
             self._kill_at = None
             self.signal_group(signal.SIGKILL)
-        times = [at for at in (self._limit_at, self._kill_at) if at is not None]
-        return max(0.0, min(times) - now) if times else IDLE_S
+        deadlines = [at for at in (self._timeout_at, self._kill_at) if at is not None]
+        return max(0.0, min(deadlines) - now) if deadlines else IDLE_S
 
-    def note_exit(self) -> None:
-        """Sets `status`, and leaves the process a zombie: until it is collected, the number of its group can't be reused, so
-        a signal to the group reaches only processes of this command."""
+    def read_exit_status(self) -> None:
+        """Sets `status` without reaping the process.
+
+        The zombie prevents reuse of its process group id, so a signal to the group reaches only this command's
+        processes.
+        """
         end = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
         assert end is not None
         self.status = end.si_status if end.si_code == os.CLD_EXITED else 128 + end.si_status
 
-    def kill_rest(self) -> None:
-        """Kills the other processes of a terminated command when their time is over. Without a termination they are left
-        alone."""
+    def kill_remaining(self) -> None:
+        """Kills a terminated command's remaining processes after the grace period. Does nothing after a normal exit."""
         if self._kill_at is not None:
             time.sleep(max(0.0, self._kill_at - time.monotonic()))
             self.signal_group(signal.SIGKILL)
@@ -221,7 +242,7 @@ def spawn(argv: list[str], stdout: int, stderr: int) -> int:
     return pid
 
 
-def end_of_child(pid: int) -> int:
+def child_exit_fd(pid: int) -> int:
     """Returns a descriptor that is readable once the child has ended. A pidfd would need Linux 5.3."""
     reading, writing = os.pipe()
 
@@ -233,49 +254,63 @@ def end_of_child(pid: int) -> int:
     return reading
 
 
-def read_output(command: Command, output: Output, wake: int) -> None:
-    """Writes the output down until the command has ended."""
+def read_output(command: Command, output: Output, signal_fd: int) -> None:
+    """Copies the command's output to `output` until the command has exited. `signal_fd` is readable after SIGTERM."""
     poll = select.poll()
-    poll.register(wake, select.POLLIN)
+    poll.register(signal_fd, select.POLLIN)
     poll.register(command.exit, select.POLLIN)
     open_pipes = dict(command.pipes)
-    listening = False
-    quiet_at, pause_s = 0.0, FULL_PAUSE_S
+    is_polling_pipes = False
+    grace_ends_at = 0.0
+    pause_s = FULL_PAUSE_S
     while command.status is None or open_pipes:
-        room = output.has_room()
-        if room != listening:
-            for pipe in open_pipes:
-                poll.register(pipe, select.POLLIN) if room else poll.unregister(pipe)
-            listening = room
-        left_s = command.check_times()
-        pause_s = FULL_PAUSE_S if room else min(FULL_PAUSE_MAX_S, pause_s * 1.05)
-        if not room:
-            left_s = min(left_s, pause_s)
-        elif command.status is not None:
-            left_s = max(0.0, quiet_at - time.monotonic())
-        ready = poll.poll(left_s * 1000 + 1)
-        if command.status is not None and not ready and room and time.monotonic() >= quiet_at:
-            return
+        # Backpressure: while the files are full, the pipes aren't read, which blocks the command.
+        has_room = output.has_room()
+        if has_room != is_polling_pipes:
+            _set_polling(poll, open_pipes, has_room)
+            is_polling_pipes = has_room
+
+        timeout_s = command.enforce_deadlines()
+        if has_room:
+            pause_s = FULL_PAUSE_S
+            if command.status is not None:
+                timeout_s = max(0.0, grace_ends_at - time.monotonic())
+        else:
+            pause_s = min(FULL_PAUSE_MAX_S, pause_s * 1.05)
+            timeout_s = min(timeout_s, pause_s)
+
+        ready = poll.poll(timeout_s * 1000 + 1)
+        is_drained = command.status is not None and not ready and has_room
+        if is_drained and time.monotonic() >= grace_ends_at:
+            return  # Only background processes still hold the pipes open.
+
         for fd, _ in ready:
-            if fd == wake:
-                os.read(wake, 512)
+            if fd == signal_fd:
+                os.read(signal_fd, 512)
                 command.terminate()
             elif fd == command.exit:
-                command.note_exit()
+                command.read_exit_status()
                 poll.unregister(fd)
-                quiet_at = time.monotonic() + OUTPUT_GRACE_S
+                grace_ends_at = time.monotonic() + OUTPUT_GRACE_S
             else:
                 data = os.read(fd, PIECE_BYTES)
                 if data:
                     output.append_frame(open_pipes[fd], data)
-                    quiet_at = time.monotonic() + OUTPUT_GRACE_S
+                    grace_ends_at = time.monotonic() + OUTPUT_GRACE_S
                 else:
                     poll.unregister(fd)
                     del open_pipes[fd]
 
 
-def write_whole(path: str, text: str) -> None:
-    """Writes a file that readers see complete or not at all."""
+def _set_polling(poll: select.poll, pipes: dict[int, str], is_enabled: bool) -> None:
+    for pipe in pipes:
+        if is_enabled:
+            poll.register(pipe, select.POLLIN)
+        else:
+            poll.unregister(pipe)
+
+
+def write_atomically(path: str, text: str) -> None:
     fd = os.open(f"{path}.new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     os.write(fd, text.encode())
     os.close(fd)
@@ -284,22 +319,24 @@ def write_whole(path: str, text: str) -> None:
 
 def main(folder: str, timeout_s: float) -> None:
     if os.fork():
-        os._exit(0)  # nobody has to collect the exit status of the other one, whichever agent runs then
+        os._exit(0)  # Orphan the child, so that no agent has to reap it.
     lock = os.open(f"{folder}/{MONITOR}", os.O_RDWR | os.O_CREAT, 0o600)
     fcntl.flock(lock, fcntl.LOCK_EX)
     os.write(lock, b"%d" % os.getpid())
+
     wake_read, wake_write = os.pipe()
     os.set_blocking(wake_write, False)
     signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)
     signal.signal(signal.SIGTERM, lambda *_: None)
     signal.pthread_sigmask(signal.SIG_SETMASK, [])  # the command inherits the mask
+
     output = Output(folder)
     os.write(1, READY)
-    words = b""
-    while piece := os.read(0, 2**16):
-        words += piece
-    count, _, rest = words.partition(b"\0")
-    argv = [os.fsdecode(word) for word in rest.split(b"\0")[:-1]]
+    received = b""
+    while chunk := os.read(0, 2**16):
+        received += chunk
+    count, _, rest = received.partition(b"\0")
+    argv = [os.fsdecode(argument) for argument in rest.split(b"\0")[:-1]]
     if not count or len(argv) != int(count):
         return  # the agent ended before it had sent everything
     try:
@@ -308,13 +345,16 @@ def main(folder: str, timeout_s: float) -> None:
         os.write(1, b"%d\n" % (error.errno or 0))
         return
     os.write(1, STARTED)
+
     null = os.open(os.devnull, os.O_RDWR)
-    for number in (0, 1):
-        os.dup2(null, number)
+    for fd in (0, 1):
+        os.dup2(null, fd)
     os.chdir("/")
     read_output(command, output, wake_read)
-    write_whole(f"{folder}/{END}", f"{command.status} {int(command.timed_out)} {time.time_ns() // 1_000_000}")
-    command.kill_rest()
+    write_atomically(
+        f"{folder}/{END}", f"{command.status} {int(command.timed_out)} {time.time_ns() // 1_000_000}"
+    )
+    command.kill_remaining()
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""Sessions of remote commands and file copies: run on this node or forwarded to the target node.
+"""Serves `qd run`, `qd copy` and `qd confirm`, either on this node or by forwarding to the target node.
 
-Such an operation is authorised by its signature, like every other. The target records it before it begins, and records
-its result, but never its output. A copy lasts as long as the stream to the client; `running_commands` says what ends a
-command.
+Like all ops, these are authorized by their signature. The target records the op before starting it, and later its
+result, but never its output. A copy is aborted when the client's stream closes. See `running_commands` for the lifetime
+of a command.
 """
 
 from __future__ import annotations
@@ -67,15 +67,15 @@ if TYPE_CHECKING:  # loaded for the first request
 logger = logging.getLogger(__name__)
 
 START_TIMEOUT_S = 20.0
-"""Time for the target to confirm the start."""
+"""Timeout for the target's first response to a forwarded request."""
 PROGRESS_INTERVAL_S = 0.2
 UNCONFIRMED = "unconfirmed"
-"""Folder with the changes that wait to be confirmed."""
+"""Name of the folder that stores unconfirmed changes."""
 OFFER_TIMEOUT_S = 10.0
 
 
 class FileProxy:
-    """Forwards reads of offered files from other nodes to the clients. The other node requests a file by its hash."""
+    """Relays a target node's requests for a file, identified by its hash, to the client that offers the file."""
 
     def __init__(self) -> None:
         self._clients: defaultdict[Link, list[Link]] = defaultdict(list)
@@ -103,16 +103,17 @@ class FileProxy:
     async def offer(self, link: Link, request: BlobRequest) -> AsyncGenerator[bytes, None]:
         last_error = self._not_offered()
         for client in tuple(self._clients.get(link, ())):
-            sent = False
+            has_sent_data = False
             items = client.stream(OFFER, request)
             try:
                 async with contextlib.aclosing(items):
                     async for piece in items:
-                        sent = True
+                        has_sent_data = True
                         yield piece
                 return
             except QuarterdeckError as error:
-                if sent:
+                # Trying the next client after a partial transfer would repeat data.
+                if has_sent_data:
                     raise
                 last_error = error
         raise last_error
@@ -134,26 +135,26 @@ class FileProxy:
 
 
 class ExecOperation:
-    """Running operation, with the reason and code of its result for the record."""
+    """An op in progress. The handler sets `reason` and `code`, which are recorded with the result."""
 
-    def __init__(self, judged: AuthorizedOp) -> None:
-        self.judged = judged
-        self.op = judged.op
+    def __init__(self, authorized: AuthorizedOp) -> None:
+        self.authorized = authorized
+        self.op = authorized.op
         self.reason: str | None = None
         self.code: str | None = None
-        self.recorded_elsewhere = False
-        """True if somebody else records the result, because the operation outlasts this request."""
+        self.is_recorded_elsewhere = False
+        """True if the op outlives this request, so that `RunningCommands` records the result."""
 
 
 class ExecSessions:
-    """Serves `run` and `copy` of one node."""
+    """Handles one node's RPC requests to run commands, copy files and confirm changes."""
 
     def __init__(
         self,
         context: NodeContext,
         forwarder: Forwarder,
         processor: OpProcessor,
-        life: Shutdown,
+        shutdown: Shutdown,
         witnesses: Witnesses,
         report_failure: Callable[[str, str], object] = lambda what, reason: None,
     ) -> None:
@@ -162,26 +163,26 @@ class ExecSessions:
         self._processor = processor
         self._witnesses = witnesses
         self._file_proxy = FileProxy()
-        self._commands = RunningCommands(context, processor, life)
+        self._commands = RunningCommands(context, processor, shutdown)
         self._report_failure = report_failure
         self._unconfirmed: UnconfirmedChanges | None = None
-        """Made when it is first needed: most hosts never have one."""
+        """Created on first use, because most hosts never have an unconfirmed change."""
         self._target_links: Counter[Link] = Counter()
-        """Links over which commands of other nodes are read for clients of this one."""
-        self._closing = False
+        """The number of command streams that this node relays over each link to a target node."""
+        self._is_closing = False
 
     def begin(self) -> None:
-        """Takes over the commands that an earlier agent started."""
+        """Adopts the commands that the previous agent process started."""
         self._commands.adopt()
 
     def begin_changes(self) -> None:
-        """Takes over the unconfirmed changes that an earlier agent stored."""
+        """Loads the unconfirmed changes that the previous agent process stored, and resumes their timers."""
         if (self._context.place.path / UNCONFIRMED).exists():
             self.changes.begin()
 
     @property
     def changes(self) -> UnconfirmedChanges:
-        """The changes of this host that are undone unless somebody confirms them."""
+        """This host's changes that are undone unless an operator confirms them."""
         if self._unconfirmed is None:
             from agent.exec.unconfirmed import UnconfirmedChanges
 
@@ -191,7 +192,7 @@ class ExecSessions:
                 context.place.path / UNCONFIRMED,
                 variables=node_variables(context),
                 end_command=self._commands.end,
-                closed_ways=self._witnesses.closed_ways,
+                closed_addresses=self._witnesses.closed_addresses,
                 report=self._report_failure,
             )
         return self._unconfirmed
@@ -210,45 +211,49 @@ class ExecSessions:
         }
 
     async def close(self) -> None:
-        """Leaves all commands running. Links to their nodes are closed before those to the clients: a target ends a command
-        when its client disconnects, but not when a node on the way stops."""
-        self._closing = True
+        """Shuts down, leaving all commands running.
+
+        Links to target nodes must close before those to clients: a target terminates a command when its client
+        disconnects, but not when a relaying node stops.
+        """
+        self._is_closing = True
         await asyncio.gather(*(link.close() for link in self._target_links))
         if self._unconfirmed is not None:
             await self._unconfirmed.close()
         await self._commands.close()
 
     async def run(self, link: Link, request: SignedRequest) -> AsyncGenerator[ExecItem, None]:
-        """Yields `{"begun": true, "token"}`, then `{"out": bytes, "at"}`, `{"err": bytes,
-        "at"}` and empty keepalives `{}`, and at the end `{"result": "done" | "timed_out" | "unreachable", "status",
-        "took_ms"}`. Refused as any other operation.
+        """Runs a signed command, and streams its output. Raises Refused like any other op.
+
+        The first item has `begun` and `token`. Output items have `out` or `err`, and `at`; empty items are keepalives.
+        The last item has `result` (`done`, `timed_out` or `unreachable`), `status` and `took_ms`.
         """
         target = await self._forwarder.resolve_target(link, request["target"])
         if target is not None:
             target_link = await self._forwarder.link_to(target)
-            with self._reading_over(target_link):
+            with self._track_reader(target_link):
                 async for item in self._forward(target, RUN, request, target_link):
                     yield item
             return
         async with self._recorded_operation(link, request) as operation:
             command = await self._start_command(operation)
-            operation.recorded_elsewhere = True
+            operation.is_recorded_elsewhere = True
         try:
             yield {"begun": True, "token": command.record.token}
             async with contextlib.aclosing(self._follow(command, 0)) as items:
                 async for item in items:
                     yield item
         finally:
-            self._commands.lose_reader(command, link)
+            self._commands.handle_disconnect(command, link)
 
     async def _start_command(self, operation: ExecOperation) -> RemoteCommand:
-        """Starts a command. How to undo it is stored before."""
+        """Starts a command. If it needs confirmation, stores its undo command first."""
         args = operation.op.args
         if not isinstance(args, RunArgs):
             raise Refused("unknown_op", f"{operation.op.verb} does not run a program")
         confirm = args.confirm
         if confirm is None:
-            return await self._commands.start(operation.judged)
+            return await self._commands.start(operation.authorized)
         if not args.undo:
             raise Refused("malformed", "run: confirm needs a command that undoes it")
         from agent.exec.remote_command import is_installed
@@ -258,16 +263,19 @@ class ExecSessions:
                 "no_program",
                 f"--undo {args.undo[0]}: no such program, so nothing was run; if CMD installs it, write \"sh -c '…'\"",
             )
-        await self.changes.add_command(operation.judged, args, confirm, await self._witnesses.find())
+        await self.changes.add_command(operation.authorized, args, confirm, await self._witnesses.find())
         try:
-            return await self._commands.start(operation.judged)
+            return await self._commands.start(operation.authorized)
         except Refused:
             self.changes.drop(operation.op.op_id)
             raise
 
     async def confirm(self, link: Link, request: SignedRequest) -> AsyncGenerator[ExecItem, None]:
-        """Yields `{"begun": true}`, then `{"result": "done", "confirmed": [text]}`: what
-        stays. Refused `unknown`, `too_late`, `then_failed` or `locked_out`."""
+        """Confirms changes, so that they aren't undone.
+
+        Yields an item with `begun`, then one with `result` and the `confirmed` paths or command lines. Raises Refused
+        with the code `unknown`, `too_late`, `then_failed` or `locked_out`.
+        """
         target = await self._forwarder.resolve_target(link, request["target"])
         if target is not None:
             async for item in self._forward(target, CONFIRM_CHANGE, request):
@@ -278,20 +286,22 @@ class ExecSessions:
                 raise Refused("unknown_op", f"{operation.op.verb} confirms nothing")
             yield {"begun": True}
             if not operation.op.args.force:
-                self.changes.refuse_failed_then(operation.op.args.ids)
-                await self._witnesses.refuse_lockout(self.changes.witnesses(operation.op.args.ids))
-            confirmed = self.changes.confirm(operation.op.args.ids, operation.judged.operator.comment)
+                self.changes.require_then_succeeded(operation.op.args.ids)
+                await self._witnesses.require_no_lockout(self.changes.witnesses(operation.op.args.ids))
+            confirmed = self.changes.confirm(operation.op.args.ids, operation.authorized.operator.comment)
             await writes_done()  # until then a new agent would undo the changes
             operation.reason = ", ".join(confirmed)
             yield {"result": "done", "confirmed": confirmed}
 
     async def resume(self, link: Link, request: RunResumeRequest) -> AsyncGenerator[ExecItem, None]:
-        """Yields the items of `run` that follow after the position `at`, for a client that
-        lost its connection. Refused `no_command` if the command ended long ago."""
+        """Continues the stream of `run` from the position `at`, for a client that lost its connection.
+
+        Raises Refused with the code `no_command` if the command's output is no longer retained.
+        """
         target = await self._forwarder.resolve_target(link, request["target"])
         if target is not None:
             target_link = await self._forwarder.link_to(target)
-            with self._reading_over(target_link):
+            with self._track_reader(target_link):
                 items = target_link.stream(RUN_RESUME, request)
                 async with contextlib.aclosing(items):
                     async for item in items:
@@ -307,21 +317,29 @@ class ExecSessions:
                 async for item in items:
                     yield item
         finally:
-            self._commands.lose_reader(command, link)
+            self._commands.handle_disconnect(command, link)
 
     async def _follow(self, command: RemoteCommand, position: int) -> AsyncGenerator[ExecItem, None]:
         """Yields output and result of a command."""
         async with contextlib.aclosing(command.output(position)) as output:
             async for piece in output:
-                item: ExecItem = {"out": piece.data} if piece.kind == "out" else {"err": piece.data}
-                yield item | {"at": piece.position} if piece.kind else {}
+                if not piece.kind:
+                    yield {}  # keepalive
+                elif piece.kind == "out":
+                    yield {"out": piece.data, "at": piece.position}
+                else:
+                    yield {"err": piece.data, "at": piece.position}
         yield await self._commands.result(command)
 
     @contextlib.contextmanager
-    def _reading_over(self, link: Link) -> Iterator[None]:
-        """Counts a reader of the link. Unreachable after `close`: a client that comes back at once would be
-        disconnected while this link is open, and the target would end its command."""
-        if self._closing:
+    def _track_reader(self, link: Link) -> Iterator[None]:
+        """Registers a relayed stream on a link to a target node, so that `close` closes that link.
+
+        Raises Unreachable after `close`. Otherwise a client that reconnects immediately would be disconnected while the
+        link is open, and the target would terminate the command.
+        """
+        if self._is_closing:
+            logger.debug("not relaying a command: the agent is stopping")
             raise Unreachable("the relaying agent is stopping")
         self._target_links[link] += 1
         try:
@@ -332,11 +350,10 @@ class ExecSessions:
                 del self._target_links[link]
 
     async def copy(self, link: Link, request: SignedRequest) -> AsyncGenerator[ExecItem, None]:
-        """Yields `{"begun": true}`, then `{"done": bytes}` as they arrive, and at the
-        end `{"result": "done", "took_ms", "path", "created", "open_to_all", "link_to",
-        "link_kept"}`. With `then` these facts come without `result`, and the items of `run` follow.
+        """Downloads a file from the client, who serves it as for `artifact_put`, and writes it on the target host.
 
-        The node reads the file from the client, who serves it as during the put of an artifact.
+        Yields an item with `begun`, progress items with `done` bytes, and finally the file's details with `result` and
+        `took_ms`. With `--then`, the details come without a result, followed by the same items as for `run`.
         """
         target = await self._forwarder.resolve_target(link, request["target"])
         if target is not None:
@@ -350,53 +367,58 @@ class ExecSessions:
             args = operation.op.args
             if not isinstance(args, CopyArgs):
                 raise Refused("unknown_op", f"{operation.op.verb} does not copy a file")
-            target_file = await _open_target(args, await self._file_keeper(operation, args))
+            target_file = await _open_target(args, await self._backup_callback(operation, args))
             try:
                 if self._unconfirmed is not None:
-                    self._unconfirmed.refuse_unconfirmed(target_file.real_path)
+                    self._unconfirmed.require_no_pending_change(target_file.real_path)
                 yield {"begun": True}
                 async with contextlib.aclosing(_receive_file(target_file, link)) as progress:
                     async for done in progress:
                         yield {"done": done}
             except BaseException:
+                # If the file wasn't replaced, there is nothing to undo.
                 if args.confirm is not None and not target_file.replaced:
                     self.changes.drop(operation.op.op_id)
                 raise
             finally:
                 release_later(target_file.close)
             operation.reason = "in place"
-            placed: ExecItem = {
-                "path": str(target_file.asked),
+            file_info: ExecItem = {
+                "path": str(target_file.requested_path),
                 "created": target_file.created,
                 "open_to_all": target_file.open_to_all,
                 "link_to": target_file.link_to and host_text(target_file.link_to),
                 "link_kept": target_file.link_kept,
             }
+            # The `--then` command runs only after the last of several files.
             if not args.then or args.more:
-                yield placed | {"result": "done", "took_ms": round((time.monotonic() - started_at) * 1000, 1)}
+                yield file_info | {
+                    "result": "done",
+                    "took_ms": round((time.monotonic() - started_at) * 1000, 1),
+                }
                 return
             try:
-                command = await self._commands.start(operation.judged)
+                command = await self._commands.start(operation.authorized)
             except Refused:
-                yield placed
+                yield file_info
                 raise
-            operation.recorded_elsewhere = True
-        yield placed
+            operation.is_recorded_elsewhere = True
+        yield file_info
         async with contextlib.aclosing(self._follow(command, 0)) as items:
             async for item in items:
                 yield item
 
-    async def _file_keeper(self, operation: ExecOperation, args: CopyArgs) -> Callable[[Path], None]:
-        """Returns the function that stores a file before it is replaced, if the copy has to be confirmed."""
+    async def _backup_callback(self, operation: ExecOperation, args: CopyArgs) -> Callable[[Path], None]:
+        """Returns a callback that backs up the file to be replaced, or a no-op if the copy needs no confirmation."""
         if args.confirm is None:
             return lambda path: None
-        return self.changes.file_keeper(operation.judged, args, args.confirm, await self._witnesses.find())
+        return self.changes.backup_callback(
+            operation.authorized, args, args.confirm, await self._witnesses.find()
+        )
 
     @contextlib.asynccontextmanager
     async def _recorded_operation(self, link: Link, request: SignedRequest) -> AsyncIterator[ExecOperation]:
-        """Authorises an operation and records it; when the context ends, its result is recorded too, even after an
-        error.
-        """
+        """Authorizes and records an op. Records its result when the context exits, even after an error."""
         message = request["message"]
         signature = request["signature"]
         if link.login.kind == MESH:
@@ -426,7 +448,7 @@ class ExecSessions:
             operation.code = "interrupted"
             raise
         finally:
-            if not operation.recorded_elsewhere:
+            if not operation.is_recorded_elsewhere:
                 self._processor.finish_attended(
                     authorized, link.login, result, operation.reason, operation.code
                 )
@@ -464,6 +486,7 @@ class ExecSessions:
         except Refused as error:
             if error.code != "unknown_method":
                 raise
+            logger.debug("%s is too old for the method %s", name, method.name)
             outdated = Refused("old_build", too_old(name))
             self._processor.record_refused_op(outdated, message, signature, method.name, target_id)
             raise outdated from error

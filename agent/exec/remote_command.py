@@ -1,8 +1,7 @@
-"""A remote command as the agent sees it: started under a monitor, read by one client after another, and found again by
-the next agent.
+"""Starts a remote command under a monitor process, reads its output, and finds it again after an agent restart.
 
-The monitor is a process of its own (`command_monitor`), in a systemd scope of its own where the agent is a service. So the
-command outlives a restart, an upgrade and a crash of the agent, whatever ends the processes of the agent's unit.
+The monitor (`command_monitor`) gets its own systemd scope if the agent runs as a service. The command therefore
+survives a restart, upgrade or crash of the agent, even if all processes of the agent's unit are killed.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import fcntl
+import logging
 import math
 import os
 import pwd
@@ -35,17 +35,23 @@ from agent.process.system.disk_threads import write_in_order, write_later
 from agent.process.system.path_calls import call_on_path, which
 from agent.programs.supervisor.exec_errors import resource_error, start_error
 from agent.programs.supervisor.launch import WITHHELD
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
+
+logger = logging.getLogger(__name__)
+
 
 KEEPALIVE_S = 5.0
 """Time without output after which an empty piece is yielded. A broken connection is only noticed by sending."""
-KEPT_BEHIND = 2
-"""Files of output that are kept after they were sent, because the last pieces may be lost with a connection."""
-POLL_MIN_S, POLL_MAX_S = 0.002, 0.05
-LATE_SHARE, LATE_MAX_S = 0.005, 0.5
-"""Delay with which the end of a long command is noticed: as a share of its time, and at most."""
+SENT_FILES_RETAINED = 2
+"""Number of output files retained after sending, because a broken connection may lose the last chunks."""
+POLL_MIN_S = 0.002
+POLL_MAX_S = 0.05
+EXIT_POLL_FRACTION = 0.005
+"""The interval for polling a long command's exit, as a fraction of the time waited so far."""
+EXIT_POLL_MAX_S = 0.5
 SCOPE_TIMEOUT_S = 5.0
-"""Time for systemd to make a scope. Without an answer the command starts in the agent's own unit."""
+"""Timeout for systemd to create a scope. After that, the command starts in the agent's own unit."""
 ERROR_CHARS_MAX = 200
 RECORD = "command.json"
 SHELL_COMMANDS = frozenset(
@@ -54,8 +60,9 @@ SHELL_COMMANDS = frozenset(
         *("type", "history", "for", "while", "if"),
     ]
 )
-"""Commands that every shell has itself. Most hosts have no program of that name."""
+"""Shell builtins and keywords, which don't exist as programs on most hosts."""
 _OFFSET_BITS = 32
+"""An output position has the offset within a file in this many low bits, and the file's number above them."""
 
 
 class CommandRecord(msgspec.Struct, frozen=True):
@@ -65,23 +72,23 @@ class CommandRecord(msgspec.Struct, frozen=True):
     by: str
     fingerprint: str
     token: str
-    """Secret that a client shows to read on."""
+    """Secret that a client must present to resume reading the output."""
     started_at_ms: int
 
 
-class Ending(msgspec.Struct, frozen=True):
-    """End of a command. `status` is as in a shell: 128 plus the signal's number for a killed program. None if the monitor
-    was killed, too, as by a reboot."""
+class CommandExit(msgspec.Struct, frozen=True):
+    """Describes how a command exited."""
 
     status: int | None
+    """Exit status as in a shell: 128 + N after signal N. None if the monitor was killed too, such as by a reboot."""
     timed_out: bool
     at_ms: int
     monitor_error: str = ""
-    """Last line of a monitor that failed by itself."""
+    """The last line of the monitor's stderr, if the monitor itself failed."""
 
 
-class Piece(msgspec.Struct, frozen=True):
-    """Output of one kind. `position` is where the next piece begins; an empty `kind` says only that the command lives."""
+class OutputChunk(msgspec.Struct, frozen=True):
+    """A chunk of stdout or stderr, or a keepalive if `kind` is empty. `position` is where the next chunk starts."""
 
     kind: str
     data: bytes
@@ -89,50 +96,51 @@ class Piece(msgspec.Struct, frozen=True):
 
 
 def program_environment(extra: Mapping[str, str]) -> dict[str, str]:
-    """Environment of a program: the agent's without its private variables, completed as in a login of its user."""
+    """Returns a command's environment: the agent's without private variables, plus login defaults and `extra`."""
     env = {name: value for name, value in os.environ.items() if not WITHHELD.fullmatch(name)}
-    with contextlib.suppress(KeyError):
+    with log_and_ignore(logger, "looking up the agent's user", KeyError):
         user = pwd.getpwuid(os.geteuid())
         login = {"USER": user.pw_name, "LOGNAME": user.pw_name, "HOME": user.pw_dir, "SHELL": user.pw_shell}
         env = login | env
     return {**env, **extra}
 
 
-def _needs_shell(argv: Sequence[str]) -> str:
-    """Returns how to write a command that only a shell understands; empty if it doesn't look like one."""
-    is_line = len(argv) == 1 and len(argv[0].split()) > 1
-    if not is_line and argv[0] not in SHELL_COMMANDS:
+def _shell_hint(argv: Sequence[str]) -> str:
+    """Returns a hint to use `sh -c` if `argv` looks like shell syntax, or else an empty string."""
+    is_command_line = len(argv) == 1 and len(argv[0].split()) > 1
+    if not is_command_line and argv[0] not in SHELL_COMMANDS:
         return ""
     return f"commands run without a shell; use `-- sh -c {shlex.quote(' '.join(argv))}`"
 
 
 async def is_installed(program: str) -> bool:
-    """Returns True if a command would find this program."""
+    """Returns True if the program can be found with the PATH and working directory of remote commands."""
     env = program_environment({})
-    cwd = await _start_folder(env.get("HOME", "/"))
+    cwd = await _working_directory(env.get("HOME", "/"))
     try:
         return await call_on_path(program, partial(which, program, os.get_exec_path(env), cwd)) is not None
-    except (OSError, ValueError):
+    except (OSError, ValueError) as error:
+        logger.debug("looking up a program failed: %s", type(error).__name__)
         return False
 
 
-async def _start_folder(home: str) -> str:
-    """Returns the home directory, or the root directory if that can't be entered or doesn't answer."""
-    with contextlib.suppress(OSError):
+async def _working_directory(home: str) -> str:
+    """Returns the home directory, or `/` if the home directory is inaccessible or hangs."""
+    with log_and_ignore(logger, "checking the home directory", OSError):
         if await call_on_path(home, lambda: os.access(home, os.X_OK)):
             return home
     return "/"
 
 
 class RemoteCommand:
-    """A command in its folder, running or ended."""
+    """A running or finished command, whose state and output are stored in `folder`."""
 
     def __init__(self, folder: Path, record: CommandRecord) -> None:
         self.folder = folder
         self.record = record
         self.readers = 0
         """Number of clients that read the output now."""
-        self.ending: Ending | None = None
+        self.ending: CommandExit | None = None
 
     @classmethod
     async def start(
@@ -143,9 +151,9 @@ class RemoteCommand:
         extra_env: Mapping[str, str],
         timeout_s: float | None = None,
     ) -> RemoteCommand:
-        """Starts a command. Refused `no_program` if that fails; then nothing is left."""
+        """Starts a command. On failure, deletes `folder` and raises Refused with the code `no_program`."""
         env = program_environment(extra_env)
-        cwd = await _start_folder(env.get("HOME", "/"))
+        cwd = await _working_directory(env.get("HOME", "/"))
         program = machine().program(Program(argv, env, cwd))
         env = dict(program.env or env)
         cwd = program.cwd or cwd
@@ -153,28 +161,32 @@ class RemoteCommand:
             await call_on_path(argv[0], program.look_up)
             await write_in_order(_create_folder, folder, record)
             request = monitor.request(list(program.words))
-            words = [sys.executable, "-I", "-S", monitor.__file__, str(folder), str(timeout_s or 0)]
+            monitor_argv = [sys.executable, "-I", "-S", monitor.__file__, str(folder), str(timeout_s or 0)]
             scope = await scope_argv(f"run-{record.op_id.lower()}")
             process = await call_on_path(
-                folder, partial(_start_monitor, scope, words, folder, env, cwd), limit_s=math.inf
+                folder, partial(_start_monitor, scope, monitor_argv, folder, env, cwd), limit_s=math.inf
             )
-            answer = (
-                b""
-                if process is None
-                else await call_on_path(folder, partial(_send_request, process, request), limit_s=math.inf)
-            )
+            response = b""
+            if process is not None:
+                response = await call_on_path(
+                    folder, partial(_send_request, process, request), limit_s=math.inf
+                )
         except (OSError, ValueError) as error:
             await write_in_order(shutil.rmtree, folder, ignore_errors=True)
+            logger.debug("command %s can't start: %s", record.op_id, type(error).__name__)
             explanation = resource_error(error) if isinstance(error, OSError) else error
             raise Refused("no_program", f"{argv[0]}: {explanation}") from error
-        if answer != monitor.STARTED:
+
+        if response != monitor.STARTED:
+            logger.debug("command %s was not started by its monitor", record.op_id)
             last_line = _monitor_error(folder)
             await write_in_order(shutil.rmtree, folder, ignore_errors=True)
-            if not answer:
+            if not response:
                 cause = f"failed: {last_line}" if last_line else "was killed; try again"
                 raise Refused("no_program", f"{argv[0]}: the process that starts it {cause}")
-            exec_error = OSError(int(answer), os.strerror(int(answer)), argv[0])
-            if advice := _needs_shell(argv):
+            exec_error = OSError(int(response), os.strerror(int(response)), argv[0])
+            advice = _shell_hint(argv)
+            if advice:
                 raise Refused("no_program", f"{argv[0]}: {advice}")
             raise Refused("no_program", await start_error(program, exec_error))
         return cls(folder, record)
@@ -188,38 +200,46 @@ class RemoteCommand:
             return None
         return cls(folder, record)
 
-    async def wait(self) -> Ending:
-        """Waits until the command has ended."""
-        pause_s, began = POLL_MIN_S, time.monotonic()
+    async def wait(self) -> CommandExit:
+        """Waits until the command has exited."""
+        pause_s = POLL_MIN_S
+        started_at = time.monotonic()
         while self.ending is None:
-            lives = self.monitor_pid() is not None  # first: a monitor writes the end before its own
+            # Check the monitor first: it writes the result before it exits, so a result can't be missed.
+            is_monitor_alive = self.monitor_pid() is not None
             self.ending = self._read_ending()
-            if self.ending is None and not lives:
-                self.ending = Ending(None, False, wall_ms(), _monitor_error(self.folder))
+            if self.ending is None and not is_monitor_alive:
+                logger.debug("command %s: its monitor exited without a result", self.record.op_id)
+                self.ending = CommandExit(None, False, wall_ms(), _monitor_error(self.folder))
             if self.ending is None:
-                await asyncio.sleep(max(pause_s, min(LATE_MAX_S, LATE_SHARE * (time.monotonic() - began))))
+                long_pause_s = min(EXIT_POLL_MAX_S, EXIT_POLL_FRACTION * (time.monotonic() - started_at))
+                await asyncio.sleep(max(pause_s, long_pause_s))
                 pause_s = min(POLL_MAX_S, pause_s * 1.5)
         return self.ending
 
-    async def output(self, position: int = 0) -> AsyncGenerator[Piece, None]:
-        """Yields the output from a position on, until the command has ended and all was read. The command waits while the
-        caller doesn't take the next piece."""
+    async def output(self, position: int = 0) -> AsyncGenerator[OutputChunk, None]:
+        """Yields the output from `position` until the command has exited and all output is read.
+
+        A slow consumer eventually blocks the command, so that no output is dropped.
+        """
         with (self.folder / monitor.READER).open("rb") as lock:
             fcntl.flock(lock, fcntl.LOCK_SH)
             self.readers += 1
             try:
-                pause_s, reported_at = POLL_MIN_S, time.monotonic()
+                pause_s = POLL_MIN_S
+                yielded_at = time.monotonic()
                 with contextlib.closing(_OutputReader(self.folder, position)) as reader:
                     while True:
-                        ended = self.ending is not None
+                        has_exited = self.ending is not None
                         piece = reader.read()
-                        if piece is None and ended:
+                        if piece is None and has_exited:
                             return
-                        if piece is None and time.monotonic() - reported_at >= KEEPALIVE_S:
-                            piece = Piece("", b"", reader.position)
+                        if piece is None and time.monotonic() - yielded_at >= KEEPALIVE_S:
+                            piece = OutputChunk("", b"", reader.position)
                         if piece is not None:
                             yield piece
-                            pause_s, reported_at = POLL_MIN_S, time.monotonic()
+                            pause_s = POLL_MIN_S
+                            yielded_at = time.monotonic()
                             continue
                         await asyncio.sleep(pause_s)
                         pause_s = min(POLL_MAX_S, pause_s * 1.5)
@@ -227,9 +247,15 @@ class RemoteCommand:
                 self.readers -= 1
 
     def terminate(self) -> None:
-        """Ends the command with its whole process group, at the latest after `monitor.TERMINATE_TIMEOUT_S`. After a normal
-        end background processes are left alone."""
-        if self.ending is None and (pid := self.monitor_pid()) is not None:
+        """Terminates the command's process group, with SIGKILL after `monitor.TERMINATE_TIMEOUT_S`.
+
+        Does nothing if the command has exited, so its background processes keep running.
+        """
+        if self.ending is not None:
+            return
+        pid = self.monitor_pid()
+        if pid is not None:
+            logger.debug("terminating command %s", self.record.op_id)
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGTERM)
 
@@ -237,7 +263,7 @@ class RemoteCommand:
         write_later(self.folder, partial(shutil.rmtree, self.folder, ignore_errors=True))
 
     def monitor_pid(self) -> int | None:
-        """Returns the pid of the monitor, which locks its file while it lives; None if it has ended."""
+        """Returns the monitor's pid, or None if it has exited. A running monitor holds a lock on its pid file."""
         try:
             with (self.folder / monitor.MONITOR).open("rb") as file:
                 try:
@@ -248,12 +274,12 @@ class RemoteCommand:
             pass
         return None
 
-    def _read_ending(self) -> Ending | None:
+    def _read_ending(self) -> CommandExit | None:
         try:
             status, timed_out, at_ms = (self.folder / monitor.END).read_text().split()
         except (OSError, ValueError):
             return None
-        return Ending(int(status), timed_out == "1", int(at_ms))
+        return CommandExit(int(status), timed_out == "1", int(at_ms))
 
 
 def _create_folder(folder: Path, record: CommandRecord) -> None:
@@ -261,25 +287,27 @@ def _create_folder(folder: Path, record: CommandRecord) -> None:
     (folder / RECORD).write_bytes(msgspec.json.encode(record))
 
 
-def last_output(folder: Path, least_bytes: int) -> bytes:
-    """Returns at least the last `least_bytes` that a command has printed, as far as they are in its folder."""
-    found = b""
+def last_output(folder: Path, min_bytes: int) -> bytes:
+    """Returns the tail of a command's output: at least `min_bytes`, if that much is still stored."""
+    output = b""
     for number in reversed(_file_numbers(folder)):
-        content, at, printed = Path(monitor.output_file(str(folder), number)).read_bytes(), 0, []
-        while at + monitor.FRAME_HEAD_BYTES <= len(content):
-            begin = at + monitor.FRAME_HEAD_BYTES
-            end = begin + int.from_bytes(content[at + 1 : begin], "big")
-            if monitor.KINDS[content[at]] != monitor.LOST:
-                printed.append(content[begin:end])
-            at = end
-        found = b"".join(printed) + found
-        if len(found) >= least_bytes:
+        content = Path(monitor.output_file(str(folder), number)).read_bytes()
+        offset = 0
+        chunks = []
+        while offset + monitor.FRAME_HEAD_BYTES <= len(content):
+            start = offset + monitor.FRAME_HEAD_BYTES
+            end = start + int.from_bytes(content[offset + 1 : start], "big")
+            if monitor.KINDS[content[offset]] != monitor.LOST:
+                chunks.append(content[start:end])
+            offset = end
+        output = b"".join(chunks) + output
+        if len(output) >= min_bytes:
             break
-    return found
+    return output
 
 
 def _file_numbers(folder: Path) -> list[int]:
-    """Returns the numbers of the files of output that are there."""
+    """Returns the numbers of the existing output files, in ascending order."""
     names = [path.name for path in folder.iterdir()]
     return sorted(int(name.rpartition(".")[2]) for name in names if name.startswith(monitor.OUTPUT))
 
@@ -294,26 +322,30 @@ def _monitor_error(folder: Path) -> str:
 
 
 def _start_monitor(
-    scope: Sequence[str], words: Sequence[str], folder: Path, env: Mapping[str, str], cwd: str
+    scope: Sequence[str], argv: Sequence[str], folder: Path, env: Mapping[str, str], cwd: str
 ) -> subprocess.Popen[bytes] | None:
-    """Starts the monitor, if possible behind the words of `scope`. Returns None if the monitor ends at once."""
+    """Starts the monitor, preferably in a systemd scope by prefixing `argv` with `scope`.
+
+    Returns None if the monitor exits immediately.
+    """
     if scope:
-        process = _popen([*scope, *words], folder, env, cwd)
-        if _read_answer(process, SCOPE_TIMEOUT_S) == monitor.READY:
+        process = _popen([*scope, *argv], folder, env, cwd)
+        if _read_response(process, SCOPE_TIMEOUT_S) == monitor.READY:
             return process
-        _abandon(process)
-    process = _popen(words, folder, env, cwd)
-    if _read_answer(process, None) == monitor.READY:
+        _kill_and_reap(process)
+        logger.debug("the monitor didn't start in a systemd scope, so it starts in the agent's unit")
+    process = _popen(argv, folder, env, cwd)
+    if _read_response(process, None) == monitor.READY:
         return process
-    _abandon(process)
+    _kill_and_reap(process)
     return None
 
 
-def _popen(words: Sequence[str], folder: Path, env: Mapping[str, str], cwd: str) -> subprocess.Popen[bytes]:
+def _popen(argv: Sequence[str], folder: Path, env: Mapping[str, str], cwd: str) -> subprocess.Popen[bytes]:
     pipe = subprocess.PIPE
     with (folder / monitor.ERRORS).open("wb") as errors:
         return subprocess.Popen(
-            list(words),
+            list(argv),
             stdin=pipe,
             stdout=pipe,
             stderr=errors,
@@ -324,7 +356,7 @@ def _popen(words: Sequence[str], folder: Path, env: Mapping[str, str], cwd: str)
         )
 
 
-def _read_answer(process: subprocess.Popen[bytes], timeout_s: float | None) -> bytes:
+def _read_response(process: subprocess.Popen[bytes], timeout_s: float | None) -> bytes:
     assert process.stdout is not None
     if not select.select([process.stdout], [], [], timeout_s)[0]:
         return b""
@@ -332,18 +364,18 @@ def _read_answer(process: subprocess.Popen[bytes], timeout_s: float | None) -> b
 
 
 def _send_request(process: subprocess.Popen[bytes], request: bytes) -> bytes:
-    """Sends the command to the monitor, and returns its answer: STARTED, or the number of the system's error."""
+    """Sends the command to the monitor. Returns its response: STARTED, an errno, or nothing if it has exited."""
     assert process.stdin is not None and process.stdout is not None
     with process, process.stdin as stdin:
         view = memoryview(request)
-        with contextlib.suppress(BrokenPipeError):  # the monitor has ended, and its answer is empty
+        with contextlib.suppress(BrokenPipeError):  # the monitor has exited, so the response is empty
             while view:
                 view = view[stdin.write(view) :]
         stdin.close()
-        return _read_answer(process, None)
+        return _read_response(process, None)
 
 
-def _abandon(process: subprocess.Popen[bytes]) -> None:
+def _kill_and_reap(process: subprocess.Popen[bytes]) -> None:
     with process:
         process.kill()
 
@@ -353,57 +385,62 @@ class _OutputReader:
 
     def __init__(self, folder: Path, position: int) -> None:
         self._folder = str(folder)
-        self._number, self._offset = position >> _OFFSET_BITS, position % (1 << _OFFSET_BITS)
+        self._number = position >> _OFFSET_BITS
+        self._offset = position % (1 << _OFFSET_BITS)
         self._file = -1
-        self._missing = False
+        self._has_skipped_files = False
 
     @property
     def position(self) -> int:
         return self._number << _OFFSET_BITS | self._offset
 
-    def read(self) -> Piece | None:
-        """Returns the next piece, or None if there is none yet."""
+    def read(self) -> OutputChunk | None:
+        """Returns the next chunk of output, or None if none is available yet."""
         while True:
             if self._file < 0 and not self._open():
                 return None
-            if self._missing:
-                self._missing = False
-                return self._gap("earlier output")
-            head = os.pread(self._file, monitor.FRAME_HEAD_BYTES, self._offset)
-            if len(head) == monitor.FRAME_HEAD_BYTES:
-                size = int.from_bytes(head[1:], "big")
-                data = os.pread(self._file, size, self._offset + len(head))
+            if self._has_skipped_files:
+                self._has_skipped_files = False
+                return self._gap_notice("earlier output")
+            header = os.pread(self._file, monitor.FRAME_HEAD_BYTES, self._offset)
+            if len(header) == monitor.FRAME_HEAD_BYTES:
+                size = int.from_bytes(header[1:], "big")
+                data = os.pread(self._file, size, self._offset + len(header))
                 if len(data) < size:
                     return None
-                self._offset += len(head) + size
-                kind = monitor.KINDS[head[0]]
+                self._offset += len(header) + size
+                kind = monitor.KINDS[header[0]]
                 if kind == monitor.LOST:
-                    return self._gap(f"{int(data):,} bytes of output")
-                return Piece(kind, data, self.position)
-            if head or not Path(monitor.output_file(self._folder, self._number + 1)).exists():
+                    return self._gap_notice(f"{int(data):,} bytes of output")
+                return OutputChunk(kind, data, self.position)
+            # The file is complete only if it has no partial frame, and the monitor has started the next file.
+            if header or not Path(monitor.output_file(self._folder, self._number + 1)).exists():
                 return None
             if os.fstat(self._file).st_size > self._offset:
-                continue  # written since it was read
+                continue  # The monitor appended a frame after the read above.
             self.close()
-            self._number, self._offset = self._number + 1, 0
-            read_file = monitor.output_file(self._folder, self._number - 1 - KEPT_BEHIND)
-            write_later(read_file, partial(os.unlink, read_file))
+            self._number = self._number + 1
+            self._offset = 0
+            old_file = monitor.output_file(self._folder, self._number - 1 - SENT_FILES_RETAINED)
+            write_later(old_file, partial(os.unlink, old_file))
 
     def _open(self) -> bool:
-        """Opens the present file, or a later one if that was deleted. Returns False if there is none yet."""
+        """Opens the current output file, or a later one if it was deleted. Returns False if none exists yet."""
         number = next((n for n in _file_numbers(Path(self._folder)) if n >= self._number), None)
         if number is None:
             return False
         if number > self._number:
-            self._missing, self._number, self._offset = True, number, 0
+            self._has_skipped_files = True
+            self._number = number
+            self._offset = 0
         try:
             self._file = os.open(monitor.output_file(self._folder, number), os.O_RDONLY)
         except FileNotFoundError:
             return False
         return True
 
-    def _gap(self, what: str) -> Piece:
-        return Piece(monitor.STDERR, f"[{what} could not be kept]\n".encode(), self.position)
+    def _gap_notice(self, description: str) -> OutputChunk:
+        return OutputChunk(monitor.STDERR, f"[{description} could not be kept]\n".encode(), self.position)
 
     def close(self) -> None:
         if self._file >= 0:

@@ -1,14 +1,14 @@
-"""The commands of one node: those that run, also since before the agent was started, and those that ended a moment ago.
+"""Tracks a node's running and recently finished commands, including those of the previous agent process.
 
-A command ends with the client that waits for it. When the agent of this host or one on the way to the client ends instead,
-the command goes on, and the client comes back to read on. The result is recorded in either case.
+A command is terminated when its client disconnects. If this agent or a relaying agent stops instead, the command keeps
+running, and the client reconnects to resume reading. The result is recorded in both cases.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hmac
+import logging
 import os
 import secrets
 import shutil
@@ -26,88 +26,106 @@ from agent.process.shutdown import Shutdown
 from agent.process.system.disk_threads import run_on_disk
 from agent.process.tasks import Tasks, report_errors
 from agent.programs.supervisor.failed_commands import BYTES_MAX, save_output
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.links import Link
 
 if TYPE_CHECKING:  # loaded when it is first needed
-    from agent.exec.remote_command import Ending, RemoteCommand
+    from agent.exec.remote_command import CommandExit, RemoteCommand
+
+logger = logging.getLogger(__name__)
+
 
 FOLDER = "commands"
 RUNNING_MAX = 64
 ENDED_MAX = 64
-KEPT_S = 60.0
-"""Time for which the output of an ended command is kept, for a client that comes back."""
-LINE_TIMEOUT_S = 30.0
-"""Time after the loss of another node's link in which the client can come back over a third one."""
+RETENTION_S = 60.0
+"""Retention of a finished command's output, for a client that reconnects."""
+RECONNECT_TIMEOUT_S = 30.0
+"""Time that a client has to reconnect through another node after the link to the relaying node is lost."""
 CLIENT_GONE = "ended: the client disconnected; its outcome is unknown"
 
 
 class RunningCommands:
-    """Starts commands, finds them again, and records how they ended."""
+    """Starts commands, looks them up for reconnecting clients, and records their results."""
 
-    def __init__(self, context: NodeContext, processor: OpProcessor, life: Shutdown) -> None:
+    def __init__(self, context: NodeContext, processor: OpProcessor, shutdown: Shutdown) -> None:
         self._context = context
         self._processor = processor
-        self._life = life
+        self._shutdown = shutdown
         self._folder = context.place.path / FOLDER
         self._spare_folder = context.spare_folder
         self._tasks = Tasks("commands", expected=(Refused,))
         self._commands: dict[str, RemoteCommand] = {}
-        self._ends: dict[str, asyncio.Task[ExecItem]] = {}
+        self._results: dict[str, asyncio.Task[ExecItem]] = {}
         self._abandoned: set[str] = set()
-        """Ids of commands that were ended because their client had gone."""
+        """Ids of the commands that were terminated because their client disconnected."""
         self._detached: set[str] = set()
-        """Ids of commands that go on without a client: they may cut its connection, and are undone or follow a copy."""
+        """Ids of the commands that keep running without a client, because they may break its connection.
+
+        These are commands with `--confirm`, and the `--then` commands of copies.
+        """
 
     def adopt(self) -> None:
-        """Finds the commands that an earlier agent started, and deletes what is left of others."""
+        """Adopts the commands that the previous agent process started, and deletes folders without a valid record."""
         for folder in command_folders(self._context):
             with report_errors("commands"):
                 from agent.exec.remote_command import RemoteCommand
 
-                if (command := RemoteCommand.find(folder)) is not None:
+                command = RemoteCommand.find(folder)
+                if command is not None:
+                    logger.debug("adopting command %s", folder.name)
                     self._watch(command)
                 else:
+                    logger.debug("deleting command %s, which has no valid record", folder.name)
                     shutil.rmtree(folder, ignore_errors=True)
 
     async def close(self) -> None:
-        """Leaves all commands running, for the next agent."""
+        """Stops tracking the commands, and leaves them running for the next agent process."""
         await self._tasks.close()
 
-    async def start(self, judged: AuthorizedOp) -> RemoteCommand:
-        """Starts the command of an op. Refused `busy` or `no_program`."""
+    async def start(self, authorized: AuthorizedOp) -> RemoteCommand:
+        """Starts an op's command. Raises Refused with the code `busy` or `no_program`."""
         from agent.exec.remote_command import CommandRecord, RemoteCommand
 
-        op = judged.op
+        op = authorized.op
         if isinstance(op.args, RunArgs):
-            argv, timeout_ms, is_detached = op.args.argv, op.args.timeout_ms, op.args.confirm is not None
+            argv = op.args.argv
+            timeout_ms = op.args.timeout_ms
+            is_detached = op.args.confirm is not None
         elif isinstance(op.args, CopyArgs) and op.args.then:
-            argv, timeout_ms, is_detached = op.args.then, None, True
+            argv = op.args.then
+            timeout_ms = None
+            is_detached = True
         else:
             raise Refused("unknown_op", f"{op.verb} does not run a program")
-        me = self._context
+
+        context = self._context
         folder = self._folder
-        if self._spare_folder and await me.place.is_short_of_room():
+        if self._spare_folder and await context.place.is_short_of_room():
+            logger.debug("command %s uses the folder in memory, because the disk is full", op.op_id)
             folder = self._spare_folder
         running = sum(command.ending is None for command in self._commands.values())
         if running >= RUNNING_MAX:
-            raise Refused("busy", f"{me.name} already runs {running} programs")
+            logger.debug("command %s refused: %s are running", op.op_id, running)
+            raise Refused("busy", f"{context.name} already runs {running} programs")
+
         record = CommandRecord(
             op.op_id,
-            judged.operator.comment,
-            judged.operator.fingerprint,
+            authorized.operator.comment,
+            authorized.operator.fingerprint,
             secrets.token_hex(16),
             wall_ms(),
         )
         timeout_s = None if timeout_ms is None else timeout_ms / 1000
         starting = self._tasks.spawn(
-            RemoteCommand.start(folder / op.op_id, record, argv, node_variables(me), timeout_s)
+            RemoteCommand.start(folder / op.op_id, record, argv, node_variables(context), timeout_s)
         )
         try:
             command: RemoteCommand = await asyncio.shield(starting)
         except asyncio.CancelledError:
-            starting.add_done_callback(self._end_late_start)
+            starting.add_done_callback(self._terminate_after_start)
             raise
         if is_detached:
             self._detached.add(op.op_id)
@@ -115,13 +133,14 @@ class RunningCommands:
         return command
 
     async def end(self, op_id: str) -> None:
-        """Ends a command if it still runs, and returns once it has ended."""
-        if (command := self._commands.get(op_id)) is not None and command.ending is None:
+        """Terminates a command if it is still running, and waits for its exit."""
+        command = self._commands.get(op_id)
+        if command is not None and command.ending is None:
             command.terminate()
             await command.wait()
 
     def find(self, op_id: str, token: str) -> RemoteCommand:
-        """Returns a command for the client that has its token. Refused `no_command`."""
+        """Returns a command. Raises Refused with the code `no_command` if it is unknown or the token is wrong."""
         command = self._commands.get(op_id)
         if command is None or not hmac.compare_digest(command.record.token.encode(), token.encode()):
             raise Refused("no_command", f"{self._context.name} has no such command any more")
@@ -129,38 +148,46 @@ class RunningCommands:
 
     async def result(self, command: RemoteCommand) -> ExecItem:
         """Returns the result for the client, once it is recorded."""
-        return await asyncio.shield(self._ends[command.record.op_id])
+        return await asyncio.shield(self._results[command.record.op_id])
 
-    def lose_reader(self, command: RemoteCommand, link: Link) -> None:
-        """Ends a command whose client has gone. Where only the link to the node between them was lost, the client has
-        LINE_TIMEOUT_S to come back."""
-        if self._life.stopping or command.ending is not None or command.record.op_id in self._detached:
+    def handle_disconnect(self, command: RemoteCommand, link: Link) -> None:
+        """Terminates a command whose client has disconnected.
+
+        If only the link to the relaying node was lost, the client has RECONNECT_TIMEOUT_S to reconnect.
+        """
+        if self._shutdown.stopping or command.ending is not None or command.record.op_id in self._detached:
             return
-        wait_s = LINE_TIMEOUT_S if link.closed and link.login.kind in CARRIERS else 0.0
-        asyncio.get_running_loop().call_later(wait_s, self._end_abandoned, command)
+        is_relay_lost = link.closed and link.login.kind in CARRIERS
+        wait_s = RECONNECT_TIMEOUT_S if is_relay_lost else 0.0
+        logger.debug("command %s lost its client, which has %s s to reconnect", command.record.op_id, wait_s)
+        asyncio.get_running_loop().call_later(wait_s, self._terminate_if_abandoned, command)
 
-    def _end_abandoned(self, command: RemoteCommand) -> None:
-        if command.ending is None and not command.readers and not self._life.stopping:
+    def _terminate_if_abandoned(self, command: RemoteCommand) -> None:
+        if command.ending is None and not command.readers and not self._shutdown.stopping:
             self._abandoned.add(command.record.op_id)
             command.terminate()
 
-    def _end_late_start(self, starting: asyncio.Task[RemoteCommand]) -> None:
+    def _terminate_after_start(self, starting: asyncio.Task[RemoteCommand]) -> None:
+        """Terminates a command whose request was cancelled while the command was starting."""
         if not starting.cancelled() and starting.exception() is None:
             self._watch(starting.result())
-            self._end_abandoned(starting.result())
+            self._terminate_if_abandoned(starting.result())
 
     def _watch(self, command: RemoteCommand) -> None:
         op_id = command.record.op_id
         self._commands[op_id] = command
-        self._ends[op_id] = self._tasks.spawn(self._record_end(command))
+        self._results[op_id] = self._tasks.spawn(self._record_result(command))
         self._tasks.spawn(self._delete_later(command))
 
-    async def _record_end(self, command: RemoteCommand) -> ExecItem:
-        ending, record = await command.wait(), command.record
+    async def _record_result(self, command: RemoteCommand) -> ExecItem:
+        """Waits for a command to exit, records the result, and returns the last item of the client's stream."""
+        ending = await command.wait()
+        record = command.record
         if ending.status != 0 or ending.timed_out:
-            await run_on_disk(keep_last_lines, self._context, command)
-        result, reason, code = describe(ending, abandoned=record.op_id in self._abandoned)
+            await run_on_disk(save_failed_output, self._context, command)
+        result, reason, code = describe_exit(ending, abandoned=record.op_id in self._abandoned)
         entry = self._context.journal.find_op(record.op_id)
+        # The previous agent process may have recorded the result of an adopted command.
         if entry is None or entry.result is None:
             self._processor.finish_command(
                 record.op_id,
@@ -171,21 +198,22 @@ class RunningCommands:
                 by=record.by,
                 fingerprint=record.fingerprint,
             )
-        answer: ExecItem = {"result": code if code == "timed_out" else "done", "status": ending.status}
+
+        response: ExecItem = {"result": code if code == "timed_out" else "done", "status": ending.status}
         if result == "unknown":
-            answer |= {"result": "unreachable", "code": code}
+            response |= {"result": "unreachable", "code": code}
         if code is not None:
-            answer["reason"] = reason
-        return {**answer, "took_ms": max(0, ending.at_ms - record.started_at_ms)}
+            response["reason"] = reason
+        return {**response, "took_ms": max(0, ending.at_ms - record.started_at_ms)}
 
     async def _delete_later(self, command: RemoteCommand) -> None:
-        """Deletes a command and its output some time after its end, or earlier when there are many."""
-        await asyncio.wait([self._ends[command.record.op_id]])
+        """Deletes a finished command after its retention, and the oldest ones at once if there are too many."""
+        await asyncio.wait([self._results[command.record.op_id]])
         ended = [each for each in self._commands.values() if each.ending is not None and not each.readers]
         for each in ended[:-ENDED_MAX]:
             self._forget(each)
         while True:
-            await asyncio.sleep(KEPT_S)
+            await asyncio.sleep(RETENTION_S)
             if not command.readers:
                 return self._forget(command)
 
@@ -193,34 +221,37 @@ class RunningCommands:
         command.delete()
         op_id = command.record.op_id
         self._commands.pop(op_id, None)
-        self._ends.pop(op_id, None)
+        self._results.pop(op_id, None)
         self._abandoned.discard(op_id)
         self._detached.discard(op_id)
 
 
 def command_folders(context: NodeContext) -> list[Path]:
-    """Returns the folder of each command that operators have started on this node and that is still kept. Blocks."""
+    """Returns the folders of this node's running and retained commands. Blocks."""
     spare = context.spare_folder.glob("*") if context.spare_folder else ()
     return sorted([*(context.place.path / FOLDER).glob("*"), *spare])
 
 
-def keep_last_lines(context: NodeContext, command: RemoteCommand) -> None:
-    """Keeps the end of a failed command's output for admins."""
-    with contextlib.suppress(OSError):
+def save_failed_output(context: NodeContext, command: RemoteCommand) -> None:
+    """Stores the last output of a failed command, so that admins can read it as a log."""
+    with log_and_ignore(logger, "storing a failed command's output", OSError):
         from agent.exec.remote_command import last_output
 
         save_output(context.place.path, command.record.op_id, last_output(command.folder, BYTES_MAX))
 
 
 def spare_folder(node_id: int) -> Path | None:
-    """Returns the folder in memory for the commands of a node whose disk is full, or None if this user has none. The
-    reserve is not enough for them: whatever filled the disk may take its room before the command has started. Blocks."""
+    """Returns a tmpfs folder for running commands while the disk is full, or None if this user has none. Blocks.
+
+    Releasing the agent's reserved disk space isn't enough: the process that filled the disk may take that space before
+    the command starts.
+    """
     runtime = "/run" if os.geteuid() == 0 else os.environ.get("XDG_RUNTIME_DIR", "")
     return Path(runtime, f"quarterdeck-commands-{id_text(node_id)}") if os.access(runtime, os.W_OK) else None
 
 
 def node_variables(context: NodeContext) -> dict[str, str]:
-    """Returns the variables by which a command knows its node."""
+    """Returns the environment variables that identify the node to a command."""
     return {
         "QD_NODE": context.name,
         "QD_NODE_NAME": context.name,
@@ -229,9 +260,11 @@ def node_variables(context: NodeContext) -> dict[str, str]:
     }
 
 
-def describe(ending: Ending, *, abandoned: bool) -> tuple[str, str, str | None]:
-    """Returns result, reason and code of an ended command for its record. Whatever was ended from outside may have done half
-    of its work."""
+def describe_exit(ending: CommandExit, *, abandoned: bool) -> tuple[str, str, str | None]:
+    """Returns (result, reason, code) for the record of a finished command.
+
+    The outcome of a killed command is reported as unknown, because it may have done part of its work.
+    """
     if ending.monitor_error:
         return "unknown", f"its monitor failed: {ending.monitor_error}; its outcome is unknown", "interrupted"
     if ending.status is None:

@@ -1,12 +1,13 @@
-"""Self-test of a node: its agent starts a harmless program in the same way as a command of `qd run`.
+"""Tests that a node can run commands, by starting a harmless program in the same way as `qd run`.
 
-The program is fixed, so the test needs no role and no signature. Only a login of the node's own home may ask for it.
+The program is fixed, so the test needs no role or signature. Only a local client that shares the node's home directory
+may request it.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import logging
 import secrets
 import shutil
 
@@ -14,13 +15,17 @@ import msgspec
 
 from agent.context.node_context import NodeContext
 from agent.core.self_test_result import SELF_TEST_FILE, SelfTestResult
-from agent.exec.running_commands import describe, node_variables
+from agent.exec.running_commands import describe_exit, node_variables
 from agent.process.event_log import wall_ms
 from agent.process.home import write_private
 from agent.process.system.disk_threads import write_in_order
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.links import Link
 from discovery.rpc import Empty
+
+logger = logging.getLogger(__name__)
+
 
 PROGRAM = ("sh", "-c", 'echo "$QD_NODE"')
 TIMEOUT_S = 10.0
@@ -33,31 +38,32 @@ class SelfTest:
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._folder = context.place.path / FOLDER
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def run(self, link: Link, request: Empty) -> SelfTestResult:
-        """The method `self_test`: returns a `SelfTestResult`. The test goes on if its caller disconnects."""
+        """Handles the RPC method `self_test`. The test continues if the caller disconnects."""
         return await asyncio.shield(self._test())
 
     async def _test(self) -> SelfTestResult:
-        async with self._turn:
+        async with self._lock:
             # An agent that was killed may have left the folder.
             await write_in_order(shutil.rmtree, self._folder, ignore_errors=True)
             try:
-                reason = await self._failure()
+                reason = await self._run_program()
             except Refused as error:
                 reason = error.sentence
             finally:
                 await write_in_order(shutil.rmtree, self._folder, ignore_errors=True)
             result = SelfTestResult(reason is None, reason, wall_ms(), self._context.build)
-            with contextlib.suppress(OSError):  # `qd doctor` names a full disk, and the caller has the result
+            # `qd doctor` reports a full disk separately, and the caller still gets the result.
+            with log_and_ignore(logger, "storing the self-test result", OSError):
                 await write_in_order(
                     write_private, self._context.place.path / SELF_TEST_FILE, msgspec.json.encode(result)
                 )
             return result
 
-    async def _failure(self) -> str | None:
-        """Returns what went wrong with the program; None if it ran and its output came back."""
+    async def _run_program(self) -> str | None:
+        """Runs the test program. Returns the reason for its failure, or None if it produced the expected output."""
         from agent.exec.command_monitor import STDOUT
         from agent.exec.remote_command import CommandRecord, RemoteCommand
 
@@ -66,8 +72,9 @@ class SelfTest:
         command = await RemoteCommand.start(self._folder, record, PROGRAM, variables, TIMEOUT_S)
         ending = await command.wait()
         if ending.status != 0 or ending.timed_out:
-            return f"{PROGRAM[0]}: {describe(ending, abandoned=False)[1]}"
-        printed = b"".join([piece.data async for piece in command.output() if piece.kind == STDOUT])
-        if printed != f"{self._context.name}\n".encode():
+            _, reason, _ = describe_exit(ending, abandoned=False)
+            return f"{PROGRAM[0]}: {reason}"
+        stdout = b"".join([piece.data async for piece in command.output() if piece.kind == STDOUT])
+        if stdout != f"{self._context.name}\n".encode():
             return f"{PROGRAM[0]}: its output was not received"
         return None

@@ -1,4 +1,4 @@
-"""Runs the command that undoes an unconfirmed change, also for an agent that can't start."""
+"""Runs the command that undoes an unconfirmed change. Also undoes expired changes if the agent fails to start."""
 
 from __future__ import annotations
 
@@ -6,46 +6,55 @@ import asyncio
 import contextlib
 import fcntl
 import itertools
+import logging
 import secrets
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from agent.exec.change_store import Change, ChangeStore
-from agent.exec.remote_command import CommandRecord, Ending, RemoteCommand
+from agent.exec.remote_command import CommandExit, CommandRecord, RemoteCommand
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
 from agent.process.masking import Source, mask_last_line, without_first_line
 from agent.process.system.deadline import Clocks
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 
-LATER_UNDO_S = 60.0
-"""Time for which an undo waits for that of a later change. One that hangs must not keep the host locked."""
+logger = logging.getLogger(__name__)
+
+
+UNDO_WAIT_S = 60.0
+"""Maximum wait for one undo before the next starts. A hanging undo must not keep operators locked out."""
 OUTPUT_CHARS = 200
 TAIL_BYTES = 16 * 1024
 UNDO_COMMAND = "undo"
-"""Folder of the running undo command, within that of its change."""
+"""Name of the undo command's folder, inside the change's folder."""
 
 
-def is_first(change: Change, waiting: Iterable[Change]) -> bool:
-    """Returns True for the first change that a command made, which is undone last. `waiting` has the oldest first."""
-    return (
-        next((each.op_id for each in waiting if each.confirm_id == change.confirm_id), None) == change.op_id
-    )
+def is_first_of_command(change: Change, pending: Iterable[Change]) -> bool:
+    """Returns True for the oldest change with its confirmation id, which is undone last. `pending` is oldest first."""
+    for other in pending:
+        if other.confirm_id == change.confirm_id:
+            return other.op_id == change.op_id
+    return False
 
 
-def needs_reload(change: Change, waiting: Iterable[Change], *, is_back: bool) -> bool:
-    """Returns True if the command of `--then` follows this file: when all files that were copied together are back."""
-    return bool(change.undo) and is_first(change, waiting) and (is_back or change.more)
+def needs_reload(change: Change, pending: Iterable[Change], *, is_restored: bool) -> bool:
+    """Returns True if the `--then` command must run again now, because this is the last file of a copy to be restored."""
+    return bool(change.undo) and is_first_of_command(change, pending) and (is_restored or change.more)
 
 
 async def run_undo(store: ChangeStore, change: Change, variables: Mapping[str, str]) -> str:
-    """Runs the program of a change, and returns how it failed; empty if it didn't. One that the last agent started is
-    waited for, and started again if its host was restarted meanwhile."""
-    folder = store.place_of(change) / UNDO_COMMAND
+    """Runs a change's undo command. Returns a description of its failure, or an empty string on success.
+
+    If the previous agent process already started the command, waits for it, and restarts it if a reboot killed it.
+    """
+    folder = store.folder_of(change) / UNDO_COMMAND
     command = RemoteCommand.find(folder)
     ending = None if command is None else await command.wait()
     if command is None or ending is None or ending.status is None:
         if command is not None:
+            logger.debug("change %s: restarting its interrupted undo command", change.op_id)
             command.delete()
         record = CommandRecord(
             f"{change.op_id}-undo", change.by, change.fingerprint, secrets.token_hex(16), wall_ms()
@@ -55,10 +64,12 @@ async def run_undo(store: ChangeStore, change: Change, variables: Mapping[str, s
         except Refused as error:
             return f"can't start: {error.sentence}"
         ending = await command.wait()
-    return "" if ending.status == 0 else f"failed: {await _failure(command, ending)}"
+    if ending.status == 0:
+        return ""
+    return f"failed: {await _failure_text(command, ending)}"
 
 
-async def _failure(command: RemoteCommand, ending: Ending) -> str:
+async def _failure_text(command: RemoteCommand, ending: CommandExit) -> str:
     """Returns the exit status of a command, and the last line that it printed."""
     tail = b""
     async with contextlib.aclosing(command.output()) as pieces:
@@ -67,21 +78,33 @@ async def _failure(command: RemoteCommand, ending: Ending) -> str:
     is_truncated = len(tail) == TAIL_BYTES
     if is_truncated:
         tail = without_first_line(tail)
-    last = mask_last_line(Source.UNDO_COMMAND, host_text(tail), max_chars=OUTPUT_CHARS)
-    return f"exit {ending.status}{f': {last}' if last else ''}"
+    last_line = mask_last_line(Source.UNDO_COMMAND, host_text(tail), max_chars=OUTPUT_CHARS)
+    return f"exit {ending.status}: {last_line}" if last_line else f"exit {ending.status}"
 
 
 async def undo_overdue(folder: Path) -> None:
-    """Undoes the changes in this folder whose time is over, unless their node runs. One of them may be why it can't start.
+    """Undoes the expired changes in `folder`, one of which may be preventing the agent from starting.
 
-    They stay on disk. The next agent that starts finds the work done, and records it."""
-    node = folder.parent
-    with contextlib.suppress(OSError), (node / "lock").open("rb") as lock:
+    Does nothing if the node's agent is running. The changes stay on disk, so that the next agent records the undo.
+    """
+    node_folder = folder.parent
+    with (
+        log_and_ignore(logger, "undoing expired changes", OSError),
+        (node_folder / "lock").open("rb") as lock,
+    ):
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        store, now = ChangeStore(folder), Clocks.read()
-        variables = {"QD_NODE": node.name, "QD_NODE_NAME": node.name, "QD_MESH": node.parent.name}
-        waiting = store.load()
-        for change in reversed([*itertools.dropwhile(lambda each: each.deadline.left_ms(now), waiting)]):
-            with contextlib.suppress(OSError):  # a timeout is one, too
-                if change.file is None or needs_reload(change, waiting, is_back=store.restore_file(change)):
-                    await asyncio.wait_for(run_undo(store, change, variables), LATER_UNDO_S)
+        store = ChangeStore(folder)
+        now = Clocks.read()
+        variables = {
+            "QD_NODE": node_folder.name,
+            "QD_NODE_NAME": node_folder.name,
+            "QD_MESH": node_folder.parent.name,
+        }
+        pending = store.load()
+        to_undo = list(itertools.dropwhile(lambda change: change.deadline.left_ms(now), pending))
+        for change in reversed(to_undo):
+            with log_and_ignore(logger, "undoing a change", OSError):  # includes TimeoutError
+                if change.file is None or needs_reload(
+                    change, pending, is_restored=store.restore_file(change)
+                ):
+                    await asyncio.wait_for(run_undo(store, change, variables), UNDO_WAIT_S)

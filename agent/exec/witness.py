@@ -1,8 +1,11 @@
-"""Has another node open new connections to this host, before a change and when that is confirmed. The connection over which
-the confirmation comes proves nothing: a firewall keeps those that were open."""
+"""Detects lockouts: another node, the witness, connects to this host before a change and again at its confirmation.
+
+The connection that carries the confirmation proves nothing, because firewalls keep established connections open.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 
 import msgspec
@@ -18,13 +21,16 @@ from discovery.links import Link
 from discovery.member import Member
 from discovery.swim import Swim
 
-ASKED_MAX = 3
-"""Nodes that are asked before a change. Behind NAT not each of them gets through."""
+logger = logging.getLogger(__name__)
+
+
+CANDIDATES_MAX = 3
+"""Number of nodes tried as witnesses before a change. Behind NAT, not all of them can connect."""
 CALL_MARGIN_S = 2.0
 
 
 class Witnesses:
-    """Asks other nodes to connect to this one, and does that for them."""
+    """Requests connection tests from other nodes, and serves their requests for the same test."""
 
     def __init__(self, swim: Swim, fanout: Fanout, ssh_port: int) -> None:
         self._swim = swim
@@ -37,45 +43,62 @@ class Witnesses:
         port = request["ssh_port"]
         if member is None or not 0 < port < 2**16:
             raise RemoteError(f"{CONNECT_BACK.name}: a member and its ssh_port expected")
-        found = await open_ways(
+        addresses = await open_ways(
             ways_to(member.record.addrs, port), AGAIN_S if request.get("again") else NOTE_S
         )
-        return {"open": msgspec.to_builtins(found)}
+        return {"open": msgspec.to_builtins(addresses)}
 
     async def find(self) -> Witness | None:
-        """Returns the node with the most ways to this host, on another machine if there is one; None if none has any."""
+        """Returns the node that can connect to the most addresses of this host, or None if no node can connect.
+
+        Nodes on other machines are preferred.
+        """
         machine = self._swim.local.record.host
-        able = [
-            m for m in self._fanout.live_members() if m.record.is_host and supports(m.record, NEW_CONNECTIONS)
+        candidates = [
+            member
+            for member in self._fanout.live_members()
+            if member.record.is_host and supports(member.record, NEW_CONNECTIONS)
         ]
-        able = [member for member in able if member.record.host != machine] or able
-        able.sort(key=lambda member: (member.rtt_s is None, member.rtt_s))
-        found = await self._ask(able[:ASKED_MAX], self._ssh_port, again=False)
-        return max((each for each in found if each.ways), key=lambda each: len(each.ways), default=None)
+        candidates = [member for member in candidates if member.record.host != machine] or candidates
+        candidates.sort(key=lambda member: (member.rtt_s is None, member.rtt_s))
+        witnesses = await self._request_tests(candidates[:CANDIDATES_MAX], self._ssh_port, again=False)
+        return max(
+            (witness for witness in witnesses if witness.ways),
+            key=lambda witness: len(witness.ways),
+            default=None,
+        )
 
-    async def refuse_lockout(self, noted: Iterable[Witness]) -> None:
-        """Refused `locked_out` unless each of these nodes still has the ways that it had."""
-        for before in dict.fromkeys(noted):
-            if (closed := await self.closed_ways(before)) != []:
-                raise Refused("locked_out", lockout_text(closed or before.ways, before.name))
+    async def require_no_lockout(self, witnesses: Iterable[Witness]) -> None:
+        """Raises Refused with the code `locked_out` unless each witness can still connect to the same addresses."""
+        for witness in dict.fromkeys(witnesses):
+            closed = await self.closed_addresses(witness)
+            # A witness that doesn't respond (None) counts as locked out.
+            if closed != []:
+                logger.debug("confirmation refused: the witness %s can't connect", witness.name)
+                raise Refused("locked_out", lockout_text(closed or witness.ways, witness.name))
 
-    async def closed_ways(self, before: Witness) -> list[AccessAddress] | None:
-        """Returns the ways that this node had, and has no longer; None if it doesn't answer."""
-        members = [member for member in self._fanout.live_members() if id_text(member.id) == before.node]
-        ssh_port = next((way.port for way in before.ways if way.service == "sshd"), self._ssh_port)
-        responses = await self._ask(members, ssh_port, again=True)
-        return [way for way in before.ways if way not in responses[0].ways] if responses else None
+    async def closed_addresses(self, witness: Witness) -> list[AccessAddress] | None:
+        """Returns the addresses that a witness can no longer connect to, or None if the witness doesn't respond."""
+        members = [member for member in self._fanout.live_members() if id_text(member.id) == witness.node]
+        ssh_port = next(
+            (address.port for address in witness.ways if address.service == "sshd"), self._ssh_port
+        )
+        responses = await self._request_tests(members, ssh_port, again=True)
+        if not responses:
+            return None
+        return [address for address in witness.ways if address not in responses[0].ways]
 
-    async def _ask(self, members: Iterable[Member], ssh_port: int, *, again: bool) -> list[Witness]:
+    async def _request_tests(self, members: Iterable[Member], ssh_port: int, *, again: bool) -> list[Witness]:
         timeout_s = (AGAIN_S if again else NOTE_S) + CALL_MARGIN_S
         responses = await self._fanout.ask(
             members, CONNECT_BACK, ConnectBackRequest(ssh_port=ssh_port, again=again), timeout_s, needs="open"
         )
-        found = []
+        witnesses = []
         for member, response in responses.given:
             try:
-                ways = msgspec.convert(response["open"], tuple[AccessAddress, ...])
+                addresses = msgspec.convert(response["open"], tuple[AccessAddress, ...])
             except msgspec.ValidationError:
+                logger.debug("ignoring an invalid connection test from %s", member.record.name)
                 continue
-            found.append(Witness(id_text(member.id), member.record.name, ways))
-        return found
+            witnesses.append(Witness(id_text(member.id), member.record.name, addresses))
+        return witnesses

@@ -21,8 +21,8 @@ from agent.context.node_context import NodeContext
 from agent.core.lists.jobs import NOTHING_PENDING
 from agent.core.ops.job_args import SETTLE_MS, SHORT_CHARS, PatchArgs
 from agent.core.quantities import DEADLINE_MAX_MS
-from agent.exec.remote_command import CommandRecord, Ending, RemoteCommand, last_output
-from agent.exec.running_commands import describe, keep_last_lines, node_variables
+from agent.exec.remote_command import CommandExit, CommandRecord, RemoteCommand, last_output
+from agent.exec.running_commands import describe_exit, node_variables, save_failed_output
 from agent.host.log_query import escape_controls
 from agent.jobs.gate_conditions import NAMES_MAX, UnmetCondition, unmet_text
 from agent.jobs.health_gate import HealthGate
@@ -411,13 +411,13 @@ class HostTurn:
         self.state.status = ending.status
         with contextlib.suppress(OSError):
             self.state.output = last_lines(await run_on_disk(last_output, command.folder, 8 * OUTPUT_CHARS))
-        result, reason, code = describe(ending, abandoned=False)
+        result, reason, code = describe_exit(ending, abandoned=False)
         self._record(job, "run", result, reason, code=code, status=None if code else ending.status)
         if ending.status != 0 or ending.timed_out:
-            await run_on_disk(keep_last_lines, self._context, command)
+            await run_on_disk(save_failed_output, self._context, command)
         self._raise_if_failed(ending)
 
-    def _raise_if_failed(self, ending: Ending) -> None:
+    def _raise_if_failed(self, ending: CommandExit) -> None:
         """Raises TurnFailed unless the command exited with status 0 before its timeout."""
         if ending.monitor_error:
             raise TurnFailed("unreachable", f"the command's monitor failed: {ending.monitor_error}")

@@ -1,9 +1,10 @@
-"""Prometheus exporter: metrics of a node, and of its mesh as the node sees it, also in the OpenMetrics format."""
+"""Serves the metrics of a node and of its mesh, in the Prometheus text format or as OpenMetrics."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import time
 from collections import Counter
 from collections.abc import Iterable
@@ -25,9 +26,9 @@ from agent.core.lists.nodes import ListedNode, decode_node
 from agent.core.lists.problem import Problem
 from agent.mesh.federation.fanout import Fanout
 from agent.metrics.check_samples import check_samples
+from agent.metrics.daily_usage import DailyUsageCache
 from agent.metrics.host_samples import HostSamples
 from agent.metrics.http_server import PageServer
-from agent.metrics.last_days import LastDays
 from agent.metrics.ping_urls import PingUrls
 from agent.metrics.samples import Sample, build_samples
 from agent.process.event_log import wall_ms
@@ -40,51 +41,54 @@ from agent.rpc.node_table import NodeTable
 from discovery.identity import id_text
 from discovery.member import Addr, addr_text
 
-NODES_ASKED_MAX = 256
-"""Most nodes with daemons that `/fleet` asks at each scrape. In a larger mesh it lists only the daemons of its own
-node.
-"""
+logger = logging.getLogger(__name__)
 
-PROBLEMS_KEPT_S = 3.0
-"""Time for which the status page shows the same problems: anybody may load it, and that asks every host."""
+
+NODES_QUERIED_MAX = 256
+"""Maximum number of nodes that a scrape of `/fleet` queries. Above it, only this node's details are listed."""
+
+PROBLEMS_CACHE_S = 3.0
+"""Cache lifetime of the status page's problems. The page needs no login, and a refresh queries every host."""
 
 VALUES_ON_LOOP_MAX = 1_500
-"""Most values of a page that is rendered on the event loop. A larger page is rendered in a thread: 1,000 nodes take a third
-of a second.
-"""
+"""Maximum number of values rendered on the event loop. Larger pages use a thread: 1,000 nodes take about 0.3 s."""
 
 
-OPEN_METRICS, PLAIN = "application/openmetrics-text", "text/plain"
+OPEN_METRICS = "application/openmetrics-text"
+PLAIN = "text/plain"
 VERSIONS = {OPEN_METRICS: ("1.0.0", "0.0.1"), PLAIN: ("0.0.4", "1.0.0")}
-"""Versions of each format that our pages are valid in; the first one for clients that name none."""
+"""The supported versions of each format. The first is the default."""
 
 
-def preferred_format(accepted: str) -> tuple[str, str]:
-    """Returns format and version for an Accept header. A browser gets plain text, and a client without a wish
-    OpenMetrics."""
-    found: list[tuple[float, str, str]] = []
-    for item in filter(str.strip, accepted.lower().split(",")):
+def preferred_format(accept_header: str) -> tuple[str, str]:
+    """Returns (media type, version) for an Accept header.
+
+    Browsers get plain text, and clients without a preference get OpenMetrics.
+    """
+    candidates: list[tuple[float, str, str]] = []
+    for item in filter(str.strip, accept_header.lower().split(",")):
         media, *fields = (part.strip() for part in item.split(";"))
-        given = dict(field.partition("=")[::2] for field in fields)
+        parameters = dict(field.partition("=")[::2] for field in fields)
         kind = PLAIN if media.startswith("text/") else OPEN_METRICS
-        known = VERSIONS[kind]
-        version = given.get("version", known[0]).strip('"')
+        versions = VERSIONS[kind]
+        version = parameters.get("version", versions[0]).strip('"')
         if media in (OPEN_METRICS, "application/*", "*/*") or kind == PLAIN:
             with contextlib.suppress(ValueError):
-                weight = float(given.get("q", 1))
-                if version in known and weight > 0:
-                    found.append((weight, kind, version))
-    if not found:
-        return (PLAIN, VERSIONS[PLAIN][0]) if accepted.strip() else (OPEN_METRICS, VERSIONS[OPEN_METRICS][0])
-    _, kind, version = max(found, key=lambda one: one[0])
+                weight = float(parameters.get("q", 1))
+                if version in versions and weight > 0:
+                    candidates.append((weight, kind, version))
+    if not candidates:
+        kind = PLAIN if accept_header.strip() else OPEN_METRICS
+        return kind, VERSIONS[kind][0]
+    _, kind, version = max(candidates, key=lambda candidate: candidate[0])
     return kind, version
 
 
 class _SampleCollector(Collector):
-    """Samples of one page, for the Prometheus library."""
+    """Adapts one page's samples to the collector interface of `prometheus_client`."""
 
-    def __init__(self, found: Iterable[Sample]) -> None:
-        self._samples = found
+    def __init__(self, samples: Iterable[Sample]) -> None:
+        self._samples = samples
 
     def collect(self) -> Iterable[CounterMetricFamily | GaugeMetricFamily]:
         for sample in self._samples:
@@ -95,23 +99,23 @@ class _SampleCollector(Collector):
             yield family
 
 
-def render_page(found: Iterable[Sample], accepted: str) -> tuple[str, bytes]:
-    """Content type and text of a page, in the format that the client's Accept header prefers."""
+def render_page(samples: Iterable[Sample], accept_header: str) -> tuple[str, bytes]:
+    """Returns (content type, body) of a metrics page, in the format that the Accept header prefers."""
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_SampleCollector(found))
-    kind, version = preferred_format(accepted)
+    registry.register(_SampleCollector(samples))
+    kind, version = preferred_format(accept_header)
     text = open_text(registry) if kind == OPEN_METRICS else plain_text(registry)  # type: ignore[no-untyped-call]
     return f"{kind}; version={version}; charset=utf-8", text
 
 
-async def _rendered(found: list[Sample], accepted: str) -> tuple[str, bytes]:
-    if sum(len(sample.values) for sample in found) > VALUES_ON_LOOP_MAX:
-        return await asyncio.to_thread(render_page, found, accepted)
-    return render_page(found, accepted)
+async def _render_without_blocking(samples: list[Sample], accept_header: str) -> tuple[str, bytes]:
+    if sum(len(sample.values) for sample in samples) > VALUES_ON_LOOP_MAX:
+        return await asyncio.to_thread(render_page, samples, accept_header)
+    return render_page(samples, accept_header)
 
 
 class Exporter:
-    """Serves `/metrics` about this node, `/fleet` about its mesh, `/` for people, and the ping URLs."""
+    """Serves this node's metrics at `/metrics`, the mesh's at `/fleet`, the status page at `/`, and the ping URLs."""
 
     def __init__(
         self,
@@ -136,18 +140,18 @@ class Exporter:
         self._lists = lists
         self._own_samples = HostSamples(lists)
         self._fleet_samples = HostSamples(lists)
-        self._only_me = Query(mesh=context.mesh, nodes=(id_text(context.id),))
-        self._last_days = LastDays(history)
+        self._local_query = Query(mesh=context.mesh, nodes=(id_text(context.id),))
+        self._daily_usage = DailyUsageCache(history)
         self._problems: dict[str, list[Problem]] = {}
-        self._problems_s = float("-inf")
-        self._gathering = asyncio.Lock()
+        self._problems_read_s = float("-inf")
+        self._problems_lock = asyncio.Lock()
         self._server = PageServer(
             {"/": self._status_page, "/metrics": self._node_page, "/fleet": self._fleet_page},
-            PingUrls(checks).takers(),
+            PingUrls(checks).handlers(),
         )
 
     async def serve(self, addr: Addr) -> None:
-        """Listens at this address until it is cancelled. LocalError if that fails."""
+        """Serves requests until cancelled. Raises LocalError if the address can't be bound."""
         try:
             bound_addr = await self._server.start(addr)
             self._context.events.emit("metrics.ready", addr=addr_text(bound_addr))
@@ -155,38 +159,43 @@ class Exporter:
         finally:
             await self._server.close()
 
-    async def _node_page(self, accepted: str) -> tuple[str, bytes]:
+    async def _node_page(self, accept_header: str) -> tuple[str, bytes]:
         own_rows = [row for row in self._node_rows() if row.id == id_text(self._context.id)]
-        firing: dict[str | None, int] = {self._context.name: self._firing()[self._context.name]}
-        found = build_samples(self._context.mesh, own_rows, self._local_node.daemons(), (), firing)
-        found += check_samples(self._context.mesh, await self._checks.rows(), self._context.name)
-        found += await self._own_samples.read(self._only_me, own_rows)
-        return await _rendered(found, accepted)
+        firing: dict[str | None, int] = {self._context.name: self._firing_counts()[self._context.name]}
+        samples = build_samples(self._context.mesh, own_rows, self._local_node.daemons(), (), firing)
+        samples += check_samples(self._context.mesh, await self._checks.rows(), self._context.name)
+        samples += await self._own_samples.read(self._local_query, own_rows)
+        return await _render_without_blocking(samples, accept_header)
 
-    async def _fleet_page(self, accepted: str) -> tuple[str, bytes]:
+    async def _fleet_page(self, accept_header: str) -> tuple[str, bytes]:
         nodes = self._node_rows()
-        query = Query(mesh=self._context.mesh) if len(nodes) <= NODES_ASKED_MAX else self._only_me
+        query = Query(mesh=self._context.mesh) if len(nodes) <= NODES_QUERIED_MAX else self._local_query
         # In parallel, so that a silent host delays the page only once.
-        of_mesh, of_hosts = await asyncio.gather(self._mesh_samples(), self._fleet_samples.read(query, nodes))
-        return await _rendered(of_mesh + of_hosts, accepted)
+        mesh_samples, host_samples = await asyncio.gather(
+            self._mesh_samples(), self._fleet_samples.read(query, nodes)
+        )
+        return await _render_without_blocking(mesh_samples + host_samples, accept_header)
 
     async def _mesh_samples(self) -> list[Sample]:
         await self._table.refresh_vitals()
-        of_others, unlisted = await self._daemons_of_others()
-        daemons = [*self._local_node.daemons(), *of_others]
+        remote_daemons, unlisted = await self._remote_daemons()
+        daemons = [*self._local_node.daemons(), *remote_daemons]
         missing = [row for row in self._missing_daemons.rows() if row.get("wanted")]
         rows = self._node_rows()
-        found = build_samples(self._context.mesh, rows, daemons, missing, self._firing(), unlisted)
-        return found + check_samples(self._context.mesh, await self._checks.rows())
+        samples = build_samples(self._context.mesh, rows, daemons, missing, self._firing_counts(), unlisted)
+        return samples + check_samples(self._context.mesh, await self._checks.rows())
 
-    async def _status_page(self, accepted: str) -> tuple[str, bytes]:
+    async def _status_page(self, accept_header: str) -> tuple[str, bytes]:
         from agent.metrics.status_page import CONTENT_TYPE, Snapshot, render_status
 
         ids = [row.id for row in self._node_rows() if row.is_host]
         _, checks, problems, days = await asyncio.gather(
-            self._table.refresh_vitals(), self._checks.rows(), self._mesh_problems(), self._last_days.of(ids)
+            self._table.refresh_vitals(),
+            self._checks.rows(),
+            self._mesh_problems(),
+            self._daily_usage.get(ids),
         )
-        seen = Snapshot(
+        snapshot = Snapshot(
             self._context.mesh,
             self._context.name,
             wall_ms(),
@@ -196,44 +205,52 @@ class Exporter:
             problems=problems,
             alerts=[row for row in self._alert_rows() if row["state"] != "over"],
         )
-        return CONTENT_TYPE, render_status(seen).encode()
+        return CONTENT_TYPE, render_status(snapshot).encode()
 
     async def _mesh_problems(self) -> dict[str, list[Problem]]:
-        async with self._gathering:
-            if time.monotonic() - self._problems_s > PROBLEMS_KEPT_S:
+        async with self._problems_lock:
+            if time.monotonic() - self._problems_read_s > PROBLEMS_CACHE_S:
                 self._problems = await mesh_problems(
                     self._lists.gather, self._context.mesh, "observe", brief=True
                 )
-                self._problems_s = time.monotonic()
+                self._problems_read_s = time.monotonic()
         return self._problems
 
     def _alert_rows(self) -> list[Row]:
-        alerts, now_ms = self._alerts, wall_ms()
+        alerts = self._alerts
+        now_ms = wall_ms()
         return [
-            alert_row(a, self._context.mesh, (), alerts.admin_state, now_ms)
-            | {"cause": a.cause, "planned": a.planned}
-            for a in alerts.known_alerts.alerts.values()
+            alert_row(alert, self._context.mesh, (), alerts.admin_state, now_ms)
+            | {"cause": alert.cause, "planned": alert.planned}
+            for alert in alerts.known_alerts.alerts.values()
         ]
 
-    def _firing(self) -> Counter[str | None]:
-        """Number of firing alerts by node name; None is the key for alerts about no node."""
+    def _firing_counts(self) -> Counter[str | None]:
+        """Returns the number of firing alerts by node name. Alerts without a node are counted under None."""
         return Counter(
             alert.node for alert in ALERTS.typed_rows(self._alert_rows()) if alert.state == "firing"
         )
 
     def _node_rows(self) -> list[ListedNode]:
-        """Rows of all nodes in this mesh, absent ones included."""
+        """Returns the rows of all nodes in this mesh, including offline nodes."""
         return [
             decode_node(row, clean_text=False)
             for row in self._table.rows(away=True)
             if row["mesh"] == self._context.mesh and row["source"] != "spawned"
         ]
 
-    async def _daemons_of_others(self) -> tuple[list[Row], set[str]]:
-        """Daemons of other nodes, and the names of nodes whose daemons are missing. Only nodes that have any, by
-        gossip, are asked."""
-        hosts = [m for m in self._fanout.live_members() if m.vitals is not None and m.vitals.daemons_total]
-        if len(hosts) > NODES_ASKED_MAX:
+    async def _remote_daemons(self) -> tuple[list[Row], set[str]]:
+        """Returns (rows, unlisted): the other nodes' daemons, and the names of the nodes whose daemons are unknown.
+
+        Only nodes that have daemons according to gossip are queried.
+        """
+        hosts = [
+            member
+            for member in self._fanout.live_members()
+            if member.vitals is not None and member.vitals.daemons_total
+        ]
+        if len(hosts) > NODES_QUERIED_MAX:
+            logger.debug("not querying the daemons of %s nodes: too many", len(hosts))
             return [], {member.record.name for member in hosts}
         responses = await self._fanout.ask(hosts, DAEMONS.own_method, Query())
         rows = [{**row, "node_id": id_text(member.id)} for member, row in responses.rows()]

@@ -22,8 +22,8 @@ from discovery.errors import QuarterdeckError
 logger = logging.getLogger(__name__)
 
 TIMEOUT_S = 6.5
-KEPT_S = 30.0
-"""Time for which rows are reused: anybody may request a page, and that asks every host."""
+CACHE_S = 30.0
+"""Cache lifetime of the rows. The metrics pages need no login, and a refresh queries every host."""
 DISKS_MAX = 5000
 DISK_LABELS = (*NODE_LABELS, "mountpoint", "fstype")
 _DISK_METRICS: tuple[tuple[str, str, Callable[[ListedDisk], object]], ...] = (
@@ -51,7 +51,7 @@ class HostSamples:
         self._read_s = -inf
 
     async def read(self, query: Query, nodes: Sequence[ListedNode]) -> list[Sample]:
-        if time.monotonic() > self._read_s + KEPT_S:
+        if time.monotonic() > self._read_s + CACHE_S:
             # A brief query returns the known patches, without starting the package manager.
             disks, patches = await asyncio.gather(
                 self._rows(DISKS, query), self._rows(PATCHES, replace(query, brief=True))
@@ -80,10 +80,10 @@ def host_samples(
     for disk in disks:
         if disk.node_id in labels and not disk.ago_ms:
             values = (*labels[disk.node_id], label_value(disk.mount), label_value(disk.fstype))
-            for name, text, of_disk in _DISK_METRICS:
-                samples.add(name, text, DISK_LABELS, values, of_disk(disk))
+            for name, text, read_disk in _DISK_METRICS:
+                samples.add(name, text, DISK_LABELS, values, read_disk(disk))
     for row in patches:
         if row.node_id in labels:
-            for name, text, of_row in _PATCH_METRICS:
-                samples.add(name, text, NODE_LABELS, labels[row.node_id], of_row(row))
+            for name, text, read_patches in _PATCH_METRICS:
+                samples.add(name, text, NODE_LABELS, labels[row.node_id], read_patches(row))
     return [sample for sample in samples.values() if sample.values]

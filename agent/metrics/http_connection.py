@@ -1,5 +1,7 @@
-"""One connection to the port of `--metrics`: one request and its response. Anybody may connect, so each step does little
-work before it lets the rest of the agent run."""
+"""Reads one HTTP request and writes its response, on the `--metrics` port.
+
+The port needs no login, so each step does little work before yielding to the event loop.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +21,8 @@ HEAD_TIMEOUT_S = 5.0
 BODY_TIMEOUT_S = 30.0
 RESPONSE_TIMEOUT_S = 10.0
 READ_BYTES = 64 * 1024
-UNWANTED_READS_MAX = 256
-"""Reads of a body that is dropped. Many clients look for the response only after they have sent all."""
+DISCARD_READS_MAX = 256
+"""Maximum number of reads to discard an unused body. Many clients read the response only after sending everything."""
 PLAIN_TEXT = "text/plain; charset=utf-8"
 _RESET_AT_CLOSE = struct.pack("ii", 1, 0)
 
@@ -30,14 +32,15 @@ class Request(NamedTuple):
     path: str
     query: str
     headers: dict[str, str]
-    """By their names in lower case."""
+    """Header values by lowercase name."""
 
 
 class Response(NamedTuple):
     status: HTTPStatus
     content: bytes = b""
-    """If empty, the phrase of the status."""
+    """The response body. If empty, the status phrase is sent."""
     kind: str = PLAIN_TEXT
+    """The value of the Content-Type header."""
     headers: tuple[str, ...] = ()
 
 
@@ -47,32 +50,39 @@ class BadRequest(Exception):
 
 
 class Connection:
-    """Its methods raise OSError or EOFError if the client is gone or too slow. `address`: as `address_key` has it."""
+    """One client's HTTP connection. The methods raise OSError or EOFError if the client disconnects or is too slow.
+
+    `address` is the client's key for rate limits, as returned by `address_key`.
+    """
 
     def __init__(self, client: socket.socket, address: str) -> None:
         self.address = address
         self._socket = client
         self._loop = asyncio.get_running_loop()
-        self._unread = b""
+        self._body_start = b""
         self._is_head_only = False
         self._is_complete = False
 
     async def request(self) -> Request:
-        """Reads the head. Raises BadRequest. h11 would refuse what small devices send: no `Host`, or UTF-8 in a query."""
+        """Reads the request line and headers. Raises BadRequest if they are malformed or too large.
+
+        h11 isn't used here, because it rejects requests that small devices send: without `Host`, or with UTF-8 in the
+        query.
+        """
         data = b""
         async with asyncio.timeout(HEAD_TIMEOUT_S):
             while b"\r\n\r\n" not in data:
                 if len(data) >= HEAD_MAX_BYTES:
                     raise BadRequest(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
                 data += await self._read(HEAD_MAX_BYTES - len(data))
-        head, _, self._unread = data.partition(b"\r\n\r\n")
-        first, *fields = head.decode(errors="replace").split("\r\n")
+        head, _, self._body_start = data.partition(b"\r\n\r\n")
+        request_line, *fields = head.decode(errors="replace").split("\r\n")
         if len(fields) > HEADERS_MAX:
             raise BadRequest(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
         headers: dict[str, list[str]] = {}
         for name, _, value in (field.partition(":") for field in fields):
             headers.setdefault(name.lower(), []).append(value.strip())
-        match first.split(" "):
+        match request_line.split(" "):
             case [method, target, "HTTP/1.0" | "HTTP/1.1"]:
                 self._is_head_only = method == "HEAD"
                 path, _, query = _origin_form(target).partition("?")
@@ -80,18 +90,22 @@ class Connection:
                 return Request(method, unquote(path), query, joined)
         raise BadRequest
 
-    async def body_end(self, request: Request, most: int) -> bytes:
-        """Reads the body, and returns its last `most` bytes. Raises BadRequest."""
+    async def read_body_tail(self, request: Request, max_bytes: int) -> bytes:
+        """Reads the whole body, and returns its last `max_bytes`. Raises BadRequest if its framing is invalid."""
         framing = [
-            each for each in request.headers.items() if each[0] in ("content-length", "transfer-encoding")
+            (name, value)
+            for name, value in request.headers.items()
+            if name in ("content-length", "transfer-encoding")
         ]
         if not framing:
             return b""
         import h11  # late: pages have no body
 
-        parser, end = h11.Connection(h11.SERVER), bytearray()
+        parser = h11.Connection(h11.SERVER)
+        tail = bytearray()
+        # h11 only decodes the body, so it gets a synthetic request with just the framing headers.
         head = "".join(f"{name}: {value}\r\n" for name, value in framing)
-        parser.receive_data(f"POST / HTTP/1.1\r\nHost: -\r\n{head}\r\n".encode() + self._unread)
+        parser.receive_data(f"POST / HTTP/1.1\r\nHost: -\r\n{head}\r\n".encode() + self._body_start)
         async with asyncio.timeout(BODY_TIMEOUT_S):
             if request.headers.get("expect", "").lower() == "100-continue":
                 await self._loop.sock_sendall(self._socket, b"HTTP/1.1 100 Continue\r\n\r\n")
@@ -100,20 +114,21 @@ class Connection:
                     if event is h11.NEED_DATA:
                         parser.receive_data(await self._read(READ_BYTES))
                     elif isinstance(event, h11.Data):
-                        end += event.data
-                        del end[:-most]
+                        tail += event.data
+                        del tail[:-max_bytes]
                         await asyncio.sleep(0)  # one read may have thousands of chunks
             except h11.RemoteProtocolError:
                 raise BadRequest from None
-        return bytes(end)
+        return bytes(tail)
 
     def waited_ms(self) -> int:
-        """Returns the time since the last byte arrived. The kernel takes requests also while the agent hangs."""
+        """Returns the time since the last byte arrived. The kernel receives requests even while the agent is stalled."""
         return last_received(self._socket).data_ms
 
     async def respond(self, response: Response) -> None:
         """Sends the response, and waits for the client to close its side."""
-        status, content = response.status, response.content or f"{response.status.phrase}\n".encode()
+        status = response.status
+        content = response.content or f"{response.status.phrase}\n".encode()
         lines = (
             f"HTTP/1.1 {status.value} {status.phrase}",
             f"Content-Type: {response.kind}",
@@ -123,26 +138,27 @@ class Connection:
         )
         async with asyncio.timeout(RESPONSE_TIMEOUT_S):
             await self._loop.sock_sendall(self._socket, "\r\n".join(lines).encode())
-            if not self._is_head_only:  # apart, so that the readers of a page share its memory
+            if not self._is_head_only:  # sent separately, so that clients share one copy of the page
                 await self._loop.sock_sendall(self._socket, content)
             self._socket.shutdown(socket.SHUT_WR)
             try:
-                for _ in range(UNWANTED_READS_MAX):
+                for _ in range(DISCARD_READS_MAX):
                     await self._read(READ_BYTES)
             except EOFError:
                 self._is_complete = True
 
     def close(self) -> None:
-        """Resets a connection that hasn't ended in order, so that the kernel drops what the client didn't read."""
+        """Closes the socket. An incomplete exchange is reset, so that the kernel discards the unsent data."""
         with self._socket, contextlib.suppress(OSError):
             if not self._is_complete:
                 self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
 
-    async def _read(self, most: int) -> bytes:
-        await asyncio.sleep(0)  # `sock_recv` keeps the event loop while there is data
-        if data := await self._loop.sock_recv(self._socket, most):
-            return data
-        raise EOFError
+    async def _read(self, max_bytes: int) -> bytes:
+        await asyncio.sleep(0)  # `sock_recv` doesn't yield to the event loop while data is available
+        data = await self._loop.sock_recv(self._socket, max_bytes)
+        if not data:
+            raise EOFError
+        return data
 
 
 def _origin_form(target: str) -> str:

@@ -1,12 +1,13 @@
-"""The HTTP server of `--metrics`: pages that are rendered on request, and reports. It has no login.
+"""The HTTP server of `--metrics`, which renders pages and receives heartbeat pings. It has no login.
 
-A full server drops old connections, never the new one. Else idle connections would shut everybody out.
+At its connection limit the server drops old connections instead of new ones, so idle clients can't lock others out.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import socket
 import time
 from collections.abc import Awaitable, Callable, Mapping
@@ -21,164 +22,182 @@ from discovery.errors import LocalError
 from discovery.links.limits import address_key
 from discovery.member import Addr, addr_text
 
+logger = logging.getLogger(__name__)
+
+
 CLIENTS_MAX = 256
-"""Connections without a right token, and as many with one."""
+"""Connection limit, applied separately to clients with and without a valid ping token."""
 SLOW_READERS_MAX = 16
 SLOW_FROM_S = 1.0
 BACKLOG = 1024
 ACCEPTS_PER_TURN = 16
 ACCEPT_PAUSE_S = 0.1
 RENDER_TIMEOUT_S = 10.0
-REST_FACTOR, REST_MIN_S, REST_MAX_S = 4, 0.05, 2.0
-"""After a page was rendered, it rests for so many times the processor time that this took."""
+RENDER_PAUSE_FACTOR = 4
+"""The pause after rendering a page, as a multiple of the CPU time that the rendering took."""
+RENDER_PAUSE_MIN_S = 0.05
+RENDER_PAUSE_MAX_S = 2.0
 
 Page = Callable[[str], Awaitable[tuple[str, bytes]]]
 """Takes the client's Accept header and returns the page's content type and content."""
 Admit = Callable[[str], None]
-"""Moves a connection with a right token out of the reach of all others. Takes the name of its heartbeat."""
-Taker = Callable[[Connection, Request, Admit], Awaitable[Response]]
-"""Takes a report."""
+"""Protects a connection with a valid token from eviction by anonymous clients. Takes the heartbeat's name."""
+PingHandler = Callable[[Connection, Request, Admit], Awaitable[Response]]
+"""Handles a request to a ping URL."""
 
 
-class _Places:
-    """Room for `most` tasks in groups. One more cancels the oldest task of the largest group."""
+class _TaskLimiter:
+    """Limits the number of tasks. Adding a task at the limit cancels the oldest task of the largest group."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
         self._groups: dict[str, list[asyncio.Task[Any]]] = {}
         self._group_of: dict[asyncio.Task[Any], str] = {}
 
-    def enter(self, task: asyncio.Task[Any], group: str) -> None:
-        if len(self._group_of) >= self._most:
+    def add(self, task: asyncio.Task[Any], group: str) -> None:
+        if len(self._group_of) >= self._limit:
             oldest = max(self._groups.values(), key=len)[0]
-            self.leave(oldest)
+            self.remove(oldest)
             oldest.cancel()
         self._groups.setdefault(group, []).append(task)
         self._group_of[task] = group
-        task.add_done_callback(self.leave)
+        task.add_done_callback(self.remove)
 
-    def leave(self, task: asyncio.Task[Any]) -> None:
-        if (group := self._group_of.pop(task, None)) is not None:
+    def remove(self, task: asyncio.Task[Any]) -> None:
+        group = self._group_of.pop(task, None)
+        if group is not None:
             self._groups[group].remove(task)
             if not self._groups[group]:
                 del self._groups[group]
 
 
-class _PacedPage:
-    """Renders a page for one client at a time, with rests. Clients that have waited together get the same content."""
+class _ThrottledPage:
+    """Renders a page for one client at a time, with a pause in between. Clients that waited together share the result."""
 
     def __init__(self, render: Page) -> None:
         self._render = render
-        self._turn = asyncio.Lock()
-        self._rested_s = -inf
+        self._lock = asyncio.Lock()
+        self._next_render_s = -inf
         self._last = (-inf, "", Response(HTTPStatus.SERVICE_UNAVAILABLE))
         """The start of the last rendering, its Accept header, and its result."""
 
-    async def response(self, accepted: str) -> Response:
-        asked_s = time.monotonic()
-        async with self._turn:
-            began_s, last_accepted, response = self._last
-            if began_s > asked_s and last_accepted == accepted:
+    async def response(self, accept_header: str) -> Response:
+        requested_s = time.monotonic()
+        async with self._lock:
+            started_s, last_accept_header, response = self._last
+            # A rendering that started after this request arrived is fresh enough.
+            if started_s > requested_s and last_accept_header == accept_header:
                 return response
-            await asyncio.sleep(self._rested_s - time.monotonic())
-            began_s, used_s = time.monotonic(), time.process_time()
+            await asyncio.sleep(self._next_render_s - time.monotonic())
+            started_s = time.monotonic()
+            cpu_start_s = time.process_time()
             try:
-                kind, content = await self._render(accepted)
+                content_type, content = await self._render(accept_header)
             finally:
-                rest_s = REST_FACTOR * (time.process_time() - used_s)
-                self._rested_s = time.monotonic() + min(REST_MAX_S, max(REST_MIN_S, rest_s))
-            response = Response(HTTPStatus.OK, content, kind)
-            self._last = began_s, accepted, response
+                pause_s = RENDER_PAUSE_FACTOR * (time.process_time() - cpu_start_s)
+                self._next_render_s = time.monotonic() + min(
+                    RENDER_PAUSE_MAX_S, max(RENDER_PAUSE_MIN_S, pause_s)
+                )
+            response = Response(HTTPStatus.OK, content, content_type)
+            self._last = started_s, accept_header, response
             return response
 
 
 class PageServer:
-    """Serves `pages` by their paths, and gives reports to `takers` by the start of their paths."""
+    """An HTTP server that routes to `pages` by exact path, and to `ping_handlers` by path prefix."""
 
-    def __init__(self, pages: Mapping[str, Page], takers: Mapping[str, Taker]) -> None:
-        self._pages = {path: _PacedPage(render) for path, render in pages.items()}
-        self._takers = takers
+    def __init__(self, pages: Mapping[str, Page], ping_handlers: Mapping[str, PingHandler]) -> None:
+        self._pages = {path: _ThrottledPage(render) for path, render in pages.items()}
+        self._ping_handlers = ping_handlers
         self._sockets = contextlib.ExitStack()
         self._tasks = Tasks("metrics", expected=(OSError, EOFError))
-        self._strangers = _Places(CLIENTS_MAX)
-        self._reporters = _Places(CLIENTS_MAX)
-        self._slow_readers = _Places(SLOW_READERS_MAX)
+        self._anonymous = _TaskLimiter(CLIENTS_MAX)
+        self._authenticated = _TaskLimiter(CLIENTS_MAX)
+        self._slow_readers = _TaskLimiter(SLOW_READERS_MAX)
 
     async def start(self, addr: Addr) -> Addr:
-        """Starts to listen and returns the address; port 0 chooses a free port. LocalError if that fails."""
+        """Starts listening, and returns the bound address. Port 0 picks a free port. Raises LocalError on failure."""
         try:
-            # asyncio binds all addresses of a name. It would also accept a whole backlog in one turn, so it doesn't serve.
+            # asyncio only binds the name's addresses. Its own server would accept the whole backlog without yielding.
             bound = await asyncio.get_running_loop().create_server(
                 asyncio.Protocol, *addr, start_serving=False
             )
             with contextlib.closing(bound):
-                listening = [self._sockets.enter_context(each.dup()) for each in bound.sockets]
-            for each in listening:
-                each.listen(BACKLOG)
+                listeners = [self._sockets.enter_context(sock.dup()) for sock in bound.sockets]
+            for sock in listeners:
+                sock.listen(BACKLOG)
         except OSError as error:
             raise LocalError(
                 f"metrics {addr_text(addr)}: {error.strerror or error}; choose another address with "
                 f"--metrics [HOST:]PORT"
             ) from error
-        for each in listening:
-            self._tasks.keep_running(partial(self._accept, each))
-        return addr[0], listening[0].getsockname()[1]
+        for sock in listeners:
+            self._tasks.keep_running(partial(self._accept, sock))
+        return addr[0], listeners[0].getsockname()[1]
 
     async def close(self) -> None:
         """Stops listening and disconnects all clients."""
         with self._sockets:
             await self._tasks.close()
 
-    async def _accept(self, listening: socket.socket) -> None:
+    async def _accept(self, listener: socket.socket) -> None:
         while True:
             for _ in range(ACCEPTS_PER_TURN):
                 try:
-                    client, peer = await asyncio.get_running_loop().sock_accept(listening)
-                except OSError:  # no descriptor is left, or the client is gone
+                    client, peer = await asyncio.get_running_loop().sock_accept(listener)
+                except OSError as error:  # no descriptor is left, or the client is gone
+                    logger.debug("accepting a connection failed: %s", type(error).__name__)
                     await asyncio.sleep(ACCEPT_PAUSE_S)
                 else:
-                    self._begin(Connection(client, address_key(peer[0])[0]))
+                    self._start_serving(Connection(client, address_key(peer[0])[0]))
             await asyncio.sleep(0)
 
-    def _begin(self, connection: Connection) -> None:
+    def _start_serving(self, connection: Connection) -> None:
         task = self._tasks.spawn(self._serve(connection))
         task.add_done_callback(lambda _: connection.close())  # also if it is cancelled before its start
-        self._strangers.enter(task, connection.address)
+        self._anonymous.add(task, connection.address)
 
     async def _serve(self, connection: Connection) -> None:
         task = asyncio.current_task()
         assert task is not None
         try:
             request = await connection.request()
-            taker = next(
-                (each for start, each in self._takers.items() if request.path.startswith(start)), None
+            ping_handler = next(
+                (
+                    handler
+                    for prefix, handler in self._ping_handlers.items()
+                    if request.path.startswith(prefix)
+                ),
+                None,
             )
-            if taker is not None:
-                await connection.respond(await taker(connection, request, partial(self._admit, task)))
+            if ping_handler is not None:
+                await connection.respond(await ping_handler(connection, request, partial(self._admit, task)))
                 return
             response = await self._page(request)
         except BadRequest as error:
             response = Response(error.status)
-        slow = asyncio.get_running_loop().call_later(
-            SLOW_FROM_S, self._slow_readers.enter, task, connection.address
+        slow_timer = asyncio.get_running_loop().call_later(
+            SLOW_FROM_S, self._slow_readers.add, task, connection.address
         )
         try:
             await connection.respond(response)
         finally:
-            slow.cancel()
+            slow_timer.cancel()
 
     def _admit(self, task: asyncio.Task[Any], heartbeat: str) -> None:
-        self._strangers.leave(task)
-        self._reporters.enter(task, heartbeat)
+        self._anonymous.remove(task)
+        self._authenticated.add(task, heartbeat)
 
     async def _page(self, request: Request) -> Response:
         if request.method not in ("GET", "HEAD"):
             return Response(HTTPStatus.METHOD_NOT_ALLOWED, headers=("Allow: GET, HEAD",))
-        if (page := self._pages.get(request.path)) is None:
-            paths = [*self._pages, *(f"{start}TOKEN" for start in self._takers)]
+        page = self._pages.get(request.path)
+        if page is None:
+            paths = [*self._pages, *(f"{prefix}TOKEN" for prefix in self._ping_handlers)]
             return Response(HTTPStatus.NOT_FOUND, f"available paths: {', '.join(paths)}\n".encode())
         try:
             async with asyncio.timeout(RENDER_TIMEOUT_S):
                 return await page.response(request.headers.get("accept", ""))
         except TimeoutError:
+            logger.debug("rendering a page timed out")
             return Response(HTTPStatus.SERVICE_UNAVAILABLE)

@@ -1,7 +1,8 @@
-"""The addresses at which jobs report to Healthchecks and to Uptime Kuma, with the answers of these two."""
+"""Receives heartbeat pings over HTTP, with the URLs and responses of Healthchecks and Uptime Kuma."""
 
 from __future__ import annotations
 
+import logging
 import re
 import time
 from collections.abc import Callable
@@ -14,15 +15,19 @@ import msgspec
 
 from agent.checks.check_manager import CheckManager
 from agent.metrics.http_connection import Connection, Request, Response
-from agent.metrics.http_server import Admit, Taker
+from agent.metrics.http_server import Admit, PingHandler
 from agent.process.masking import without_first_line
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import Refused
 from discovery.token_bucket import TokenBucket
 
+logger = logging.getLogger(__name__)
+
+
 OUTPUT_MAX_BYTES = 100_000
-WRONG_BURST, WRONG_PER_S = 30, 5.0
-"""Wrong tokens from one address that get 404."""
+WRONG_BURST = 30
+WRONG_PER_S = 5.0
+"""Rate limit for requests with an unknown token, per client address. Above it, they get 429 instead of 404."""
 ADDRESSES_MAX = 4096
 METHODS = ("GET", "HEAD", "POST", "PUT")
 
@@ -30,81 +35,102 @@ _FAILURE = re.compile(r"(?i)(?:^|[&?])(?:status=(?:down|fail|error)|success=(?:f
 
 
 class Ping(NamedTuple):
-    """A report, as far as its URL has it."""
+    """The data of a heartbeat ping that is encoded in its URL."""
 
     event: str | int
     """`start`, `log`, `success`, `fail`, or an exit status."""
     output: bytes | None = None
-    """None if the body has it."""
+    """The job's output, or None if it is in the request body."""
 
 
-def read_healthchecks(ending: str, query: str) -> Ping | None:
-    """Returns the report of a URL with this ending behind its token; None if there is no such URL. A failure in the
-    words of Kuma or Gatus is not taken for a success."""
-    if not ending and _FAILURE.search(query):
+def parse_healthchecks(suffix: str, query: str) -> Ping | None:
+    """Parses a Healthchecks ping URL, where `suffix` is the path after the token. Returns None if it is invalid.
+
+    A query that signals a failure in the style of Kuma or Gatus counts as a failure too.
+    """
+    if not suffix and _FAILURE.search(query):
         return Ping("fail")
-    if re.fullmatch(r"[0-9]{1,3}", ending) and int(ending) <= 255:
-        return Ping(int(ending))
-    return Ping(ending or "success") if ending in ("", "start", "fail", "log") else None
+    if re.fullmatch(r"[0-9]{1,3}", suffix) and int(suffix) <= 255:
+        return Ping(int(suffix))
+    return Ping(suffix or "success") if suffix in ("", "start", "fail", "log") else None
 
 
-def read_kuma(ending: str, query: str) -> Ping | None:
-    """Does the same for Uptime Kuma. Kuma shows a push URL with `?status=up`, and borgmatic appends a second `?status=`.
-    So any status but `up` is a failure, wherever it stands."""
-    given = parse_qs(query.replace("?status=", "&status="))
-    message = given.get("msg", [""])[-1]
-    event = "fail" if set(given.get("status", ())) - {"up"} else "start" if message == "start" else "success"
-    return None if ending else Ping(event, message.encode())
+def parse_kuma(suffix: str, query: str) -> Ping | None:
+    """Parses an Uptime Kuma push URL, where `suffix` is the path after the token. Returns None if it is invalid."""
+    if suffix:
+        return None
+    # Kuma shows its push URL with `?status=up`, and borgmatic appends a second `?status=`. So any status other than
+    # `up` is a failure, whatever its position.
+    parameters = parse_qs(query.replace("?status=", "&status="))
+    message = parameters.get("msg", [""])[-1]
+    if set(parameters.get("status", ())) - {"up"}:
+        event = "fail"
+    elif message == "start":
+        event = "start"
+    else:
+        event = "success"
+    return Ping(event, message.encode())
 
 
-def _text(status: HTTPStatus, problem: str = "") -> Response:
+def _text_response(status: HTTPStatus, problem: str = "") -> Response:
     return Response(status, f"{problem}\n".encode() if problem else b"OK")
 
 
-def _json(status: HTTPStatus, problem: str = "") -> Response:
-    answer = {"ok": False, "msg": problem} if problem else {"ok": True}
-    return Response(status, msgspec.json.encode(answer), "application/json")
+def _json_response(status: HTTPStatus, problem: str = "") -> Response:
+    body = {"ok": False, "msg": problem} if problem else {"ok": True}
+    return Response(status, msgspec.json.encode(body), "application/json")
 
 
 class _Dialect(NamedTuple):
-    start: str
-    read: Callable[[str, str], Ping | None]
-    answer: Callable[[HTTPStatus, str], Response]
+    """The URL and response format of one monitoring service."""
+
+    prefix: str
+    parse: Callable[[str, str], Ping | None]
+    respond: Callable[[HTTPStatus, str], Response]
 
 
-_DIALECTS = (_Dialect("/ping/", read_healthchecks, _text), _Dialect("/api/push/", read_kuma, _json))
+_DIALECTS = (
+    _Dialect("/ping/", parse_healthchecks, _text_response),
+    _Dialect("/api/push/", parse_kuma, _json_response),
+)
 
 
 class PingUrls:
-    """Gives reports with a right token to the checks. The limit for wrong tokens never applies to a right one."""
+    """Passes pings with a valid token to their heartbeat checks. Only unknown tokens are rate-limited."""
 
     def __init__(self, checks: CheckManager) -> None:
         self._checks = checks
-        self._wrong = BoundedDict[str, TokenBucket](ADDRESSES_MAX)
+        self._rate_limits = BoundedDict[str, TokenBucket](ADDRESSES_MAX)
 
-    def takers(self) -> dict[str, Taker]:
-        return {dialect.start: partial(self._respond, dialect) for dialect in _DIALECTS}
+    def handlers(self) -> dict[str, PingHandler]:
+        return {dialect.prefix: partial(self._respond, dialect) for dialect in _DIALECTS}
 
     async def _respond(
         self, dialect: _Dialect, connection: Connection, request: Request, admit: Admit
     ) -> Response:
         if request.method not in METHODS:
             return Response(HTTPStatus.METHOD_NOT_ALLOWED, headers=(f"Allow: {', '.join(METHODS)}",))
-        response = dialect.answer(*await self._take(dialect, connection, request, admit))
+        response = dialect.respond(*await self._record_ping(dialect, connection, request, admit))
         return response._replace(headers=("Cache-Control: no-store",))
 
-    async def _take(
+    async def _record_ping(
         self, dialect: _Dialect, connection: Connection, request: Request, admit: Admit
     ) -> tuple[HTTPStatus, str]:
-        """Returns the status, and the reason if the report wasn't taken."""
-        token, _, ending = request.path.removeprefix(dialect.start).removesuffix("/").partition("/")
+        """Records a ping. Returns (status, reason), where `reason` is empty if the ping was accepted."""
+        token, _, suffix = request.path.removeprefix(dialect.prefix).removesuffix("/").partition("/")
         inbox = self._checks.pings
-        if inbox is None or (name := inbox.heartbeat_of(token)) is None:
-            return self._unknown(connection.address, lacks_tokens=inbox is not None and inbox.lacks_tokens)
+        if inbox is None:
+            return self._reject_unknown_token(connection.address, lacks_tokens=False)
+        name = inbox.heartbeat_of(token)
+        if name is None:
+            return self._reject_unknown_token(connection.address, lacks_tokens=inbox.lacks_tokens)
+
         admit(name)
-        if (ping := dialect.read(ending, request.query)) is None:
+        ping = dialect.parse(suffix, request.query)
+        if ping is None:
+            logger.debug("ping for %s rejected: invalid path after the token", name)
             return HTTPStatus.NOT_FOUND, "the token is valid, but the rest of the URL is not"
-        body = await connection.body_end(request, OUTPUT_MAX_BYTES)
+        body = await connection.read_body_tail(request, OUTPUT_MAX_BYTES)
         is_truncated = len(body) == OUTPUT_MAX_BYTES
         if is_truncated:
             body = without_first_line(body)
@@ -112,14 +138,17 @@ class PingUrls:
         try:
             await inbox.take(name, ping.event, output, connection.waited_ms())
         except Refused as error:
+            logger.debug("ping for %s refused: %s", name, error.code)
             return HTTPStatus.SERVICE_UNAVAILABLE, error.sentence
         return HTTPStatus.OK, ""
 
-    def _unknown(self, address: str, *, lacks_tokens: bool) -> tuple[HTTPStatus, str]:
+    def _reject_unknown_token(self, address: str, *, lacks_tokens: bool) -> tuple[HTTPStatus, str]:
         now_s = time.monotonic()
-        bucket = self._wrong[address] = self._wrong.get(address) or TokenBucket(WRONG_BURST, now_s)
+        bucket = self._rate_limits.get(address) or TokenBucket(WRONG_BURST, now_s)
+        self._rate_limits[address] = bucket
         if not bucket.take(WRONG_PER_S, now_s):
             return HTTPStatus.TOO_MANY_REQUESTS, "too many unknown tokens"
+        logger.debug("ping rejected: unknown token")
         if lacks_tokens:
             return HTTPStatus.SERVICE_UNAVAILABLE, "this host lacks the secret of a token; see `qd secrets`"
         return HTTPStatus.NOT_FOUND, "unknown token"

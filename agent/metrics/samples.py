@@ -64,7 +64,7 @@ def _metric_reader(metric: HostMetric) -> Callable[[ListedNode], object]:
 
 
 _NODE_METRICS: tuple[tuple[str, str, Callable[[ListedNode], object]], ...] = (
-    ("node_up", "1 if the node is present, 0 after it left or died.", lambda r: not _is_gone(r)),
+    ("node_up", "1 if the node is present, 0 after it left or died.", lambda row: not _is_gone(row)),
     ("node_degraded", "1 if the node reports a problem with itself.", _is_degraded),
     ("node_maintenance", "1 if an operator has taken the node out of service.", _in_maintenance),
     ("node_stale", "1 if the node runs another version than the installed one.", _is_stale),
@@ -102,26 +102,31 @@ def build_samples(
     """
     samples = SampleSet()
     labels: dict[str | None, tuple[str, ...]] = {}
-    listed = DAEMONS.typed_rows(daemons)
-    cut = {daemon.node_id for daemon in listed[SERVICES_MAX:]}
+    daemon_rows = DAEMONS.typed_rows(daemons)
+    truncated_nodes = {daemon.node_id for daemon in daemon_rows[SERVICES_MAX:]}
     for row in sorted(nodes, key=_is_gone):
-        label_values = labels[row.id] = node_labels(row)
+        label_values = node_labels(row)
+        labels[row.id] = label_values
+        _, node_name, _, _ = label_values
         for name, text, value_of in _NODE_METRICS:
             samples.add(name, text, NODE_LABELS, label_values, value_of(row))
-        samples.add("alerts_firing", _FIRING, NODE_LABELS, label_values, firing.get(label_values[1], 0))
-        is_unknown = label_values[1] in unlisted or row.id in cut
+        samples.add("alerts_firing", _FIRING, NODE_LABELS, label_values, firing.get(node_name, 0))
+        is_unknown = node_name in unlisted or row.id in truncated_nodes
         samples.add("node_services_unknown", _UNKNOWN, NODE_LABELS, label_values, is_unknown)
     if None in firing:
         samples.add("alerts_firing", _FIRING, NODE_LABELS, (mesh, "", "", ""), firing[None])
-    for daemon in listed[:SERVICES_MAX]:
-        if (of_node := labels.get(daemon.node_id)) is not None:
-            service = (*of_node, label_value(daemon.name))
+
+    for daemon in daemon_rows[:SERVICES_MAX]:
+        host_labels = labels.get(daemon.node_id)
+        if host_labels is not None:
+            service = (*host_labels, label_value(daemon.name))
             restarts = daemon.restarts
             samples.add("service_up", _UP, SERVICE_LABELS, service, daemon.state == "running")
             samples.add(
                 "service_crash_restarts", _RESTARTS, SERVICE_LABELS, service, restarts, is_counter=True
             )
             samples.add("service_restarts", _RESTARTS_OF_0_2_0, SERVICE_LABELS, service, restarts)
+
     for daemon in DAEMONS.typed_rows(missing_daemons):
         missing = (daemon.wanted or 0) - (daemon.placed or 0)
         samples.add(
@@ -143,7 +148,7 @@ class SampleSet(dict[str, Sample]):
         *,
         is_counter: bool = False,
     ) -> None:
-        """Adds one value, if it is known and these labels have none yet."""
+        """Adds a value to a metric. Ignores the value if it isn't a number, or if the label set already has one."""
         sample = self.setdefault(name, Sample(PREFIX + name, text, labels, {}, is_counter))
         if isinstance(value, int | float):
             sample.values.setdefault(label_values, float(value))

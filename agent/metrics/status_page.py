@@ -1,6 +1,7 @@
-"""The page for a phone or a wall: HTML without a script, and without anything from elsewhere. Pure.
+"""Renders the status page: self-contained HTML without scripts, for a phone or a wall display. Pure.
 
-It has no login. So it shows only names, states, figures and ages: never a reason, a message, an address or a line of a log.
+The page has no login, so it shows only names, states, metrics and ages: never reasons, messages, addresses or log
+lines.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from agent.core.lists.decode_row import decode_row
 from agent.core.lists.nodes import ListedNode
 from agent.core.lists.problem import CUT_OFF, DEAD, Problem, Rank, worst
 from agent.core.safe_text import clean
-from agent.metrics.last_days import Day
+from agent.metrics.daily_usage import DailyUsage
 from agent.views.node_causes import causes_of, only_busy
 from discovery.lifecycle import State
 from discovery.wording import counted
@@ -27,12 +28,16 @@ from discovery.wording import counted
 CONTENT_TYPE = "text/html; charset=utf-8"
 REFRESH_S = 30
 OLD_AFTER_S = 3 * REFRESH_S
-"""Time after which a page that wasn't reloaded says so, by a delayed animation."""
+"""Age at which a page that failed to reload shows a warning, by means of a delayed CSS animation."""
 NAME_MAX_CHARS = 128
-BAD, WARN, QUIET, GOOD = TONES = ("bad", "warn", "quiet", "good")
-"""Classes of the style sheet, worst first."""
+BAD = "bad"
+WARN = "warn"
+QUIET = "quiet"
+GOOD = "good"
+TONES = (BAD, WARN, QUIET, GOOD)
+"""The CSS classes that colour a card by severity, worst first."""
 _HOST_TONES = {State.ALIVE.word: GOOD, State.DEAD.word: BAD, State.DEGRADED.word: WARN}
-_TONES_OF_RANKS = {Rank.HEALTHY: GOOD, Rank.NOTE: WARN, Rank.WARNING: WARN, Rank.FAILING: BAD}
+_RANK_TONES = {Rank.HEALTHY: GOOD, Rank.NOTE: WARN, Rank.WARNING: WARN, Rank.FAILING: BAD}
 _BAR_TONES = {"u": GOOD, "d": BAD, "p": WARN}
 
 STYLE = f"""
@@ -68,11 +73,11 @@ path {{ fill: none; stroke: currentColor; stroke-width: 1.5; stroke-linecap: rou
 """
 _STYLE_HASH = base64.b64encode(hashlib.sha256(STYLE.encode()).digest()).decode()
 POLICY = f"default-src 'none'; style-src 'sha256-{_STYLE_HASH}'"
-"""Has the browser refuse every script, and everything but this page."""
+"""The Content Security Policy, which blocks all scripts and external resources."""
 
 
 class Snapshot(NamedTuple):
-    """A mesh as one node sees it."""
+    """The state of a mesh that the status page shows, as known to one node."""
 
     mesh: str
     node: str
@@ -81,11 +86,11 @@ class Snapshot(NamedTuple):
     """Rows as in `qd nodes`, without consoles and workstations."""
     checks: Sequence[ListedCheck]
     alerts: Sequence[Row]
-    """Rows as in `qd alerts`, of those that haven't ended, each with `cause` and `planned` as in `Alert`."""
+    """The unresolved alerts as rows of `qd alerts`, plus the fields `cause` and `planned` of `Alert`."""
     problems: Mapping[str, Sequence[Problem]] = {}
     """The warnings and failures of each list."""
-    days: Mapping[str, Day] = {}
-    """The last day of each host, by its id."""
+    days: Mapping[str, DailyUsage] = {}
+    """Each host's CPU and memory usage of the last 24 hours, by node id."""
 
 
 class _ShownAlert(ListedAlert, frozen=True, kw_only=True):
@@ -99,26 +104,21 @@ class _Card(NamedTuple):
     state: object
     facts: Sequence[str]
     bar: str = ""
-    day: Day | None = None
+    day: DailyUsage | None = None
 
 
-def render_status(seen: Snapshot) -> str:
+def render_status(snapshot: Snapshot) -> str:
     """Returns the page. In each section problems come first."""
-    check_names = {check.name for check in seen.checks}
-    alerts = [decode_row(_ShownAlert, row) for row in seen.alerts]
+    check_names = {check.name for check in snapshot.checks}
+    alerts = [decode_row(_ShownAlert, row) for row in snapshot.alerts]
     sections = {
-        "alert": [_alert_card(row, check_names) for row in _one_for_each_absence(alerts)],
-        "problem": [
-            _Card(_TONES_OF_RANKS[each.rank], each.title, each.status, _since(each.since_ms))
-            for name, found in seen.problems.items()
-            for each in found
-            if name != CHECKS.name or each.subject not in check_names
-        ],
-        "host": [_host_card(row)._replace(day=seen.days.get(row.id)) for row in seen.hosts],
-        "check": [_check_card(check, seen.at_ms) for check in seen.checks],
+        "alert": [_alert_card(row, check_names) for row in _deduplicate_outages(alerts)],
+        "problem": _problem_cards(snapshot.problems, check_names),
+        "host": [_host_card(row)._replace(day=snapshot.days.get(row.id)) for row in snapshot.hosts],
+        "check": [_check_card(check, snapshot.at_ms) for check in snapshot.checks],
     }
     tone, summary = _summary(sections)
-    body = "".join(_section(f"{noun.title()}s", cards) for noun, cards in sections.items() if cards)
+    body = "".join(_section_html(f"{noun.title()}s", cards) for noun, cards in sections.items() if cards)
     return f"""<!doctype html>
 <html lang="en">
 <head>
@@ -126,51 +126,66 @@ def render_status(seen: Snapshot) -> str:
 <meta http-equiv="Content-Security-Policy" content="{POLICY}">
 <meta name="viewport" content="width=device-width, initial-scale=1">
 <meta http-equiv="refresh" content="{REFRESH_S}">
-<title>{_text(seen.mesh)}: {summary}</title>
+<title>{_escape(snapshot.mesh)}: {summary}</title>
 <style>{STYLE}</style>
 </head>
 <body>
 <p id="old">This page is more than {OLD_AFTER_S} s old. Reload it.</p>
-<h1 class="{tone}">{_text(seen.mesh)}: <span class="state">{summary}</span></h1>
-<p class="facts">As of <span>{zoned_date(seen.at_ms)}</span></p>
-<p class="facts">Seen from {_text(seen.node)}; reloads every {REFRESH_S} s</p>
+<h1 class="{tone}">{_escape(snapshot.mesh)}: <span class="state">{summary}</span></h1>
+<p class="facts">As of <span>{zoned_date(snapshot.at_ms)}</span></p>
+<p class="facts">Seen from {_escape(snapshot.node)}; reloads every {REFRESH_S} s</p>
 {body}</body>
 </html>
 """
 
 
 def _summary(sections: Mapping[str, Sequence[_Card]]) -> tuple[str, str]:
-    """Returns the worst tone, and the problems in a few words."""
-    unhealthy = {
-        noun: [card.tone for card in cards if card.tone in (BAD, WARN)] for noun, cards in sections.items()
-    }
-    parts = [counted(len(unhealthy[noun]), noun) for noun in ("host", "check") if unhealthy[noun]]
-    words = [f"{' and '.join(parts)} unhealthy"] if parts else []
-    words += [counted(len(unhealthy[noun]), noun) for noun in ("problem", "alert") if unhealthy[noun]]
-    return min((GOOD, *(tone for each in unhealthy.values() for tone in each)), key=TONES.index), ", ".join(
-        words
-    ) or "no problems"
+    """Returns (tone, headline): the CSS class of the worst card, and a text such as `2 hosts unhealthy, 1 alert`."""
+    counts = {}
+    tones = [GOOD]
+    for noun, cards in sections.items():
+        unhealthy_tones = [card.tone for card in cards if card.tone in (BAD, WARN)]
+        counts[noun] = len(unhealthy_tones)
+        tones += unhealthy_tones
+
+    unhealthy = [counted(counts[noun], noun) for noun in ("host", "check") if counts[noun]]
+    phrases = [f"{' and '.join(unhealthy)} unhealthy"] if unhealthy else []
+    phrases += [counted(counts[noun], noun) for noun in ("problem", "alert") if counts[noun]]
+    return min(tones, key=TONES.index), ", ".join(phrases) or "no problems"
 
 
-def _one_for_each_absence(alerts: Sequence[_ShownAlert]) -> list[_ShownAlert]:
-    """Several rules have an alert for a host that is missing, as `check failed` for its checks. The one sent is kept."""
-    ordered = sorted(alerts, key=lambda row: row.told_at_ms is not None)
-    return list(
-        {
-            (row.cause, row.node) if row.cause in (DEAD, CUT_OFF) else at: row
-            for at, row in enumerate(ordered)
-        }.values()
-    )
+def _deduplicate_outages(alerts: Sequence[_ShownAlert]) -> list[_ShownAlert]:
+    """Keeps one alert per unreachable host, preferring an alert that was notified.
+
+    Several rules fire for such a host, for example `check failed` for its checks.
+    """
+    unique: dict[object, _ShownAlert] = {}
+    notified_last = sorted(alerts, key=lambda alert: alert.told_at_ms is not None)
+    for index, alert in enumerate(notified_last):
+        key = (alert.cause, alert.node) if alert.cause in (DEAD, CUT_OFF) else index
+        unique[key] = alert
+    return list(unique.values())
+
+
+def _problem_cards(problems_by_list: Mapping[str, Sequence[Problem]], check_names: set[str]) -> list[_Card]:
+    cards = []
+    for list_name, problems in problems_by_list.items():
+        for problem in problems:
+            if list_name == CHECKS.name and problem.subject in check_names:
+                continue  # The check has its own card.
+            tone = _RANK_TONES[problem.rank]
+            cards.append(_Card(tone, problem.title, problem.status, _since(problem.since_ms)))
+    return cards
 
 
 def _alert_card(row: _ShownAlert, check_names: set[str]) -> _Card:
-    """The subject of an alert can be any text, so only the name of a check is shown."""
-    about = row.subject if row.subject in check_names else row.node
-    name = f"{row.name}: {about}" if about else row.name
+    """Returns an alert's card. The subject is shown only if it names a check, because it can be arbitrary text."""
+    subject = row.subject if row.subject in check_names else row.node
+    name = f"{row.name}: {subject}" if subject else row.name
     if row.cause == CUT_OFF:
-        name = f"{about} lost contact with its mesh"
+        name = f"{subject} lost contact with its mesh"
     state = row.state
-    if state == "silenced" and row.planned:  # one that was sent is older than the work
+    if state == "silenced" and row.planned:  # An alert that was notified began before the planned work.
         state = "planned work" if row.told_at_ms is None else "firing"
     return _Card(BAD if state == "firing" else WARN, name, state, _since(row.since_ms))
 
@@ -191,9 +206,11 @@ def _host_card(row: ListedNode) -> _Card:
 
 
 def _check_card(check: ListedCheck, now_ms: int) -> _Card:
-    rank, facts = worst(check_problems(check)).rank, _since(check.since_ms)
-    tone = GOOD if rank == Rank.NOTE else _TONES_OF_RANKS[rank]  # a note is in the reason, which isn't shown
-    tone = QUIET if tone == GOOD and check.state != UP else tone
+    rank = worst(check_problems(check)).rank
+    facts = _since(check.since_ms)
+    tone = GOOD if rank == Rank.NOTE else _RANK_TONES[rank]  # a note is in the reason, which isn't shown
+    if tone == GOOD and check.state != UP:
+        tone = QUIET
     is_job = check.kind in ("heartbeat", "command")
     if check.took_ms is not None and not is_job:
         facts.append(rtt(check.took_ms))
@@ -202,7 +219,8 @@ def _check_card(check: ListedCheck, now_ms: int) -> _Card:
     if check.expiring and check.cert_expires_at_ms is not None:
         left_ms = check.cert_expires_at_ms - now_ms
         facts.append(f"certificate expires in {age(left_ms)}" if left_ms > 0 else "certificate has expired")
-    if ages := [result.age_ms for result in check.results if result.age_ms is not None]:
+    ages = [result.age_ms for result in check.results if result.age_ms is not None]
+    if ages:
         facts.append(f"{'ran' if is_job else 'probed'} {age(min(ages))} ago")
     return _Card(tone, check.name, check.state, facts, check.recent)
 
@@ -211,16 +229,16 @@ def _since(ms: object) -> list[str]:
     return [] if ms is None else [f"for {age(finite_number(ms))}"]
 
 
-def _section(title: str, cards: Iterable[_Card]) -> str:
+def _section_html(title: str, cards: Iterable[_Card]) -> str:
     ordered = sorted(cards, key=lambda card: (TONES.index(card.tone), str(card.name)))
-    return f"<h2>{title}</h2>\n<ul>\n{''.join(map(_item, ordered))}</ul>\n"
+    return f"<h2>{title}</h2>\n<ul>\n{''.join(map(_card_html, ordered))}</ul>\n"
 
 
-def _item(card: _Card) -> str:
-    facts = " · ".join(f"<span>{_text(fact)}</span>" for fact in card.facts)
+def _card_html(card: _Card) -> str:
+    facts = " · ".join(f"<span>{_escape(fact)}</span>" for fact in card.facts)
     bar = "".join(f'<i class="{_BAR_TONES.get(letter, QUIET)}"></i>' for letter in card.bar)
     return (
-        f'<li class="{card.tone}"><p><b>{_text(card.name)}</b> <span class="state">{_text(card.state)}</span></p>'
+        f'<li class="{card.tone}"><p><b>{_escape(card.name)}</b> <span class="state">{_escape(card.state)}</span></p>'
         f'<p class="facts">{facts}</p>'
         + (f'<p class="bar" role="img" aria-label="The last 12 hours">{bar}</p>' if bar else "")
         + (_plot(card.day) if card.day else "")
@@ -228,10 +246,10 @@ def _item(card: _Card) -> str:
     )
 
 
-def _plot(day: Day) -> str:
-    """Returns CPU and memory from 0 to 100 %, with gaps where nothing is recorded."""
+def _plot(day: DailyUsage) -> str:
+    """Returns an SVG plot of CPU and memory usage from 0 to 100 %, with gaps where data is missing."""
     paths = "".join(
-        f'<path class="{name}" d="{_strokes(shares)}"/>' for name, shares in day._asdict().items()
+        f'<path class="{name}" d="{_path_data(shares)}"/>' for name, shares in day._asdict().items()
     )
     return (
         f'<svg viewBox="0 -3 {max(1, len(day.cpu))} 106" preserveAspectRatio="none" role="img" '
@@ -240,14 +258,17 @@ def _plot(day: Day) -> str:
     )
 
 
-def _strokes(shares: Sequence[float | None]) -> str:
-    """Returns the path through the middle of each step. Behind a gap it begins again."""
-    return "".join(
-        f"{'M' if not at or shares[at - 1] is None else 'L'}{at + 0.5} {100 - round(share * 100)}h0"
-        for at, share in enumerate(shares)
-        if share is not None
-    )
+def _path_data(shares: Sequence[float | None]) -> str:
+    """Returns SVG path data for a line through the values, interrupted at each None."""
+    segments = []
+    for index, share in enumerate(shares):
+        if share is None:
+            continue
+        starts_line = index == 0 or shares[index - 1] is None
+        command = "M" if starts_line else "L"
+        segments.append(f"{command}{index + 0.5} {100 - round(share * 100)}h0")
+    return "".join(segments)
 
 
-def _text(value: object) -> str:
+def _escape(value: object) -> str:
     return html.escape(clean(value)[:NAME_MAX_CHARS])

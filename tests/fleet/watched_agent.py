@@ -129,7 +129,7 @@ if __name__ == "__main__":
             os.close(device)  # the end of the server then frees the threads that wait for it
             from agent.exec import file_write
 
-            file_write.WRITE_LIMIT_S = 1.0
+            file_write.WRITE_TIMEOUT_S = 1.0
         arguments = arguments[2:]
     watch(notes)
     sys.argv = ["qd-agent", *arguments]

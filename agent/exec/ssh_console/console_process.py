@@ -1,16 +1,15 @@
-"""Console process of one SSH session: a child process without any of the agent's keys, connected to the client's
-terminal.
+"""Runs the console of one SSH session as a child process, connected to the client's terminal.
 
-It talks to this agent over links with the client's own login, and requests each of them on the socket that it inherits.
-So it has the client's rights and no more. It ends with the client's connection, or when the client's key loses its
-access.
+The child has none of the agent's keys. It requests links to the agent over an inherited socket, and each link carries
+the client's login, so the child has exactly the client's rights. It is terminated when the client disconnects, or when
+the client's key loses access.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import fcntl
+import logging
 import os
 import signal
 import socket
@@ -23,13 +22,17 @@ import msgspec
 
 from agent.process.program import Program
 from agent.process.run_program import START_ERRORS, Child, release_process, start_program, status_of
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.links import Link, StockSession, Terminal
 
+logger = logging.getLogger(__name__)
+
+
 LINKS_MAX = 16
-"""Most open links of one process."""
+"""Maximum number of open links per console process."""
 INPUT_BUFFER_BYTES = 64 * 1024
-"""Input that is buffered before the client has to wait."""
+"""Amount of buffered input above which reading from the client is paused."""
 READ_BYTES = 64 * 1024
 HANGUP_TIMEOUT_S = 2.0
 SIGNAL_STATUS = 128
@@ -38,13 +41,14 @@ IUTF8 = 0o40000
 
 
 class Pty(NamedTuple):
-    """File descriptors: `input_fd` for the client's input, `output_fds` with True for error output, and `child_fds` for
-    the console process.
-    """
+    """The file descriptors of a session's pseudo-terminal, or of its pipes if it has no terminal."""
 
     input_fd: int
+    """The descriptor to which the agent writes the client's input."""
     output_fds: dict[int, bool]
+    """The descriptors from which the agent reads the console's output. The value is True for stderr."""
     child_fds: tuple[int, int, int]
+    """The console process's stdin, stdout and stderr."""
 
     def close_child_fds(self) -> None:
         """Closes the descriptors of the console process, which has its own copies now."""
@@ -57,11 +61,11 @@ class Pty(NamedTuple):
 
 
 def open_pty(terminal: Terminal | None) -> Pty:
-    """Opens a new terminal or new pipes. OSError if the system has none left."""
+    """Opens a pseudo-terminal, or pipes if `terminal` is None. Raises OSError if the system has none left."""
     if terminal is not None:
         master, child = os.openpty()
         os.set_blocking(master, False)
-        with contextlib.suppress(termios.error):
+        with log_and_ignore(logger, "enabling UTF-8 input", termios.error):
             flags = termios.tcgetattr(child)
             flags[0] |= IUTF8
             termios.tcsetattr(child, termios.TCSANOW, flags)
@@ -75,39 +79,43 @@ def open_pty(terminal: Terminal | None) -> Pty:
         for fd in pipes:
             os.close(fd)
         raise
-    stdin, input, output, stdout, errors, stderr = pipes
-    for fd in (input, output, errors):
+    stdin, stdin_writer, stdout_reader, stdout, stderr_reader, stderr = pipes
+    for fd in (stdin_writer, stdout_reader, stderr_reader):
         os.set_blocking(fd, False)
-    return Pty(input, {output: False, errors: True}, (stdin, stdout, stderr))
+    return Pty(stdin_writer, {stdout_reader: False, stderr_reader: True}, (stdin, stdout, stderr))
 
 
 def resize(master: int, columns: int, lines: int) -> None:
-    """Sets the size of the terminal, which its processes are notified of."""
+    """Sets the terminal's size. The kernel then sends SIGWINCH to its foreground processes."""
     size = struct.pack("HHHH", min(lines, 0xFFFF), min(columns, 0xFFFF), 0, 0)
-    with contextlib.suppress(OSError):
+    with log_and_ignore(logger, "resizing a terminal", OSError):
         fcntl.ioctl(master, termios.TIOCSWINSZ, size)
 
 
 class SessionInfo(msgspec.Struct, frozen=True):
-    """First message to the process: the command words of the client, and folders that the process must not use."""
+    """The first message from the agent to the console process."""
 
     words: str | None
+    """The command line that the SSH client sent, if any."""
     private: tuple[str, ...]
+    """Folders that the console process must not access."""
 
 
 class ConsoleProcess:
-    """Serves one session, as a `VisitHandler`. `judge()` returns the reason why the client has lost its access, or
-    None."""
+    """Connects one SSH session to its console process.
+
+    `check_access` returns a refusal if the client has lost access, or else None.
+    """
 
     def __init__(
         self,
         session: StockSession,
-        letter: SessionInfo,
+        info: SessionInfo,
         command: Sequence[str],
         env: Mapping[str, str],
         check_access: Callable[[], Refused | None],
     ) -> None:
-        """OSError if the system has no terminal left."""
+        """Raises OSError if no pseudo-terminal is available."""
         self._session = session
         self._check_access = check_access
         self._loop = asyncio.get_running_loop()
@@ -125,17 +133,18 @@ class ConsoleProcess:
         self._child: Child | None = None
         self._status = 1
         program = Program([*command, str(child_socket.fileno())], env, "/", pass_fds=(child_socket.fileno(),))
-        self._starting = self._loop.create_task(self._start(program, letter, pty, child_socket))
+        self._starting = self._loop.create_task(self._start(program, info, pty, child_socket))
         self.resume_writing()
 
     async def _start(
-        self, program: Program, letter: SessionInfo, pty: Pty, child_socket: socket.socket
+        self, program: Program, info: SessionInfo, pty: Pty, child_socket: socket.socket
     ) -> None:
         stdin, stdout, stderr = pty.child_fds
         try:
-            self._control.send(msgspec.json.encode(letter))
+            self._control.send(msgspec.json.encode(info))
             self._child = await start_program(program, stdin=stdin, stdout=stdout, stderr=stderr)
         except START_ERRORS as error:
+            logger.debug("the console process can't start: %s", type(error).__name__)
             self._refusal = Refused("failed", f"the console can't start on its host: {error}")
             self._handle_exit()
             return
@@ -144,6 +153,7 @@ class ConsoleProcess:
             child_socket.close()
         self._loop.add_reader(self._control, self._handle_link_request)
         self._loop.add_reader(self._child.pidfd, self._handle_exit)
+        # The session may have ended while the process was starting.
         if self._refusal is not None or self._session.ended:
             self._hang_up()
 
@@ -175,16 +185,20 @@ class ConsoleProcess:
                 del self._input[: os.write(fd, self._input[:READ_BYTES])]
         except BlockingIOError:
             pass
-        except OSError:
+        except OSError as error:
+            logger.debug("dropping console input: %s", type(error).__name__)
             self._input.clear()
         self._loop.remove_writer(fd)
         if self._input:
             self._loop.add_writer(fd, self._write_input)
         elif self._input_ended and fd not in self._output_fds:
+            # Closing a pipe signals EOF. A terminal's descriptor stays open, because it also carries the output.
             self._input_fd = None
             os.close(fd)
-        if self._input_paused != (len(self._input) > INPUT_BUFFER_BYTES):
-            self._input_paused = not self._input_paused
+
+        is_buffer_full = len(self._input) > INPUT_BUFFER_BYTES
+        if self._input_paused != is_buffer_full:
+            self._input_paused = is_buffer_full
             self._session.pause_input(self._input_paused)
 
     def resized(self, columns: int, lines: int) -> None:
@@ -231,7 +245,7 @@ class ConsoleProcess:
         os.close(fd)
 
     def _handle_link_request(self) -> None:
-        """Opens another link for the process and sends it the other end."""
+        """Opens a new link to the agent, and passes its socket to the console process."""
         try:
             link_request = self._control.recv(16)
         except BlockingIOError:
@@ -242,6 +256,7 @@ class ConsoleProcess:
             self._loop.remove_reader(self._control)
             return
         if len(self._links) + len(self._tasks) >= LINKS_MAX:
+            logger.debug("refusing a link: the console process already has %s", LINKS_MAX)
             self._control.send(b"busy")
             return
         own_socket, child_socket = socket.socketpair()
@@ -255,23 +270,25 @@ class ConsoleProcess:
         link = await self._session.link_over(sock)
         self._links.add(link)
 
-        def closed() -> None:
+        def handle_close() -> None:
             self._links.discard(link)
-            if (why := self._check_access()) is not None:
-                self.end(why)
+            refusal = self._check_access()
+            if refusal is not None:
+                self.end(refusal)
 
-        link.on_close(closed)
+        link.on_close(handle_close)
 
     # --- exit
 
-    def end(self, why: Refused) -> None:
-        """Ends the process, and tells the client why."""
+    def end(self, refusal: Refused) -> None:
+        """Terminates the console process, and shows the refusal to the client."""
         if self._refusal is None:
-            self._refusal = why
+            logger.debug("ending an ssh console session: %s", refusal.code)
+            self._refusal = refusal
             self._hang_up()
 
     def _hang_up(self) -> None:
-        """Sends SIGHUP, as after the loss of a terminal, and SIGKILL if the process goes on."""
+        """Sends SIGHUP, and SIGKILL if the process is still running after HANGUP_TIMEOUT_S."""
         if not self._ended_event.is_set():
             self._signal(signal.SIGHUP)
             self._loop.call_later(HANGUP_TIMEOUT_S, self._signal, signal.SIGKILL)
@@ -281,8 +298,10 @@ class ConsoleProcess:
             signal.pidfd_send_signal(self._child.pidfd, number)
 
     def _handle_exit(self) -> None:
-        if self._child is not None and (end := release_process(self._loop, self._child.pidfd)) is not None:
-            self._status = status_of(end)
+        if self._child is not None:
+            exit_info = release_process(self._loop, self._child.pidfd)
+            if exit_info is not None:
+                self._status = status_of(exit_info)
         self._loop.remove_reader(self._control)
         self._control.close()
         self._ended_event.set()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import sys
 from collections.abc import Callable
@@ -17,61 +18,71 @@ from discovery.errors import Refused
 from discovery.links import StockSession, VisitHandler
 from discovery.member import addr_text
 
+logger = logging.getLogger(__name__)
+
+
 SESSIONS_MAX = 8
-"""Most sessions at a time. Each needs as much memory as a console."""
+"""Maximum number of concurrent sessions. Each needs as much memory as a console."""
 PROGRAM = "tui.cli.ssh_session"
 NO_HOME = "/nonexistent"
 """Home directory of the console process. It does not exist, so the process finds no files there."""
 
 
 class SshConsole:
-    """SSH sessions of one node. `judge(visit)` returns the reason why the client's key has lost its access, or None."""
+    """Manages one node's SSH console sessions.
+
+    `check_access` returns a refusal if a session's key has lost access, or else None.
+    """
 
     def __init__(self, context: NodeContext, check_access: Callable[[StockSession], Refused | None]) -> None:
         self._context = context
         self._check_access = check_access
-        self._sessions: set[ConsoleProcess] = set()
+        self._processes: set[ConsoleProcess] = set()
 
-    def start_session(self, visit: StockSession) -> VisitHandler:
-        """Starts to serve a session. Refused `busy` or `failed`, or by the node's restriction."""
+    def start_session(self, session: StockSession) -> VisitHandler:
+        """Starts the console process for a session.
+
+        Raises Refused with the code `busy` or `failed`, or if the node's restriction forbids SSH sessions.
+        """
         require_allowed(self._context.name, self._context.settings.restriction, Effect.OPEN_SSH)
-        self._sessions = {session for session in self._sessions if session.running}
-        if len(self._sessions) >= SESSIONS_MAX:
+        self._processes = {process for process in self._processes if process.running}
+        if len(self._processes) >= SESSIONS_MAX:
+            logger.debug("refusing an ssh console session: %s are open", len(self._processes))
             reason = (
-                f"{self._context.name} already has {len(self._sessions)} ssh sessions; try again when "
+                f"{self._context.name} already has {len(self._processes)} ssh sessions; try again when "
                 f"one has ended"
             )
             raise Refused("busy", reason)
         home = self._context.home
-        private = (home.config, home.state, *home.run_dirs, Path("~/.ssh").expanduser())
-        info = SessionInfo(visit.command, tuple(map(str, private)))
-        command = [sys.executable, "-P", "-m", PROGRAM]
+        private_folders = (home.config, home.state, *home.run_dirs, Path("~/.ssh").expanduser())
+        info = SessionInfo(session.command, tuple(map(str, private_folders)))
+        argv = [sys.executable, "-P", "-m", PROGRAM]
         try:
-            session = ConsoleProcess(
-                visit, info, command, self._environment(visit), lambda: self._check_access(visit)
+            process = ConsoleProcess(
+                session, info, argv, self._environment(session), lambda: self._check_access(session)
             )
         except OSError as error:
             raise Refused(
                 "failed", f"the console can't start on {self._context.name}: {error.strerror}"
             ) from error
-        self._sessions.add(session)
-        client = {"addr": addr_text(visit.addr), "key": visit.login.fingerprint, "words": visit.command}
+        self._processes.add(process)
+        client = {"addr": addr_text(session.addr), "key": session.login.fingerprint, "words": session.command}
         self._context.events.emit("visitor.came", **client)
-        return session
+        return process
 
     async def close(self) -> None:
-        """Ends all sessions, and tells their clients why."""
+        """Ends all sessions, with a message to each client that the agent is stopping."""
         name = self._context.name
-        for session in self._sessions:
-            session.end(Refused("stopping", f"the agent of {name} is stopping; reconnect when it is back"))
-        await asyncio.gather(*(session.wait_finished() for session in self._sessions))
+        for process in self._processes:
+            process.end(Refused("stopping", f"the agent of {name} is stopping; reconnect when it is back"))
+        await asyncio.gather(*(process.wait_finished() for process in self._processes))
 
-    def _environment(self, visit: StockSession) -> dict[str, str]:
-        """Environment of the console process. Of the agent's own only the path of its code is included."""
+    def _environment(self, session: StockSession) -> dict[str, str]:
+        """Returns the console process's environment, which inherits only the agent's module search path."""
         no_home = Path(NO_HOME)
-        environment = {"LANG": "C.UTF-8", **visit.environment, "HOME": NO_HOME, "PATH": os.defpath}
-        environment |= {"TERM": visit.terminal.kind if visit.terminal is not None else "dumb"}
+        environment = {"LANG": "C.UTF-8", **session.environment, "HOME": NO_HOME, "PATH": os.defpath}
+        environment |= {"TERM": session.terminal.kind if session.terminal is not None else "dumb"}
         environment |= {"PYTHONDONTWRITEBYTECODE": "1", "PYTHONPATH": os.environ.get("PYTHONPATH", "")}
-        if visit.agent is not None:
-            environment["SSH_AUTH_SOCK"] = visit.agent
+        if session.agent is not None:
+            environment["SSH_AUTH_SOCK"] = session.agent
         return agent_environment(Home(no_home, no_home, no_home, None), environment)

@@ -20,7 +20,7 @@ def stored_change(store: ChangeStore, path: Path, op_id: str = "01A") -> Change:
     """Replaces the file as a copy does, and returns the stored change."""
     deadline = Deadline.after(60_000, Clocks.read())
     change = Change(op_id, "k3f9", "copy", host_text(path), "ops1", "SHA256:x", 1, deadline)
-    change = store.keep_file(change, path, hashlib.sha256(NEW).hexdigest())
+    change = store.back_up_file(change, path, hashlib.sha256(NEW).hexdigest())
     replace_file(path)
     return change
 
@@ -90,8 +90,8 @@ def test_change_that_was_stored_but_never_made_counts_as_undone(tmp_path: Path, 
 
 def test_incomplete_change_is_deleted_at_the_start(tmp_path: Path, store: ChangeStore) -> None:
     change = stored_change(store, tmp_path / "file")
-    (store.place_of(change) / "change.json").write_bytes(b'{"op_id":')
-    assert store.load() == [] and not store.place_of(change).exists()
+    (store.folder_of(change) / "change.json").write_bytes(b'{"op_id":')
+    assert store.load() == [] and not store.folder_of(change).exists()
 
 
 def test_names_that_are_not_utf8_are_put_back(tmp_path: Path, store: ChangeStore) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from agent.exec import command_monitor as monitor
 from agent.exec.command_monitor import STDERR, STDOUT
-from agent.exec.remote_command import CommandRecord, Ending, Piece, RemoteCommand, last_output
+from agent.exec.remote_command import CommandExit, CommandRecord, OutputChunk, RemoteCommand, last_output
 from agent.process.system.disk_threads import writes_done
 
 PID = 2**22 + 1
@@ -24,7 +24,7 @@ def system(monkeypatch):
     fake.killpg = lambda pid, number: fake.signals.append(number)
     monkeypatch.setattr(monitor, "os", fake)
     monkeypatch.setattr(monitor, "spawn", Mock(return_value=PID))
-    monkeypatch.setattr(monitor, "end_of_child", Mock())
+    monkeypatch.setattr(monitor, "child_exit_fd", Mock())
     return fake
 
 
@@ -66,14 +66,14 @@ def text_of(pieces):
 
 def test_command_at_its_time_limit_is_terminated_and_killed_three_seconds_later(system, clock):
     command = monitor.Command(["work"], 10)
-    assert command.check_times() == pytest.approx(10)
+    assert command.enforce_deadlines() == pytest.approx(10)
     assert (command.timed_out, system.signals) == (False, [])
     clock.advance(10)
-    assert command.check_times() == pytest.approx(3)
+    assert command.enforce_deadlines() == pytest.approx(3)
     assert (command.timed_out, system.signals) == (True, [SIGTERM, SIGCONT])
     clock.advance(3)
     command.terminate()
-    assert command.check_times() == monitor.IDLE_S
+    assert command.enforce_deadlines() == monitor.IDLE_S
     assert system.signals == [SIGTERM, SIGCONT, SIGKILL]
 
 
@@ -82,15 +82,15 @@ def test_command_without_a_limit_or_that_has_exited_gets_no_signal(system, clock
     command = monitor.Command(["work"], timeout_s)
     command.status = status
     clock.advance(100)
-    command.check_times()
-    command.kill_rest()
+    command.enforce_deadlines()
+    command.kill_remaining()
     assert (command.timed_out, system.signals) == (False, [])
 
 
 def test_children_of_a_terminated_command_are_killed_after_their_grace_period(system, clock):
     command = monitor.Command(["work"], 0)
     command.terminate()
-    command.kill_rest()
+    command.kill_remaining()
     assert (command.timed_out, system.signals[-1]) == (False, SIGKILL)
     assert clock.elapsed_s == pytest.approx(3)
 
@@ -139,7 +139,7 @@ def test_half_written_frame_is_held_back_and_silence_yields_a_keepalive(output, 
 
     output.append_frame(STDERR, b"text")
     os.truncate(remote.folder / "output.0", monitor.FRAME_HEAD_BYTES + 2)
-    assert asyncio.run(first_piece()) == Piece("", b"", 0)
+    assert asyncio.run(first_piece()) == OutputChunk("", b"", 0)
     assert clock.elapsed_s == pytest.approx(5, abs=0.1)
 
 
@@ -157,7 +157,7 @@ def test_monitor_is_awaited_and_signalled_only_until_the_command_has_ended(remot
             asyncio.run(asyncio.wait_for(remote.wait(), 0.1))
         remote.terminate()
         (remote.folder / monitor.END).write_text("143 1 7")
-        assert asyncio.run(remote.wait()) == Ending(143, True, 7)
+        assert asyncio.run(remote.wait()) == CommandExit(143, True, 7)
         remote.terminate()
     kill.assert_called_once_with(PID, SIGTERM)
 
@@ -177,7 +177,7 @@ def test_monitor_starts_in_its_own_scope_with_the_limit_and_without_private_vari
         monitor.STARTED,
     ]  # systemd doesn't answer, so a start without a scope follows
     monkeypatch.setattr("subprocess.Popen", popen)
-    monkeypatch.setattr("agent.exec.remote_command._read_answer", Mock(side_effect=answers))
+    monkeypatch.setattr("agent.exec.remote_command._read_response", Mock(side_effect=answers))
     monkeypatch.setattr("agent.exec.remote_command.scope_argv", AsyncMock(return_value=["own-scope"]))
     monkeypatch.setenv("SSH_AUTH_SOCK", "/private")
     folder = remote.folder / "command"

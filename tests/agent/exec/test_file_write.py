@@ -111,9 +111,11 @@ def test_replaced_file_keeps_its_access_but_for_what_is_named(tmp_path: Path) ->
 def test_name_is_that_of_the_file_where_the_path_is_a_directory(tmp_path: Path) -> None:
     (tmp_path / "folder").mkdir()
     place = copy_file(tmp_path / "folder", FakeSource(b"x"), name="app.conf")
-    assert place.asked.read_bytes() == b"x" and place.asked == tmp_path / "folder" / "app.conf"
+    assert (
+        place.requested_path.read_bytes() == b"x" and place.requested_path == tmp_path / "folder" / "app.conf"
+    )
     place = copy_file(tmp_path / "new.conf", FakeSource(b"x"), name="app.conf")
-    assert place.asked.read_bytes() == b"x" and place.asked == tmp_path / "new.conf"
+    assert place.requested_path.read_bytes() == b"x" and place.requested_path == tmp_path / "new.conf"
 
 
 @pytest.mark.parametrize("nameless", [True, False], ids=["file without a name", "file system without such"])

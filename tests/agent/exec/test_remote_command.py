@@ -16,7 +16,7 @@ import pytest
 from agent.exec import command_monitor
 from agent.exec.command_monitor import STDERR, STDOUT, Output
 from agent.exec.remote_command import CommandRecord, RemoteCommand, last_output, program_environment
-from agent.exec.running_commands import describe
+from agent.exec.running_commands import describe_exit
 from agent.process.system.disk_threads import writes_done
 from agent.programs.supervisor.failed_commands import BYTES_MAX, read_saved_output, save_output
 from discovery.errors import Refused
@@ -296,7 +296,7 @@ def test_monitor_that_fails_after_the_start_is_reported_with_its_last_line(
 
     async def story() -> None:
         ending = await (await start(tmp_path / "a", ["true"])).wait()
-        result, reason, _ = describe(ending, abandoned=False)
+        result, reason, _ = describe_exit(ending, abandoned=False)
         assert result == "unknown" and "NotImplementedError: not here" in reason
 
     run_async(story)

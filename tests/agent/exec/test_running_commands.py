@@ -9,7 +9,7 @@ import pytest
 from agent.core.ops.exec_args import CopyArgs, RunArgs
 from agent.core.rights import MEMBER
 from agent.exec import running_commands
-from agent.exec.remote_command import CommandRecord, Ending, RemoteCommand
+from agent.exec.remote_command import CommandExit, CommandRecord, RemoteCommand
 from agent.exec.running_commands import RunningCommands
 from discovery.errors import Refused
 from tests.virtual_clock import InlineLoop
@@ -30,7 +30,7 @@ class Command:
         self._ended = asyncio.Event()
 
     def exit(self, status, timed_out=False):
-        self.ending = Ending(status, timed_out, self.record.started_at_ms + 7)
+        self.ending = CommandExit(status, timed_out, self.record.started_at_ms + 7)
         self._ended.set()
 
     def terminate(self):
@@ -89,7 +89,7 @@ def node(tmp_path, monkeypatch):
     made = Node(tmp_path)
     monkeypatch.setattr(RemoteCommand, "start", made.start_command)
     monkeypatch.setattr(
-        running_commands, "keep_last_lines", lambda context, command: made.kept_output.append(command)
+        running_commands, "save_failed_output", lambda context, command: made.kept_output.append(command)
     )
     yield made
     made.complete(made.commands.close())
@@ -148,7 +148,7 @@ def test_end_is_recorded_and_only_a_failure_keeps_its_output(node, status, timed
 )
 def test_command_ends_with_its_client_but_outlasts_a_lost_node_for_a_while(node, link, wait_s):
     command = node.start()
-    node.call(node.commands.lose_reader, command, link)
+    node.call(node.commands.handle_disconnect, command, link)
     node.run(29)
     assert (command.ending is None) == bool(wait_s)
     node.run(2)
@@ -167,7 +167,7 @@ def test_command_ends_with_its_client_but_outlasts_a_lost_node_for_a_while(node,
 )
 def test_command_that_is_still_wanted_survives_the_loss_of_its_reader(node, args, readers, is_stopping):
     command = node.start(args)
-    node.call(node.commands.lose_reader, command, LOST_NODE)
+    node.call(node.commands.handle_disconnect, command, LOST_NODE)
     command.readers = readers
     node.life.stopping = is_stopping
     node.run(31)

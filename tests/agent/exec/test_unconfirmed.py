@@ -38,7 +38,7 @@ class Host:
         async def end_command(op_id: str) -> None:
             self.ended.append(op_id)
 
-        async def closed_ways(witness: Witness) -> list[AccessAddress] | None:
+        async def closed_addresses(witness: Witness) -> list[AccessAddress] | None:
             return self.closed.pop(0)
 
         journal = SimpleNamespace(append=lambda *_, **__: 0)
@@ -48,7 +48,7 @@ class Host:
             self.folder / "unconfirmed",
             variables={"QD_NODE": "web-1"},
             end_command=end_command,
-            closed_ways=closed_ways,
+            closed_addresses=closed_addresses,
             report=lambda what, reason: self.failures.append((what, reason)),
         )
         changes.begin()
@@ -137,16 +137,16 @@ def test_copied_file_is_put_back_and_refuses_another_copy_until_then(tmp_path: P
     async def run() -> None:
         agent = host.agent()
         args = CopyArgs(path=str(file), **about)
-        keep = agent.file_keeper(judged(args), args, Confirm("k3f9", 3000))
+        keep = agent.backup_callback(judged(args), args, Confirm("k3f9", 3000))
         await asyncio.to_thread(keep, file)
         file.write_text("new")
         await async_wait_until(agent.rows, step_s=0.01)
         with pytest.raises(Refused, match="qd confirm k3f9") as refused:
-            agent.refuse_unconfirmed(file)
+            agent.require_no_pending_change(file)
         assert refused.value.code == "unconfirmed"
-        agent.refuse_unconfirmed(tmp_path / "other")
+        agent.require_no_pending_change(tmp_path / "other")
         await async_wait_until(lambda: host.is_clean, step_s=0.01)
-        agent.refuse_unconfirmed(file)
+        agent.require_no_pending_change(file)
         await agent.close()
 
     asyncio.run(run())
@@ -165,7 +165,7 @@ def test_later_changes_are_undone_first_and_files_of_one_copy_are_reloaded_once(
             file.write_text(f"old {file.name}\n")
             args = CopyArgs(path=str(file), then=then, more=file == files[0], **about)
             await asyncio.to_thread(
-                agent.file_keeper(judged(args, op_id), args, Confirm("copy", 60_000)), file
+                agent.backup_callback(judged(args, op_id), args, Confirm("copy", 60_000)), file
             )
             file.write_text("new")
         for op_id in ("01B", "01A"):
@@ -187,7 +187,7 @@ def test_later_changes_are_undone_first_and_files_of_one_copy_are_reloaded_once(
 def test_undo_that_hangs_does_not_hold_up_an_earlier_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agent.exec.unconfirmed.LATER_UNDO_S", 0.05)
+    monkeypatch.setattr("agent.exec.unconfirmed.UNDO_WAIT_S", 0.05)
     host, opened = Host(tmp_path), tmp_path / "opened"
 
     async def run() -> None:
@@ -236,7 +236,7 @@ def test_agent_that_cannot_start_undoes_what_is_overdue_and_the_next_one_records
 
     async def run() -> None:
         agent = host.agent()
-        await asyncio.to_thread(agent.file_keeper(judged(args), args, Confirm("k3f9", 60_000)), file)
+        await asyncio.to_thread(agent.backup_callback(judged(args), args, Confirm("k3f9", 60_000)), file)
         file.write_text("new")
         await agent.close()
         with (tmp_path / "lock").open("w") as lock:

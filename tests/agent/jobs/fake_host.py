@@ -11,7 +11,7 @@ from types import SimpleNamespace as Fake
 
 import msgspec
 
-from agent.exec.remote_command import Ending
+from agent.exec.remote_command import CommandExit
 from agent.jobs.job_manager import JobManager
 from agent.patches.package_state import Package, Plan, StaleUnits
 from discovery.identity import id_text
@@ -24,7 +24,7 @@ NGINX = Package("nginx", "1", "2", False)
 
 
 def exited(status, *, timed_out=False, monitor_error=""):
-    return Ending(status, timed_out, 0, monitor_error)
+    return CommandExit(status, timed_out, 0, monitor_error)
 
 
 class FakeCommand:

@@ -96,7 +96,9 @@ class FakeMesh:
         patch(host_turn, "boot_id", lambda: f"boot-{CURRENT.get().boots}")
         patch(host_turn, "last_output", lambda folder, size: b"last line\n")
         patch(
-            host_turn, "keep_last_lines", lambda context, command: CURRENT.get().kept_output.append(command)
+            host_turn,
+            "save_failed_output",
+            lambda context, command: CURRENT.get().kept_output.append(command),
         )
         patch(host_reboot, "run_program", lambda *args: CURRENT.get().run_program(*args))
         patch(host_reboot, "own_unit", lambda: None)

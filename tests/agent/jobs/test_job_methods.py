@@ -9,7 +9,7 @@ import pytest
 
 from agent.core.api.jobs import JOB_OUTPUT
 from agent.exec.command_monitor import READER
-from agent.exec.remote_command import RECORD, CommandRecord, Piece
+from agent.exec.remote_command import RECORD, CommandRecord, OutputChunk
 from agent.jobs.gate_conditions import UnmetCondition
 from agent.jobs.job_methods import JobMethods
 from discovery.errors import Refused
@@ -31,9 +31,9 @@ def test_host_reports_what_broke_since_its_turn_also_after_later_jobs(mesh, host
 
 def test_output_comes_from_the_requested_node(mesh, host, monkeypatch):
     async def pieces():
-        yield Piece("out", b"ok", 2)
-        yield Piece("err", b"text", 4)
-        yield Piece("", b"", 4)
+        yield OutputChunk("out", b"ok", 2)
+        yield OutputChunk("err", b"text", 4)
+        yield OutputChunk("", b"", 4)
 
     async def forward(*request):
         yield request

@@ -29,7 +29,7 @@ async def serving(content: Callable[[], bytes] | None = None) -> AsyncIterator[A
 
     async def echo(connection: Connection, request: Request, admit: Admit) -> Response:
         admit(request.path)
-        return Response(HTTPStatus.OK, b"got " + await connection.body_end(request, 5))
+        return Response(HTTPStatus.OK, b"got " + await connection.read_body_tail(request, 5))
 
     server = PageServer({"/metrics": page}, {"/in/": echo})
     try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from agent.metrics.ping_urls import Ping, read_healthchecks, read_kuma
+from agent.metrics.ping_urls import Ping, parse_healthchecks, parse_kuma
 
 
 @pytest.mark.parametrize(
@@ -12,7 +12,7 @@ from agent.metrics.ping_urls import Ping, read_healthchecks, read_kuma
     [("", "success"), ("start", "start"), ("fail", "fail"), ("log", "log"), ("0", 0), ("255", 255)],
 )
 def test_ending_of_healthchecks_names_the_event(ending: str, event: str | int) -> None:
-    assert read_healthchecks(ending, "rid=1&create=1&status=up") == Ping(event)
+    assert parse_healthchecks(ending, "rid=1&create=1&status=up") == Ping(event)
 
 
 @pytest.mark.parametrize(
@@ -27,14 +27,14 @@ def test_ending_of_healthchecks_names_the_event(ending: str, event: str | int) -
     ],
 )
 def test_failure_in_the_words_of_another_tool_is_no_success(query: str) -> None:
-    assert read_healthchecks("", query) == Ping("fail")
+    assert parse_healthchecks("", query) == Ping("fail")
 
 
 @pytest.mark.parametrize(
     "ending", ["256", "-1", "1.0", "٣", "0\n", "success", "FAIL", "slug/start", "9" * 5000]
 )
 def test_other_ending_is_no_report(ending: str) -> None:
-    assert read_healthchecks(ending, "") is None and read_kuma(ending, "") is None
+    assert parse_healthchecks(ending, "") is None and parse_kuma(ending, "") is None
 
 
 @pytest.mark.parametrize(
@@ -51,4 +51,4 @@ def test_other_ending_is_no_report(ending: str) -> None:
     ],
 )
 def test_query_of_kuma_names_event_and_output(query: str, event: str, output: str) -> None:
-    assert read_kuma("", query) == Ping(event, output.encode())
+    assert parse_kuma("", query) == Ping(event, output.encode())

@@ -13,7 +13,7 @@ import pytest
 from agent.core.lists.checks import HostResult, ListedCheck
 from agent.core.lists.disks import DISKS
 from agent.core.lists.nodes import ListedNode, decode_node
-from agent.metrics.last_days import Day
+from agent.metrics.daily_usage import DailyUsage
 from agent.metrics.status_page import Snapshot, render_status
 from tests.needs import needs
 
@@ -39,7 +39,7 @@ SEEN = Snapshot(
     "lab",
     "web-1",
     NOW_MS,
-    days={"1": Day([at % 24 / 30 for at in range(96)], [0.4] * 40 + [None] * 10 + [0.7] * 46)},
+    days={"1": DailyUsage([at % 24 / 30 for at in range(96)], [0.4] * 40 + [None] * 10 + [0.7] * 46)},
     hosts=[
         host("web-1", "alive", id="1", cpu=0.12, mem=0.4, disk=0.71, vitals_age_ms=3000),
         host("nas", "dead", last_seen_ms=125_000),
@@ -94,7 +94,7 @@ def test_page_has_states_figures_and_ages_with_trouble_first() -> None:
 
 
 def test_host_has_a_plot_of_its_last_day_with_gaps_where_nothing_is_recorded() -> None:
-    page = render_status(SEEN._replace(days={"1": Day([0.1, 1.0, None, 0.0], [None] * 4)}))
+    page = render_status(SEEN._replace(days={"1": DailyUsage([0.1, 1.0, None, 0.0], [None] * 4)}))
     assert re.findall('<path class="(\\w+)" d="(.*?)"', page) == [
         ("cpu", "M0.5 90h0L1.5 0h0M3.5 100h0"),
         ("memory", ""),

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from agent.exec.remote_command import Ending
-from agent.exec.running_commands import describe
+from agent.exec.remote_command import CommandExit
+from agent.exec.running_commands import describe_exit
 from agent.views.audit import AuditRow
 from agent.views.command_outcome import exit_status, failure_text
 from tui.cli.commands.monitor.audit import audit_table
@@ -14,16 +14,16 @@ from tui.cli.commands.monitor.audit import audit_table
 @pytest.mark.parametrize(
     ("ending", "status", "failure"),
     [
-        (Ending(0, False, 0), 0, ""),
-        (Ending(100, False, 0), 100, "exit 100"),
-        (Ending(143, True, 0), None, "timed out"),
-        (Ending(None, False, 0), None, ""),
+        (CommandExit(0, False, 0), 0, ""),
+        (CommandExit(100, False, 0), 100, "exit 100"),
+        (CommandExit(143, True, 0), None, "timed out"),
+        (CommandExit(None, False, 0), None, ""),
     ],
 )
 def test_outcome_is_read_from_the_record_of_the_target(
-    ending: Ending, status: int | None, failure: str
+    ending: CommandExit, status: int | None, failure: str
 ) -> None:
-    _, reason, code = describe(ending, abandoned=False)
+    _, reason, code = describe_exit(ending, abandoned=False)
     new = {"reason": "other words: exit 7", "code": code, "status": None if code else ending.status}
     for record in (new, {"reason": reason}, {"reason": f"sh -c 'echo : exit 7': {reason}"}):
         run, copy = {**record, "op": "run"}, {**record, "op": "copy"}
