@@ -12,13 +12,14 @@ from agent.core.formatting import mappings
 from agent.core.lists.list_spec import ListSpec
 
 PageLists = Mapping[str, object]
-"""Any map that has the rows of lists under the lists' names, such as a page. Read with `rows_of`."""
+"""A mapping from list names to rows, such as a node's page. Read it with `rows_of`."""
 
 
 class PageData(NodePage, total=False):
-    """A node's page, with what a client adds for display."""
+    """A node's response, plus the load history, view options and request errors that the client adds."""
 
     course: LoadSeries
+    """The node's recorded load history."""
     span: str
     """Names the time range of `course`, such as `6 hours`."""
     unfolded: bool

@@ -1,9 +1,11 @@
-"""Labelled values and titles of sections, as the pages of nodes and checks have them."""
+"""Building blocks of the text pages of nodes and checks: labelled values, section titles and name columns."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from agent.core import formatting
-from agent.core.safe_text import pad, width, wrap
+from agent.core.safe_text import elide, pad, width, wrap
 from agent.views.glyphs import Glyphs
 from agent.views.spans import Line
 
@@ -13,7 +15,7 @@ MARGIN_CELLS = 2
 
 
 def fact(label: str, value: str, cells: int, role: str = "text") -> list[Line]:
-    """Returns a labelled value, wrapped; `–` if it is empty."""
+    """Returns the lines of a labelled value. A long value is wrapped, and an empty one is shown as `–`."""
     parts = wrap(value or formatting.UNKNOWN, max(8, cells - LABEL_CELLS - 2))
     lines: list[Line] = [[(" " + pad(label, LABEL_CELLS), "soft"), (parts[0], role)]]
     lines += [[(" " * (LABEL_CELLS + 1), "text"), (part, role)] for part in parts[1:]]
@@ -24,6 +26,40 @@ def section(title: str, cells: int, glyphs: Glyphs) -> Line:
     """Returns the title line of a section."""
     heading = f" {title} "
     return [(heading, "title"), (glyphs.rule * max(0, cells - width(heading) - 1), "frame")]
+
+
+def titled_sections(
+    sections: Iterable[tuple[str, list[Line]]], cells: int, glyphs: Glyphs, title_suffix: str = ""
+) -> list[Line]:
+    """Joins (title, content) pairs into one list of lines. Sections without content are omitted."""
+    lines: list[Line] = []
+    for title, content in sections:
+        if content:
+            lines += [[], section(title + title_suffix, cells, glyphs), *content]
+    return lines
+
+
+def column_cells(texts: Iterable[str], limit: int) -> int:
+    """Returns the width of the widest text, but at most `limit`."""
+    return min(max(map(width, texts), default=0), limit)
+
+
+def name_cell(name: str, cells: int, glyphs: Glyphs) -> str:
+    """Returns a name that is shortened or padded to exactly `cells`."""
+    return pad(elide(name, cells, glyphs.ellipsis), cells)
+
+
+def reason_lines(reason: str, cells: int) -> list[Line]:
+    """Returns the indented lines that explain a row's state, for display below that row."""
+    return [[("     ", "text"), (part, "text")] for part in wrap(reason, cells - 7)] if reason else []
+
+
+def overflow_lines(hidden_count: int, command: str = "") -> list[Line]:
+    """Returns the line `and 3 more` if a section hides rows. `command` is a command that lists all rows."""
+    if hidden_count <= 0:
+        return []
+    hint = f"; `{command}` lists them" if command else ""
+    return [[(f"   and {hidden_count} more{hint}", "soft")]]
 
 
 def without_margin(lines: list[Line]) -> list[Line]:

@@ -1,4 +1,4 @@
-"""Formats the results, history and state changes of one check, and the checks in a node's details."""
+"""Formats the results, history and state changes of one check."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 
 from agent.core import formatting
 from agent.core.lists.checks import (
-    CHECKS,
     COMMAND,
     DAY_MS,
     CheckHistory,
@@ -16,18 +15,15 @@ from agent.core.lists.checks import (
     expiry_text,
     validity,
 )
-from agent.core.safe_text import elide, pad, shorten, width, wrap
+from agent.core.safe_text import elide, pad, width, wrap
 from agent.views.checks import IN_PAUSE, STATES, CheckRow, state_bar, took_text, uptime_text
 from agent.views.glyphs import UNICODE, Glyphs, spark
 from agent.views.spans import Line, Span, line_width
-from agent.views.table import CellContext
-from discovery.wording import counted, span_text
+from discovery.wording import span_text
 from tui.model.line_layout import labelled_lines
-from tui.model.page_data import PageLists, rows_of
-from tui.model.page_parts import LABEL_CELLS, fact, section, without_margin
+from tui.model.page_parts import LABEL_CELLS, fact, titled_sections, without_margin
 
 NAME_CELLS = 24
-ON_NODE_PAGE = 12
 _TARGET_LABELS = {"heartbeat": "schedule", COMMAND: "program"}
 
 
@@ -39,35 +35,41 @@ def check_page(
     check = row.fields
     if not check.state:
         return [[(" this version can't read the agent's data for this check", "error")]]
+
     role = STATES.roles.get(row.state, "text")
     state = f"{row.state} {formatting.age(row.age_ms(passed_ms / 1000))}"
     lines: list[Line] = [[(f" {row.name}  ", "title"), (f"{glyphs.state(role)} {state}", role)]]
-    lines += [[(f"   {part}", "text")] for part in wrap(row.reason, cells - 4)] if row.reason else []
-    lines += [[], *fact(_TARGET_LABELS.get(check.kind, "url"), check.target, cells)]
+    if row.reason:
+        lines += [[(f"   {part}", "text")] for part in wrap(row.reason, cells - 4)]
+    lines += [[], *_facts(check, cells)]
+
+    output: list[Line] = []
+    for text in check.last_lines or ():
+        output += [[(f" {part}", "text")] for part in wrap(text, cells - 2)]
+    sections = [
+        ("what each host sees", _results(check.results, passed_ms, cells, glyphs)),
+        ("last lines", output),
+    ]
+    if check.history:
+        sections += [
+            ("the last day", _periods(check.history.half_hours, "24 h ago", cells, glyphs)),
+            ("the last 30 days", _periods(check.history.days, "30 days ago", cells, glyphs)),
+            ("changes, newest first", _changes(check.history, cells, glyphs)),
+        ]
+    return lines + titled_sections(sections, cells, glyphs)
+
+
+def _facts(check: ListedCheck, cells: int) -> list[Line]:
+    lines = fact(_TARGET_LABELS.get(check.kind, "url"), check.target, cells)
     lines += fact("uptime", uptime_with_span(check), cells)
     if check.cert_expires_at_ms is not None:
-        ends = expiry_text(check) if check.cert_name else validity(check)
-        lines += fact("certificate", ends, cells, "hot" if check.expiring else "text")
-    lines += fact("now", IN_PAUSE, cells) if check.paused else []
+        expiry = expiry_text(check) if check.cert_name else validity(check)
+        lines += fact("certificate", expiry, cells, "hot" if check.expiring else "text")
+    if check.paused:
+        lines += fact("now", IN_PAUSE, cells)
     if check.hosts:
         lines += fact("belongs to", ", ".join(host.node for host in check.hosts), cells)
-    past = check.history
-    sections = (
-        ("what each host sees", _results(check.results, passed_ms, cells, glyphs)),
-        (
-            "last lines",
-            [[(f" {part}", "text")] for text in check.last_lines or () for part in wrap(text, cells - 2)],
-        ),
-        ("the last day", _periods(past.half_hours, "24 h ago", cells, glyphs) if past else []),
-        ("the last 30 days", _periods(past.days, "30 days ago", cells, glyphs) if past else []),
-        ("changes, newest first", _changes(past, cells, glyphs)),
-    )
-    return lines + [
-        line
-        for title, content in sections
-        if content
-        for line in ([], section(title, cells, glyphs), *content)
-    ]
+    return lines
 
 
 def uptime_with_span(check: ListedCheck) -> str:
@@ -120,28 +122,28 @@ def _worst_state(period: Period) -> str:
 
 
 def _with_text(head: Line, text: str, cells: int) -> list[Line]:
-    """Returns `head` with a text behind it, which wraps in its own column."""
+    """Returns `head` followed by `text`. Wrapped lines are indented to the end of `head`."""
     indent = line_width(head)
     first, *rest = wrap(text, max(16, cells - indent - 1)) or [""]
     return [[*head, (first, "text")], *([(" " * indent + part, "text")] for part in rest)]
 
 
 def _results(results: Sequence[HostResult], passed_ms: float, cells: int, glyphs: Glyphs) -> list[Line]:
-    name_cells = min(NAME_CELLS, max((width(each.node) for each in results), default=0))
+    name_cells = min(NAME_CELLS, max((width(result.node) for result in results), default=0))
     lines = []
-    for each in results:
-        role = "alive" if each.ok else "dead"
-        role = STATES.roles.get(each.state or "", role)
-        age = formatting.age(None if each.age_ms is None else each.age_ms + passed_ms)
+    for result in results:
+        role = "alive" if result.ok else "dead"
+        role = STATES.roles.get(result.state or "", role)
+        age = formatting.age(None if result.age_ms is None else result.age_ms + passed_ms)
         head: Line = [
             (f" {glyphs.state(role)} ", role),
-            (pad(elide(each.node, name_cells, glyphs.ellipsis), name_cells), "name"),
-            (f"  {took_text(each.took_ms):>5}", "text"),
+            (pad(elide(result.node, name_cells, glyphs.ellipsis), name_cells), "name"),
+            (f"  {took_text(result.took_ms):>5}", "text"),
             (f"  {age:>3} ago  ", "soft"),
         ]
-        detail = each.detail or ("ok" if each.ok else "failed")
-        if each.address:
-            detail += f" ({each.address})"
+        detail = result.detail or ("ok" if result.ok else "failed")
+        if result.address:
+            detail += f" ({result.address})"
         lines += _with_text(head, detail, cells)
     return lines
 
@@ -150,25 +152,27 @@ def _label(text: str) -> Span:
     return " " + pad(text, LABEL_CELLS), "soft"
 
 
-def _periods(periods: Sequence[Period], begin: str, cells: int, glyphs: Glyphs) -> list[Line]:
+def _periods(periods: Sequence[Period], start_label: str, cells: int, glyphs: Glyphs) -> list[Line]:
     """Returns the states and the response times as two bars, with their time axis."""
-    each = max(1, min(4, (cells - LABEL_CELLS - 2) // max(1, len(periods))))
-    wide = each * len(periods)
-    lines: list[Line] = [[_label("state"), *state_bar(period_states(periods), glyphs, each)]]
+    period_cells = max(1, min(4, (cells - LABEL_CELLS - 2) // max(1, len(periods))))
+    bar_cells = period_cells * len(periods)
+    lines: list[Line] = [[_label("state"), *state_bar(period_states(periods), glyphs, period_cells)]]
     outages_ms = {
         "down": sum(period.down_ms for period in periods),
         "partial": sum(period.partial_ms for period in periods),
     }
     facts = [f"{state} for {span_text(total_ms)}" for state, total_ms in outages_ms.items() if total_ms]
-    if times := [p.took_ms for p in periods if p.took_ms]:
-        levels = [
-            round(1000 * p.took_ms / max(times)) if p.took_ms else None for p in periods for _ in range(each)
-        ]
-        lines.append([_label("took"), (spark(levels, wide, glyphs), "spark")])
+    times = [period.took_ms for period in periods if period.took_ms]
+    if times:
+        levels: list[int | None] = []
+        for period in periods:
+            permille = round(1000 * period.took_ms / max(times)) if period.took_ms else None
+            levels += [permille] * period_cells
+        lines.append([_label("took"), (spark(levels, bar_cells, glyphs), "spark")])
         fastest = took_text(min(times))
         slowest = took_text(max(times))
         facts.append(f"took {fastest}" if fastest == slowest else f"took {fastest} to {slowest}")
-    lines.append([_label(""), (begin.ljust(wide - 3) + "now", "soft")])
+    lines.append([_label(""), (start_label.ljust(bar_cells - 3) + "now", "soft")])
     return lines + (fact("", ", ".join(facts), cells) if facts else [])
 
 
@@ -185,29 +189,3 @@ def _changes(history: CheckHistory | None, cells: int, glyphs: Glyphs) -> list[L
         lines += _with_text(head, change.reason, cells)
         until_ms = change.at_ms
     return lines
-
-
-def checks_of_node(document: PageLists, node_id: str, node: str, cells: int, glyphs: Glyphs) -> list[Line]:
-    """Returns the checks that belong to a node, and those that fail from there; the others that it probes are counted."""
-    rows = sorted(
-        (CheckRow(data, 0.0).on_host(node_id) for data in rows_of(document, CHECKS)),
-        key=lambda row: (row.state == "up", row.name),
-    )
-    shown = [row for row in rows if row.belongs_to(node_id) or fails_from(row, node_id)]
-    name_cells = min(NAME_CELLS, max((width(row.name) for row in shown), default=0))
-    lines: list[Line] = []
-    for row in shown[:ON_NODE_PAGE]:
-        head: Line = [(" ", "text"), *STATES.lead(row, CellContext(glyphs=glyphs))]
-        head += [(f" {pad(elide(row.name, name_cells, glyphs.ellipsis), name_cells)}", "name")]
-        head += [(f"  {row.state} {formatting.age(row.age_ms(0.0))}  ", STATES.roles.get(row.state, "text"))]
-        text = row.detail(0.0) or row.fields.target
-        lines.append([*head, (shorten(text, max(1, cells - line_width(head) - 1), glyphs.ellipsis), "text")])
-    if rest := len(rows) - len(lines):
-        what = f"and {rest} more" if lines else f"probes {counted(rest, 'check')}"
-        lines.append([(f" {what}; `qd checks {node}` lists them", "soft")])
-    return lines
-
-
-def fails_from(row: CheckRow, node_id: str) -> bool:
-    """Returns True if the last probe from this node failed."""
-    return any(each.node_id == node_id and not each.ok for each in row.fields.results)

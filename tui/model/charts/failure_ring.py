@@ -47,7 +47,7 @@ class FleetFailures(Failures):
         self._indexed_version = self.version
         self._outage_notes: list[Note] = []
         self._service_failures: dict[str, FailureRow] = {}
-        """Failures of units and containers in the last hour. A host of 0.6.0 only lists those that still last."""
+        """Failures of units and containers in the last hour. A host of 0.6.0 only lists ongoing failures."""
 
     def fold_stepwise(self, response: PollResponse, now: float) -> Iterator[FailureRow]:
         yield from super().fold_stepwise(response, now)
@@ -116,6 +116,15 @@ def _failed_slots(failures: Iterable[FailureRow], now: float, slots: int) -> lis
     return has_failure
 
 
+def failure_reason(failure: FailureRow) -> str:
+    return failure.reason_text or "no reason given"
+
+
+def repetition_key(failure: FailureRow) -> tuple[str, ...]:
+    """Returns a key that is equal for repetitions of the same failure."""
+    return failure.source, failure.action, failure.target, failure.reason
+
+
 @dataclass
 class FailureGroup:
     """Failures of the same thing for the same reason."""
@@ -129,18 +138,17 @@ class FailureGroup:
 
     @property
     def reason(self) -> str:
-        reason = self.newest.reason_text or "no reason given"
+        reason = failure_reason(self.newest)
         if self.newest.source == "action" and self.newest.action:
             return f"{self.newest.action.replace('_', ' ')}: {reason}"
         return reason
 
 
 def group_failures(failures: Iterable[FailureRow]) -> list[FailureGroup]:
-    """Returns the groups, newest first, so that a crash loop doesn't push all else out of view."""
+    """Groups repeated failures, newest first, so that a crash loop doesn't push other failures out of view."""
     groups: dict[tuple[str, ...], FailureGroup] = {}
     for failure in sorted(failures, key=lambda failure: failure.key):
-        key = (failure.source, failure.action, failure.target, failure.reason)
-        groups.setdefault(key, FailureGroup(failure)).count += 1
+        groups.setdefault(repetition_key(failure), FailureGroup(failure)).count += 1
     return list(groups.values())
 
 
@@ -167,7 +175,7 @@ def without_exit_status(reason: str) -> str:
 
 
 def shorten_cause(reason: str, cells: int, ellipsis: str) -> str:
-    """Shortens the reason of a crash. The exit status goes first, because the error message says more."""
+    """Shortens the reason of a crash. The exit status is dropped first, because the error message says more."""
     if width(reason) > cells:
         reason = without_exit_status(reason)
     return shorten_reason(reason, cells, ellipsis)

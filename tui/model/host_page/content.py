@@ -89,16 +89,9 @@ def text_rows(lines: Iterable[Line], opens: Locator | None = None) -> list[Panel
 
 
 def with_load_state(content: PanelContent, host: HostState, *names: str) -> PanelContent:
-    """Adds the state of the sources that the content came from, so that missing data never looks like none."""
-    sources = {name: host.report.sources[name] for name in names}
-    loading = [name for name, source in sources.items() if source.is_loading]
-    failed = [name for name, source in sources.items() if source.error]
-    warnings = [source.warning for source in sources.values() if source.warning]
-    if failed:
-        first = sources[failed[0]]
-        age = f" ({formatting.age(host.report.elapsed_ms(failed[0], host.now))} old)" if first.rows else ""
-        warnings.insert(0, f"Can't load {', '.join(failed)}{age}: {first.error}")
-    warning = "; ".join(warnings)
+    """Adds the loading or error state of the sources `names`, so that missing data never looks like an empty list."""
+    loading = [name for name in names if host.report.sources[name].is_loading]
+    warning = _source_warning(host, names)
     if host.is_stale and not content.rows and not warning:
         warning = "Unknown: the data is out of date"
     if not content.rows and warning:
@@ -112,12 +105,26 @@ def with_load_state(content: PanelContent, host: HostState, *names: str) -> Pane
     return replace(content, warning=warning)
 
 
+def _source_warning(host: HostState, names: Sequence[str]) -> str:
+    """Joins the first request error and all warnings of the named sources into one text."""
+    sources = host.report.sources
+    warnings = [sources[name].warning for name in names if sources[name].warning]
+    failed = [name for name in names if sources[name].error]
+    if failed:
+        first = sources[failed[0]]
+        age = f" ({formatting.age(host.report.elapsed_ms(failed[0], host.now))} old)" if first.rows else ""
+        warnings.insert(0, f"Can't load {', '.join(failed)}{age}: {first.error}")
+    return "; ".join(warnings)
+
+
 def with_report_age(
     content: PanelContent, host: HostState, age_ms: float | None, *, is_reported: bool = False
 ) -> PanelContent:
-    """Marks the content of an offline host with its age. `age_ms` is the age at which the page arrived.
+    """Labels an offline host's panel with the age of its data.
 
-    `is_reported`: the host's last report covers this content, so that no rows mean none."""
+    `age_ms` is the age that the data had on arrival. `is_reported` is True if the host's last report covers this panel.
+    An empty panel then means that there was nothing to list, and not that the data is unknown.
+    """
     if not content.rows and not is_reported:
         content = replace(content, detail="", note="", notice="Unknown while offline")
     elif age_ms is not None:

@@ -11,14 +11,29 @@ from agent.views.daemons import DaemonRow
 from agent.views.spans import Line
 from discovery.wording import counted
 from tui.model.charts.meters import labelled_meter
-from tui.model.host_page import engine_sections, host_sections, node_page, node_sections, panels, problems
+from tui.model.host_page import (
+    engine_sections,
+    host_sections,
+    node_sections,
+    panels,
+    problems,
+    selection,
+)
 from tui.model.host_page.content import HostState, PanelContent, text_rows, with_load_state, with_report_age
 from tui.model.host_page.details_layout import DetailsLayout
+from tui.model.host_page.facts import (
+    LOAD_LABELS,
+    event_lines,
+    host_facts,
+    mark_lines,
+    metric_facts,
+    place_text,
+)
 from tui.model.host_page.report import PAGE
-from tui.model.page_parts import LABEL_CELLS, MARGIN_CELLS, fact, without_margin
+from tui.model.page_parts import LABEL_CELLS, MARGIN_CELLS, without_margin
 
 PROBE_CELLS = 80
-"""Any width will do to find out whether a panel has rows."""
+"""An arbitrary width, used to build a panel only to test whether it has rows."""
 
 
 def _text_panel(title: str, lines: list[Line], notice: str = "", note: str = "") -> PanelContent:
@@ -36,30 +51,22 @@ def _with_remarks(content: PanelContent, remarks: Mapping[str, str], cells: int)
 
 
 def facts(host: HostState, cells: int) -> PanelContent:
-    """Returns what and where the host is, its marks, and the source of the page."""
+    """Returns the Facts panel: the host's name, address, capacity and marks, and the source of the data."""
     row = host.row
     cells += MARGIN_CELLS
-    lines = node_page.host_facts(row, host.now, cells)
-    if host.report.page is not None:
-        lines += node_page.source_facts(row, host.page, host.page_elapsed_ms, cells)
-    lines += node_page.mark_lines(row, host.fleet, cells, host.glyphs)
-    return with_load_state(_text_panel("Facts", lines, note=node_page.place_text(row)), host, PAGE)
+    lines = host_facts(row, host.report.page, host.page_elapsed_ms, host.now, cells)
+    lines += mark_lines(row, host.fleet, cells, host.glyphs)
+    return with_load_state(_text_panel("Facts", lines, note=place_text(row)), host, PAGE)
 
 
 def vitals(host: HostState, cells: int) -> PanelContent:
     """Returns meters for CPU, memory and disk, and the other current metrics."""
     row = host.row
-    meters = (
-        ("cpu", "cpu", row.figure("cpu")),
-        ("memory", "mem", row.figure("mem")),
-        ("disk", "disk", row.figure("disk")),
-    )
-    lines: list[Line] = [
-        [(pad(label, LABEL_CELLS), "soft"), *labelled_meter(share, cells - LABEL_CELLS, role, host.glyphs)]
-        for label, role, share in meters
-    ]
-    for label, text in host_sections.figure_facts(row):
-        lines += fact(label, text, cells + MARGIN_CELLS)
+    lines: list[Line] = []
+    for key, label in LOAD_LABELS.items():
+        meter = labelled_meter(row.figure(key), cells - LABEL_CELLS, key, host.glyphs)
+        lines.append([(pad(label, LABEL_CELLS), "soft"), *meter])
+    lines += metric_facts(row, cells + MARGIN_CELLS)
     return with_load_state(
         _text_panel("Vitals", lines), replace(host, is_stale=host.is_stale or row.is_stale(host.now))
     )
@@ -74,7 +81,7 @@ def changes(host: HostState, cells: int) -> PanelContent:
 
 
 def pending(host: HostState, cells: int) -> PanelContent:
-    """Returns the actions that the agent wants next, and those that it holds back."""
+    """Returns the panel with the agent's pending and postponed actions."""
     cells += MARGIN_CELLS
     lines = node_sections.wants(host.page, host.page_elapsed_ms, cells)
     held_back = node_sections.held_back(host.page, host.page_elapsed_ms, cells)
@@ -84,7 +91,7 @@ def pending(host: HostState, cells: int) -> PanelContent:
 
 
 def actions(host: HostState, cells: int) -> PanelContent:
-    lines = node_page.action_events(host.page, cells + MARGIN_CELLS, host.glyphs)
+    lines = event_lines(selection.action_events(host.page), cells + MARGIN_CELLS, host.glyphs)
     return with_load_state(_text_panel("Recent actions", lines, note="newest first"), host, PAGE)
 
 
@@ -101,7 +108,7 @@ def _service_remark(service: DaemonRow, now: float) -> str:
 
 
 def disks(host: HostState, cells: int) -> PanelContent:
-    remarks = {disk.id: disk.reason for disk in host_sections.disks_of(host.report.lists())}
+    remarks = {disk.id: disk.reason for disk in selection.disks(host.report.lists())}
     return _with_remarks(panels.disks(host, cells, with_sizes=True), remarks, cells)
 
 
@@ -123,19 +130,19 @@ def hardware(host: HostState, cells: int) -> PanelContent:
     content = PanelContent(
         "Hardware", text_rows(lines, host.locator("hardware")), notice="No drives or sensors"
     )
-    return panels.from_lists(content, host, "hardware")
+    return panels.with_list_state(content, host, "hardware")
 
 
 def patches(host: HostState, cells: int) -> PanelContent:
     lines = without_margin(host_sections.patch_lines(host.report.lists(), cells + MARGIN_CELLS))
     content = PanelContent("Patches", text_rows(lines, host.locator("patches")), notice="Not read yet")
-    return panels.from_lists(content, host, "patches")
+    return panels.with_list_state(content, host, "patches")
 
 
 def agent(host: HostState, cells: int) -> PanelContent:
     cells += MARGIN_CELLS
     lines = engine_sections.agent_facts(host.row, host.page, host.fleet, host.page_elapsed_ms, cells)
-    lines += node_page.mark_lines(host.row, host.fleet, cells, host.glyphs)
+    lines += mark_lines(host.row, host.fleet, cells, host.glyphs)
     lines += node_sections.backpressure(host.page, cells)
     return with_load_state(_text_panel("Agent", lines), host, PAGE)
 

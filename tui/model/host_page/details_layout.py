@@ -77,9 +77,11 @@ class Place(NamedTuple):
 
 
 class DetailsLayout:
-    """Shows the tab that has the focused panel. A tab with only charts takes the focus itself, under its title.
+    """Arranges the detail panels on tabs, and selects the tab that has the focused panel.
 
-    `part` is HOST or ENGINE. `omitted` names the panels that don't apply to the host."""
+    Charts can't be focused, so a tab with only charts appears in the focus order under its own title. `part` is HOST or
+    ENGINE. `omitted` names the panels that don't apply to the host.
+    """
 
     def __init__(self, page: Layout, part: str, omitted: Collection[str] = ()) -> None:
         self._page = page
@@ -92,7 +94,7 @@ class DetailsLayout:
                     self._tabs.setdefault(title, []).append(names)
         self.focus_order = (OVERVIEW, *(name for title in self._tabs for name in self._focus_stops(title)))
         self.tab_targets = {title: self._focus_stops(title)[0] for title in self._tabs}
-        """What a click on each tab focuses."""
+        """The panel that gets the focus when a tab is clicked, by the tab's title."""
         focused_tabs = (title for title in self._tabs if page.focus in self._focus_stops(title))
         self.current_tab = next(focused_tabs, next(iter(self._tabs)))
 

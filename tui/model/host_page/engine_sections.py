@@ -1,4 +1,4 @@
-"""Shows the agent's own state on a node's page: its build, links, copies and counters."""
+"""Formats the agent's internal state for a node's page: its build, peers, replicas and counters."""
 
 from __future__ import annotations
 
@@ -7,53 +7,59 @@ from collections.abc import Mapping
 from agent.core import formatting
 from agent.core.api.node_page import NodePage
 from agent.core.formatting import finite_number
-from agent.core.safe_text import clean, pad, shorten, width
+from agent.core.safe_text import clean, pad, shorten
 from agent.views.fleet import Fleet
 from agent.views.glyphs import Glyphs
 from agent.views.node_row import NodeRow
 from agent.views.spans import Line
 from tui.model.host_page import node_sections
-from tui.model.page_parts import fact
+from tui.model.host_page.facts import reporter_name
+from tui.model.page_parts import column_cells, fact
+
+RECENT_ITEMS_MAX = 50
 
 
 def agent_facts(row: NodeRow, document: NodePage, fleet: Fleet, passed_ms: float, cells: int) -> list[Line]:
-    """Returns a line for each fact about the agent. For a node of another mesh also the publisher and the path to it."""
-    lines: list[Line] = []
-    if row.is_remote:
-        lines += fact("round trip", f"{formatting.UNKNOWN}, not measured: the node is in another mesh", cells)
-        mesh = fleet.mesh_of(row)
-        by = mesh.publisher if mesh else ""
-        lines += fact(
-            "reached",
-            f"{mesh.path_text()} to the publisher of its mesh" if mesh and mesh.path_text() else "",
-            cells,
-        )
-        lines += fact("known from", by or "no publisher now", cells)
-    else:
-        lines += fact("round trip", formatting.rtt(None if row.state == "dead" else row.fields.rtt_ms), cells)
-        seen = "its mesh" if row.fields.source == "gossip" else row.fields.source
-        lines += fact("known from", seen, cells)
+    """Returns labelled lines for the agent's connection, id, build, daemons and failures."""
+    lines = _connection_facts(row, fleet, cells)
     lines += fact("id", row.id, cells)
-    judged = row.fields.fresh
-    fresh = "fresh" if judged is True else "stale" if judged is False else "installed version not known"
-    me = fleet.rows.get(fleet.my_id)
-    if me is not None and row.fields.build not in (None, me.fields.build):
-        fresh += f"; differs from the build of {me.name}"
-    lines += fact(
-        "build",
-        f"{row.text('build') or formatting.UNKNOWN}, {fresh}",
-        cells,
-        "hot" if row.runs_old_code else "text",
-    )
+    lines += fact("build", _build_text(row, fleet), cells, "hot" if row.runs_old_code else "text")
+
     numbers = [("start", row.fields.incarnation), ("protocol", row.fields.wire)]
-    version = ", ".join(f"{word} {figure:.0f}" for word, figure in numbers if figure is not None)
+    version = ", ".join(f"{label} {number:.0f}" for label, number in numbers if number is not None)
     lines += fact("version", version, cells)
     if row.daemons is not None:
         running, total = row.daemons
         lines += fact("daemons", f"{running} of {total} running" if total else "none", cells)
     failures = row.fields.failures
     lines += fact("failures", formatting.UNKNOWN if failures is None else f"{failures:.0f}", cells)
-    return lines + _code_facts(document, cells) + _empty_parts(row, document, passed_ms, cells)
+    return lines + _code_facts(document, cells) + _empty_section_facts(row, document, passed_ms, cells)
+
+
+def _connection_facts(row: NodeRow, fleet: Fleet, cells: int) -> list[Line]:
+    """Returns the round-trip time and the source of the node's row. For another mesh, adds the route to its publisher."""
+    if not row.is_remote:
+        rtt_ms = None if row.state == "dead" else row.fields.rtt_ms
+        source = "its mesh" if row.fields.source == "gossip" else row.fields.source
+        return fact("round trip", formatting.rtt(rtt_ms), cells) + fact("known from", source, cells)
+
+    mesh = fleet.mesh_of(row)
+    route = mesh.path_text() if mesh else ""
+    publisher = mesh.publisher if mesh else ""
+    return [
+        *fact("round trip", f"{formatting.UNKNOWN}, not measured: the node is in another mesh", cells),
+        *fact("reached", f"{route} to the publisher of its mesh" if route else "", cells),
+        *fact("known from", publisher or "no publisher now", cells),
+    ]
+
+
+def _build_text(row: NodeRow, fleet: Fleet) -> str:
+    freshness = {True: "fresh", False: "stale", None: "installed version not known"}[row.fields.fresh]
+    text = f"{row.text('build') or formatting.UNKNOWN}, {freshness}"
+    connected_node = fleet.rows.get(fleet.my_id)
+    if connected_node is not None and row.fields.build not in (None, connected_node.fields.build):
+        text += f"; differs from the build of {connected_node.name}"
+    return text
 
 
 def _code_facts(document: NodePage, cells: int) -> list[Line]:
@@ -70,10 +76,9 @@ def _code_facts(document: NodePage, cells: int) -> list[Line]:
     return lines
 
 
-def _empty_parts(row: NodeRow, document: NodePage, passed_ms: float, cells: int) -> list[Line]:
-    """Returns a line for each section that has no content, if the node itself has answered."""
-    by = clean(document.get("told_by")) or clean(document.get("answered_by"))
-    if by != row.name or document.get("last_vitals") is not None:
+def _empty_section_facts(row: NodeRow, document: NodePage, passed_ms: float, cells: int) -> list[Line]:
+    """Returns a line for each section that has no content, if the node itself responded."""
+    if reporter_name(document) != row.name or document.get("last_vitals") is not None:
         return []
     parts = (
         ("maintenance", node_sections.maintenance(document, passed_ms, cells), "none"),
@@ -87,7 +92,11 @@ def _empty_parts(row: NodeRow, document: NodePage, passed_ms: float, cells: int)
         ("avoids", document.get("avoid_list"), "no node"),
         ("failed", document.get("recent_failures"), "no daemon or action of the agent"),
     )
-    return [line for label, content, none in parts if not content for line in fact(label, none, cells)]
+    lines: list[Line] = []
+    for label, content, placeholder in parts:
+        if not content:
+            lines += fact(label, placeholder, cells)
+    return lines
 
 
 def sections(
@@ -98,34 +107,30 @@ def sections(
     return [
         ("copies", node_sections.replicas(document, cells, glyphs)),
         ("avoided nodes", node_sections.avoided(document, passed_ms, cells)),
-        ("recent decisions", _items(emitted, cells) if emitted != document.get("wants") else []),
+        ("recent decisions", _item_lines(emitted, cells) if emitted != document.get("wants") else []),
         ("other nodes", node_sections.peers(document, cells, glyphs)),
         ("counters since startup", node_sections.stats(document, cells)),
-        ("refused or dropped", _items(document.get("counters"), cells)),
+        ("refused or dropped", _item_lines(document.get("counters"), cells)),
     ]
 
 
-def _items(value: object, cells: int) -> list[Line]:
-    """Returns a line for each item or figure."""
+def _item_lines(value: object, cells: int) -> list[Line]:
+    """Returns a line for each key of a mapping, or for each of the last items of a list."""
     lines: list[Line] = []
     if isinstance(value, Mapping):
-        wide = min(28, max((width(clean(key)) for key in value), default=0))
-        for key, given in value.items():
-            lines.append(
-                [
-                    (" " + pad(clean(key), wide) + "  ", "soft"),
-                    (shorten(_scalar(key, given), cells - wide - 4), "text"),
-                ]
-            )
+        key_cells = column_cells(map(clean, value), 28)
+        for key, field_value in value.items():
+            text = shorten(_value_text(key, field_value), cells - key_cells - 4)
+            lines.append([(" " + pad(clean(key), key_cells) + "  ", "soft"), (text, "text")])
         return lines
     if not isinstance(value, list):
         return []
-    for item in value[-50:]:
+    for item in value[-RECENT_ITEMS_MAX:]:
         if isinstance(item, Mapping):
             text = "  ".join(
-                f"{clean(key)} {_scalar(key, given)}"
-                for key, given in item.items()
-                if given not in (None, "", [], {})
+                f"{clean(key)} {_value_text(key, field_value)}"
+                for key, field_value in item.items()
+                if field_value not in (None, "", [], {})
             )
         else:
             text = clean(item)
@@ -133,17 +138,17 @@ def _items(value: object, cells: int) -> list[Line]:
     return lines
 
 
-def _scalar(key: object, value: object) -> str:
-    """Returns a value as text: milliseconds as ages, the rest as it is."""
-    figure = finite_number(value)
-    if figure is not None and str(key) in ("at_ms", "emitted_at_ms"):
-        return formatting.date(figure, year=False)
-    if figure is not None and str(key).endswith("rtt_ms"):
-        return formatting.rtt(figure)
-    if figure is not None and str(key).endswith("_ms"):
-        return formatting.elapsed(figure) if figure < 10_000 else formatting.age(figure)
+def _value_text(key: object, value: object) -> str:
+    """Formats a value of any type. A number whose key ends in `_ms` becomes a date or a duration."""
+    number = finite_number(value)
+    if number is not None and str(key) in ("at_ms", "emitted_at_ms"):
+        return formatting.date(number, year=False)
+    if number is not None and str(key).endswith("rtt_ms"):
+        return formatting.rtt(number)
+    if number is not None and str(key).endswith("_ms"):
+        return formatting.elapsed(number) if number < 10_000 else formatting.age(number)
     if isinstance(value, Mapping):
-        return ", ".join(f"{clean(k)} {_scalar(k, v)}" for k, v in value.items())
+        return ", ".join(f"{clean(name)} {_value_text(name, item)}" for name, item in value.items())
     if isinstance(value, (list, tuple)):
-        return ", ".join(_scalar("", part) for part in value)
+        return ", ".join(_value_text("", part) for part in value)
     return formatting.UNKNOWN if value is None else clean(value)

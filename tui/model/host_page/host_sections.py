@@ -1,60 +1,49 @@
-"""Formats the file systems, load, hardware, patches and changes of a host as sections of its node's page."""
+"""Formats a host's file systems, hardware, checks, patches and changes as sections of its page."""
 
 from __future__ import annotations
 
 from agent.core import formatting
 from agent.core.api.node_page import NodePage
-from agent.core.formatting import mappings, metric_text
-from agent.core.host_metrics import HOST_METRICS
-from agent.core.lists.changes import RelatedChange
-from agent.core.lists.decode_row import decode_row
-from agent.core.lists.disks import DISKS, OK
-from agent.core.lists.hardware import HARDWARE
+from agent.core.lists.checks import CHECKS
+from agent.core.lists.disks import OK
 from agent.core.lists.patches import PATCHES
-from agent.core.safe_text import clean, elide, pad, shorten, width, wrap
+from agent.core.safe_text import clean, pad, shorten, wrap
 from agent.host.changes.hint import hint_text, is_bookkeeping
-from agent.views.disks import SIGNS, DiskRow, disk_key
+from agent.views.checks import STATES, CheckRow
+from agent.views.disks import SIGNS
 from agent.views.fleet_columns import load_role
 from agent.views.glyphs import Glyphs, bar
-from agent.views.hardware import VERDICTS, HardwareRow, hardware_key
-from agent.views.node_row import NodeRow
+from agent.views.hardware import VERDICTS, HardwareRow
 from agent.views.patches import PatchRow
 from agent.views.spans import Line, line_width
 from agent.views.table import CellContext
 from discovery.wording import counted
+from tui.model.host_page import selection
 from tui.model.host_page.node_sections import wrapped
 from tui.model.page_data import PageLists, rows_of
+from tui.model.page_parts import column_cells, name_cell, overflow_lines, reason_lines
 
 ROWS_MAX = 8
-FIGURES_CELLS = 38
+DISK_FIXED_CELLS = 38
 """Width of a disk's row without its mount point and its bar."""
 BAR_CELLS = 12
-_SENTENCES = {
-    "load": {"load": "{}", "swap": "swap {}", "temperature": "{}"},
-    "pressure": {"pressure.cpu": "cpu {}", "pressure.mem": "memory {}", "pressure.io": "disk {}"},
-    "network": {"net_in_bytes_s": "{} in", "net_out_bytes_s": "{} out"},
-    "drives": {"read_bytes_s": "{} read", "write_bytes_s": "{} written"},
-}
-SHOWN_MAX = 8
+CHECKS_MAX = 12
+CHECK_NAME_CELLS = 24
+PACKAGES_MAX = 8
 CHANGES_MAX = 8
-
-
-def disks_of(doc: PageLists) -> list[DiskRow]:
-    """Returns the file systems in a node's page, trouble first."""
-    return sorted((DiskRow(row, 0.0) for row in rows_of(doc, DISKS)), key=disk_key)
 
 
 def disks(doc: PageLists, cells: int, glyphs: Glyphs) -> list[Line]:
     """Returns a row for each file system, with the reason for its state below."""
-    every = disks_of(doc)
-    shown = every[:ROWS_MAX]
-    name_cells = min(max((width(disk.name) for disk in shown), default=0), max(10, cells - FIGURES_CELLS))
-    bar_cells = BAR_CELLS if cells >= name_cells + FIGURES_CELLS + BAR_CELLS + 2 else 0
+    file_systems = selection.disks(doc)
+    shown = file_systems[:ROWS_MAX]
+    name_cells = column_cells((disk.name for disk in shown), max(10, cells - DISK_FIXED_CELLS))
+    bar_cells = BAR_CELLS if cells >= name_cells + DISK_FIXED_CELLS + BAR_CELLS + 2 else 0
     lines: list[Line] = []
     for disk in shown:
         used = disk.fields.used
         line: Line = [(" ", "text"), *SIGNS.lead(disk, CellContext(glyphs=glyphs)), (" ", "text")]
-        line.append((pad(elide(disk.name, name_cells, glyphs.ellipsis), name_cells), "name"))
+        line.append((name_cell(disk.name, name_cells, glyphs), "name"))
         if bar_cells:
             filled, rest = bar(used, bar_cells, glyphs)
             line += [("  ", "text"), (filled, load_role(used, "spark")), (rest, "track")]
@@ -63,54 +52,66 @@ def disks(doc: PageLists, cells: int, glyphs: Glyphs) -> list[Line]:
             free = formatting.size(disk.fields.free_bytes)
             size = formatting.size(disk.fields.size_bytes)
             line += [(f"  {free:>9} free", "text"), (f" of {size}", "soft")]
-        why = disk.reason if disk.state == OK else f"{disk.state.replace('_', '-')}: {disk.reason}"
-        more: list[Line] = [[("     ", "text"), (part, "text")] for part in wrap(why, cells - 7) if part]
-        lines += [line, *more]
-    return lines + ([[(f"   and {len(every) - ROWS_MAX} more", "soft")]] if len(every) > ROWS_MAX else [])
-
-
-def figure_facts(row: NodeRow) -> list[tuple[str, str]]:
-    """Returns a label and a text for load, pressure and traffic, as far as they are known."""
-    known = {
-        each.key: metric_text(value, each.unit)
-        for each in HOST_METRICS
-        if (value := row.metric(each)) is not None
-    }
-    facts = (
-        (label, ", ".join(form.format(known[key]) for key, form in forms.items() if key in known))
-        for label, forms in _SENTENCES.items()
-    )
-    return [(label, text) for label, text in facts if text]
+        reason = disk.reason if disk.state == OK else f"{disk.state.replace('_', '-')}: {disk.reason}"
+        lines += [line, *reason_lines(reason.strip(), cells)]
+    return lines + overflow_lines(len(file_systems) - ROWS_MAX)
 
 
 def hardware(doc: PageLists, cells: int, glyphs: Glyphs) -> list[Line]:
-    """Returns a row for each device, trouble first and with its reason below. Sensors without trouble share a line."""
-    every = sorted((HardwareRow(row, 0.0) for row in rows_of(doc, HARDWARE)), key=hardware_key)
-    healthy_sensors = [row for row in every if (row.fields.kind, row.fields.state) == ("sensor", "ok")]
-    rows = [row for row in every if row not in healthy_sensors]
-    name_cells = min(max((width(row.name) for row in rows[:ROWS_MAX]), default=0), max(10, cells // 2))
-    context = CellContext(glyphs=glyphs)
+    """Returns a row for each device, with any problem explained below it. Healthy sensors share one line."""
+    devices = selection.devices(doc)
+    healthy_sensors = [
+        device for device in devices if (device.fields.kind, device.fields.state) == ("sensor", "ok")
+    ]
+    others = [device for device in devices if device not in healthy_sensors]
+    shown = others[:ROWS_MAX]
+    name_cells = column_cells((device.name for device in shown), max(10, cells // 2))
+
     lines: list[Line] = []
-    for row in rows[:ROWS_MAX]:
-        line: Line = [(" ", "text"), *VERDICTS.lead(row, context), (" ", "text")]
-        line.append((pad(elide(row.name, name_cells, glyphs.ellipsis), name_cells) + "  ", "name"))
-        line += [(pad(text, 7), role) for text, role in VERDICTS.cell(row, context, 7)]
-        line.append((f" {row.degrees:>6}  ", "text"))
-        line.append(
-            (shorten(row.fields.model or "", max(0, cells - line_width(line) - 1), glyphs.ellipsis), "soft")
-        )
-        lines += [
-            line,
-            *([("     ", "text"), (part, "text")] for part in wrap(row.reason, cells - 7) if part),
-        ]
-    if len(rows) > ROWS_MAX:
-        lines.append([(f"   and {len(rows) - ROWS_MAX} more; `qd hardware` lists them", "soft")])
+    for device in shown:
+        lines.append(_device_line(device, name_cells, cells, glyphs))
+        lines += reason_lines(device.reason.strip(), cells)
+    lines += overflow_lines(len(others) - ROWS_MAX, "qd hardware")
     if healthy_sensors:
         hottest = max(healthy_sensors, key=lambda row: row.fields.temperature or 0.0)
         text = (
             f"{counted(len(healthy_sensors), 'healthy sensor')}; hottest: {hottest.name}, {hottest.degrees}"
         )
         lines += [[(f"   {part}", "soft")] for part in wrap(text, cells - 4)]
+    return lines
+
+
+def _device_line(device: HardwareRow, name_cells: int, cells: int, glyphs: Glyphs) -> Line:
+    context = CellContext(glyphs=glyphs)
+    line: Line = [(" ", "text"), *VERDICTS.lead(device, context), (" ", "text")]
+    line.append((name_cell(device.name, name_cells, glyphs) + "  ", "name"))
+    line += [(pad(text, 7), role) for text, role in VERDICTS.cell(device, context, 7)]
+    line.append((f" {device.degrees:>6}  ", "text"))
+    room = max(0, cells - line_width(line) - 1)
+    return [*line, (shorten(device.fields.model or "", room, glyphs.ellipsis), "soft")]
+
+
+def checks(document: PageLists, node_id: str, node: str, cells: int, glyphs: Glyphs) -> list[Line]:
+    """Returns a line for each of the host's checks, and the number of other checks that the host probes."""
+    all_checks = [CheckRow(data, 0.0) for data in rows_of(document, CHECKS)]
+    selected = selection.host_checks(all_checks, node_id)
+    name_cells = column_cells((check.name for check in selected), CHECK_NAME_CELLS)
+    lines: list[Line] = []
+    for check in selected[:CHECKS_MAX]:
+        line: Line = [
+            (" ", "text"),
+            *STATES.lead(check, CellContext(glyphs=glyphs)),
+            (f" {name_cell(check.name, name_cells, glyphs)}", "name"),
+            (f"  {check.state} {formatting.age(check.age_ms(0.0))}  ", STATES.roles.get(check.state, "text")),
+        ]
+        detail = check.detail(0.0) or check.fields.target
+        room = max(1, cells - line_width(line) - 1)
+        lines.append([*line, (shorten(detail, room, glyphs.ellipsis), "text")])
+
+    hidden_count = len(all_checks) - len(lines)
+    if hidden_count:
+        summary = f"and {hidden_count} more" if lines else f"probes {counted(hidden_count, 'check')}"
+        lines.append([(f" {summary}; `qd checks {node}` lists them", "soft")])
     return lines
 
 
@@ -121,26 +122,26 @@ def patches_of(document: PageLists) -> PatchRow | None:
 
 
 def patch_lines(document: PageLists, cells: int) -> list[Line]:
-    """Returns the counts and the first packages."""
-    if (row := patches_of(document)) is None:
+    """Returns a summary of the host's pending upgrades, followed by the first few packages."""
+    row = patches_of(document)
+    if row is None:
         return []
-    age_ms = row.fields.lists_age_ms
-    lines = wrapped(
-        row.headline + ("" if age_ms is None else f", package index {formatting.age(age_ms)} old"), cells
-    )
-    lines += [line for remark in row.remarks for line in wrapped(remark, cells)]
-    for package in row.packages[:SHOWN_MAX]:
+
+    headline = row.headline
+    if row.fields.lists_age_ms is not None:
+        headline += f", package index {formatting.age(row.fields.lists_age_ms)} old"
+    lines = wrapped(headline, cells)
+    for remark in row.remarks:
+        lines += wrapped(remark, cells)
+    for package in row.packages[:PACKAGES_MAX]:
         mark: Line = [("  security", "degraded")] if package.security else []
         lines.append([(f"   {shorten(str(package), cells - 14)}", "text"), *mark])
-    if (more := len(row.packages) - SHOWN_MAX) > 0:
-        lines.append([(f"   and {more} more; `qd patches {row.node}` lists them", "soft")])
-    return lines
+    return lines + overflow_lines(len(row.packages) - PACKAGES_MAX, f"qd patches {row.node}")
 
 
 def changes_before(document: NodePage, cells: int) -> list[Line]:
-    """Returns the nearest changes, the last one first, each with the hosts that had the same one."""
-    changes = (decode_row(RelatedChange, row) for row in mappings(document.get("changes")))
-    rows = [row for row in changes if not is_bookkeeping(row)]
+    """Returns the changes that preceded the host's problem, newest first. Each names other hosts with that change."""
+    rows = [change for change in selection.related_changes(document) if not is_bookkeeping(change)]
     lines: list[Line] = []
     for row in rows[:CHANGES_MAX]:
         text = clean(hint_text(row, row.before_ms or 0))

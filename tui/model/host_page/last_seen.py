@@ -1,4 +1,4 @@
-"""Formats what the neighbours of a dead node last heard of it, as a section of its page."""
+"""Formats the last report that a dead node sent to its neighbours, as a section of the node's page."""
 
 from __future__ import annotations
 
@@ -17,32 +17,31 @@ from tui.model.host_page import service_sections
 from tui.model.page_data import rows_of
 
 LINES_MAX = 12
-FULL = 0.9
+NEARLY_FULL_SHARE = 0.9
 """Used share from which a disk is shown as nearly full."""
 NOT_ALLOWED = "Its processes, commands and log lines require the operate role or higher."
 
 
 def section_title(doc: NodePage, passed_ms: float) -> str:
     """Returns the title of the section, with the age of the last report."""
-    last = doc.get("last_seen")
-    age_ms = finite_number(last.get("age_ms")) if isinstance(last, Mapping) else None
+    report = doc.get("last_seen")
+    age_ms = finite_number(report.get("age_ms")) if isinstance(report, Mapping) else None
     ago = "" if age_ms is None else f", {formatting.age(age_ms + passed_ms)} ago"
     return f"last report to its neighbours{ago}"
 
 
 def last_seen(doc: NodePage, cells: int, glyphs: Glyphs) -> list[Line]:
-    """Returns loads, the last log lines, the largest processes and the last commands. Returns nothing for a node that is
-    alive."""
-    last = doc.get("last_seen")
-    if not isinstance(last, Mapping):
+    """Returns a dead node's last metrics, log lines, processes and commands. Returns no lines for a live node."""
+    report = doc.get("last_seen")
+    if not isinstance(report, Mapping):
         return []
-    lines = _loads(last, cells)
-    if last.get("processes") is None and last.get("lines") is None and last.get("commands") is None:
+    lines = _loads(report, cells)
+    if report.get("processes") is None and report.get("lines") is None and report.get("commands") is None:
         return [*lines, *([(f" {part}", "soft")] for part in wrap(NOT_ALLOWED, cells - 2))]
-    for line in mappings(last.get("lines"))[-LINES_MAX:]:
+    for line in mappings(report.get("lines"))[-LINES_MAX:]:
         lines.append(_reported_line(line, clean(line.get("source")), cells, glyphs))
-    lines += service_sections.processes(last, cells, glyphs)
-    commands = mappings(last.get("commands"))[-LINES_MAX:]
+    lines += service_sections.processes(report, cells, glyphs)
+    commands = mappings(report.get("commands"))[-LINES_MAX:]
     if commands:
         lines.append([(" commands", "head")])
     for command in commands:
@@ -50,51 +49,52 @@ def last_seen(doc: NodePage, cells: int, glyphs: Glyphs) -> list[Line]:
     return lines
 
 
-def short_text(doc: NodePage, most: int) -> list[str]:
-    """Returns the last report in at most `most` lines of text: the loads, the largest process, and the last log lines."""
-    last = doc.get("last_seen")
-    if not isinstance(last, Mapping):
+def short_text(doc: NodePage, max_lines: int) -> list[str]:
+    """Summarises the last report in `max_lines` lines: the metrics, the largest process and the last log lines."""
+    report = doc.get("last_seen")
+    if not isinstance(report, Mapping):
         return []
-    found = [loads] if (loads := _loads_text(last)) else []
-    for process in PROCESSES.typed_rows(rows_of(last, PROCESSES)[:1]):
+    loads = _loads_text(report)
+    summary = [loads] if loads else []
+    for process in PROCESSES.typed_rows(rows_of(report, PROCESSES)[:1]):
         size = size_text(process.mem_bytes or 0)
-        found.append(f"largest process: {size} {clean(process.service) or clean(process.command)}")
-    lines = [_line_text(row) for row in mappings(last.get("lines"))]
-    return [*found, *lines[max(0, len(lines) - most + len(found)) :]]
+        summary.append(f"largest process: {size} {clean(process.service) or clean(process.command)}")
+    lines = [_line_text(row) for row in mappings(report.get("lines"))]
+    return [*summary, *lines[max(0, len(lines) - max_lines + len(summary)) :]]
 
 
 def _line_text(row: ReportedLine) -> str:
-    """Returns a log line behind its source, which systemd writes into the line itself."""
+    """Returns `SOURCE: TEXT` for a log line, without repeating the source if systemd has already prepended it."""
     source = clean(row.get("source"))
     return f"{source}: {clean(row.get('text')).removeprefix(f'{source}: ')}"
 
 
-def _loads(last: LastSeen, cells: int) -> list[Line]:
-    loads_text = _loads_text(last)
+def _loads(report: LastSeen, cells: int) -> list[Line]:
+    loads_text = _loads_text(report)
     return [[(f" {part}", "text")] for part in wrap(loads_text, cells - 2)] if loads_text else []
 
 
-def load_phrases(last: LastSeen | LastVitals) -> list[str]:
+def load_phrases(report: LastSeen | LastVitals) -> list[str]:
     """Returns a phrase such as `cpu 97%` for each known load."""
     loads = (
-        ("cpu", "cpu", finite_number(last.get("cpu"))),
-        ("mem", "memory", finite_number(last.get("mem"))),
-        ("disk", "disk", finite_number(last.get("disk"))),
+        ("cpu", "cpu", finite_number(report.get("cpu"))),
+        ("mem", "memory", finite_number(report.get("mem"))),
+        ("disk", "disk", finite_number(report.get("disk"))),
     )
     return [
         f"{label} {formatting.load_share(key, value)}" for key, label, value in loads if value is not None
     ]
 
 
-def _loads_text(last: LastSeen) -> str:
-    load = finite_number(last.get("load"))
-    phrases = load_phrases(last)
-    phrases += [] if load is None else [f"load {load:.1f}"]
-    phrases += [
-        f"{clean(disk.get('path'))} {formatting.fill(used)} full"
-        for disk in mappings(last.get("disks"))
-        if (used := finite_number(disk.get("used"))) is not None and used >= FULL
-    ]
+def _loads_text(report: LastSeen) -> str:
+    phrases = load_phrases(report)
+    load = finite_number(report.get("load"))
+    if load is not None:
+        phrases.append(f"load {load:.1f}")
+    for disk in mappings(report.get("disks")):
+        used = finite_number(disk.get("used"))
+        if used is not None and used >= NEARLY_FULL_SHARE:
+            phrases.append(f"{clean(disk.get('path'))} {formatting.fill(used)} full")
     return ", ".join(phrases)
 
 

@@ -23,15 +23,18 @@ THREE_COLUMNS_FROM_CELLS = 200
 
 @dataclass(frozen=True)
 class Layout:
-    """A compact page shows only the panels around the focused one, and a line with the names of all."""
+    """The arrangement of the host page's panels for one terminal size and focus.
+
+    A small terminal gets a compact page, which shows only the panels near the focused one and a line of panel names.
+    """
 
     width: int
     height: int
     focus: str = OVERVIEW
     needs_log: bool = False
-    """True if the log's place holds something that the overview must show, such as a dead host's last report."""
+    """True if the log panel must stay visible in the overview, for example to show a dead host's last report."""
     needs_charts: bool = False
-    """True if the user works with the charts, so that other panels give way first."""
+    """True while the user interacts with the charts, so that other panels are hidden first."""
 
     @property
     def is_compact(self) -> bool:
@@ -45,6 +48,7 @@ class Layout:
 
     @property
     def visible(self) -> tuple[str, ...]:
+        """The names of the panels that are on screen."""
         if not self.is_compact:
             return self.focus_order
         if self.width < COMPACT_SIZE[0] or self.height < COMPACT_SIZE[1]:
@@ -59,13 +63,17 @@ class Layout:
             return (OVERVIEW, "services", "log")  # the charts show the selected service
         if self.focus != OVERVIEW:
             return ("problems", "services", "log")
+        return self._compact_overview()
+
+    def _compact_overview(self) -> tuple[str, ...]:
+        """Returns the panels of a compact page while the host itself is selected."""
         if self.needs_log:
             return ("problems", OVERVIEW, "log")
-        if self.height < COMPACT_CHARTS_FROM_LINES:
-            if self.needs_charts:
-                return ("problems", OVERVIEW, "services")
-            return ("problems", "services", *SIDE_PANELS)
-        return ("problems", OVERVIEW, "services", *SIDE_PANELS)
+        if self.height >= COMPACT_CHARTS_FROM_LINES:
+            return ("problems", OVERVIEW, "services", *SIDE_PANELS)
+        if self.needs_charts:
+            return ("problems", OVERVIEW, "services")
+        return ("problems", "services", *SIDE_PANELS)
 
     @property
     def problem_lines(self) -> int:
@@ -101,16 +109,21 @@ class Layout:
             heights[OVERVIEW] = max(5, round(room * (0.35 if "problems" in visible else 0.3)))
             room -= heights[OVERVIEW]
 
+        heights |= self._heights_below_charts(wanted, room)
+        return {name: heights[name] for name in visible}
+
+    def _heights_below_charts(self, wanted: Mapping[str, int], room: int) -> dict[str, int]:
+        """Divides `room` lines between the middle row (services, processes and side panels) and the lower row."""
+        visible = self.visible
         side = {name: wanted[name] for name in SIDE_PANELS if name in visible}
         middle = room if side or "services" in visible else 0
         if middle and set(LOWER_PANELS).intersection(visible):
             max_share = 0.5 if self.is_compact else 0.6
             longest = max(wanted["services"], sum(side.values()))
             middle = max(room // 2, min(longest, round(room * max_share)), len(side) * MIN_PANEL_LINES)
-        heights |= dict.fromkeys(("services", "processes"), middle)
+        heights = dict.fromkeys(("services", "processes"), middle)
         heights |= dict.fromkeys(LOWER_PANELS, room - middle)
-        heights |= share_lines(side, middle)
-        return {name: heights[name] for name in visible}
+        return heights | share_lines(side, middle)
 
 
 def share_lines(wanted: Mapping[str, int], total: int) -> dict[str, int]:

@@ -1,97 +1,88 @@
-"""Formats a node's own document as sections of its page.
+"""Formats a node's daemons, maintenance, failures, replicas and peers as sections of its page.
 
-Countdowns start at the time at which the document arrived.
+`passed_ms` is the time since the node's response arrived. It is added to ages and subtracted from countdowns.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
+from itertools import groupby
 
 from agent.core import formatting
-from agent.core.api.engine_snapshot import DrainStatus, MaintenanceStatus, RecentFailure
+from agent.core.api.engine_snapshot import DrainStatus, MaintenanceStatus
 from agent.core.api.node_page import NodePage
 from agent.core.formatting import finite_number
 from agent.core.lists.failures import FAILURES
 from agent.core.safe_text import clean, elide, pad, width, wrap
 from agent.views import daemon_columns
 from agent.views.daemons import DaemonRow, Daemons, daemon_key, saturation
-from agent.views.failures import FailureRow, drop_old_rests
+from agent.views.failures import FailureRow
 from agent.views.glyphs import Glyphs
-from agent.views.spans import Line
+from agent.views.spans import Line, line_width
 from discovery.wording import counted
+from tui.model.charts.failure_ring import failure_reason, repetition_key
+from tui.model.host_page import selection
+from tui.model.host_page.replica_sections import copy_count
+from tui.model.host_page.selection import ITEMS_MAX, limited_items
 from tui.model.page_data import rows_of
+from tui.model.page_parts import column_cells, name_cell, overflow_lines, reason_lines
 
-Item = TypeVar("Item", bound=Mapping[str, object])
-ITEMS_MAX = 200
-"""Number of items shown in a section; the rest is counted."""
+_PEER_HEALTH_ROLES = {"degraded": "degraded", "suspect": "degraded", "unreachable": "dead", "dead": "dead"}
 _INDENT = 3
 
 
-def left_text(value: object, passed_ms: float) -> str:
-    """Returns `in 4:20` or `past by 12s`; empty without a figure. `passed_ms`: time since the document arrived."""
-    figure = finite_number(value)
-    if figure is None:
+def _due_text(delay: object, passed_ms: float) -> str:
+    """Returns `in 4:20` or `now due` for a delay in milliseconds; empty if `delay` isn't a number."""
+    delay_ms = finite_number(delay)
+    if delay_ms is None:
         return ""
-    left = figure - passed_ms
-    return f"in {formatting.countdown(left)}" if left > 0 else f"past by {formatting.age(-left)}"
+    remaining_ms = delay_ms - passed_ms
+    return f"in {formatting.countdown(remaining_ms)}" if remaining_ms > 0 else "now due"
 
 
 def wrapped(text: str, cells: int, role: str = "text") -> list[Line]:
+    """Returns text as wrapped lines with a hanging indent."""
     parts = wrap(text, max(8, cells - _INDENT - 1))
-    return [[(" " if not at else " " * _INDENT, "text"), (part, role)] for at, part in enumerate(parts)]
+    return [[(" " if not index else " " * _INDENT, "text"), (part, role)] for index, part in enumerate(parts)]
 
 
-def _maps(value: list[Item] | None, first: int = 0) -> list[Item]:
-    """Returns the items from `first` on; with `-ITEMS_MAX` the last ones."""
-    found = value[first:][:ITEMS_MAX] if isinstance(value, list) else []
-    return [item for item in found if isinstance(item, Mapping)]
-
-
-def _rest(value: object) -> list[Line]:
-    more = len(value) - ITEMS_MAX if isinstance(value, list) else 0
-    return [[(f"   and {more} more", "soft")]] if more > 0 else []
+def _overflow(items: object) -> list[Line]:
+    return overflow_lines(len(items) - ITEMS_MAX) if isinstance(items, list) else []
 
 
 def daemons(doc: NodePage, passed_ms: float, cells: int, glyphs: Glyphs) -> list[Line]:
-    """Returns a row for each daemon, trouble first, with its details below."""
-    given = doc.get("daemons")
-    found = sorted(Daemons.read(_maps(given)), key=daemon_key)
-    now = passed_ms / 1000  # the rows arrived at 0
-    name_cells = min(max((width(d.name) for d in found), default=0), max(10, cells // 3))
+    """Returns a row for each daemon, those with problems first. A problem is explained below its row."""
+    items = doc.get("daemons")
+    rows = sorted(Daemons.read(limited_items(items)), key=daemon_key)
+    now = passed_ms / 1000  # The rows count as received at time 0.
+    name_cells = column_cells((daemon.name for daemon in rows), max(10, cells // 3))
     lines: list[Line] = []
-    for daemon in found:
-        line: Line = [(" ", "text"), *daemon_columns.daemon_lead(daemon, glyphs), (" ", "text")]
-        line += [(pad(elide(daemon.name, name_cells, glyphs.ellipsis), name_cells), "name")]
-        line += [
+    for daemon in rows:
+        health_role = daemon.role if daemon.is_unhealthy else "text"
+        line: Line = [
+            (" ", "text"),
+            *daemon_columns.daemon_lead(daemon, glyphs),
+            (" ", "text"),
+            (name_cell(daemon.name, name_cells, glyphs), "name"),
             (f"  {pad(daemon.word, 13)}", daemon.role),
             (f"{formatting.age(daemon.age_ms(now)):>4}", "text"),
+            (f"  {pad(daemon.health or formatting.UNKNOWN, 9)}", health_role),
         ]
-        line += [
-            (
-                f"  {pad(daemon.health or formatting.UNKNOWN, 9)}",
-                daemon.role if daemon.is_unhealthy else "text",
-            )
-        ]
-        room = cells - sum(width(text) for text, _ in line) - 3
+        room = cells - line_width(line) - 3
         summary = daemon_summary(daemon)
         if summary and room > 8:
             line.append((f"  {elide(summary, room, glyphs.ellipsis)}", "soft"))
-        why = daemon.detail(now)
-        more: list[Line] = (
-            [[("     ", "text"), (part, "text")] for part in wrap(why, cells - 7)] if why else []
-        )
-        lines += [line, *more]
-    return lines + _rest(given)
+        lines += [line, *reason_lines(daemon.detail(now), cells)]
+    return lines + _overflow(items)
 
 
 def daemon_summary(daemon: DaemonRow) -> str:
     """Returns a daemon's restarts, load, reserved resources and status line."""
     restarts = daemon.fields.restarts
-    full = saturation(daemon)
+    load = saturation(daemon)
     facts = [
         counted(round(restarts), "restart") if restarts else "",
-        f"load {formatting.share(full)}" if full is not None else "",
+        f"load {formatting.share(load)}" if load is not None else "",
         f"needs {daemon.resources}" if daemon.resources else "",
         daemon.status,
     ]
@@ -99,45 +90,47 @@ def daemon_summary(daemon: DaemonRow) -> str:
 
 
 def maintenance(doc: NodePage, passed_ms: float, cells: int) -> list[Line]:
-    """Returns the maintenance or drain under way: since when, by whom, what is left, and the deadline."""
-    given = doc.get("local_maintenance")
-    document = given if isinstance(given, Mapping) else MaintenanceStatus(state="")
-    local = doc.get("local")
-    drain = local.get("drain") if isinstance(local, Mapping) else None
+    """Describes a maintenance or drain in progress: its duration, deadline, remaining work and operator."""
     lines: list[Line] = []
-    state = clean(document.get("state"))
+    status = doc.get("local_maintenance")
+    state = clean(status.get("state")) if isinstance(status, Mapping) else ""
     if state and state != "active":
-        since = finite_number(document.get("since_ms"))
-        head = state.replace("_", " ") + (
-            f" for {formatting.age(since + passed_ms)}" if since is not None else ""
-        )
+        headline = state.replace("_", " ") + _duration_suffix(status.get("since_ms"), passed_ms)
         role = "dead" if state == "drain_failed" else "draining"
-        lines += _progress_lines(head, document, passed_ms, cells, role, clean(document.get("reason")))
+        lines += _progress_lines(headline, status, passed_ms, cells, role, clean(status.get("reason")))
+
+    local = doc.get("local")
+    if not isinstance(local, Mapping):
+        return lines
+    drain = local.get("drain")
     if isinstance(drain, Mapping):
-        since = finite_number(drain.get("age_ms"))
-        done = drain.get("left") == []
-        if done:
+        headline = "draining"
+        if drain.get("left") == []:
+            headline = "drained"
             drain = {**drain, "deadline_in_ms": None}
-        head = ("drained" if done else "draining") + (
-            f" for {formatting.age(since + passed_ms)}" if since is not None else ""
-        )
-        lines += _progress_lines(head, drain, passed_ms, cells, "draining")
-    elif isinstance(local, Mapping) and local.get("cordoned") is True and not lines:
+        headline += _duration_suffix(drain.get("age_ms"), passed_ms)
+        lines += _progress_lines(headline, drain, passed_ms, cells, "draining")
+    elif local.get("cordoned") is True and not lines:
         lines += wrapped("cordoned: takes no new work", cells)
     return lines
 
 
+def _duration_suffix(age: object, passed_ms: float) -> str:
+    age_ms = finite_number(age)
+    return "" if age_ms is None else f" for {formatting.age(age_ms + passed_ms)}"
+
+
 def _progress_lines(
-    head: str,
-    document: MaintenanceStatus | DrainStatus,
+    headline: str,
+    status: MaintenanceStatus | DrainStatus,
     passed_ms: float,
     cells: int,
     role: str,
     reason: str = "",
 ) -> list[Line]:
-    by = clean(document.get("by"))
-    line: Line = [(f" {head}", role)]
-    due_ms = finite_number(document.get("deadline_in_ms"))
+    operator = clean(status.get("by"))
+    line: Line = [(f" {headline}", role)]
+    due_ms = finite_number(status.get("deadline_in_ms"))
     if due_ms is not None and due_ms > passed_ms:
         line.append((f"  {formatting.countdown(due_ms - passed_ms)} left until its deadline", "hot"))
     elif due_ms is not None:
@@ -145,50 +138,47 @@ def _progress_lines(
     lines = [line]
     if reason:
         lines += wrapped(reason, cells)
-    left = document.get("left")
-    items = (
-        [clean(item) for item in left[:ITEMS_MAX] if not isinstance(item, Mapping)]
-        if isinstance(left, list)
-        else []
-    )
-    if items:
-        lines += wrapped(f"left to do: {', '.join(items)}", cells)
-        lines += _rest(left)
-    return lines + (wrapped(f"by {by}", cells, "soft") if by else [])
+
+    remaining = status.get("left")
+    if isinstance(remaining, list):
+        tasks = [clean(task) for task in remaining[:ITEMS_MAX] if not isinstance(task, Mapping)]
+        if tasks:
+            lines += wrapped(f"left to do: {', '.join(tasks)}", cells)
+            lines += _overflow(remaining)
+    return lines + (wrapped(f"by {operator}", cells, "soft") if operator else [])
 
 
 def wants(doc: NodePage, passed_ms: float, cells: int) -> list[Line]:
-    """Returns the actions that the reconciler wants next, and since when."""
-    given = doc.get("wants")
+    """Returns the reconciler's pending actions, each with the time that it has been pending."""
+    items = doc.get("wants")
     lines: list[Line] = []
-    for want in _maps(given):
-        what = clean(want.get("kind")).replace("_", " ")
-        age = finite_number(want.get("age_ms"))
-        since = "" if age is None else f", wanted for {formatting.age(age + passed_ms)}"
-        lines += wrapped(f"{what} {clean(want.get('target'))}".strip() + since, cells)
-    return lines + _rest(given)
+    for action in limited_items(items):
+        kind = clean(action.get("kind")).replace("_", " ")
+        age_ms = finite_number(action.get("age_ms"))
+        since = "" if age_ms is None else f", wanted for {formatting.age(age_ms + passed_ms)}"
+        lines += wrapped(f"{kind} {clean(action.get('target'))}".strip() + since, cells)
+    return lines + _overflow(items)
 
 
 def held_back(doc: NodePage, passed_ms: float, cells: int) -> list[Line]:
-    """Returns the actions that the node holds back: why, and for how long."""
-    given = doc.get("held_back")
+    """Returns the actions that the node has postponed, each with the reason and the remaining delay."""
+    items = doc.get("held_back")
     lines: list[Line] = []
-    for held in _maps(given):
-        wait = left_text(held.get("in_ms"), passed_ms)
-        wait = "now due" if wait.startswith("past") else wait
-        what = clean(held.get("what"))
-        why = clean(held.get("reason"))
-        parts = wrap(f"{what}: {why}" if why else what, max(8, cells - width(wait) - 6))
+    for held in limited_items(items):
+        wait = _due_text(held.get("in_ms"), passed_ms)
+        action = clean(held.get("what"))
+        reason = clean(held.get("reason"))
+        parts = wrap(f"{action}: {reason}" if reason else action, max(8, cells - width(wait) - 6))
         lines.append([(f" {parts[0]}", "text"), *([(f"  {wait}", "hot")] if wait else [])])
         lines += [[("   ", "text"), (part, "text")] for part in parts[1:]]
-    return lines + _rest(given)
+    return lines + _overflow(items)
 
 
 def backpressure(doc: NodePage, cells: int) -> list[Line]:
-    """Returns a notice while too much work waits. The node is well, but moves of daemons and data are delayed."""
+    """Returns a notice if the agent has so much queued work that it delays moves of daemons and data."""
     local = doc.get("local")
-    inside = isinstance(local, Mapping) and local.get("backpressure") is True
-    if doc.get("backpressure") is not True and not inside:
+    has_local_backpressure = isinstance(local, Mapping) and local.get("backpressure") is True
+    if doc.get("backpressure") is not True and not has_local_backpressure:
         return []
     sentence = "too many changes at once: moves of daemons and copies are delayed"
     parts = wrap(sentence, max(8, cells - 17))
@@ -196,89 +186,46 @@ def backpressure(doc: NodePage, cells: int) -> list[Line]:
     return lines + [[(" " * 15, "text"), (part, "text")] for part in parts[1:]]
 
 
-def failure_rows(
-    doc: NodePage, received: float = 0.0, received_wall_ms: float | None = None
-) -> list[FailureRow]:
-    """Returns the node's failure ring, newest first. A live node sends only ages, which `received_wall_ms` dates."""
-    rows = []
-    last = doc.get("last_seen")
-    if isinstance(last, Mapping):
-        rows += [FailureRow(data, received) for data in _maps(last.get("failures"))]
-    for failure in _maps(doc.get("recent_failures"), -ITEMS_MAX):
-        data = {**failure, "until_ms": _rests_ms(failure)}
-        age_ms = finite_number(failure.get("age_ms"))
-        if received_wall_ms is not None and age_ms is not None:
-            data.setdefault("at_ms", round(received_wall_ms - age_ms))
-        rows.append(FailureRow(data, received))
-    rows.sort(key=lambda failure: failure.fields.age_ms or 0.0)
-    drop_old_rests(reversed(rows))
-    return rows
-
-
 def failures(doc: NodePage, passed_ms: float, cells: int, glyphs: Glyphs) -> list[Line]:
-    """Returns the node's recent failures, newest first. Repeated ones share a line with their number."""
-    given = doc.get("recent_failures")
-    now = passed_ms / 1000  # the rows arrived at 0
-    groups: list[list[FailureRow]] = []
-    # The list also has units, containers and checks, which a live node's page lacks.
-    listed = sorted((FailureRow(row, 0.0) for row in rows_of(doc, FAILURES)), key=lambda failure: failure.key)
-    drop_old_rests(reversed(listed))
-    for failure in listed or failure_rows(doc):
-        if groups and _same(groups[-1][-1]) == _same(failure):
-            groups[-1].append(failure)
-        else:
-            groups.append([failure])
+    """Returns the node's recent failures, newest first. Consecutive repetitions share one line with a count."""
+    now = passed_ms / 1000  # The rows count as received at time 0.
+    listed = [FailureRow(row, 0.0) for row in rows_of(doc, FAILURES)]
     lines: list[Line] = []
-    for group in groups:
-        newest = group[0]
-        times = f" ×{len(group)}" if len(group) > 1 else ""
-        what = (
-            " ".join(part for part in (newest.action.replace("_", " "), newest.target) if part)
-            or newest.source
-        )
-        wait = newest.retry_text(now)
-        parts = wrap(
-            f"{what}: {newest.reason_text or 'no reason given'}{times}", max(8, cells - width(wait) - 10)
-        )
-        line: Line = [(f" {formatting.age(newest.age_ms(now)):>4} ", "soft"), (parts[0], "text")]
-        lines.append([*line, (f"  {wait}", "hot")] if wait else line)
-        lines += [[(" " * 6, "text"), (part, "text")] for part in parts[1:]]
-    return lines + _rest(given)
+    for _, group in groupby(selection.failures(doc, listed), key=repetition_key):
+        newest, *older = group
+        subject = " ".join(filter(None, (newest.action.replace("_", " "), newest.target))) or newest.source
+        text = f"{subject}: {failure_reason(newest)}"
+        if older:
+            text += f" ×{len(older) + 1}"
+        retry = newest.retry_text(now)
+        first, *rest = wrap(text, max(8, cells - width(retry) - 10))
 
-
-def _rests_ms(data: RecentFailure) -> float | None:
-    """Returns the milliseconds until a failed daemon is started again. Replicas of a dead node's record hold
-    the time instead."""
-    until_ms = finite_number(data.get("until_ms"))
-    at_ms = finite_number(data.get("at_ms"))
-    age_ms = finite_number(data.get("age_ms"))
-    if until_ms is None or at_ms is None or age_ms is None:
-        return finite_number(data.get("until_in_ms"))
-    return until_ms - at_ms - age_ms
-
-
-def _same(failure: FailureRow) -> tuple[str, ...]:
-    return failure.source, failure.action, failure.target, failure.reason
+        line: Line = [(f" {formatting.age(newest.age_ms(now)):>4} ", "soft"), (first, "text")]
+        if retry:
+            line.append((f"  {retry}", "hot"))
+        lines.append(line)
+        lines += [[(" " * 6, "text"), (part, "text")] for part in rest]
+    return lines + _overflow(doc.get("recent_failures"))
 
 
 def replicas(doc: NodePage, cells: int, glyphs: Glyphs) -> list[Line]:
     """Returns a line for each chain or artifact: its replicas, its leader, and whether it is to be dropped."""
-    given = doc.get("replicas")
+    items = doc.get("replicas")
     lines: list[Line] = []
-    found = sorted(_maps(given), key=lambda replica: clean(replica.get("chain")))
-    name_cells = min(max((width(clean(r.get("chain"))) for r in found), default=0), max(10, cells // 2))
-    for replica in found:
-        holders = replica.get("holders")
+    rows = sorted(limited_items(items), key=lambda replica: clean(replica.get("chain")))
+    name_cells = column_cells((clean(replica.get("chain")) for replica in rows), max(10, cells // 2))
+    for replica in rows:
+        held = copy_count(replica)
         desired = finite_number(replica.get("desired"))
-        held = finite_number(replica.get("held"))  # agents of 0.2.0 don't count them
-        held = len(holders) if held is None and isinstance(holders, list) else held
-        counts = "/".join(formatting.UNKNOWN if n is None else f"{n:.0f}" for n in (held, desired))
-        lacks = held is not None and desired is not None and held < desired
+        counts = "/".join(
+            formatting.UNKNOWN if count is None else f"{count:.0f}" for count in (held, desired)
+        )
+        has_too_few = held is not None and desired is not None and held < desired
         leader = clean(replica.get("leader"))
         leader_text = f"leader {leader}" if leader else "no leader"
         line: Line = [
-            (" " + pad(elide(clean(replica.get("chain")), name_cells, glyphs.ellipsis), name_cells), "name"),
-            (f"  {counts:>5} held", "hot" if lacks else "text"),
+            (" " + name_cell(clean(replica.get("chain")), name_cells, glyphs), "name"),
+            (f"  {counts:>5} held", "hot" if has_too_few else "text"),
         ]
         room = cells - name_cells - 16
         line.append((f"  {elide(leader_text, max(8, room), glyphs.ellipsis)}", "text"))
@@ -287,77 +234,74 @@ def replicas(doc: NodePage, cells: int, glyphs: Glyphs) -> list[Line]:
         if replica.get("eviction_pending") is True:
             line.append(("  will be deleted here", "hot"))
         lines.append(line)
-    return lines + _rest(given)
+    return lines + _overflow(items)
 
 
 def peers(doc: NodePage, cells: int, glyphs: Glyphs) -> list[Line]:
-    """Returns a line for each peer: round trip, health, and any reason not to rely on it; trouble first."""
-    given = doc.get("peers")
-    found = []
-    for peer in _maps(given):
-        name = clean(peer.get("peer"))
-        health = clean(peer.get("health"))
-        stands = clean(peer.get("maintenance")).replace("_", " ")
-        words = [
-            health or formatting.UNKNOWN,
-            clean(peer.get("reason")),
-            "" if stands == "active" else stands,
-        ]
-        if peer.get("cordoned") is True:
-            words.append("cordoned")
-        if peer.get("draining") is True:
-            words.append("draining")
-        role = _HEALTH.get(health, "text")
-        found.append(
-            (
-                role == "text",
-                name,
-                formatting.rtt(finite_number(peer.get("rtt_ms"))),
-                ", ".join(filter(None, words)),
-                role,
-            )
-        )
-    name_cells = min(max((width(name) for _, name, *_ in found), default=0), max(10, cells // 2))
+    """Returns a line for each peer with its round-trip time and health. Unhealthy peers come first."""
+    items = doc.get("peers")
+    rows = []
+    for peer in limited_items(items):
+        role = _PEER_HEALTH_ROLES.get(clean(peer.get("health")), "text")
+        is_healthy = role == "text"
+        rtt = formatting.rtt(finite_number(peer.get("rtt_ms")))
+        rows.append((is_healthy, clean(peer.get("peer")), rtt, _peer_status(peer), role))
+
+    name_cells = column_cells((name for _, name, *_ in rows), max(10, cells // 2))
+    room = cells - name_cells - 11
     lines: list[Line] = []
-    for _, name, far, description, role in sorted(found):
-        line: Line = [(" " + pad(elide(name, name_cells, glyphs.ellipsis), name_cells), "name")]
-        room = cells - name_cells - 11
-        lines.append([*line, (f"  {far:>6}  ", "text"), (elide(description, room, glyphs.ellipsis), role)])
-    return lines + _rest(given)
+    for _, name, rtt, status, role in sorted(rows):
+        lines.append(
+            [
+                (" " + name_cell(name, name_cells, glyphs), "name"),
+                (f"  {rtt:>6}  ", "text"),
+                (elide(status, room, glyphs.ellipsis), role),
+            ]
+        )
+    return lines + _overflow(items)
 
 
-_HEALTH = {"degraded": "degraded", "suspect": "degraded", "unreachable": "dead", "dead": "dead"}
+def _peer_status(peer: Mapping[str, object]) -> str:
+    phrases = [clean(peer.get("health")) or formatting.UNKNOWN, clean(peer.get("reason"))]
+    maintenance_state = clean(peer.get("maintenance"))
+    if maintenance_state != "active":
+        phrases.append(maintenance_state.replace("_", " "))
+    phrases += [flag for flag in ("cordoned", "draining") if peer.get(flag) is True]
+    return ", ".join(filter(None, phrases))
 
 
 def avoided(doc: NodePage, passed_ms: float, cells: int) -> list[Line]:
-    """Returns a line for each node that gets no copies from this one for a while: why, and until when."""
-    given = doc.get("avoid_list")
+    """Returns a line for each peer on which this node temporarily places no replicas, with the reason and the expiry."""
+    items = doc.get("avoid_list")
     lines: list[Line] = []
-    for entry in _maps(given):
+    for entry in limited_items(items):
         left_ms = (finite_number(entry.get("expires_in_ms")) or 0.0) - passed_ms
         ends = f"; ends in {formatting.countdown(left_ms)}" if left_ms > 0 else ""
         lines += wrapped(f"{clean(entry.get('peer'))}: {clean(entry.get('reason'))}{ends}", cells)
-    return lines + _rest(given)
+    return lines + _overflow(items)
 
 
 def stats(doc: NodePage, cells: int) -> list[Line]:
-    """Returns a line for each counter. Those at zero are only named."""
-    given = doc.get("stats")
-    found = {clean(k): v for k, v in given.items()} if isinstance(given, Mapping) else {}
-    name_cells = min(28, max((width(name) for name, value in found.items() if value), default=0))
+    """Returns a line for each non-zero counter, and one line that lists the counters at zero."""
+    reported = doc.get("stats")
+    if not isinstance(reported, Mapping):
+        return []
+    counters = {clean(name): value for name, value in reported.items()}
+    non_zero = {name: value for name, value in counters.items() if value}
+    name_cells = column_cells(non_zero, 28)
+
     lines: list[Line] = []
-    for name, value in found.items():
-        if value:
-            figure = finite_number(value)
-            text = (
-                clean(value)
-                if figure is None
-                else f"{figure:.0f}"
-                if figure == int(figure)
-                else f"{figure:.3g}"
-            )
-            lines.append(
-                [(" " + pad(name, name_cells), "soft"), (f"  {elide(text, cells - name_cells - 4)}", "text")]
-            )
-    none = ", ".join(name for name, value in found.items() if not value)
-    return lines + (wrapped(f"0: {none}", cells, "soft") if none else [])
+    for name, value in non_zero.items():
+        text = elide(_counter_text(value), cells - name_cells - 4)
+        lines.append([(" " + pad(name, name_cells), "soft"), (f"  {text}", "text")])
+    zero_names = ", ".join(name for name in counters if name not in non_zero)
+    if zero_names:
+        lines += wrapped(f"0: {zero_names}", cells, "soft")
+    return lines
+
+
+def _counter_text(value: object) -> str:
+    number = finite_number(value)
+    if number is None:
+        return clean(value)
+    return f"{number:.0f}" if number == int(number) else f"{number:.3g}"

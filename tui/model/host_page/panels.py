@@ -15,21 +15,19 @@ from agent.views.checks import STATES, CheckRow, took_text, uptime_text
 from agent.views.daemon_columns import daemon_lead
 from agent.views.daemons import DaemonRow
 from agent.views.disks import DiskRow
-from agent.views.failures import FailureRow, drop_old_rests
+from agent.views.failures import FailureRow
 from agent.views.fleet_columns import load_role
-from agent.views.hardware import VERDICTS, HardwareRow, hardware_key
+from agent.views.hardware import VERDICTS
 from agent.views.logs import LogLine
 from agent.views.patches import PatchRow
-from agent.views.plumbing import is_plumbing
 from agent.views.spans import Line, fit
 from agent.views.table import CellContext
 from discovery.wording import counted
-from tui.model.alerting.check_page import fails_from
 from tui.model.charts.failure_ring import failure_lines, group_failures
 from tui.model.charts.meters import labelled_meter
 from tui.model.charts.plot_point import PlotPoint, usage_lines
 from tui.model.charts.uptime_bar import uptime_bar
-from tui.model.host_page import node_page, node_sections, service_sections
+from tui.model.host_page import facts, selection, service_sections
 from tui.model.host_page.content import (
     HostState,
     PanelContent,
@@ -38,7 +36,6 @@ from tui.model.host_page.content import (
     with_load_state,
     with_report_age,
 )
-from tui.model.host_page.host_sections import disks_of
 from tui.model.host_page.last_seen import last_seen
 from tui.model.host_page.report import PAGE
 from tui.model.page_data import rows_of
@@ -54,7 +51,7 @@ _RIGHT_ALIGNED = ("CPU", "MEMORY", "RESTARTS")
 REASON_LINES_MAX = 3
 METER_MAX_CELLS = 36
 UPTIME_BAR_CELLS = (48, 24, 12)
-"""Widths at which each cell covers the same time."""
+"""Possible widths of an uptime bar. At these widths, all cells of a bar cover equally long periods."""
 
 
 def _name_cells(names: Iterable[str], limit: int) -> int:
@@ -65,7 +62,8 @@ def _cell(text: str, cells: int) -> str:
     return pad(elide(text, cells), cells)
 
 
-def _from_page(content: PanelContent, host: HostState, name: str) -> PanelContent:
+def _with_page_state(content: PanelContent, host: HostState, name: str) -> PanelContent:
+    """Adds the loading state of the node's page and of the list `name`. For an offline host, adds the data's age."""
     if host.row.present:
         return with_load_state(content, host, PAGE, name)
     if host.report.is_from_last_report(name):
@@ -79,8 +77,8 @@ def _from_page(content: PanelContent, host: HostState, name: str) -> PanelConten
     return with_report_age(content, host, finite_number(page.get("age_ms")) if page else None)
 
 
-def from_lists(content: PanelContent, host: HostState, *lists: str) -> PanelContent:
-    """Adds the load state of these lists, or the age of an offline host's last report."""
+def with_list_state(content: PanelContent, host: HostState, *lists: str) -> PanelContent:
+    """Adds the loading or error state of `lists` to a panel. For an offline host, adds the age of its last report."""
     if host.row.present:
         return with_load_state(content, host, *lists)
     return with_report_age(content, host, finite_number(host.report.last_seen.get("age_ms")))
@@ -88,18 +86,8 @@ def from_lists(content: PanelContent, host: HostState, *lists: str) -> PanelCont
 
 def services(host: HostState, cells: int) -> PanelContent:
     """Returns daemons, units and containers, with containers below their Compose project."""
-    shown = [each for each in host.services if host.shows_system_units or not is_plumbing(each)]
-    columns = dict(_SERVICE_COLUMNS)
-    if not any(each.fields.image for each in shown):
-        del columns["IMAGE"]
-
-    def room_for_names() -> int:
-        return cells - 2 - sum(column_cells + 2 for column_cells in columns.values())
-
-    for title in _DROP_ORDER:
-        if room_for_names() < SERVICE_NAME_CELLS:
-            columns.pop(title, None)
-    name_cells = min(SERVICE_NAME_MAX_CELLS, max(8, room_for_names()))
+    shown = selection.visible_services(host.services, shows_system_units=host.shows_system_units)
+    name_cells, columns = _service_columns(shown, cells)
 
     def aligned(values: dict[str, tuple[str, str]]) -> Line:
         line: Line = []
@@ -121,8 +109,23 @@ def services(host: HostState, cells: int) -> PanelContent:
     note = f"{counted(hidden, 'system unit')} hidden" if hidden else "failed first"
     notice = "Only system units" if hidden else "No services"
     content = PanelContent("Services", rows, str(len(shown)), note, header=header, notice=notice)
-    content = _from_page(content, host, "services")
+    content = _with_page_state(content, host, "services")
     return replace(content, warning=content.warning or host.report.sources["services"].note)
+
+
+def _service_columns(shown: Sequence[DaemonRow], cells: int) -> tuple[int, dict[str, int]]:
+    """Returns (width of the name column, widths of the other columns that fit, by title)."""
+    columns = dict(_SERVICE_COLUMNS)
+    if not any(service.fields.image for service in shown):
+        del columns["IMAGE"]
+
+    def room_for_names() -> int:
+        return cells - 2 - sum(column_cells + 2 for column_cells in columns.values())
+
+    for title in _DROP_ORDER:
+        if room_for_names() < SERVICE_NAME_CELLS:
+            columns.pop(title, None)
+    return min(SERVICE_NAME_MAX_CELLS, max(8, room_for_names())), columns
 
 
 def _service_name(service: DaemonRow, host: HostState, cells: int) -> Line:
@@ -168,21 +171,21 @@ def processes(host: HostState, cells: int) -> PanelContent:
         rows.append(PanelRow(f"process {process.get('pid')}", [line], service=service))
     header = lines[0] if lines else []
     content = PanelContent("Processes", rows, note="busiest first", header=header, notice="No processes")
-    return from_lists(content, host, "processes")
+    return with_list_state(content, host, "processes")
 
 
 def disks(host: HostState, cells: int, *, with_sizes: bool = False) -> PanelContent:
     """Returns a meter for each file system, and one line for the drives."""
     if host.row.present:
-        file_systems = disks_of(host.report.lists())
+        file_systems = selection.disks(host.report.lists())
     else:
         reported = mappings(host.report.last_seen.get("disks"))
         file_systems = [
             DiskRow({"mount": each.get("path"), "used": each.get("used")}, 0.0) for each in reported
         ]
     name_cells = _name_cells((disk.name for disk in file_systems), cells // 3)
-    figure_cells = 25 if with_sizes else 15
-    meter_cells = max(4, min(METER_MAX_CELLS, cells - name_cells - figure_cells))
+    size_cells = 25 if with_sizes else 15
+    meter_cells = max(4, min(METER_MAX_CELLS, cells - name_cells - size_cells))
     rows = []
     for disk in file_systems:
         line: Line = [(f"{_cell(disk.name, name_cells)}  ", "text")]
@@ -197,13 +200,12 @@ def disks(host: HostState, cells: int, *, with_sizes: bool = False) -> PanelCont
     drives = _drives(host) if host.row.present else []
     if drives:
         rows.append(PanelRow("drives", [drives], opens=host.locator("hardware")))
-    return from_lists(PanelContent("Disks", rows, notice="No file systems"), host, "disks", "hardware")
+    return with_list_state(PanelContent("Disks", rows, notice="No file systems"), host, "disks", "hardware")
 
 
 def _drives(host: HostState) -> Line:
-    devices = (HardwareRow(data, 0.0) for data in host.report.sources["hardware"].rows)
     line: Line = []
-    for device in sorted(devices, key=hardware_key):
+    for device in selection.devices(host.report.lists()):
         if device.fields.kind == "sensor":
             continue
         if line:
@@ -217,13 +219,7 @@ def _drives(host: HostState) -> Line:
 
 def checks(host: HostState, cells: int) -> PanelContent:
     """Returns the checks that belong to the host or fail from there, each with its uptime bar."""
-    node_id = host.row.id
-    shown = [
-        each.on_host(node_id)
-        for each in host.report.checks()
-        if each.belongs_to(node_id) or fails_from(each, node_id)
-    ]
-    shown.sort(key=lambda check: (check.state == "up", check.name))
+    shown = selection.host_checks(host.report.checks(), host.row.id)
     name_cells = _name_cells((check.name for check in shown), cells // 4)
     bar_cells = next((each for each in UPTIME_BAR_CELLS if each <= cells * 0.45), UPTIME_BAR_CELLS[-1])
     has_results = cells - name_cells - bar_cells >= 24
@@ -251,7 +247,7 @@ def patches(host: HostState, cells: int) -> PanelContent:
     """Returns the pending upgrades, and whether the host needs a reboot."""
     listed = host.report.sources["patches"].rows
     if not listed or not host.row.present:
-        return from_lists(PanelContent("Patches", notice="Not read yet"), host, "patches")
+        return with_list_state(PanelContent("Patches", notice="Not read yet"), host, "patches")
     row = PatchRow(listed[0], 0.0)
     lines = [_pending_patches(row)]
     if row.fields.reboot_needed:
@@ -261,7 +257,7 @@ def patches(host: HostState, cells: int) -> PanelContent:
     lines += [[(part, "text")] for remark in row.remarks for part in wrap(remark, cells)]
     age_ms = row.fields.lists_age_ms
     note = "" if age_ms is None else f"checked {formatting.age(age_ms)} ago"
-    return from_lists(
+    return with_list_state(
         PanelContent("Patches", text_rows(lines, host.locator("patches")), note=note), host, "patches"
     )
 
@@ -283,9 +279,9 @@ def _pending_patches(row: PatchRow) -> Line:
 
 
 def failures(host: HostState, cells: int) -> PanelContent:
-    """Returns the failure ring. Actions on a failure apply to its service."""
-    ring = _failure_rows(host)
-    groups = group_failures(ring)
+    """Returns the host's recent failures. Actions on a failure apply to its service."""
+    recent = _failure_rows(host)
+    groups = group_failures(recent)
     rows = []
     for group, line in zip(
         groups, failure_lines(groups, host.now, host.wall_ms, cells, host.glyphs), strict=True
@@ -295,23 +291,22 @@ def failures(host: HostState, cells: int) -> PanelContent:
         lines = _with_whole_reason(line, group.reason, cells)
         key = f"{group.newest.source} {group.newest.action} {group.subject} {group.reason}"
         rows.append(PanelRow(key, lines, service=service, opens=opens))
-    content = PanelContent("Failures", rows, str(len(ring)) if ring else "", notice="No recent failures")
-    return _from_page(content, host, "failures")
+    content = PanelContent("Failures", rows, str(len(recent)) if recent else "", notice="No recent failures")
+    return _with_page_state(content, host, "failures")
 
 
 def _failure_rows(host: HostState) -> list[FailureRow]:
-    """Returns the failures, newest first. Prefers the list: the node's page lacks units, containers and reboots."""
     report = host.report
-    listed = report.sources["failures"]
-    rows = [
-        FailureRow(row, listed.received or 0.0) for row in listed.rows if row.get("node_id") == host.row.id
-    ]
-    if rows and not report.is_from_last_report("failures"):
-        rows.sort(key=lambda failure: failure.key)
-        drop_old_rests(reversed(rows))
-        return rows
-    received_wall_ms = host.wall_ms - report.elapsed_ms(PAGE, host.now)
-    return node_sections.failure_rows(host.page, report.sources[PAGE].received or 0.0, received_wall_ms)
+    source = report.sources["failures"]
+    listed = []
+    if not report.is_from_last_report("failures"):
+        listed = [
+            FailureRow(row, source.received or 0.0)
+            for row in source.rows
+            if row.get("node_id") == host.row.id
+        ]
+    received_wall_ms = host.wall_ms - host.page_elapsed_ms
+    return selection.failures(host.page, listed, report.sources[PAGE].received or 0.0, received_wall_ms)
 
 
 def _failed_service(failure: FailureRow, services: Sequence[DaemonRow]) -> DaemonRow | None:
@@ -335,7 +330,9 @@ def _with_whole_reason(line: Line, reason: str, cells: int) -> list[Line]:
 def events(host: HostState, cells: int) -> PanelContent:
     """Returns the events that led to the host's state."""
     lines = without_margin(
-        node_page.state_events(host.row, host.page, host.fleet, cells + MARGIN_CELLS, host.glyphs)
+        facts.event_lines(
+            selection.state_events(host.row, host.page, host.fleet), cells + MARGIN_CELLS, host.glyphs
+        )
     )
     content = PanelContent("Events", text_rows(lines, host.locator("events")), notice="No recent events")
     return with_load_state(content, host, PAGE)
@@ -344,7 +341,7 @@ def events(host: HostState, cells: int) -> PanelContent:
 def last_report(host: HostState, cells: int) -> PanelContent:
     """Returns the last metrics, log lines, processes and commands of an offline host."""
     lines = without_margin(last_seen(host.page, cells + MARGIN_CELLS, host.glyphs))
-    return from_lists(PanelContent("Last report", text_rows(lines)), host)
+    return with_list_state(PanelContent("Last report", text_rows(lines)), host)
 
 
 def usage(host: HostState, point: PlotPoint, cells: int) -> PanelContent:

@@ -5,14 +5,11 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import NamedTuple
 
 import msgspec
 
 from agent.core import formatting
-from agent.core.formatting import mappings
-from agent.core.lists import LISTS
-from agent.core.lists.changes import RelatedChange
-from agent.core.lists.decode_row import decode_row
 from agent.core.lists.problem import Problem, Rank, worst
 from agent.core.lists.unwatched import UNWATCHED
 from agent.core.safe_text import clean, wrap
@@ -24,8 +21,9 @@ from agent.views.node_row import node_marks
 from agent.views.spans import Line, fit_pieces, justify, line_width
 from discovery.lifecycle import CauseCode
 from tui.model.fleet.problem_items import ProblemItem, count_label, problem_lines, state_title
-from tui.model.host_page import node_sections
+from tui.model.host_page import node_sections, selection
 from tui.model.host_page.content import HostState, PanelContent, PanelRow, with_load_state
+from tui.model.host_page.facts import state_text, uptime_text
 from tui.model.host_page.report import HOST_LISTS, PAGE, PROBLEM_SOURCES
 from tui.model.line_layout import clip
 from tui.model.page_parts import without_margin
@@ -35,10 +33,20 @@ _LISTED_CAUSES = DAEMON_CODES | {CauseCode.SERVICE, CauseCode.FILE_SYSTEM, Cause
 """Causes of a host's state that a list describes in more detail."""
 
 
+class _ListedProblem(NamedTuple):
+    """The worst problem of one service, check or other list row."""
+
+    problem: Problem
+    source: str
+    """The key in `HostReport.sources` of the list that has the row."""
+    row: PanelRow
+    """The panel's row for this problem, still without lines."""
+
+
 def heading(host: HostState, cells: int) -> Line:
     """Returns the host's name and state, as many facts as fit, and the age of the data."""
     row = host.row
-    state = f"{host.glyphs.state(row.role)} {row.label} {row.label_age(host.now)}".rstrip()
+    state = state_text(row, host.now, host.glyphs)
     name: Line = [(f" {row.mesh} › ", "soft"), (row.name, "accent"), (f"  {state}  ", row.role)]
     age = _data_age(host)
     room = cells - line_width(age) - 1
@@ -60,8 +68,7 @@ def _facts(host: HostState) -> Iterator[str | None]:
     row = host.row
     yield row.fields.os
     yield from capacity_text(row.fields.capacity).split(", ")
-    if row.present and row.fields.uptime_ms is not None:
-        yield f"up {formatting.age(row.fields.uptime_ms + (host.now - row.received) * 1000)}"
+    yield uptime_text(row, host.now)
     yield (row.fields.addr or "").rpartition(":")[0]
     for word, role, _ in node_marks(row, host.fleet.my_id, host.fleet.publishers, host.glyphs.lease):
         if role != "hot":
@@ -72,16 +79,7 @@ def problems(host: HostState, cells: int, max_lines: int | None) -> PanelContent
     """Returns the problems, the worst first, each with its error and the change that may have caused it.
 
     Long errors and changes get further lines, up to a total of `max_lines`."""
-    listed = [each for each in _listed_problems(host) if _is_shown(each[0], each[1])]
-    listed.sort(key=lambda each: -each[0].rank)
-    serious = [problem for problem, _, _ in listed if problem.rank > Rank.NOTE]
-    newest_ms = min((problem.since_ms or 0.0 for problem in serious if problem.daemons), default=0.0)
-    entries = [(_item(host, problem, source, newest_ms), row) for problem, source, row in listed]
-    state = [(item, PanelRow("state", ())) for item in _state_items(host, has_listed_problems=bool(serious))]
-    entries = entries + state if host.row.present else state + entries
-    for word, role, advice in node_marks(host.row):
-        if role == "hot":
-            entries.append((ProblemItem("degraded", word, detail=advice), PanelRow(word, ())))
+    entries = _entries(host)
 
     items = [item for item, _ in entries]
     height = sys.maxsize if max_lines is None else max(len(items), max_lines)
@@ -89,48 +87,63 @@ def problems(host: HostState, cells: int, max_lines: int | None) -> PanelContent
     spare = height - len(lines)
     rows = []
     for item, row in entries:
-        own = [line for line, owner in lines if owner is item]
+        item_lines = [line for line, owner in lines if owner is item]
         error = wrap(item.detail, cells - 2)[:ERROR_LINES_MAX]
         if item.title and 1 < len(error) <= spare + 1:
             # The error's own line is too short for it, and its end often names the file.
-            own[1:2] = [[(f"  {part}", "text")] for part in error]
+            item_lines[1:2] = [[(f"  {part}", "text")] for part in error]
             spare -= len(error) - 1
-        rows.append(replace(row, lines=own))
+        rows.append(replace(row, lines=item_lines))
     content = PanelContent("Problems", rows + _notices(host, cells), count_label(items), notice="No problems")
     return with_load_state(content, host, *(PROBLEM_SOURCES if host.row.present else (PAGE,)))
 
 
+def _entries(host: HostState) -> list[tuple[ProblemItem, PanelRow]]:
+    """Returns the Problems panel's items in display order, each with a row that has no lines yet."""
+    listed = [entry for entry in _listed_problems(host) if _is_shown(entry.problem, entry.source)]
+    listed.sort(key=lambda entry: -entry.problem.rank)
+    serious = [entry.problem for entry in listed if selection.is_serious(entry.problem)]
+    newest_ms = min((problem.since_ms or 0.0 for problem in serious if problem.daemons), default=0.0)
+    entries = [(_item(host, problem, source, newest_ms), row) for problem, source, row in listed]
+
+    state = [(item, PanelRow("state", ())) for item in _state_items(host, has_listed_problems=bool(serious))]
+    entries = entries + state if host.row.present else state + entries
+    return entries + _warning_mark_entries(host)
+
+
+def _warning_mark_entries(host: HostState) -> list[tuple[ProblemItem, PanelRow]]:
+    return [
+        (ProblemItem("degraded", word, detail=advice), PanelRow(word, ()))
+        for word, role, advice in node_marks(host.row)
+        if role == "hot"
+    ]
+
+
 def has_problem(host: HostState) -> bool:
-    """Returns True if a list has a problem for which Fleet marks the host. A check belongs to the mesh."""
-    return any(
-        problem.rank > Rank.NOTE and source != "checks" for problem, source, _ in _listed_problems(host)
-    )
+    """Returns True if the panels have a problem for which the Fleet view marks the host."""
+    return any(selection.marks_host(entry.source, entry.problem) for entry in _listed_problems(host))
 
 
 def _is_shown(problem: Problem, source: str) -> bool:
-    """Returns True for the problems and notes that Fleet shows: all but what the host never could watch."""
+    """Returns True for problems and notes, except for notes about things that the host was never able to monitor."""
     if source == UNWATCHED.name and problem.rank == Rank.NOTE:
         return problem.is_blind_spot
     return problem.rank > Rank.HEALTHY
 
 
-def _listed_problems(host: HostState) -> Iterator[tuple[Problem, str, PanelRow]]:
-    """Yields the worst problem of each listed object, the name of its source, and a row without lines."""
+def _listed_problems(host: HostState) -> Iterator[_ListedProblem]:
+    """Yields an entry for each service, list row and check of the host. An offline host only has checks."""
     if host.row.present:
         for service in host.services:
             source = PAGE if service.kind == "daemon" else "services"
-            yield worst(service.problems), source, PanelRow(service.id, (), service=service)
+            yield _ListedProblem(worst(service.problems), source, PanelRow(service.id, (), service=service))
         for name in HOST_LISTS:
-            for index, data in enumerate(host.report.sources[name].rows):
-                row = PanelRow(f"{name} {index}", (), opens=host.locator(name))
-                yield worst(LISTS[name].problems(data)), name, row
+            for index, problem in enumerate(selection.row_problems(name, host.report.sources[name].rows)):
+                yield _ListedProblem(problem, name, PanelRow(f"{name} {index}", (), opens=host.locator(name)))
     for check in host.report.checks():
         if check.belongs_to(host.row.id):
-            yield (
-                worst(check.on_host(host.row.id).problems),
-                "checks",
-                PanelRow(check.id, (), check=check, opens=host.locator("checks")),
-            )
+            row = PanelRow(check.id, (), check=check, opens=host.locator("checks"))
+            yield _ListedProblem(worst(check.on_host(host.row.id).problems), "checks", row)
 
 
 def _item(host: HostState, problem: Problem, source: str, newest_ms: float) -> ProblemItem:
@@ -143,7 +156,7 @@ def _item(host: HostState, problem: Problem, source: str, newest_ms: float) -> P
         detail=problem.reason or "",
         retry=f"retry in {formatting.countdown(retry_ms)}" if retry_ms > 0 else "",
         hint=_likely_change(host, problem, newest_ms),
-        count=1 if problem.rank > Rank.NOTE else 0,
+        count=1 if selection.is_serious(problem) else 0,
     )
 
 
@@ -159,7 +172,7 @@ def _change_hint(host: HostState, began_ms: int = 0, service: str = "", error: s
     """Returns the `Changed:` line for a problem. `began_ms` counts from the start of the host's newest problem."""
     if host.report.page is None:
         return ""
-    changes = (decode_row(RelatedChange, row) for row in mappings(host.report.page.get("changes")))
+    changes = selection.related_changes(host.report.page)
     dated = [
         msgspec.structs.replace(change, at_ms=-(change.before_ms or 0))
         for change in changes

@@ -14,13 +14,13 @@ REPLICAS_MAX = 1_000
 
 
 def held_chains(doc: NodePage | None, row: NodeRow) -> list[tuple[str, str]]:
-    """Returns (chain, description) for each replica that the node holds, by name.
+    """Returns (chain, description) for each replica that the node holds, sorted by chain.
 
-    Names that clean text can't show unchanged are left out, because the user couldn't identify them.
+    Omits chains with unprintable characters in their names, because the user couldn't identify them.
     """
-    given = doc.get("replicas") if isinstance(doc, Mapping) else None
-    found: dict[str, str] = {}
-    for replica in given[:REPLICAS_MAX] if isinstance(given, list) else ():
+    replicas = doc.get("replicas") if isinstance(doc, Mapping) else None
+    descriptions: dict[str, str] = {}
+    for replica in replicas[:REPLICAS_MAX] if isinstance(replicas, list) else ():
         if not isinstance(replica, Mapping):
             continue
         chain = replica.get("chain")
@@ -29,26 +29,32 @@ def held_chains(doc: NodePage | None, row: NodeRow) -> list[tuple[str, str]]:
         if not isinstance(chain, str) or not chain or clean(chain) != chain:
             continue
         if names is None or row.name in names or row.id in names:
-            found[chain] = _known(replica, names)
-    return sorted(found.items())
+            descriptions[chain] = _describe(replica)
+    return sorted(descriptions.items())
 
 
-def _known(replica: ReplicaStatus, holders: list[str] | None) -> str:
-    desired, leader = finite_number(replica.get("desired")), clean(replica.get("leader"))
+def copy_count(replica: ReplicaStatus) -> float | None:
+    """Returns the number of nodes that hold a copy of the chain; None if it is unknown."""
     count = finite_number(replica.get("held"))
-    if count is None and holders is not None:
-        count = len(holders)
-    held = (
-        ""
-        if count is None
-        else f"{count:.0f} of {desired:.0f} held"
-        if desired is not None
-        else f"{count:.0f} held"
-    )
-    return ", ".join(part for part in (held, f"leader {leader}" if leader else "") if part)
+    holders = replica.get("holders")
+    if count is None and isinstance(holders, list):
+        return len(holders)  # Agents of 0.2.0 send no count.
+    return count
 
 
-def chain_text(chain: str, known: Mapping[str, str]) -> str:
+def _describe(replica: ReplicaStatus) -> str:
+    count = copy_count(replica)
+    desired = finite_number(replica.get("desired"))
+    leader = clean(replica.get("leader"))
+    phrases = []
+    if count is not None:
+        phrases.append(f"{count:.0f} held" if desired is None else f"{count:.0f} of {desired:.0f} held")
+    if leader:
+        phrases.append(f"leader {leader}")
+    return ", ".join(phrases)
+
+
+def chain_text(chain: str, descriptions: Mapping[str, str]) -> str:
     """Returns a chain with the number of its replicas: `orders (2 of 3 held now)`."""
-    held = known.get(chain, "").partition(",")[0]
+    held = descriptions.get(chain, "").partition(",")[0]
     return f"{chain} ({held} now)" if held.endswith("held") else chain

@@ -16,7 +16,7 @@ from tui.model.ops.service_ref import as_last_known
 from tui.model.page_data import PageData, with_lists
 
 PAGE = "daemons"
-"""The source that stands for the node's page, which has its daemons, failures and events."""
+"""Source name of the request for the node's page, which has the daemons, failures and events."""
 HOST_LISTS = tuple(name for name in WATCHED if LISTS[name].asks == "hosts")
 PROBLEM_SOURCES = (PAGE, "services", "checks", *HOST_LISTS)
 SOURCES = (*PROBLEM_SOURCES, "failures", "patches", "processes")
@@ -24,16 +24,16 @@ SOURCES = (*PROBLEM_SOURCES, "failures", "patches", "processes")
 
 @dataclass(frozen=True)
 class Source:
-    """The result of a repeated request. An error keeps the previous rows."""
+    """The latest result of one polled request. After an error, the previous rows are retained."""
 
     rows: Sequence[Mapping[str, object]] = ()
     received: float | None = None
     error: str = ""
     is_denied: bool = False
     warning: str = ""
-    """Names what the host itself couldn't read."""
+    """Describes the data that the host itself couldn't read."""
     note: str = ""
-    """Explains missing rows that are no failure, such as those of a stopped container engine."""
+    """Explains why rows are missing if that isn't an error, for example because the container engine is stopped."""
 
     @property
     def is_loading(self) -> bool:
@@ -41,7 +41,7 @@ class Source:
 
 
 class HostReport:
-    """Holds one `Source` for each name in `SOURCES`."""
+    """The latest data about one host: its page, and one `Source` for each name in `SOURCES`."""
 
     def __init__(self, node_id: str) -> None:
         self.node_id = node_id

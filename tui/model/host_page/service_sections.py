@@ -10,66 +10,68 @@ from agent.core.lists.processes import PROCESSES, ListedProcess
 from agent.core.lists.services import SERVICES, with_services
 from agent.core.lists.typed_row import typed_row
 from agent.core.quantities import size_text
-from agent.core.safe_text import elide, pad, shorten, width, wrap
+from agent.core.safe_text import pad, shorten
 from agent.views import daemon_columns
 from agent.views.daemons import DaemonRow, Daemons, daemon_key
 from agent.views.fleet_columns import load_role
 from agent.views.glyphs import Glyphs
-from agent.views.plumbing import is_plumbing
-from agent.views.spans import Line
+from agent.views.spans import Line, line_width
+from tui.model.host_page import selection
 from tui.model.ops.service_ref import as_last_known
 from tui.model.page_data import PageData, PageLists, rows_of
+from tui.model.page_parts import column_cells, name_cell, overflow_lines, reason_lines
 
 ROWS_MAX = 20
+USAGE_CELLS = 14
+"""Width of the CPU and memory columns of a service."""
 
 
 def host_services(doc: PageLists) -> list[DaemonRow]:
-    """Returns the units and containers on a node's host, trouble first, without those that are daemons of the
-    spec."""
+    """Returns the host's units and containers, those with problems first. Omits any that the spec adopts as daemons."""
     rows = rows_of(doc, SERVICES)
-    last = doc.get("last_seen")
-    if isinstance(last, Mapping):
-        rows = [as_last_known(row) for row in rows or rows_of(last, SERVICES)]
-    found = with_services(Listing(), [dict(row) for row in rows])
-    return sorted(Daemons.read(found.rows), key=daemon_key)
+    last_report = doc.get("last_seen")
+    if isinstance(last_report, Mapping):
+        rows = [as_last_known(row) for row in rows or rows_of(last_report, SERVICES)]
+    listing = with_services(Listing(), [dict(row) for row in rows])
+    return sorted(Daemons.read(listing.rows), key=daemon_key)
 
 
 def services(doc: PageData, cells: int, glyphs: Glyphs) -> list[Line]:
-    """Returns a row for each unit or container, with its reason below. The system's own units need `unfolded`."""
-    every = [one for one in host_services(doc) if doc.get("unfolded") or not is_plumbing(one)]
-    most = len(every) if doc.get("unfolded") else ROWS_MAX
-    name_cells = min(max((width(one.name) for one in every[:most]), default=0), max(10, cells // 2))
+    """Returns a row for each unit or container, with any problem explained below it.
+
+    If the page's `unfolded` is set, system units are included and the number of rows is unlimited.
+    """
+    shows_all = bool(doc.get("unfolded"))
+    selected = selection.visible_services(host_services(doc), shows_system_units=shows_all)
+    shown = selected if shows_all else selected[:ROWS_MAX]
+    name_cells = column_cells((service.name for service in shown), max(10, cells // 2))
+
     lines: list[Line] = []
-    for one in every[:most]:
-        line: Line = [(" ", "text"), *daemon_columns.daemon_lead(one, glyphs), (" ", "text")]
-        line += [(pad(elide(one.name, name_cells, glyphs.ellipsis), name_cells), "name")]
-        line += [
-            (f"  {pad(one.word, 14 if one.is_lost else 10)}", one.role),
-            (f"{formatting.age(one.age_ms(0.0)):>4}", "text"),
+    for service in shown:
+        line: Line = [
+            (" ", "text"),
+            *daemon_columns.daemon_lead(service, glyphs),
+            (" ", "text"),
+            (name_cell(service.name, name_cells, glyphs), "name"),
+            (f"  {pad(service.word, 14 if service.is_lost else 10)}", service.role),
+            (f"{formatting.age(service.age_ms(0.0)):>4}", "text"),
         ]
-        cpu = one.fields.cpu
-        memory = one.fields.mem_bytes
-        if memory and cells - sum(width(text) for text, _ in line) > 14:
-            line += [
-                (f"  {formatting.share(cpu):>4}", load_role(cpu)),
-                (f" {size_text(memory):>6}", "text"),
-            ]
-        why = one.detail(0.0)
-        more: list[Line] = (
-            [[("     ", "text"), (part, "text")] for part in wrap(why, cells - 7)] if why else []
-        )
-        lines += [line, *more]
-    return lines + ([[(f"   and {len(every) - most} more", "soft")]] if len(every) > most else [])
+        cpu = service.fields.cpu
+        memory = service.fields.mem_bytes
+        if memory and cells - line_width(line) > USAGE_CELLS:
+            line += [(f"  {formatting.share(cpu):>4}", load_role(cpu)), (f" {size_text(memory):>6}", "text")]
+        lines += [line, *reason_lines(service.detail(0.0), cells)]
+    return lines + overflow_lines(len(selected) - len(shown))
 
 
 def processes(doc: PageLists, cells: int, glyphs: Glyphs) -> list[Line]:
     """Returns a header and a line for each process, the busiest first: its usage, its service or user, and its command."""
     rows = [typed_row(ListedProcess, data) for data in rows_of(doc, PROCESSES)[:ROWS_MAX]]
-    facts = [(row, row.service or row.user or "") for row in rows]
-    owner_cells = min(max((width(of) for _, of in facts), default=0), 24, max(8, cells // 4))
+    owners = [row.service or row.user or "" for row in rows]
+    owner_cells = column_cells(owners, min(24, max(8, cells // 4)))
     owner_cells = max(owner_cells, len("OWNER"))
     lines: list[Line] = []
-    for row, of in facts:
+    for row, owner in zip(rows, owners, strict=True):
         cpu = row.cpu
         memory = row.mem_bytes
         pid = row.pid
@@ -77,8 +79,8 @@ def processes(doc: PageLists, cells: int, glyphs: Glyphs) -> list[Line]:
         line.append((f" {formatting.UNKNOWN if memory is None else size_text(memory):>6}", "text"))
         line.append((f" {formatting.UNKNOWN if pid is None else pid:>7}", "soft"))
         line.append((f" {formatting.age(row.since_ms):>4}", "text"))
-        line.append((f"  {pad(elide(of, owner_cells, glyphs.ellipsis), owner_cells)}  ", "name"))
-        room = cells - sum(width(text) for text, _ in line) - 1
+        line.append((f"  {name_cell(owner, owner_cells, glyphs)}  ", "name"))
+        room = cells - line_width(line) - 1
         line.append((shorten(row.command or "", max(8, room), glyphs.ellipsis), "text"))
         lines.append(line)
     if not lines:
@@ -89,13 +91,14 @@ def processes(doc: PageLists, cells: int, glyphs: Glyphs) -> list[Line]:
     ]
 
 
-def service_of_process(row: Mapping[str, object], every: list[DaemonRow]) -> DaemonRow | None:
-    """Returns the service that owns a process. If `every` lacks that service, builds it from the process's row."""
+def service_of_process(row: Mapping[str, object], candidates: list[DaemonRow]) -> DaemonRow | None:
+    """Returns the service that owns a process. If `candidates` lacks that service, builds it from the process's row."""
     name = typed_row(ListedProcess, row).service
     if not name:
         return None
-    if (known := next((one for one in every if one.name == name), None)) is not None:
-        return known
+    for service in candidates:
+        if service.name == name:
+            return service
     kind = "unit" if name.endswith(".service") else "container"
-    received = max((service.received for service in every), default=0.0)
+    received = max((service.received for service in candidates), default=0.0)
     return DaemonRow({**row, "name": name, "kind": kind, "state": "running", "reason": None}, received)

@@ -21,7 +21,8 @@ from tui.cli import text_table
 from tui.cli.program import COMMANDS, SECTIONS
 from tui.console import fleet_poll
 from tui.model.host_page import node_sections
-from tui.model.host_page.node_page import event_lines, node_page
+from tui.model.host_page.facts import event_lines
+from tui.model.host_page.node_page import node_page
 
 NAME, NUMBER = "alpha.broker.77b1e9", 0x77B1E9
 FAILED = {"source": "daemon", "action": None, "target": "crasher", "reason": "exit status 3"}

@@ -1,0 +1,149 @@
+"""Decides which rows the host page shows, in which order, and which of them are problems.
+
+The text of `qd node` and the console's panels share these rules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TypeVar
+
+from agent.core.api.engine_snapshot import RecentFailure
+from agent.core.api.node_page import NodePage
+from agent.core.formatting import finite_number, mappings
+from agent.core.lists import LISTS
+from agent.core.lists.changes import RelatedChange
+from agent.core.lists.decode_row import decode_row
+from agent.core.lists.disks import DISKS
+from agent.core.lists.hardware import HARDWARE
+from agent.core.lists.problem import Problem, Rank, worst
+from agent.views.checks import CheckRow
+from agent.views.daemons import DaemonRow
+from agent.views.disks import DiskRow, disk_key
+from agent.views.events import EventRow
+from agent.views.failures import FailureRow, drop_old_rests
+from agent.views.fleet import Fleet
+from agent.views.hardware import HardwareRow, hardware_key
+from agent.views.node_row import NodeRow
+from agent.views.plumbing import is_plumbing
+from tui.model.page_data import PageLists, rows_of
+
+Item = TypeVar("Item", bound=Mapping[str, object])
+ITEMS_MAX = 200
+"""Maximum number of items that are read from one list in a node's response."""
+FALLBACK_EVENTS_MAX = 12
+"""Number of the client's own events that are used if the node's response has none."""
+_UNRELATED_EVENTS = ("alert.", "lease.", "mesh.")
+"""Kinds of events that don't explain a node's state. The node that records an alert only evaluates it."""
+
+
+def limited_items(items: list[Item] | None, start: int = 0) -> list[Item]:
+    """Returns up to ITEMS_MAX items from the index `start` on. Skips items that aren't mappings."""
+    if not isinstance(items, list):
+        return []
+    return [item for item in items[start:][:ITEMS_MAX] if isinstance(item, Mapping)]
+
+
+def row_problems(list_name: str, rows: Sequence[Mapping[str, object]]) -> list[Problem]:
+    """Returns the worst problem of each row of a list. A healthy row has one of the rank HEALTHY."""
+    return [worst(LISTS[list_name].problems(row)) for row in rows]
+
+
+def is_serious(problem: Problem) -> bool:
+    """Returns True if something is broken, and False for a note or a healthy row."""
+    return problem.rank > Rank.NOTE
+
+
+def marks_host(list_name: str, problem: Problem) -> bool:
+    """Returns True if the Fleet view marks a host for this problem. A failed check counts for the mesh instead."""
+    return is_serious(problem) and list_name != "checks"
+
+
+def visible_services(services: Iterable[DaemonRow], *, shows_system_units: bool) -> list[DaemonRow]:
+    """Returns the services to list. The operating system's own units are only listed on request."""
+    return [service for service in services if shows_system_units or not is_plumbing(service)]
+
+
+def disks(lists: PageLists) -> list[DiskRow]:
+    """Returns the host's file systems, those with problems first."""
+    return sorted((DiskRow(row, 0.0) for row in rows_of(lists, DISKS)), key=disk_key)
+
+
+def devices(lists: PageLists) -> list[HardwareRow]:
+    """Returns the host's hardware devices and sensors, those with problems first."""
+    return sorted((HardwareRow(row, 0.0) for row in rows_of(lists, HARDWARE)), key=hardware_key)
+
+
+def host_checks(checks: Iterable[CheckRow], node_id: str) -> list[CheckRow]:
+    """Returns the checks that belong to a host or whose last probe from there failed. Checks that are up come last."""
+    selected = [
+        check.on_host(node_id) for check in checks if check.belongs_to(node_id) or _fails_from(check, node_id)
+    ]
+    return sorted(selected, key=lambda check: (check.state == "up", check.name))
+
+
+def _fails_from(check: CheckRow, node_id: str) -> bool:
+    return any(result.node_id == node_id and not result.ok for result in check.fields.results)
+
+
+def related_changes(page: NodePage) -> list[RelatedChange]:
+    """Returns the changes that were made on the host shortly before its newest problem began."""
+    return [decode_row(RelatedChange, row) for row in mappings(page.get("changes"))]
+
+
+def action_events(page: NodePage) -> list[EventRow]:
+    """Returns the agent's recent actions, newest first."""
+    events = [EventRow(event, index) for index, event in enumerate(mappings(page.get("did")))]
+    return events[::-1]
+
+
+def state_events(row: NodeRow, page: NodePage, fleet: Fleet) -> list[EventRow]:
+    """Returns the events that led to the node's state, newest first. Of the spec changes, only the last is included."""
+    reported = [EventRow(event, index) for index, event in enumerate(mappings(page.get("why")))]
+    events = reported or fleet.events.of_node(row.id, FALLBACK_EVENTS_MAX)
+    relevant = [
+        event for event in events if not event.is_routine and not event.kind.startswith(_UNRELATED_EVENTS)
+    ]
+    older_spec_changes = [event for event in relevant if event.is_spec_change][:-1]
+    return [event for event in reversed(relevant) if event not in older_spec_changes]
+
+
+def failures(
+    page: NodePage, listed: Sequence[FailureRow], received: float = 0.0, received_wall_ms: float | None = None
+) -> list[FailureRow]:
+    """Returns the host's recent failures, newest first.
+
+    Prefers `listed`, the rows of the list `failures`, because a live node's page lacks units, containers, checks and
+    reboots. `received` and `received_wall_ms` are the monotonic time and the Unix time at which `page` arrived.
+    """
+    if listed:
+        rows = sorted(listed, key=lambda failure: failure.key)
+    else:
+        rows = _page_failures(page, received, received_wall_ms)
+    drop_old_rests(reversed(rows))
+    return rows
+
+
+def _page_failures(page: NodePage, received: float, received_wall_ms: float | None) -> list[FailureRow]:
+    rows = []
+    last_report = page.get("last_seen")
+    if isinstance(last_report, Mapping):
+        rows += [FailureRow(data, received) for data in limited_items(last_report.get("failures"))]
+    for failure in limited_items(page.get("recent_failures"), -ITEMS_MAX):
+        data = {**failure, "until_ms": _retry_delay_ms(failure)}
+        age_ms = finite_number(failure.get("age_ms"))
+        if received_wall_ms is not None and age_ms is not None:
+            # A live node sends ages, but no timestamps.
+            data.setdefault("at_ms", round(received_wall_ms - age_ms))
+        rows.append(FailureRow(data, received))
+    return sorted(rows, key=lambda failure: failure.fields.age_ms or 0.0)
+
+
+def _retry_delay_ms(data: RecentFailure) -> float | None:
+    """Returns the time until a failed daemon is restarted. A dead node's record has a timestamp instead of a delay."""
+    until_ms = finite_number(data.get("until_ms"))
+    at_ms = finite_number(data.get("at_ms"))
+    age_ms = finite_number(data.get("age_ms"))
+    if until_ms is None or at_ms is None or age_ms is None:
+        return finite_number(data.get("until_in_ms"))
+    return until_ms - at_ms - age_ms
