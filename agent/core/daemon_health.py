@@ -1,4 +1,4 @@
-"""Health of a daemon, unit or container, as the host's readers, the SDK and the reconciler name it."""
+"""Health values of daemons, units and containers, shared by the host monitors, the SDK and the reconciler."""
 
 from __future__ import annotations
 
@@ -14,5 +14,5 @@ class DaemonHealth(StrEnum):
 
 
 Condition = tuple[DaemonHealth, str]
-"""Health, and the reason or ""."""
+"""A health value and its reason, which may be empty."""
 HEALTHY_CONDITION: Condition = (DaemonHealth.HEALTHY, "")

@@ -1,4 +1,4 @@
-"""The one-line summary of an exception, `Type: message (at module:line)`, and its form for the role `observe`. Pure."""
+"""Formats and redacts one-line exception summaries of the form `Type: message (at module:line)`. Pure."""
 
 from __future__ import annotations
 

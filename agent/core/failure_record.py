@@ -1,11 +1,11 @@
-"""Record of a failure, as the state, the snapshot and the journal have it."""
+"""The failure record that the engine's state, its snapshot and the journal share."""
 
 from __future__ import annotations
 
 import msgspec
 
 AGENT_SOURCE = "agent"
-"""Source of the failures of the agent's own parts. It is also the target if an error belongs to no part."""
+"""The `source` of failures in the agent's own components, and the `target` if the component is unknown."""
 
 
 class FailureRecord(msgspec.Struct, frozen=True):
@@ -21,5 +21,5 @@ class FailureRecord(msgspec.Struct, frozen=True):
 
     @property
     def cause(self) -> tuple[str, str | None, int | str | None, str]:
-        """Failure without its times."""
+        """The fields that identify repeats of a failure: source, action, target and reason."""
         return self.source, self.action, self.target, self.reason

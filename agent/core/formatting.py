@@ -1,4 +1,4 @@
-"""Formats figures for people: ages, countdowns, durations, shares. An unknown figure is `–`, never a guess."""
+"""Formats times, durations, sizes and percentages for display. Unknown values are shown as `–`."""
 
 from __future__ import annotations
 
@@ -16,15 +16,17 @@ HALF_DAY_MS = 12 * 3_600_000
 
 
 def finite_number(value: object) -> float | None:
-    """Returns `value` as a finite float; None for anything else, so that an invalid figure is shown as unknown."""
+    """Returns `value` as a float if it is a finite number, or else None, so that it is displayed as unknown."""
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         return None
     return float(value) if math.isfinite(value) else None
 
 
 def list_of(value: object) -> list[Any]:
-    """Returns `value` if it is a list, else an empty one. A node's own rows may have a tuple in its place."""
-    return value if isinstance(value, list) else list(value) if isinstance(value, tuple) else []
+    """Returns a list or tuple as a list, and an empty list for any other value. Unserialised rows may have tuples."""
+    if isinstance(value, list):
+        return value
+    return list(value) if isinstance(value, tuple) else []
 
 
 _Map = TypeVar("_Map", bound=Mapping[str, object])
@@ -65,17 +67,20 @@ def elapsed(ms: float | None) -> str:
 
 
 def share(value: float | None) -> str:
-    """Returns a share of 1 as `98%`."""
+    """Formats a fraction from 0 to 1 as a percentage, such as `98%`."""
     return UNKNOWN if value is None else f"{round(max(0.0, min(1.0, value)) * 100)}%"
 
 
 def fill(value: float | None) -> str:
-    """Returns the used share of a disk, rounded up as by `df`."""
-    return share(None if value is None else math.ceil(round(min(1.0, max(0.0, value)) * 100, 6)) / 100)
+    """Formats a disk's used fraction as a percentage, rounded up like `df` does."""
+    if value is None:
+        return UNKNOWN
+    percent = round(min(1.0, max(0.0, value)) * 100, 6)  # Float errors must not round up to the next percent.
+    return share(math.ceil(percent) / 100)
 
 
 def load_share(key: str, value: float | None) -> str:
-    """Returns the figure `cpu`, `mem` or `disk` of a host."""
+    """Formats a host's usage as a percentage. `key` is `cpu`, `mem` or `disk`; disk usage is rounded up."""
     return fill(value) if key == "disk" else share(value)
 
 
@@ -85,7 +90,9 @@ def rtt(ms: float | None) -> str:
         return UNKNOWN
     if ms < 9.95:
         return f"{ms:.1f}ms"
-    return f"{ms:.0f}ms" if ms < 1000 else f"{ms / 1000:.1f}s" if ms < 100_000 else f"{ms / 1000:.0f}s"
+    if ms < 1000:
+        return f"{ms:.0f}ms"
+    return f"{ms / 1000:.1f}s" if ms < 100_000 else f"{ms / 1000:.0f}s"
 
 
 def size(amount: float | None) -> str:
@@ -100,23 +107,26 @@ def size(amount: float | None) -> str:
 
 
 def rate(bytes_s: float | None) -> str:
-    """Returns bytes a second in at most six cells: `812B/s`, `1.4K/s`, `120M/s`."""
+    """Formats bytes per second in at most six cells: `812B/s`, `1.4K/s`, `120M/s`."""
     if bytes_s is None:
         return UNKNOWN
     for unit in "BKMGT":
         if bytes_s < 999.5 or unit == "T":
             break
         bytes_s /= 1024
-    return f"{bytes_s:.{int(unit != 'B' and bytes_s < 9.95)}f}{unit}/s"
+    decimals = 1 if unit != "B" and bytes_s < 9.95 else 0
+    return f"{bytes_s:.{decimals}f}{unit}/s"
 
 
 def metric_text(value: float | None, unit: Unit) -> str:
-    """Returns a figure of a host in at most six cells."""
+    """Formats the value of a host metric in at most six terminal cells."""
     if value is None or unit == "share":
         return share(value)
     if unit == "bytes_s":
         return rate(value)
-    return f"{value:.0f}°C" if unit == "celsius" else f"{value:.{2 if value < 100 else 0}f}"
+    if unit == "celsius":
+        return f"{value:.0f}°C"
+    return f"{value:.2f}" if value < 100 else f"{value:.0f}"
 
 
 def date(at_ms: float | None, year: bool = True) -> str:
@@ -135,7 +145,7 @@ def minute(at_ms: float | None) -> str:
 
 
 def zoned_date(at_ms: float | None) -> str:
-    """Returns a Unix time in milliseconds as `2026-12-24 15:20:07+01:00`, for readers elsewhere."""
+    """Returns a Unix time in milliseconds as `2026-12-24 15:20:07+01:00`, for readers in other time zones."""
     if at_ms is None:
         return UNKNOWN
     try:
@@ -146,8 +156,8 @@ def zoned_date(at_ms: float | None) -> str:
 
 def moment(at_ms: float | None, now_ms: float | None) -> str:
     """Returns a Unix time as local `HH:MM:SS`, with month and day if it is more than half a day before `now_ms`."""
-    old = at_ms is not None and now_ms is not None and now_ms - at_ms > HALF_DAY_MS
-    return date(at_ms, year=False) if old else clock(at_ms)
+    needs_date = at_ms is not None and now_ms is not None and now_ms - at_ms > HALF_DAY_MS
+    return date(at_ms, year=False) if needs_date else clock(at_ms)
 
 
 def clock(at_ms: float | None) -> str:

@@ -1,7 +1,7 @@
-"""Declares the figures of a host beyond processor, memory and disk, once. Keys of `qd nodes`, columns, plots, the history
-and metrics follow from `HOST_METRICS`. Pure.
+"""Declares the host metrics other than CPU, memory and disk usage. Pure.
 
-Nodes send and store whole numbers: a figure times its `scale`.
+The keys of `qd nodes`, table columns, plots, the history and the Prometheus metrics all derive from `HOST_METRICS`.
+Nodes send and store each value as an integer, multiplied by the metric's `scale`.
 """
 
 from __future__ import annotations
@@ -18,14 +18,16 @@ UNKNOWN_BYTE = 255
 
 
 class HostMetric(NamedTuple):
-    """`key` is that of JSON, with a dot for a key in an object. With `_` for the dot it is the field of `Vitals`."""
+    """Describes one host metric, such as the load average."""
 
     key: str
+    """The JSON key, with a dot for a nested key. Replacing the dot with `_` gives the field of `Vitals`."""
     unit: Unit
     name: str
-    """Its name above a plot."""
+    """The title of the metric's plot."""
     about: str
     metric: str
+    """The Prometheus name, without the prefix `quarterdeck_node_`."""
 
     @property
     def field(self) -> str:
@@ -36,32 +38,35 @@ class HostMetric(NamedTuple):
         return _SCALES[self.unit]
 
     def of(self, row: Mapping[str, object]) -> object:
-        """Returns the figure in a row of `qd nodes`, as it stands there."""
+        """Returns the metric's unvalidated value from a row of `qd nodes`, or None if it is missing."""
         outer, _, inner = self.key.partition(".")
-        found = row.get(outer)
-        return found if not inner else found.get(inner) if isinstance(found, Mapping) else None
+        value = row.get(outer)
+        if not inner:
+            return value
+        return value.get(inner) if isinstance(value, Mapping) else None
 
     def to_byte(self, value: int | None) -> int:
-        """Returns a value for the history of hours and days: a share to half a percent, a temperature to a degree, and the
-        others to 5 %."""
+        """Compresses a value to one byte for the long-term history.
+
+        Fractions keep a precision of 0.5 %, and temperatures of one degree. Other units use a logarithmic scale, with
+        an error of up to 5 %.
+        """
         if value is None:
             return UNKNOWN_BYTE
-        if self.unit in _STEPS:
-            return min(UNKNOWN_BYTE - 1, max(0, round(value / _STEPS[self.unit])))
-        return min(UNKNOWN_BYTE - 1, round(log2(max(0, value) + 1) * _STEPS_TO_DOUBLE[self.unit]))
+        if self.unit in _LINEAR_STEPS:
+            return min(UNKNOWN_BYTE - 1, max(0, round(value / _LINEAR_STEPS[self.unit])))
+        return min(UNKNOWN_BYTE - 1, round(log2(max(0, value) + 1) * _STEPS_PER_DOUBLING[self.unit]))
 
     def from_byte(self, byte: int) -> int | None:
         if byte == UNKNOWN_BYTE:
             return None
-        return (
-            byte * _STEPS[self.unit]
-            if self.unit in _STEPS
-            else round(2 ** (byte / _STEPS_TO_DOUBLE[self.unit]) - 1)
-        )
+        if self.unit in _LINEAR_STEPS:
+            return byte * _LINEAR_STEPS[self.unit]
+        return round(2 ** (byte / _STEPS_PER_DOUBLING[self.unit]) - 1)
 
 
-_STEPS = {"share": 5, "celsius": 10}
-_STEPS_TO_DOUBLE = {"load": 14, "bytes_s": 7}
+_LINEAR_STEPS = {"share": 5, "celsius": 10}
+_STEPS_PER_DOUBLING = {"load": 14, "bytes_s": 7}
 _WAITED = "share of the last 10 s in which a process waited for"
 
 HOST_METRICS = (
@@ -77,30 +82,33 @@ HOST_METRICS = (
     HostMetric("write_bytes_s", "bytes_s", "disk written", "bytes per second written to disk",
                "disk_written_bytes_per_second"),
 )  # fmt: skip
-"""Records of the history have them in this order, so only append."""
-FIELDS = tuple(figure.field for figure in HOST_METRICS)
-_KEYS = tuple((*figure.key.partition(".")[::2], figure.scale) for figure in HOST_METRICS)
-_NOTHING_KNOWN = dict.fromkeys(outer for outer, _, _ in _KEYS)
+"""All host metrics. History records store the values in this order, so new metrics must be appended."""
+FIELDS = tuple(metric.field for metric in HOST_METRICS)
+_KEYS = tuple((*metric.key.partition(".")[::2], metric.scale) for metric in HOST_METRICS)
+_EMPTY_FIELDS = dict.fromkeys(outer for outer, _, _ in _KEYS)
 
 
 def metrics_of(vitals: Vitals) -> list[int | None]:
-    """Returns the figures of a sample, in the order of `HOST_METRICS`."""
+    """Returns the values of a sample, in the order of `HOST_METRICS`."""
     return [getattr(vitals, field) for field in FIELDS]
 
 
 def metric_keys(values: Sequence[float | None] = ()) -> dict[str, object]:
-    """Returns the keys of JSON for figures as nodes send them. An object of which nothing is known is null."""
-    row: dict[str, object] = _NOTHING_KNOWN.copy()
+    """Converts scaled values, in the order of `HOST_METRICS`, to the JSON fields of a node's row.
+
+    A nested object such as `pressure` is None if all its values are unknown.
+    """
+    row: dict[str, object] = _EMPTY_FIELDS.copy()
     objects: dict[str, dict[str, float | None]] = {}
     for (outer, inner, scale), value in zip(_KEYS, values, strict=False):
-        figure = value if value is None or scale == 1 else value / scale
+        unscaled = value if value is None or scale == 1 else value / scale
         if inner:
-            objects.setdefault(outer, {})[inner] = figure
-        if figure is not None:
-            row[outer] = objects[outer] if inner else figure
+            objects.setdefault(outer, {})[inner] = unscaled
+        if unscaled is not None:
+            row[outer] = objects[outer] if inner else unscaled
     return row
 
 
 def shown_disk(vitals: Vitals) -> int | None:
-    """Returns the disk use that people see. A node that names no fullest file system has only that of its state."""
+    """Returns the disk usage to display: that of the fullest file system if reported, else that of the state directory."""
     return vitals.disk if vitals.fullest_disk is None else vitals.fullest_disk

@@ -1,4 +1,4 @@
-"""Maintenance states, apart from the events: modules that only name them import nothing else."""
+"""The maintenance states of a node, in a separate module so that importing them doesn't load the reconciler."""
 
 from __future__ import annotations
 

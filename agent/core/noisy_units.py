@@ -30,7 +30,7 @@ NOISY_UNITS = (
     "zfs-import@*",  # fails if the pool is imported already; a missing pool has its own alert
     "[0-9a-f]" * 64 + "*",  # a health check of Podman, whose container is reported itself
 )
-"""Units that fail on hosts that are well, as patterns for `matches_any`."""
+"""Name patterns of units that commonly fail on healthy hosts, for `matches_any`."""
 NOISY_USER_UNITS = (
     # A desktop names its applications like this. A server's `app-api` or `app-worker@1` must not match.
     *("app-*[@-]autostart", "app-*[@-]" + "[0-9a-f]" * 8 + "*"),
@@ -42,6 +42,6 @@ NOISY_USER_UNITS = (
 
 
 def matches_any(name: str, patterns: Iterable[str]) -> bool:
-    """Returns True if the name of a unit or container, with or without `.service`, matches a pattern of the shell."""
+    """Returns True if the name of a unit or container, with or without `.service`, matches any of the glob patterns."""
     stem = name.removesuffix(".service")
     return any(fnmatchcase(name, pattern) or fnmatchcase(stem, pattern) for pattern in patterns)

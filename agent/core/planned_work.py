@@ -1,4 +1,4 @@
-"""Tells planned work on a node from trouble. Pure."""
+"""Distinguishes planned work on a node from unexpected problems. Pure."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from discovery.lifecycle import State
 from discovery.member import Record
 
 PLANNED_STAGES = frozenset({"entering_maintenance", "maintenance", "exiting_maintenance"})
-"""Maintenance stages in which any trouble of the node is expected."""
+"""Maintenance stages in which problems of the node are expected."""
 
 
 def is_planned(record: Record, state: State, *, overdue: bool = False) -> bool:

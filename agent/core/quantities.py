@@ -13,23 +13,23 @@ SUFFIXES = {"K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
 UNIT_MS = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 YEAR_MS = 366 * UNIT_MS["d"]
 DEADLINE_MAX_MS = 7 * UNIT_MS["d"]
-"""Nodes refuse a longer deadline of a command."""
+"""The longest deadline that nodes accept for a command."""
 _SIZE = re.compile(r"([0-9]{1,18})([KMGT]?)")
 _LONG_UNIT = re.compile(r"(?<=[0-9.][KMGT])i?B$", re.IGNORECASE)
 _DURATION = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,6})?)(ms|s|m|h|d)?", re.ASCII)
 
 
-def duration_ms(value: str | int | float, longest_ms: int | None = YEAR_MS) -> int:
+def duration_ms(value: str | int | float, max_ms: int | None = YEAR_MS) -> int:
     """Parses `250ms`, `30s`, `5m`, `2h`, `7d` or a number of seconds, in milliseconds. Raises ValueError otherwise."""
     text = format(value, "f") if isinstance(value, float) else str(value)
-    found = None if isinstance(value, bool) else _DURATION.fullmatch(text)
-    if not found:
+    match = None if isinstance(value, bool) else _DURATION.fullmatch(text)
+    if not match:
         raise ValueError(
             "not a duration; write it as 250ms, 30s, 5m, 2h or 7d; a number without a unit means seconds"
         )
-    ms = round(Decimal(found[1]) * UNIT_MS[found[2] or "s"])
-    if longest_ms is not None and ms > longest_ms:
-        longest = "a year" if longest_ms == YEAR_MS else duration_text(longest_ms)
+    ms = round(Decimal(match[1]) * UNIT_MS[match[2] or "s"])
+    if max_ms is not None and ms > max_ms:
+        longest = "a year" if max_ms == YEAR_MS else duration_text(max_ms)
         raise ValueError(f"longer than {longest}; use a shorter duration")
     return ms
 
@@ -41,16 +41,16 @@ def duration_text(ms: int) -> str:
 
 
 def with_short_unit(size: str) -> str:
-    """Returns `10G` for `10GB` and `10GiB`, and so for the other sizes. Any other text stays."""
+    """Shortens a size's unit to one letter, such as `10GB` or `10GiB` to `10G`. Other text is returned unchanged."""
     return _LONG_UNIT.sub("", size)
 
 
 def parse_size(value: int | str) -> int:
     """Parses `512K`, `64M`, `2G` (units of 1,024) or a number of bytes. Raises ValueError otherwise."""
-    found = _SIZE.fullmatch(with_short_unit(str(value)))
-    if not found:
+    match = _SIZE.fullmatch(with_short_unit(str(value)))
+    if not match:
         raise ValueError(f"{str(value)[:40]!r} is not a size; write it as 512K, 64M or 2G")
-    return int(found[1]) * SUFFIXES.get(found[2], 1)
+    return int(match[1]) * SUFFIXES.get(match[2], 1)
 
 
 def parse_keep_bytes(value: int | str) -> int:
@@ -63,19 +63,19 @@ def parse_keep_bytes(value: int | str) -> int:
 
 def parse_keep_ms(value: str | int | float) -> int:
     """Parses the retention time of records, in milliseconds. Raises ValueError if it is invalid or out of range."""
-    age = duration_ms(value, None)
-    if not KEEP_MS_MIN <= age <= KEEP_MS_MAX:
+    retention_ms = duration_ms(value, None)
+    if not KEEP_MS_MIN <= retention_ms <= KEEP_MS_MAX:
         raise ValueError("out of range; use 1m to 3650d")
-    return age
+    return retention_ms
 
 
 def cores_text(millicores: int) -> str:
-    """Returns text like `0.5` or `16`."""
+    """Formats millicores as a number of cores, such as `0.5` or `16`."""
     return f"{millicores / 1000:.3f}".rstrip("0").rstrip(".")
 
 
 def size_text(size: int) -> str:
-    """Returns text like `512M`, `2.0G` or `1023`, rounded down, so that nothing seems to fit that doesn't."""
+    """Formats bytes like `512M`, `2.0G` or `1023`. Rounds down, so that available space is never overstated."""
     for unit in reversed(SUFFIXES):
         if size >= SUFFIXES[unit]:
             tenths = size * 10 // SUFFIXES[unit]

@@ -1,9 +1,10 @@
-"""The last good answer of a source, and the reason why there is no newer one. No answer is not good news."""
+"""Caches the last value read from a data source, and tracks failed reads so that stale data isn't taken as healthy."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
@@ -13,55 +14,73 @@ from agent.core.lists.listing import UnreadSource
 from discovery.errors import Refused, Unreachable
 from discovery.wording import span_text
 
+logger = logging.getLogger(__name__)
+
+
 T = TypeVar("T")
 NEVER = float("-inf")
 READ_TIMEOUT_S = 30.0
-"""Time that a source has on a slow host, although whoever asked has stopped waiting."""
+"""Timeout for one read, which continues in the background after the caller stops waiting."""
 
 
 @dataclass
 class Reading(Generic[T]):
-    """State of one source, such as systemd. `value` outlasts a failure. Times are readings of `clock`."""
+    """The last value and the read status of a data source, such as systemd.
+
+    `value` is retained after a failed read. All times come from `clock`.
+    """
 
     source: str
     value: T
     clock: Callable[[], float] = time.monotonic
     read_at: float = NEVER
-    """Time of the last good answer."""
+    """Time of the last successful read."""
     tried_at: float = NEVER
-    """End of the last attempt, good or not."""
+    """Time at which the last read finished, successfully or not."""
     reason: str = ""
-    """Sentence about the last attempt; empty if that was good."""
+    """The error message of the last read; empty if it succeeded."""
     failed_at: float = NEVER
-    """Start of the present failure."""
+    """Time of the first in the current series of failed reads."""
     is_absent: bool = False
     late_at: float = NEVER
-    """Start of the attempt under way, if somebody has waited for it in vain."""
+    """If a caller timed out waiting for the read in progress: the time at which it began to wait."""
     _attempt: asyncio.Task[None] | None = None
 
     def succeed(self, value: T) -> None:
-        self.value, self.reason, self.is_absent = value, "", False
+        if self.reason:
+            logger.debug("%s can be read again", self.source)
+        self.value = value
+        self.reason = ""
+        self.is_absent = False
         self.read_at = self.tried_at = self.clock()
 
     def fail(self, reason: str, *, is_absent: bool = False) -> None:
-        """Notes an attempt without an answer. `is_absent`: as in `UnreadSource`."""
+        """Records a failed read. For `is_absent`, see `UnreadSource.is_absent`."""
         self.tried_at = self.clock()
-        self.failed_at = self.failed_at if self.reason else self.tried_at
-        self.reason, self.is_absent = reason, is_absent
+        if not self.reason:
+            logger.debug("%s can't be read (absent: %s)", self.source, is_absent)
+            self.failed_at = self.tried_at
+        self.reason = reason
+        self.is_absent = is_absent
 
     @contextlib.contextmanager
     def attempt(self) -> Iterator[None]:
-        """Turns a time-out or an error of the source into a failure. A source that refuses, and has never answered, is
-        absent: a D-Bus without systemd, a socket that was left behind."""
+        """Catches a timeout, refusal or I/O error in the block, and records it as a failed read.
+
+        A source that refuses and was never read counts as absent, such as a D-Bus without systemd or a stale socket.
+        """
         try:
             yield
         except (Refused, Unreachable, OSError) as error:
-            refuses = isinstance(error, Refused) or isinstance(error.__cause__, ConnectionRefusedError)
+            is_refused = isinstance(error, Refused) or isinstance(error.__cause__, ConnectionRefusedError)
             reason = str(error) or f"{self.source}: no answer in time"
-            self.fail(reason, is_absent=refuses and self.read_at == NEVER)
+            self.fail(reason, is_absent=is_refused and self.read_at == NEVER)
 
     async def refresh(self, read: Callable[[], Awaitable[None]], wait_s: float) -> None:
-        """Runs `read`, which calls `succeed` or `fail`, and waits for it that long. A later answer still counts."""
+        """Runs `read` in the background, and waits up to `wait_s` for it.
+
+        `read` must call `succeed` or `fail`. A result that arrives after the wait is still recorded.
+        """
 
         async def run() -> None:
             try:
@@ -71,9 +90,11 @@ class Reading(Generic[T]):
             finally:
                 self.late_at = NEVER
 
-        began_at, earlier = self.clock(), self._attempt
-        if earlier is not None and not earlier.done():
-            await asyncio.wait([earlier], timeout=wait_s)
+        began_at = self.clock()
+        previous = self._attempt
+        if previous is not None and not previous.done():
+            await asyncio.wait([previous], timeout=wait_s)
+        # Only one read runs at a time. Another caller may have started one during the wait.
         if self._attempt is None or self._attempt.done():
             self._attempt = asyncio.create_task(run())
         attempt = self._attempt
@@ -90,20 +111,21 @@ class Reading(Generic[T]):
 
     @property
     def age_ms(self) -> int | None:
-        """Age of the last good answer; None before the first."""
+        """Time since the last successful read; None if there was none."""
         return None if self.read_at == NEVER else round((self.clock() - self.read_at) * 1000)
 
     def unread(self) -> list[UnreadSource]:
-        """Returns the entry for a report, or none if the last attempt was good."""
+        """Returns a list with one `UnreadSource` if the last read failed or is late, or else an empty list."""
         if self.ago_ms is None:
             return []
-        since_ms = round((self.clock() - (self.failed_at if self.reason else self.late_at)) * 1000)
+        problem_at = self.failed_at if self.reason else self.late_at
+        since_ms = round((self.clock() - problem_at) * 1000)
         reason = self.reason or f"{self.source}: no answer in time"
         return [UnreadSource(self.source, reason, since_ms, self.age_ms, self.is_absent)]
 
 
-def unread_if_stuck(source: str, ended_at: float, limit_s: float) -> list[UnreadSource]:
-    """Returns an entry for regular work whose last round ended more than `limit_s` ago, by the monotonic clock."""
-    late_ms = round((time.monotonic() - ended_at - limit_s) * 1000) if ended_at != NEVER else 0
-    reason = f"{source}: the agent has not completed a poll for {span_text(late_ms + limit_s * 1000)}"
+def unread_if_stuck(source: str, ended_at: float, timeout_s: float) -> list[UnreadSource]:
+    """Returns one `UnreadSource` if a periodic poll last finished over `timeout_s` ago. `ended_at` is monotonic."""
+    late_ms = round((time.monotonic() - ended_at - timeout_s) * 1000) if ended_at != NEVER else 0
+    reason = f"{source}: the agent has not completed a poll for {span_text(late_ms + timeout_s * 1000)}"
     return [UnreadSource(source, reason, late_ms)] if late_ms > 0 else []

@@ -1,6 +1,7 @@
-"""Takes log lines and the command lines of operators out of responses, for logins below the role `operate`.
+"""Removes log lines and operators' command lines from responses to logins below the role `operate`. Pure.
 
-Each function returns a copy of one kind of response. `agent.core.rights` says which method has which. Pure.
+Each function handles one type of response, and leaves its argument unchanged. `agent.core.rights` assigns the functions
+to RPC methods.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from agent.process.event import Event
 
 Redact = Callable[[Any], Mapping[str, object]]
-"""Takes the response of the method for which it is registered."""
+"""A function that returns the redacted form of an RPC method's response."""
 Item = TypeVar("Item")
 
 KINDS_WITH_QUOTE = ("unconfirmed.", "alert.", "check.", "host.problem")
@@ -32,7 +33,7 @@ KINDS_WITH_QUOTE = ("unconfirmed.", "alert.", "check.", "host.problem")
 KINDS_WITH_EXCEPTION = ("node.defect", "node.close_failed")
 """Kinds of events whose reason has the message of an exception."""
 NAME_KEYS = frozenset({"id", "node_id", "name", "node", "mesh", "kind", "state"})
-"""Keys whose values no program has printed. A secret may be the same word."""
+"""Keys that aren't masked. They never hold program output, and a name may happen to equal a secret."""
 
 
 def mask_fields(source: Source, value: Any) -> Any:
@@ -44,16 +45,18 @@ def mask_fields(source: Source, value: Any) -> Any:
     return mask(source, value) if isinstance(value, str) else value
 
 
-def event(found: Event) -> Event:
-    """Redacts one event."""
-    if found.get("kind") in KINDS_WITH_EXCEPTION:
-        prefix = f"{found['part']}: " if found.get("part") else ""
-        summary = str(found.get("reason") or "").removeprefix(prefix)
-        return {**found, "reason": prefix + without_message(summary)}
-    quotes = str(found.get("kind")).startswith(KINDS_WITH_QUOTE) or found.get("op") in OPS_WITH_COMMAND
-    if not quotes:
-        return found
-    redacted = found.copy()
+def event(original: Event) -> Event:
+    """Returns an event without exception messages, command lines or log lines."""
+    if original.get("kind") in KINDS_WITH_EXCEPTION:
+        prefix = f"{original['part']}: " if original.get("part") else ""
+        summary = str(original.get("reason") or "").removeprefix(prefix)
+        return {**original, "reason": prefix + without_message(summary)}
+    may_quote = (
+        str(original.get("kind")).startswith(KINDS_WITH_QUOTE) or original.get("op") in OPS_WITH_COMMAND
+    )
+    if not may_quote:
+        return original
+    redacted = original.copy()
     if "reason" in redacted:
         redacted["reason"] = None
     if "subject" in redacted:
@@ -65,14 +68,14 @@ def events(response: EventsResponse) -> EventsResponse:
     """Redacts a response with `events`."""
     if not isinstance(response.get("events"), list):
         return response
-    return {**response, "events": [event(each) for each in _maps(response["events"])]}
+    return {**response, "events": [event(each) for each in _valid_rows(response["events"])]}
 
 
 def audit(page: AuditPage) -> AuditPage:
     """Redacts a page of the audit."""
     if not isinstance(page.get("rows"), list):
         return page
-    return {**page, "rows": [audit_row(row) for row in _maps(page["rows"])]}
+    return {**page, "rows": [audit_row(row) for row in _valid_rows(page["rows"])]}
 
 
 def audit_row(row: AuditRecord) -> AuditRecord:
@@ -80,29 +83,44 @@ def audit_row(row: AuditRecord) -> AuditRecord:
 
 
 def node_page(page: NodePage) -> NodePage:
-    """Redacts the page of a node. Commands are left out of its `changes`, which are only hints at a cause."""
+    """Redacts a node's page. Commands are dropped from its `changes`, which only suggest possible causes."""
     page = page.copy()
     for key in ("why", "did"):
-        if isinstance(found := page.get(key), list):
-            page[key] = [event(each) for each in _maps(found)]
-    if isinstance(daemons := page.get("daemons"), list):
-        page["daemons"] = DAEMONS.for_role(_maps(daemons), "observe")
-    if isinstance(failures := page.get("recent_failures"), list):
+        page_events = page.get(key)
+        if isinstance(page_events, list):
+            page[key] = [event(each) for each in _valid_rows(page_events)]
+
+    daemons = page.get("daemons")
+    if isinstance(daemons, list):
+        page["daemons"] = DAEMONS.for_role(_valid_rows(daemons), "observe")
+
+    failures = page.get("recent_failures")
+    if isinstance(failures, list):
         # `for_role` keeps the keys of each row.
-        shown = FAILURES.for_role([dict(row) for row in _maps(failures)], "observe")
-        page["recent_failures"] = cast("list[RecentFailure]", shown)
-    if isinstance(changes := page.get("changes"), list):
-        shown = CHANGES.for_role(_maps(changes), "observe")
-        page["changes"] = [row for row in shown if decode_row(ListedChange, row).text]
-    if isinstance(last := page.get("last_seen"), dict):
+        redacted = FAILURES.for_role([dict(row) for row in _valid_rows(failures)], "observe")
+        page["recent_failures"] = cast("list[RecentFailure]", redacted)
+
+    changes = page.get("changes")
+    if isinstance(changes, list):
+        redacted = CHANGES.for_role(_valid_rows(changes), "observe")
+        page["changes"] = [row for row in redacted if decode_row(ListedChange, row).text]
+
+    last_seen = page.get("last_seen")
+    if isinstance(last_seen, dict):
         # Other meshes can read the page too, and need `operate` to list a host's services.
-        page["last_seen"] = {**last, "processes": None, "commands": None, "lines": None, "services": None}
-        reported = last.get("failures")
+        page["last_seen"] = {
+            **last_seen,
+            "processes": None,
+            "commands": None,
+            "lines": None,
+            "services": None,
+        }
+        reported = last_seen.get("failures")
         if isinstance(reported, list):
-            page["last_seen"]["failures"] = FAILURES.for_role(_maps(reported), "observe")
+            page["last_seen"]["failures"] = FAILURES.for_role(_valid_rows(reported), "observe")
     return page
 
 
-def _maps(rows: list[Item]) -> list[Item]:
+def _valid_rows(rows: list[Item]) -> list[Item]:
     """Drops invalid rows, which a forwarded response may have."""
     return [row for row in rows if isinstance(row, dict)]

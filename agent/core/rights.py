@@ -1,11 +1,12 @@
-"""The role that each method of a node requires, and how a host's `max_role` limits it.
+"""Declares the logins and roles that may call each RPC method, and how a host's `max_role` limits them. Pure.
 
-`agent.mesh.access.guard` applies the table to every method that a node serves. A signed op has a role of its own, which
-stands in its `Verb`. Pure.
+`agent.mesh.access.guard` enforces the table for every method that a node serves. The role that a signed op requires is
+declared separately, in its `Verb`.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Set
 from typing import Any, Protocol
 
@@ -17,22 +18,34 @@ from agent.core.lists.list_spec import ListSpec
 from agent.core.ops.message import ROLES, VERBS, role_suffices
 from discovery.errors import Refused
 
-OBSERVE, OPERATE, ADMIN = "observe", "operate", "admin"
-COMMAND_LOG_PREFIX = "run:"
-"""Begin of the name under which the output of a failed command is read as a log."""
+logger = logging.getLogger(__name__)
 
-MEMBER, HOME, OP, JOIN, MESH, KNOCK, BACKBONE = "member", "home", "op", "join", "mesh", "knock", "backbone"
+
+OBSERVE = "observe"
+OPERATE = "operate"
+ADMIN = "admin"
+COMMAND_LOG_PREFIX = "run:"
+"""Prefix of the log name under which a failed command's output can be read."""
+
+# The kinds of login.
+MEMBER = "member"
+HOME = "home"
+OP = "op"
+JOIN = "join"
+MESH = "mesh"
+KNOCK = "knock"
+BACKBONE = "backbone"
 MEMBERS = frozenset({MEMBER})
 READERS = frozenset({HOME, OP})
-"""Logins of people."""
+"""The login kinds of users: a local client that shares the node's home, and an operator's key."""
 OWN_MESH = READERS | MEMBERS
 CARRIERS = frozenset({MEMBER, MESH})
-"""Nodes that forward the call of somebody else. They may forward it to its target only."""
+"""The login kinds of nodes that forward a user's request. They may forward it only to its target."""
 ANYBODY = READERS | CARRIERS
 
 
 class Caller(Protocol):
-    """The login of a link."""
+    """The authenticated identity at the other end of a link."""
 
     @property
     def kind(self) -> str: ...
@@ -41,21 +54,22 @@ class Caller(Protocol):
 
 
 class Right(msgspec.Struct, frozen=True):
-    """The condition for calling one method."""
+    """The access rule of one RPC method."""
 
     logins: Set[str]
+    """The kinds of login that may call the method."""
     role: str | None = OBSERVE
-    """Role that an operator or another mesh needs; None if any will do, also `append`."""
+    """The role that an operator or another mesh needs. None accepts any role, including `append`."""
     max_role: str = OBSERVE
-    """Lowest `max_role` with which a host serves the method about itself."""
+    """The lowest `max_role` setting at which a host serves requests that concern itself."""
     node_key: str | None = None
-    """Parameter that can name another node. A host passes such a call on, whatever its own `max_role` is."""
+    """The request key that can name another node. A host forwards such a request regardless of its own `max_role`."""
     audited_as: str | None = None
     """Name under which the audit lists a refusal."""
     redact: redaction.Redact | None = None
-    """Takes out of each answer what needs the role `operate`, for logins below it."""
+    """Removes privileged data from each response to a login below the role `operate`."""
     needs_admin: Callable[[Mapping[str, object]], bool] | None = None
-    """Returns True for the parameters with which the method needs `admin`, as role and as `max_role`."""
+    """Returns True if a request's parameters require `admin`, both as the caller's role and as the host's `max_role`."""
 
 
 def _each(right: Right, *methods: str) -> dict[str, Right]:
@@ -66,21 +80,23 @@ def _is_command_output(params: Mapping[str, object]) -> bool:
     return str(params.get("name")).startswith(COMMAND_LOG_PREFIX)
 
 
-def _of_list(spec: ListSpec[Any]) -> dict[str, Right]:
-    own = Right(CARRIERS if spec.other_meshes else MEMBERS, spec.other_meshes or OBSERVE, max_role=spec.role)
-    return {spec.name: Right(READERS, spec.role)} | (
-        {} if spec.asks == "nobody" else {spec.own_method.name: own}
-    )
+def _list_rights(spec: ListSpec[Any]) -> dict[str, Right]:
+    """Returns the rights of a list's method, and of the method that returns one node's rows if the list has one."""
+    rights = {spec.name: Right(READERS, spec.role)}
+    if spec.asks != "nobody":
+        logins = CARRIERS if spec.other_meshes else MEMBERS
+        rights[spec.own_method.name] = Right(logins, spec.other_meshes or OBSERVE, max_role=spec.role)
+    return rights
 
 
 RIGHTS: dict[str, Right] = {
-    # Signed ops. The signature decides, not the login that brings it.
+    # Signed ops are authorized by their signature, not by the login that delivers them.
     **_each(Right(ANYBODY, None), "hello", "challenge", "known_keys", "op"),
     **_each(Right(ANYBODY), "run", "run_resume", "copy", "confirm_change"),
     **_each(Right(READERS), "invite", "artifact_put"),
     "holders": Right(READERS, None),
     # Lists, and each node's share of them.
-    **{method: right for spec in LISTS.values() for method, right in _of_list(spec).items()},
+    **{method: right for spec in LISTS.values() for method, right in _list_rights(spec).items()},
     **_each(Right(READERS), "past", "history", "search", "unsendable", "alert_rules"),
     **_each(Right(CARRIERS), "dead_failures", "own_past", "own_history", "own_search"),
     "service_history": Right(READERS),
@@ -140,8 +156,10 @@ RIGHTS: dict[str, Right] = {
 
 
 def role_of(caller: Caller) -> str | None:
-    """Returns the role of a login. The home's own client has every right, and so has a member: it has checked the role of
-    the person for whom it asks."""
+    """Returns a login's role.
+
+    The local client is an admin. So is a member, which has already checked the role of the user whose request it sends.
+    """
     return ADMIN if caller.kind in (HOME, MEMBER) else caller.role
 
 
@@ -156,28 +174,28 @@ def has_role(caller: Caller, needed: str, max_role: str = ADMIN) -> bool:
     return role_suffices(role_here(caller, max_role), needed)
 
 
-def require_role(caller: Caller, needed: str, what: str = "this") -> None:
-    """Raises Refused `role` unless the login has the role `needed`."""
+def require_role(caller: Caller, needed: str, action: str = "this") -> None:
+    """Raises Refused with the code `role` unless the login has the role `needed`."""
     if not has_role(caller, needed):
-        who = "a node of another mesh" if caller.kind == MESH else "the login"
+        logger.debug("refused: a %s login has the role %s, and needs %s", caller.kind, caller.role, needed)
+        subject = "a node of another mesh" if caller.kind == MESH else "the login"
         fix = "; name a node of its own mesh with --via" if caller.kind == MESH else ""
-        raise Refused("role", f"{what} needs role {needed}, and {who} has {caller.role}{fix}")
+        raise Refused("role", f"{action} needs role {needed}, and {subject} has {caller.role}{fix}")
 
 
-def require_max_role(host: str, max_role: str, needed: str, what: str = "this") -> None:
-    """Raises Refused `max_role` unless the host of that name allows what needs the role `needed`."""
+def require_max_role(host: str, max_role: str, needed: str, action: str = "this") -> None:
+    """Raises Refused with the code `max_role` if the host's `max_role` is below the role `needed`."""
     if not role_suffices(max_role, needed):
-        why = f'{what} needs role {needed}, and {host} has max_role = "{max_role}"'
+        logger.debug("refused: max_role is %s, and the request needs %s", max_role, needed)
+        reason = f'{action} needs role {needed}, and {host} has max_role = "{max_role}"'
         raise Refused(
-            "max_role", f"{why}; that can only be changed on the host, or with `qd deploy --max-role`"
+            "max_role", f"{reason}; that can only be changed on the host, or with `qd deploy --max-role`"
         )
 
 
 def max_role_for(verb: str) -> str:
-    """Returns the lowest `max_role` with which a host takes an op. An op for the whole mesh does nothing to the host that
-    commits it, and an invitation only concerns keys."""
-    return (
-        OBSERVE
-        if VERBS[verb].mesh_wide or verb == "invite"
-        else max(VERBS[verb].role, OPERATE, key=ROLES.index)
-    )
+    """Returns the lowest `max_role` at which a host accepts an op."""
+    # A mesh-wide op doesn't affect the host that commits it, and an invitation only concerns keys.
+    if VERBS[verb].mesh_wide or verb == "invite":
+        return OBSERVE
+    return max(VERBS[verb].role, OPERATE, key=ROLES.index)

@@ -1,8 +1,7 @@
-"""Cleans text from other machines and fits it into terminal cells.
+"""Sanitises text from other machines, and fits it into terminal cells.
 
-Names and reasons come from strangers. `clean` removes all that could move a cursor, change a colour or turn
-the reading direction, before any other code sees the text. Widths are counted in terminal cells, not in
-characters.
+Names and reasons are untrusted. Before other code uses them, `clean` removes all characters that could move the cursor,
+change colours or reverse the text direction. Widths are measured in terminal cells, not characters.
 """
 
 from __future__ import annotations
@@ -19,16 +18,18 @@ ELLIPSIS = "…"
 def clean(value: object) -> str:
     """Returns `value` as one line without control, format or unassigned characters. Tabs and newlines become
     spaces, and a byte that is not UTF-8 becomes `\\xe9`."""
-    text = value if isinstance(value, str) else "" if value is None else str(value)
+    if value is None:
+        return ""
+    text = value if isinstance(value, str) else str(value)
     if text.isascii() and text.isprintable():
         return text
-    kept = []
+    chars = []
     for char in host_text(text):
         if char in "\n\r\t":
-            kept.append(" ")
+            chars.append(" ")
         elif unicodedata.category(char) not in _DROPPED:
-            kept.append(char)
-    return "".join(kept)
+            chars.append(char)
+    return "".join(chars)
 
 
 def char_width(char: str) -> int:
@@ -55,10 +56,10 @@ def head(text: str, cells: int) -> str:
     if text.isascii():
         return text[: max(0, cells)]
     used = 0
-    for at, char in enumerate(text):
+    for index, char in enumerate(text):
         used += char_width(char)
         if used > cells:
-            return text[:at]
+            return text[:index]
     return text
 
 
@@ -67,18 +68,17 @@ def tail(text: str, cells: int) -> str:
     if text.isascii():
         return text[len(text) - cells :] if cells > 0 else ""
     used = 0
-    for at in range(len(text) - 1, -1, -1):
-        used += char_width(text[at])
+    for index in range(len(text) - 1, -1, -1):
+        used += char_width(text[index])
         if used > cells:
-            return text[at + 1 :]
+            return text[index + 1 :]
     return text
 
 
 def elide(text: str, cells: int, ellipsis: str = ELLIPSIS) -> str:
-    """Returns `text` without its middle if it is longer than `cells`, because both ends of a name identify
-    it.
+    """Fits `text` into `cells` by replacing its middle with an ellipsis, because both ends of a name identify it.
 
-    The end gets more room, because ids stand there.
+    The end gets more room, because names often end in an id.
     """
     if width(text) <= cells:
         return text
@@ -90,27 +90,30 @@ def elide(text: str, cells: int, ellipsis: str = ELLIPSIS) -> str:
 
 
 def shorten(text: str, cells: int, ellipsis: str = ELLIPSIS) -> str:
-    """Returns `text`, cut after a word with an ellipsis if it is longer than `cells`. A very long word is cut
-    inside."""
+    """Truncates `text` to `cells` at a word boundary, and adds an ellipsis. A very long word is elided instead."""
     if width(text) <= cells:
         return text
-    kept = head(text, cells - width(ellipsis) - 1)
-    if text[len(kept) : len(kept) + 1] not in ("", " "):
-        kept = kept[: max(0, kept.rfind(" "))]
-        if width(kept) < cells // 3:
-            word, *more = text[len(kept) :].split(maxsplit=1)
-            kept, end = f"{kept} " if kept else "", ellipsis if more else ""
-            room = cells - width(kept) - width(end)
-            return kept + (
-                f"{word}{end}" if width(word) <= room else elide(word, room + width(end), ellipsis)
-            )
-    return f"{kept.rstrip()} {ellipsis}" if kept.strip() else elide(text, cells, ellipsis)
+    prefix = head(text, cells - width(ellipsis) - 1)
+    splits_word = text[len(prefix) : len(prefix) + 1] not in ("", " ")
+    if splits_word:
+        prefix = prefix[: max(0, prefix.rfind(" "))]
+        if width(prefix) < cells // 3:
+            # Dropping the whole word would waste most of the room, so include as much of it as fits.
+            word, *rest = text[len(prefix) :].split(maxsplit=1)
+            prefix = f"{prefix} " if prefix else ""
+            suffix = ellipsis if rest else ""
+            room = cells - width(prefix) - width(suffix)
+            if width(word) <= room:
+                return prefix + word + suffix
+            return prefix + elide(word, room + width(suffix), ellipsis)
+    return f"{prefix.rstrip()} {ellipsis}" if prefix.strip() else elide(text, cells, ellipsis)
 
 
 def shorten_reason(text: str, cells: int, ellipsis: str = ELLIPSIS) -> str:
-    """Returns `web crashed: … no such file` for `web crashed: exit status 3: no such file`.
+    """Shortens a colon-separated reason to `cells`, preferably keeping the last part, which names the cause.
 
-    A long reason keeps its last part, because the cause stands there. Of several reasons the first is kept.
+    For example, `web crashed: exit status 3: no such file` becomes `web crashed: … no such file`. Several reasons
+    joined by semicolons are truncated at the end.
     """
     if width(text) <= cells:
         return text
@@ -118,14 +121,14 @@ def shorten_reason(text: str, cells: int, ellipsis: str = ELLIPSIS) -> str:
         return shorten(text, cells, ellipsis)
     first, *parts = text.split(": ")
     for count in range(len(parts) - 2, -1, -1):
-        kept = f"{': '.join([first, *parts[:count]])}: {ellipsis} {parts[-1]}"
-        if width(kept) <= cells:
-            return kept
+        candidate = f"{': '.join([first, *parts[:count]])}: {ellipsis} {parts[-1]}"
+        if width(candidate) <= cells:
+            return candidate
     return shorten(text, cells, ellipsis)
 
 
 def pad(text: str, cells: int, right: bool = False) -> str:
-    """Returns `text` filled with blanks to `cells`, on its left if `right` is true. Longer text is cut."""
+    """Pads `text` with spaces to `cells`, right-aligned if `right` is True. Longer text is elided."""
     used = width(text)
     if used > cells:
         text = elide(text, cells)
@@ -135,8 +138,7 @@ def pad(text: str, cells: int, right: bool = False) -> str:
 
 
 def wrap(text: str, cells: int) -> list[str]:
-    """Returns `text` in lines of at most `cells`, broken between words. A word longer than a line is broken
-    inside."""
+    """Wraps `text` at word boundaries into lines of at most `cells`. Words longer than a line are split."""
     cells = max(1, cells)
     lines: list[str] = []
     line = ""
@@ -160,16 +162,17 @@ def wrap(text: str, cells: int) -> list[str]:
 
 
 def fold(text: str, cells: int) -> list[str]:
-    """Returns `text` in pieces of at most `cells`, which give `text` again when joined.
+    """Splits `text` into pieces of at most `cells`, preserving all whitespace.
 
-    A piece ends after a blank if that costs less than half of it.
+    A piece ends after a space if that shortens it by less than half.
     """
     cells = max(1, cells)
     pieces = []
     while width(text) > cells:
         piece = head(text, cells) or text[:1]
-        if text[len(piece)] != " " and (at := piece.rfind(" ") + 1) * 2 > len(piece):
-            piece = piece[:at]
+        word_start = piece.rfind(" ") + 1
+        if text[len(piece)] != " " and word_start * 2 > len(piece):
+            piece = piece[:word_start]
         pieces.append(piece)
         text = text[len(piece) :]
     return [*pieces, text]

@@ -19,7 +19,7 @@ class SelfTestResult(msgspec.Struct, frozen=True):
 
 
 def last_self_test(folder: Path) -> SelfTestResult | None:
-    """Returns the last result of the node with this folder; None if there is none that can be read."""
+    """Returns the result stored in a node's folder, or None if it is missing or unreadable."""
     try:
         return msgspec.json.decode((folder / SELF_TEST_FILE).read_bytes(), type=SelfTestResult)
     except (OSError, ValueError, msgspec.MsgspecError):

@@ -1,4 +1,4 @@
-"""The nodes that are missing in an answer of many nodes, by cause: silent, too old, or refused."""
+"""Tracks the nodes that are missing from a multi-node response, by cause: no response, too old, or refused."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class UnansweredFields(TypedDict, total=False):
 
 @dataclass
 class Unanswered:
-    """Names of nodes. `silent` also has those whose answer was invalid."""
+    """The names of the nodes that returned no data, by cause. `silent` includes nodes whose response was invalid."""
 
     silent: set[str] = field(default_factory=set)
     old: set[str] = field(default_factory=set)
@@ -50,40 +50,46 @@ class Unanswered:
         return sorted({*self.silent, *self.old, *self.refused})
 
     def without(self, names: Collection[str]) -> Unanswered:
-        refused = {name: why for name, why in self.refused.items() if name not in names}
+        refused = {name: refusal for name, refusal in self.refused.items() if name not in names}
         return Unanswered(self.silent.difference(names), self.old.difference(names), refused)
 
     def fields(self, *, old_is_silent: bool = True) -> UnansweredFields:
-        """Returns the keys of an answer. Clients up to 0.3.0 warn of `silent` alone, so it has the other nodes, too."""
+        """Returns the wire form. Its `silent` lists all missing nodes, because clients up to 0.3.0 read only that key.
+
+        `old_is_silent=False` excludes the nodes that are too old from `silent`.
+        """
         return {
             "silent": [name for name in self.names if old_is_silent or name not in self.old],
             "old_builds": sorted(self.old),
             "refused": [
-                {"node": name, "code": why.code, "reason": why.sentence[:REASON_CHARS]}
-                for name, why in sorted(self.refused.items())
+                {"node": name, "code": refusal.code, "reason": refusal.sentence[:REASON_CHARS]}
+                for name, refusal in sorted(self.refused.items())
             ],
         }
 
     @classmethod
-    def read(cls, *answers: Mapping[str, object]) -> Unanswered:
-        """Returns what `fields` put into these answers, or into the parts of one. Invalid parts are skipped."""
+    def read(cls, *responses: Mapping[str, object]) -> Unanswered:
+        """Decodes and merges the missing nodes of several responses, skipping invalid values. The inverse of `fields`."""
 
-        def listed(key: str) -> list[object]:
-            return [
-                item for answer in answers if isinstance(items := answer.get(key), list) for item in items
-            ]
+        def collect(key: str) -> list[object]:
+            items = []
+            for response in responses:
+                value = response.get(key)
+                if isinstance(value, list):
+                    items += value
+            return items
 
-        old = {name for name in listed("old_builds") if isinstance(name, str)}
+        old = {name for name in collect("old_builds") if isinstance(name, str)}
         refused = {
             str(item.get("node")): Refused(str(item.get("code")), str(item.get("reason")))
-            for item in listed("refused")
+            for item in collect("refused")
             if isinstance(item, dict)
         }
-        silent = {name for name in listed("silent") if isinstance(name, str)}
+        silent = {name for name in collect("silent") if isinstance(name, str)}
         return cls(silent - old - refused.keys(), old, refused)
 
     def lines(self) -> list[str]:
-        """Returns a line for people about each cause."""
+        """Returns one message per cause, with the names of the affected nodes."""
         meshes = sorted(filter(is_mesh_source, self.silent))
         nodes = sorted(self.silent.difference(meshes))
         lines = []
@@ -92,7 +98,7 @@ class Unanswered:
         if nodes:
             lines.append(f"no response from {counted(len(nodes), 'node')}: {', '.join(nodes)}")
         by_cause: dict[str, list[str]] = {}
-        for name, why in sorted(self.refused.items()):
-            by_cause.setdefault(f"{why.sentence} ({why.code})", []).append(name)
+        for name, refusal in sorted(self.refused.items()):
+            by_cause.setdefault(f"{refusal.sentence} ({refusal.code})", []).append(name)
         lines += [f"{', '.join(names)} refused: {cause}" for cause, names in by_cause.items()]
         return [*lines, too_old(*self.old)] if self.old else lines

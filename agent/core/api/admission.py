@@ -12,13 +12,13 @@ Pub = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class MeshPreview(msgspec.Struct, frozen=True, kw_only=True):
-    """The facts that a new host sees before it uses its token: enough to check whether it can join."""
+    """Information about a mesh that lets a new host check whether it can join, before it redeems its token."""
 
     mesh: Annotated[str, Meta(max_length=64)]
     node: Annotated[str, Meta(max_length=128)]
     mesh_pub: Pub
     ring: tuple[int, bytes]
-    """`Ring.order` of the mesh's keys."""
+    """The sort key of the mesh's key ring (`Ring.order`), for determining which of two rings is newer."""
     backbone: bytes | None
     """`key_checksum` of the backbone key."""
     wall_ms: int
@@ -27,7 +27,7 @@ class MeshPreview(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JoinBundle(msgspec.Struct, frozen=True, kw_only=True):
-    """The data that makes a home part of a mesh."""
+    """The keys and addresses that a new host receives when it joins a mesh."""
 
     ring: bytes
     """The keys of the mesh, signed by its identity key (`keyring.pack_ring`)."""
@@ -39,7 +39,7 @@ class JoinBundle(msgspec.Struct, frozen=True, kw_only=True):
     seeds: list[tuple[str, int]]
     """Last known addresses of members."""
     genesis: str = ""
-    """The first roster of the mesh."""
+    """The mesh's initial list of operators."""
 
 
 class MemberKeyStatus(TypedDict):
@@ -68,7 +68,7 @@ class KeysResponse(TypedDict):
 
 class LockOutStatus(msgspec.Struct, frozen=True):
     op_id: str | None
-    """The lock-out that limits the node's members now, or None."""
+    """Op id of the lock-out that currently restricts which members the node accepts, or None."""
     generation: int
     """Generation of the node's key ring."""
 

@@ -14,7 +14,7 @@ class OwnAlertsRequest(TypedDict):
 
 
 OWN_ALERTS = Method("own_alerts", OwnAlertsRequest, OwnListResponse)
-"""Returns the alerts as one node knows them."""
+"""Returns the alerts from the called node's own records."""
 
 
 class AlertTestRequest(TypedDict):
@@ -60,7 +60,7 @@ class AlertRulesResponse(TypedDict):
 
 
 ALERT_RULES = Method("alert_rules", Empty, AlertRulesResponse)
-"""Returns the alert rules in force."""
+"""Returns the active alert rules."""
 
 
 class ContactTestRequest(TypedDict):

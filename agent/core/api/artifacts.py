@@ -6,7 +6,7 @@ from agent.core.api.operations import SignedMessage
 from discovery.rpc import Empty, Method, StreamMethod
 
 NodeNames = list[str]
-"""For use in a class whose field `list` hides the builtin."""
+"""An alias for use in `Artifact`, whose field `list` shadows the builtin."""
 
 
 class ArtifactRequest(TypedDict):

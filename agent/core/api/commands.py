@@ -12,25 +12,27 @@ class ExecItem(TypedDict, total=False):
 
     begun: bool
     token: str
-    """With `begun`: lets the client find the command again, and read on from the position `at`."""
+    """Sent with `begun`. The client needs the token to resume the stream with `run_resume`."""
     out: bytes
     err: bytes
     at: int
+    """The output position after this item, from which the stream can be resumed."""
     done: int
     """Bytes of a file that have arrived."""
     result: str | None
-    """Only in the last item, as the keys below."""
+    """The op's result. This key and the following ones appear only in the last item."""
     reason: str | None
     code: str | None
     took_ms: int | float
     status: int | None
     confirmed: list[str]
+    # The next five keys describe a copied file. With `--then` they are sent in a separate item, before the output.
     path: str
     created: bool | None
     open_to_all: bool | None
     link_to: str | None
     link_kept: bool | None
-    """These five describe a copied file. With `--then` they come in an item of their own, before the output."""
+    """True if the symlink at `path` was followed instead of replaced."""
 
 
 class RunResumeRequest(TargetRequest):
@@ -44,7 +46,7 @@ class ConnectBackRequest(TypedDict):
     ssh_port: int
     """Port of the caller's sshd."""
     again: NotRequired[bool]
-    """True after the change, False before."""
+    """False for the connection test before a change, and True for the test after it."""
 
 
 class ConnectBackResponse(TypedDict):

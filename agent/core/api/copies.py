@@ -15,7 +15,7 @@ VALUES_PER_CALL = 64
 
 class HoldingsRequest(TypedDict, total=False):
     since: tuple[int, int] | None
-    """The version that the caller knows. With None, the full list is sent."""
+    """The version of the called node's holdings that the caller already has. None requests the full list."""
 
 
 class HoldingsChangedRequest(TypedDict, total=False):
@@ -26,7 +26,7 @@ class HoldingsChangedRequest(TypedDict, total=False):
 
 class HoldingsChangedResponse(TypedDict):
     known: bool
-    """True if the called node now knows the caller's holdings."""
+    """True if the called node's copy of the caller's holdings is now up to date."""
 
 
 class ReplicaKey(TypedDict):
@@ -56,7 +56,7 @@ class ConfirmResponse(TypedDict):
 
 
 class PullProgress(msgspec.Struct, frozen=True):
-    """Progress of a copy on its way to a node: `done` of `total` bytes or records."""
+    """Progress of a replica's download: `done` of `total` bytes or records."""
 
     kind: str
     name: str
@@ -65,13 +65,14 @@ class PullProgress(msgspec.Struct, frozen=True):
 
 
 class CopyStatus(msgspec.Struct, frozen=True):
-    """Status of a node's copies: `pulls` on their way to it, `settling` with the milliseconds for which changes of a
-    name still wait, and `refused` with the reason why no other node copies an artifact.
-    """
+    """The replication status of a node's chains and artifacts."""
 
     pulls: tuple[PullProgress, ...] = ()
+    """The downloads in progress."""
     settling: dict[str, int] = msgspec.field(default_factory=dict)
+    """Milliseconds until an item's replicas may be moved again, by name."""
     refused: dict[str, str] = msgspec.field(default_factory=dict)
+    """The reason why no other node replicates an artifact, by name."""
 
 
 HOLDINGS = StreamMethod("holdings", HoldingsRequest, list[object])

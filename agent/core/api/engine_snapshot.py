@@ -66,7 +66,7 @@ class DrainStatus(TypedDict):
 
 
 class LifecycleStatus(TypedDict, total=False):
-    """Version 0.1.0 sends no keys if another node responds in place of the node itself."""
+    """A node's lifecycle state. In version 0.1.0 it is empty if another node responds on the node's behalf."""
 
     state: str
     since_ms: int
@@ -80,7 +80,7 @@ class LifecycleStatus(TypedDict, total=False):
 
 
 class MaintenanceStatus(TypedDict, total=False):
-    """Other nodes know only `state`."""
+    """A node's maintenance status. If another node responds on its behalf, only `state` is set."""
 
     state: Required[str]
     since_ms: int | None
@@ -105,7 +105,7 @@ class EmittedAction(TypedDict):
 
 
 class RecentFailure(TypedDict):
-    """A live node reports `until_in_ms`. The records of a dead node have `at_ms` and `until_ms` instead."""
+    """A recent failure. A live node reports `until_in_ms`; a dead node's records have `at_ms` and `until_ms` instead."""
 
     age_ms: int
     source: str

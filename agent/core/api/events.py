@@ -37,7 +37,7 @@ class OwnEventsResponse(EventsResponse):
 
 
 OWN_EVENTS = Method("own_events", OwnEventsRequest, OwnEventsResponse)
-"""Returns the new events that only the called node knows."""
+"""Returns the new events that are recorded only on the called node."""
 
 
 class OthersEventsRequest(TypedDict, total=False):
@@ -51,4 +51,4 @@ class OthersEventsResponse(EventsResponse, UnansweredFields):
 
 
 OTHERS_EVENTS = Method("others_events", OthersEventsRequest, OthersEventsResponse)
-"""Collects the new events that only other nodes know."""
+"""Collects the new events that are recorded only on other nodes."""

@@ -10,7 +10,7 @@ from discovery.rpc import Method, StreamMethod
 
 class DirectoryRequest(TypedDict):
     scope: str
-    """`mesh`: another mesh follows this one. `all`: a member follows all other meshes."""
+    """`mesh` if another mesh subscribes to this one; `all` if a member subscribes to all other meshes."""
     node: NotRequired[str]
     """The caller's id, with the scope `mesh`."""
 
@@ -26,7 +26,7 @@ class _FrameFields(PackedSummary, total=False):
     mesh: str
     entries: bytes
     full: bool
-    """True if these entries, with those of the frames that follow by `more`, are all that the mesh has."""
+    """True for a complete list of the mesh's entries. If `more` is set, the list continues in the next frame."""
     more: bool
     gone: list[tuple[int, str]]
     """Departed nodes, each with the evidence."""

@@ -19,11 +19,11 @@ class HistoryQuery(msgspec.Struct, frozen=True, omit_defaults=True):
     now_ms: int
     steps: int
     mesh: str | None = None
-    """The mesh of a node that is out of view."""
+    """The node's mesh, needed if the node is no longer in the agent's view."""
 
 
 class OwnHistoryQuery(HistoryQuery, frozen=True, omit_defaults=False):
-    """The same query between agents, which always send `mesh`."""
+    """A `HistoryQuery` sent between agents, which always includes `mesh`."""
 
 
 class LoadSeries(TypedDict):
@@ -32,11 +32,13 @@ class LoadSeries(TypedDict):
     from_ms: int
     to_ms: int
     cpu: list[int | None]
+    # The keys that end in `_most` hold each step's peak.
     cpu_most: list[int | None]
     mem: list[int | None]
     mem_most: list[int | None]
     disk: list[int | None]
     figures: NotRequired[dict[str, list[int | None]]]
+    """The time series of the metrics in `HOST_METRICS`."""
 
 
 class History(TypedDict):
@@ -46,6 +48,7 @@ class History(TypedDict):
     last_ms: int | None
     """Time of the newest record."""
     course: LoadSeries
+    """The node's metrics over the requested range."""
 
 
 HISTORY = Method("history", HistoryQuery, History)
@@ -93,8 +96,10 @@ class ServiceHistory(msgspec.Struct, frozen=True):
 
 
 SERVICE_HISTORY = Method("service_history", ServiceHistoryQuery, ServiceHistory)
-"""Returns the hourly usage of a service on any node, alive or dead. Refused `unknown`, `ambiguous`, `not_held` or
-`old_build`."""
+"""Returns the hourly usage of a service on any node, alive or dead.
+
+Raises Refused with the code `unknown`, `ambiguous`, `not_held` or `old_build`.
+"""
 
 OWN_SERVICE_HISTORY = Method("own_service_history", ServiceHistoryQuery, ServiceHistory)
 """Returns the hourly usage of a service as far as the called node stores it."""

@@ -14,27 +14,27 @@ Row = dict[str, object]
 
 
 class Query(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Selects rows. Each list takes `mesh` and `nodes`, and ignores those of the others that mean nothing to it."""
+    """The parameters of a list request. All lists support `mesh` and `nodes`, and ignore fields that don't apply."""
 
     mesh: str | None = None
     nodes: tuple[Annotated[str, msgspec.Meta(pattern="^[0-9a-fA-F]+$")], ...] | None = None
-    """Ids of the nodes to ask; None for all."""
+    """Ids of the nodes to query; None for all."""
     all: bool = False
-    """Also the rows that are left out by default."""
+    """Includes the rows that are hidden by default."""
     brief: bool = False
-    """Only what a node knows at little cost, for callers that ask all day: no use of processor and memory, no causes."""
+    """Omits data that is expensive to collect, such as CPU use, memory use and causes. For callers that poll."""
     announced: bool = False
-    """With `brief`: hosts announce every change that the caller looks at, so that those without news needn't be asked."""
+    """With `brief`: hosts announce all changes that matter to the caller, so unchanged hosts needn't be queried."""
     refresh: bool = False
-    """Has each host read at once what it otherwise reads now and then. Needs the role `operate`."""
+    """Makes each host refresh its periodically collected data now. Requires the role `operate`."""
     since_ms: Count | None = None
     at_ms: Count | None = None
-    """A moment of the past. With `since_ms`: the busiest one between the two."""
+    """Requests the rows of this past time. With `since_ms`, selects the busiest moment between the two times."""
     skip: Count = 0
     """Number of each node's newest rows to leave out."""
     limit: Count | None = None
     by: str | None = None
-    """The figure that decides which rows are within `limit`."""
+    """The metric by which rows are ranked before `limit` is applied."""
     path: Annotated[str, msgspec.Meta(max_length=16_384)] | None = None
     """The folder whose entries are listed."""
     same: tuple[tuple[str, str, str | None], ...] | None = None
@@ -42,12 +42,14 @@ class Query(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     name: str | None = None
     """Only the check of this name, with its history. With `since_ms`, the daily summaries reach back to that time."""
     units: Annotated[tuple[str, ...], msgspec.Meta(max_length=ROWS_PER_NODE)] | None = None
-    """Of the units only these, also if `all` would leave them out, as the job of a timer."""
+    """Lists only these systemd units, even if they are hidden by default, such as a timer's service."""
     usage: bool = True
     """False omits the CPU and memory use of services, which costs each host two scans of its processes and a pause."""
     recovered: bool = False
-    """For `failures`: also those of services that have recovered. For `checks`: only those that went down recently, with
-    these changes as their `history`."""
+    """For `failures`: includes the failures of services that have recovered.
+
+    For `checks`: selects the checks that went down recently, with those state changes as their `history`.
+    """
 
     def params(self) -> Row:
         params: Row = msgspec.to_builtins(self)
@@ -64,11 +66,11 @@ class OwnExtras(TypedDict, total=False):
     """The keys that particular lists add to the response of one node."""
 
     absent: list[Row]
-    """`daemons`: those that run nowhere, or ran on a dead node."""
+    """For the list `daemons`: the daemons that run nowhere, or ran on a dead node."""
     start: AgentStart
-    """`daemons`: how far the node's agent has started."""
+    """For the list `daemons`: the startup progress of the node's agent."""
     dead: list[Row]
-    """`failures`: those of dead nodes."""
+    """For the list `failures`: the failures of dead nodes."""
     well: bool
     """`changes`: True if the node has no problem."""
     of_mesh: list[Row]
@@ -78,7 +80,7 @@ class OwnExtras(TypedDict, total=False):
     own_key: str | None
     """`operators`: the fingerprint of the operator key that is stored on the host."""
     cut: dict[str, int]
-    """The number of listed rows, for each node that has more. Set by a list that has a limit of its own."""
+    """The number of returned rows for each node whose rows were truncated. Set by lists with their own limit."""
 
 
 ROW_KEYS: Final = ("rows", "absent", "dead", "of_mesh")
@@ -91,18 +93,18 @@ class OwnListResponse(OwnExtras):
     rows: list[Row]
     notes: NotRequired[list[str]]
     unread: NotRequired[list[Row]]
-    """Read with `Unread.parse`."""
+    """The data sources that couldn't be read. Decode them with `UnreadSource.parse`."""
 
 
 class ListExtras(TypedDict, total=False):
     """The keys that particular lists add to the response for all nodes."""
 
     starts: dict[str, AgentStart]
-    """`daemons`: how far each agent has started, by node name."""
+    """For the list `daemons`: the startup progress of each agent, by node name."""
     line_down: Row
-    """`checks`: an encoded `LineDown`."""
+    """For the list `checks`: the current uplink outage, as an encoded `LineDown`."""
     alert_gap: Row | None
-    """`contacts`: read with `AlertGap.read`."""
+    """For the list `contacts`: the reason why alerts may not be delivered. Decode it with `AlertGap.read`."""
     wall_ms: int
     """`specs`: the responding node's time."""
     own_keys: dict[str, str]

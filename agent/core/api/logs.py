@@ -6,8 +6,10 @@ from agent.process.masking import Masked
 from discovery.rpc import Method, StreamMethod
 
 Position = int | str
-"""Position of a line in its log: its number, the oldest being 0. In the journal of a systemd service, which can't count
-its lines, it is `CURSOR#K`: line K of a message."""
+"""The position of a line in its log: its number, starting at 0.
+
+The systemd journal has no line numbers, so positions there are `CURSOR#K`, for line K of the message at CURSOR.
+"""
 
 
 class SentLine(TypedDict):
@@ -18,9 +20,9 @@ class SentLine(TypedDict):
     number: NotRequired[Position]
     """The line's position, if the request has `from_line`."""
     kept_by: NotRequired[str]
-    """The node that stored the line for a node that is away."""
+    """The node whose copy supplied the line, if the log's own node is offline."""
     level: NotRequired[str | None]
-    """Only in an incident file."""
+    """The line's log level. Set only in incident files."""
 
 
 class LogMessage(TypedDict, total=False):

@@ -44,12 +44,12 @@ class MeshInfo(TypedDict):
     route: str | None
     rtt_ms: float | None
     listed: bool | None
-    """Whether the mesh sends the rows of its nodes. None for the agent's own mesh."""
+    """True if the mesh shares the rows of its nodes. None for the agent's own mesh."""
     reason: str | None
     access: NotRequired[str | None]
     """Set by a client that has no data from the mesh: `connecting`, `unreachable` or `refused`."""
     cut_from: NotRequired[list[str]]
-    """Set by a client that reaches the mesh: the other meshes that no longer do."""
+    """The other meshes that have lost contact with this mesh. Set by a client that can still reach it."""
 
 
 class MeshesResponse(TypedDict):

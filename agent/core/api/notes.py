@@ -4,7 +4,7 @@ from typing import NotRequired, TypedDict
 
 
 class NoteFields(TypedDict):
-    """Something that a node could not report: the wire form of `Note`."""
+    """A message about data that a node couldn't report: the wire form of `Note`."""
 
     node: str
     text: str

@@ -38,7 +38,7 @@ class Challenge(TypedDict):
     key: NotRequired[str]
     """The target's public key in hex, for which a secret is encrypted. Up to 0.3.0 it is missing."""
     features: NotRequired[list[str]]
-    """Tells 0.3.0, which knows no levels, that the target isn't older than itself."""
+    """Feature names for version 0.3.0, which predates `level` and would otherwise consider the target outdated."""
     updating: NotRequired[bool]
     """True if the target is about to restart for an update."""
 
@@ -52,7 +52,7 @@ class Outcome(TypedDict):
 
 
 class OpAnswer(Outcome):
-    """The target's answer. `recorded` is `replicated` if another node has the op too, else `local`."""
+    """An op's result at its target. `recorded` is `replicated` if another node has stored the op too, else `local`."""
 
     op_id: str | None
     target: str
@@ -70,7 +70,7 @@ class OpResponse(OpAnswer):
 
 
 class Waited(TypedDict):
-    """The end of a wait for a state, after an op."""
+    """The result of waiting for a node to reach a state after an op."""
 
     state: str
     reached: bool

@@ -33,7 +33,7 @@ class SpecReach(TypedDict):
 
 
 class SpecResponse(TypedDict):
-    """The spec in force. The first five fields are None if no spec was applied."""
+    """A mesh's active spec. The first five fields are None if no spec was applied."""
 
     op_id: str | None
     by: str | None
@@ -71,7 +71,7 @@ class ReadsSpecResponse(TypedDict):
 
 
 SPEC = Method("spec", SpecRequest, SpecResponse)
-"""Returns the spec in force in a mesh."""
+"""Returns a mesh's active spec."""
 SPEC_TEXT = Method("spec_text", SpecTextRequest, SpecContent)
 """Returns a spec file exactly as it was applied."""
 READS_SPEC = Method("reads_spec", SpecContent, ReadsSpecResponse)

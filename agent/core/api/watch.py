@@ -37,7 +37,7 @@ class ActiveSilence(TypedDict):
 
 
 class AlertGapInfo(TypedDict):
-    """Why alerts may reach nobody: the wire form of `AlertGap`."""
+    """The reason why alerts may not be delivered: the wire form of `AlertGap`."""
 
     code: str
 

@@ -1,7 +1,7 @@
-"""Declares each kind of row that agents list, once: its fields, their meaning, and who may see them.
+"""Declares the lists that agents serve: the fields of their rows, what they mean, and which roles may read them.
 
-From a `ListSpec` follow the agent's methods and their rights, `--json` and its reference, the command's table, the view,
-the part of an incident file, and the source for alerts. CONTRIBUTING.md shows how to add one.
+A list's RPC methods, rights, `--json` output and reference, table, console view, section in incident files and alert
+source all derive from its `ListSpec`. CONTRIBUTING.md shows how to add a list.
 """
 
 from __future__ import annotations
@@ -59,4 +59,4 @@ LISTS: dict[str, ListSpec] = {
 WATCHED: dict[str, Watch] = {
     name: spec.watch for name, spec in LISTS.items() if spec.watch and spec.watch.is_shown
 }
-"""The lists whose problems screens and commands show."""
+"""The problem declarations of the lists whose problems appear in the console and in commands, by list name."""

@@ -13,10 +13,10 @@ STATES = ("firing", "acked", "silenced", "pending", "over")
 CRITICAL = "critical"
 WARNING = "warning"
 END_WAITS = "it flaps, so its end waits"
-"""The `reason` of an alert that fires although its thing is well at the moment."""
+"""The `reason` of a flapping alert that is still firing although its subject is currently healthy."""
 
 
-def _quotes(row: Row) -> bool:
+def _may_quote_command(row: Row) -> bool:
     return row.get("quotes") is True
 
 
@@ -45,7 +45,7 @@ class ContactDecision(msgspec.Struct, frozen=True):
     held_until: str | None = None
     """The condition that releases a held notification. After SENT, this is about a later one, such as the resolution."""
     until_ms: int | None = None
-    """The time at which that condition is met, if it is known."""
+    """The time at which the condition in `held_until` is met, if known."""
 
 
 class TimelineEntry(msgspec.Struct, frozen=True):
@@ -58,10 +58,10 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
     name: Annotated[str, Doc("its name in the spec")]
     mesh: Mesh = None
     node: Annotated[str | None, Doc("the affected node; null: none")] = None
-    subject: Annotated[str | None, Doc("the affected node, service, mesh or chain", "operate", _quotes)] = (
-        None
-    )
-    text: Annotated[str | None, Doc("what is wrong", "operate", _quotes)] = None
+    subject: Annotated[
+        str | None, Doc("the affected node, service, mesh or chain", "operate", _may_quote_command)
+    ] = None
+    text: Annotated[str | None, Doc("what is wrong", "operate", _may_quote_command)] = None
     state: Annotated[str, Doc("a pending alert hasn't lasted long enough yet", words=STATES)]
     since_ms: Annotated[int | None, Doc("time since the alert started or resolved")] = None
     told_at_ms: Annotated[int | None, Doc("last notification; null: none yet")] = None
@@ -77,7 +77,7 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
     operator_ms: Annotated[int | None, Doc("time since the ack or silence")] = None
     note: Annotated[str | None, Doc("the operator's comment")] = None
     silence: Annotated[
-        str | None, Doc("the filter of the silence that mutes it; null: none", "operate", _quotes)
+        str | None, Doc("the filter of the silence that mutes it; null: none", "operate", _may_quote_command)
     ] = None
     until_ms: Annotated[int | None, Doc("end of that silence", kind="time")] = None
     title: Annotated[str | None, Doc("the title of its notification")] = None

@@ -8,8 +8,9 @@ from typing import Annotated, TypedDict
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh
 from agent.core.lists.problem import Problem, Rank, Watch
 
-ADMIN_CHAIN, NODE_CHAIN_PREFIX = "admin", "node/"
-"""Names of the mesh's own chains: the admin chain, and the prefix of each node's action chain."""
+ADMIN_CHAIN = "admin"
+NODE_CHAIN_PREFIX = "node/"
+"""Prefix of the name of each node's action chain."""
 
 
 class ChainPull(TypedDict, total=False):
@@ -38,14 +39,14 @@ class ListedChain(Listed, frozen=True, kw_only=True):
 
 
 def is_system_chain(kind: str, name: str) -> bool:
-    """Returns True for chains that the mesh keeps by itself."""
+    """Returns True for the chains that Quarterdeck creates itself, as opposed to users' chains."""
     return kind == "chain" and (name == ADMIN_CHAIN or name.startswith((NODE_CHAIN_PREFIX, "mesh/")))
 
 
 def chain_problems(chain: ListedChain) -> Iterator[Problem]:
     """Yields a problem for a chain or stored file that has lost all copies but one, or all."""
-    is_short = chain.held is not None and chain.held < min(2, chain.desired or 0)
-    if is_short and not chain.pulls and not is_system_chain(chain.kind, chain.name):
+    has_too_few_copies = chain.held is not None and chain.held < min(2, chain.desired or 0)
+    if has_too_few_copies and not chain.pulls and not is_system_chain(chain.kind, chain.name):
         yield Problem(
             chain.name,
             None,

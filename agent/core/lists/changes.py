@@ -15,8 +15,8 @@ KINDS = (
 )
 
 
-def _quotes(row: Row) -> bool:
-    """Up to 0.3.0 a row doesn't say which command it is."""
+def _may_quote_command(row: Row) -> bool:
+    """Returns True if a change may contain a command line. Up to 0.3.0 rows have no `op`, so any command may."""
     return row.get("kind") == "command" and row.get("op") in (None, *OPS_WITH_COMMAND)
 
 
@@ -26,12 +26,12 @@ class ListedChange(Listed, frozen=True, kw_only=True):
     mesh: Mesh = None
     kind: Annotated[str, Doc("what changed", words=KINDS)]
     subject: Annotated[
-        str | None, Doc("the package, unit, container, file or command line", "operate", _quotes)
+        str | None, Doc("the package, unit, container, file or command line", "operate", _may_quote_command)
     ]
     before: Annotated[str | None, Doc("the state before; null: it is new")] = msgspec.field(name="from")
     to: Annotated[str | None, Doc("the state afterwards; null: it is gone")]
     by: Annotated[str | None, Doc("the operator, for changes made through Quarterdeck")] = None
-    text: Annotated[str | None, Doc("description of the change", "operate", _quotes)]
+    text: Annotated[str | None, Doc("description of the change", "operate", _may_quote_command)]
     node_id: NodeId
     op: Annotated[str | None, Doc("for a command: `run`, `drain`, `undo` …", kind="word")] = None
 

@@ -286,11 +286,15 @@ def expiry_text(check: ListedCheck) -> str:
 def validity(check: ListedCheck) -> str:
     """Returns `expires in …` or `has expired on …` for a check's certificate."""
     left_ms = check.cert_left_ms or 0
-    at = formatting.date(check.cert_expires_at_ms)[:16]
+    expiry_date = formatting.date(check.cert_expires_at_ms)[:16]
     for unit_ms in (DAY_MS, 3_600_000):  # rounded down, as in the column
         if left_ms >= 2 * unit_ms:
             left_ms -= left_ms % unit_ms
-    return f"expires in {span_text(left_ms)}, on {at}" if left_ms > 0 else f"has expired on {at}"
+    return (
+        f"expires in {span_text(left_ms)}, on {expiry_date}"
+        if left_ms > 0
+        else f"has expired on {expiry_date}"
+    )
 
 
 def check_problems(check: ListedCheck) -> Iterator[Problem]:
@@ -341,25 +345,24 @@ def _base_problem(check: ListedCheck) -> Problem:
 
 def _state_problem(check: ListedCheck, base: Problem) -> Problem:
     """Returns the `Problem` that says whether a check is up or down."""
-    causes, other_checks = _same_port(check)
+    causes, other_checks = _port_causes_and_details(check)
     if check.fault is not None and check.fault.step == TLS and _has_expired(check):
         causes = _certificate_causes(check)  # one notification covers the expiry and the outage
     reason = check.reason or ""
     description = reason if reason.startswith(check.state) else with_reason(check.state, reason)
     are_hosts_absent = all(host.absent for host in check.hosts)
+    is_heartbeat = check.kind == "heartbeat"
     return base._replace(
         since_ms=check.since_ms,
         text=f"{_display_name(check)} is {description}",
         state=check.state,
-        details=other_checks or _output(check),
+        details=other_checks or _output_details(check),
         end=_recovery_text(check),
         causes=causes,
-        missing=tuple(host.node_id for host in check.hosts) if are_hosts_absent else (),
+        missing=base.hosts if are_hosts_absent else (),
         answers_ms=_reachable_ms(check),
-        is_failed_run=check.kind == "heartbeat" and not all(result.ok for result in check.results),
-        worse=tuple(failing_host_marker(host.node_id) for host in check.hosts)
-        if check.kind == "heartbeat"
-        else (),
+        is_failed_run=is_heartbeat and not all(result.ok for result in check.results),
+        worse=tuple(map(failing_host_marker, base.hosts)) if is_heartbeat else (),
         last_healthy_ms=check.up_ms,
         needs=ports_of(check),
         batch_key=check.group or "",
@@ -508,7 +511,9 @@ def ports_of(check: ListedCheck) -> tuple[str, ...]:
     hosts = [host.node_id for host in check.hosts]
     if check.on:
         hosts += [
-            each.node_id or "" for each in check.results if (each.address or "").startswith(("127.", "::1"))
+            result.node_id or ""
+            for result in check.results
+            if (result.address or "").startswith(("127.", "::1"))
         ]
     origin = "/".join(check.target.partition("?")[0].split("/")[:3])  # the rest may be masked
     try:
@@ -517,20 +522,22 @@ def ports_of(check: ListedCheck) -> tuple[str, ...]:
         return ()
 
 
-def _output(check: ListedCheck) -> tuple[str, ...]:
+def _output_details(check: ListedCheck) -> tuple[str, ...]:
     """Returns the last output lines of a heartbeat's job under a heading, while the heartbeat is down."""
-    head = "Last lines of the last good run:" if all(result.ok for result in check.results) else "Last lines:"
+    heading = (
+        "Last lines of the last good run:" if all(result.ok for result in check.results) else "Last lines:"
+    )
     lines = check.last_lines or []
     is_in_reason = len(lines) == 1 and (check.reason or "").endswith(f": {lines[0].strip()}")
-    return last_lines(head, lines) if check.state == DOWN and not is_in_reason else ()
+    return last_lines(heading, lines) if check.state == DOWN and not is_in_reason else ()
 
 
-def _same_port(check: ListedCheck) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Returns, for a check that can't connect, a deduplication key for its port and a text line naming the port's other
-    checks.
+def _port_causes_and_details(check: ListedCheck) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Returns (causes, details) for a check that can't connect: its port's deduplication key, and a line naming the
+    port's other checks.
 
-    Both tuples are empty for other failures: an HTTP error concerns one URL only, since a proxy may serve several
-    programs."""
+    Both are empty for other failures. An HTTP error concerns only one URL, because a proxy may serve several programs.
+    """
     fault = check.fault
     if fault is None or fault.step != CONNECT:
         return (), ()
@@ -543,29 +550,29 @@ def _same_port(check: ListedCheck) -> tuple[tuple[str, ...], tuple[str, ...]]:
     return (same_row_key("checks", fault.address, fault.on),), (line,) if others else ()
 
 
-def _uplink_rows(more: ListExtras) -> list[Row]:
+def _uplink_rows(extras: ListExtras) -> list[Row]:
     """Returns one synthetic check row for all hosts whose uplink is down, so that the outage alerts like a failed
     check."""
     try:
-        line = msgspec.convert(more.get(LINE_DOWN), LineDown)
+        outage = msgspec.convert(extras.get(LINE_DOWN), LineDown)
     except msgspec.ValidationError:
         return []
-    hosts = some_names((host.node for host in line.hosts), 3)
+    hosts = some_names((host.node for host in outage.hosts), 3)
     reason = (
-        f"{LINE_DOWN_PREFIX}all checks of public addresses fail on {hosts} ({line.detail}); "
-        f"this affects {counted(len(line.checks), 'check')}: {some_names(line.checks)}"
+        f"{LINE_DOWN_PREFIX}all checks of public addresses fail on {hosts} ({outage.detail}); "
+        f"this affects {counted(len(outage.checks), 'check')}: {some_names(outage.checks)}"
     )
     row = {
         "id": LINE,
         "kind": LINE,
         "name": f"line of {hosts}",
-        "mesh": line.mesh,
+        "mesh": outage.mesh,
         "target": "",
         "state": DOWN,
-        "paused": line.paused,
-        "fault": {"step": CONNECT, "address": "", "checks": line.checks},
+        "paused": outage.paused,
+        "fault": {"step": CONNECT, "address": "", "checks": outage.checks},
     }
-    return [{**row, "reason": reason, "hosts": msgspec.to_builtins(line.hosts)}]
+    return [{**row, "reason": reason, "hosts": msgspec.to_builtins(outage.hosts)}]
 
 
 CHECKS = ListSpec(

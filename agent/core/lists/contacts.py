@@ -1,4 +1,4 @@
-"""The list of a mesh's contacts, without their URLs, and the warning that alerts may reach nobody."""
+"""The list of a mesh's contacts, without their URLs, and the warning that alerts may not be delivered."""
 
 from __future__ import annotations
 
@@ -40,23 +40,23 @@ CONTACTS = ListSpec(
     timeout_s=2.0,
 )
 CLOCK: Final = "now_ms"
-"""Key of a host's time in its share of this list; null if it knows that its clock is wrong."""
+"""Key of the host's time in one host's response. The value is null if the host's clock is known to be wrong."""
 GAP: Final = "alert_gap"
-"""Key of an `AlertGap` in this list's answer, and in the frames that consoles follow."""
+"""Key of the `AlertGap` in this list's response, and in the frames of the `watch` stream."""
 GAPS: Final = "alert_gaps"
 """Key of the gaps by mesh, in a frame that a client has merged from several meshes."""
 
 
 class AlertGap(msgspec.Struct, frozen=True):
-    """Says why alerts may reach nobody: no alert has a receiver, no host can send, or one host alone can."""
+    """The reason why alerts may not be delivered: they have no receiver, no host can send, or only one host can."""
 
     code: Literal["no_contact", "no_sender", "one_sender"]
 
     @classmethod
-    def read(cls, given: object) -> AlertGap | None:
-        """Returns the gap in an answer; None if there is none, or one that only a later version knows."""
+    def read(cls, value: object) -> AlertGap | None:
+        """Decodes a gap from a response. Returns None if there is none, or if its code is from a newer version."""
         try:
-            return msgspec.convert(given, cls)
+            return msgspec.convert(value, cls)
         except msgspec.ValidationError:
             return None
 
@@ -65,7 +65,7 @@ class AlertGap(msgspec.Struct, frozen=True):
         return _SENTENCES[self.code]
 
     def sentence_for(self, meshes: Sequence[str]) -> str:
-        """Returns the sentence for an operator of several meshes, of which these have the gap."""
+        """Returns the warning with the names of the affected meshes, for an operator of several meshes."""
         noun = "mesh" if len(meshes) == 1 else "meshes"
         return f"{noun} {some_names(meshes)}: {with_mesh_option(self.sentence, meshes[0])}"
 

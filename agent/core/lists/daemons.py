@@ -37,7 +37,7 @@ WAITING_STATES = frozenset({"backing_off", "crash_looping"})
 PLACING_S = 10.0
 """Time for which a daemon may run nowhere, because nodes are still agreeing on its place."""
 FIRST_CHECKS_MS = 20_000
-"""Time after a start in which one failed health check says nothing: the program may not listen yet."""
+"""Grace period after a start in which a failed health check is ignored, because the program may not listen yet."""
 
 
 class ReservedResources(TypedDict, total=False):
@@ -120,10 +120,10 @@ class AnyService(ListedDaemon, frozen=True, kw_only=True):
 
     kind: str = "daemon"
     failing: bool | None = None
-    """The verdict of its host. Up to 0.3.0 a host gives none."""
+    """True if the service's host considers it failing. None from hosts up to 0.3.0."""
     log_line: str | None = None
     nowhere: bool = False
-    """True if it is held back here, and no other node runs it."""
+    """True if the daemon is held back on this node, and no other node runs it."""
     ports: list[int] | None = None
     cpu: float | None = None
     mem_bytes: int | None = None
@@ -145,21 +145,24 @@ class AnyService(ListedDaemon, frozen=True, kw_only=True):
 
     @property
     def is_waiting(self) -> bool:
-        """True if it should run, doesn't, and nothing is being done about it."""
+        """True if the service is stopped although it should run, or is being held back."""
         return self.state == "stopped" and (bool(self.held_back) or self.intent == "run")
 
     @property
     def runs_nowhere(self) -> bool:
-        """True if it should run and no node runs it, although that isn't planned."""
+        """True if no node runs the daemon, and no planned work explains that."""
         is_unplaced = self.wanted is not None and not self.placed
         return (is_unplaced or (self.is_waiting and self.nowhere)) and not self.held_for
 
     @property
     def is_failing(self) -> bool:
-        is_ill = self.state in ("failed", *WAITING_STATES) or self.health == "unhealthy"
+        has_failed = self.state in ("failed", *WAITING_STATES) or self.health == "unhealthy"
         if self.kind == "daemon":
-            return self.failing is True or is_ill or self.runs_nowhere
-        return is_ill and not matches_any(self.name, NOISY_UNITS) if self.failing is None else self.failing
+            return self.failing is True or has_failed or self.runs_nowhere
+        if self.failing is not None:
+            return self.failing
+        # Hosts up to 0.3.0 don't evaluate their own units and containers.
+        return has_failed and not matches_any(self.name, NOISY_UNITS)
 
 
 def logs_command(node: str | None, name: str | None) -> str:
@@ -172,59 +175,85 @@ def is_healthy_service(data: Mapping[str, object]) -> bool:
         row = msgspec.convert(data, AnyService, strict=False)
     except msgspec.ValidationError:
         return False
-    is_ailing = row.health in UNHEALTHY or bool(row.last_error)
-    return row.state == "running" and _rank(row, is_ailing) == Rank.HEALTHY
+    has_warning = row.health in UNHEALTHY or bool(row.last_error)
+    return row.state == "running" and _rank(row, has_warning) == Rank.HEALTHY
 
 
 def service_problems(row: AnyService) -> Iterator[Problem]:
-    """Yields the problem of a daemon, unit or container. One that its host ignores is a note."""
-    title, is_lost = subject_on_node(row.name, row.node), not row.state and bool(row.last_state)
+    """Yields the problem of a daemon, unit or container. A failure that its host ignores has the rank NOTE."""
     is_unhealthy = row.state == "running" and row.health in UNHEALTHY
     last_error = row.last_error if row.state == "running" else None
-    words, verb = _words(row, is_unhealthy)
-    why = (row.is_waiting and row.held_back) or row.reason or last_error
-    why = ": ".join(filter(None, (why, row.log_line))) or None
-    if row.note and _rank(row, is_unhealthy) == Rank.NOTE:
-        why = row.note
-    found = Problem(
+    problem = _base_problem(row, is_unhealthy, last_error)
+
+    if last_error and not is_unhealthy and not row.is_failing:
+        errors = f"{row.errors_per_min or 0:.0f} a minute: {last_error}"
+        problem = problem._replace(status="logs errors", reason=errors, since_ms=None)
+    elif row.note == PAUSED_REASON or (problem.status == LOOPING and row.state != "crash_looping"):
+        # The row's age is the time since the last start, not the problem's duration.
+        problem = problem._replace(since_ms=None)
+
+    if not row.state and row.last_state:
+        # The node is dead, so the service's current state is unknown.
+        yield problem._replace(
+            rank=Rank.HEALTHY, missing=(row.node_id or "",), is_current=False, is_ignored=False
+        )
+    elif problem.missing or not row.node_id:
+        yield problem
+    else:
+        yield _with_host_details(row, problem, is_unhealthy)
+
+
+def _base_problem(row: AnyService, is_unhealthy: bool, last_error: str | None) -> Problem:
+    """Returns a service's problem with the fields that apply whether or not a live node has the service."""
+    title = subject_on_node(row.name, row.node)
+    status, predicate = _status_texts(row, is_unhealthy)
+    reason = _reason(row, is_unhealthy, last_error)
+    ports = (*(row.ports or ()), *(row.indirect_ports or ()))
+    return Problem(
         row.name,
         row.node,
         row.node_id,
-        Rank.HEALTHY if is_lost else _rank(row, is_unhealthy or bool(last_error)),
-        words,
-        row.obstacle or why,
-        row.age_ms,
-        text=with_reason(f"{title} {verb}", why),
+        rank=_rank(row, is_unhealthy or bool(last_error)),
+        status=status,
+        reason=row.obstacle or reason,
+        since_ms=row.age_ms,
+        text=with_reason(f"{title} {predicate}", reason),
         more="qd daemons",
         plural="do not run" if row.wanted is not None else "",
         retry_ms=row.until_ms if row.state in WAITING_STATES else None,
         end=_recovery_text(row, title),
         causes=(same_row_key("daemons", f"{row.mesh}/{row.name}"),),
-        missing=(row.node_id or "",) if is_lost else tuple(row.absent_nodes or ()),
-        is_current=not is_lost and row.state not in ("starting", "restarting"),  # it may fail again
-        wait_s=_wait_s(row),
-        is_ignored=not is_lost and _is_ignored(row),
+        missing=tuple(row.absent_nodes or ()),
+        is_current=row.state not in ("starting", "restarting"),  # A starting service may fail again.
+        wait_s=_grace_period_s(row),
+        is_ignored=_is_ignored(row),
         moves=row.kind == "daemon",
-        serves=tuple(
-            port_key(row.node_id, port) for port in (*(row.ports or ()), *(row.indirect_ports or ()))
-        ),
-        depends_on=tuple(
-            failing_daemon_key(row.node_id, failing_daemon_text(name))
-            for name in row.depends_on or ()
-            if row.is_failing
-        ),
+        serves=tuple(port_key(row.node_id, port) for port in ports),
+        depends_on=_dependency_keys(row),
         is_recovering=row.recovering,
         is_failed_run=row.is_failing and row.last_run is not None,
     )
-    if last_error and not is_unhealthy and not row.is_failing:
-        errors = f"{row.errors_per_min or 0:.0f} a minute: {last_error}"
-        found = found._replace(status="logs errors", reason=errors, since_ms=None)
-    elif row.note == PAUSED_REASON or (words == LOOPING and row.state != "crash_looping"):
-        # The row's age is only that of the last start.
-        found = found._replace(since_ms=None)
-    if found.missing or not row.node_id:
-        yield found
-        return
+
+
+def _reason(row: AnyService, is_unhealthy: bool, last_error: str | None) -> str | None:
+    """Returns the best explanation of a service's state, with the log line that shows the cause if there is one."""
+    if row.note and _rank(row, is_unhealthy) == Rank.NOTE:
+        return row.note
+    reason = row.reason or last_error
+    if row.is_waiting and row.held_back:
+        reason = row.held_back
+    return ": ".join(filter(None, (reason, row.log_line))) or None
+
+
+def _dependency_keys(row: AnyService) -> tuple[str, ...]:
+    """Returns the deduplication keys of the containers that a failing container depends on."""
+    if not row.depends_on or not row.is_failing:
+        return ()
+    return tuple(failing_daemon_key(row.node_id, failing_daemon_text(name)) for name in row.depends_on)
+
+
+def _with_host_details(row: AnyService, problem: Problem, is_unhealthy: bool) -> Problem:
+    """Adds the log command, the detail lines and the root cause to the problem of a service on a live node."""
     details = []
     if row.is_failing and row.restarts and row.health != "unhealthy":
         details.append(f"It was restarted {counted(row.restarts, 'time')}")
@@ -232,14 +261,16 @@ def service_problems(row: AnyService) -> Iterator[Problem]:
         details.append("This alert resolves when a run succeeds")
     if row.needed_by:
         details.append(f"Needed by: {some_names(row.needed_by)}")
-    runs_well = row.state == "running" and not is_unhealthy and not row.is_failing
-    yield found._replace(
-        more=found.more if row.is_waiting else logs_command(row.node, row.name),
+
+    is_serving = row.state == "running" and not is_unhealthy and not row.is_failing
+    is_unhealthy_daemon = is_unhealthy and row.kind == "daemon"
+    return problem._replace(
+        more=problem.more if row.is_waiting else logs_command(row.node, row.name),
         details=tuple(details),
-        causes=found.causes if row.runs_nowhere else (),
+        causes=problem.causes if row.runs_nowhere else (),
         cause=DAEMON,
-        serving_ms=row.age_ms if runs_well else None,
-        daemons=() if runs_well else (failing_daemon_text(row.name, is_unhealthy and row.kind == "daemon"),),
+        serving_ms=row.age_ms if is_serving else None,
+        daemons=() if is_serving else (failing_daemon_text(row.name, is_unhealthy_daemon),),
     )
 
 
@@ -253,13 +284,13 @@ def _recovery_text(row: AnyService, title: str) -> tuple[str, str] | None:
     return None
 
 
-def _rank(row: AnyService, is_ailing: bool) -> Rank:
+def _rank(row: AnyService, has_warning: bool) -> Rank:
     if row.is_failing:
         return Rank.FAILING
     if _is_ignored(row) or row.note == PAUSED_REASON:
         return Rank.NOTE
-    is_ailing |= row.wanted is not None or row.state == "restarting" or row.is_waiting
-    if is_ailing:
+    has_too_few_instances = row.wanted is not None
+    if has_warning or has_too_few_instances or row.state == "restarting" or row.is_waiting:
         return Rank.WARNING
     return Rank.NOTE if row.note else Rank.HEALTHY
 
@@ -269,38 +300,50 @@ def _is_ignored(row: AnyService) -> bool:
     return not row.is_failing and (row.state == "failed" or row.health == "unhealthy")
 
 
-def _words(row: AnyService, is_unhealthy: bool) -> tuple[str, str]:
-    """Returns `Problem.status`, and the words that follow the name of a service in a message."""
-    state = (row.state or row.last_state or "unknown").replace("_", " ")
+def _status_texts(row: AnyService, is_unhealthy: bool) -> tuple[str, str]:
+    """Returns (status, predicate): `Problem.status`, and the phrase after the service's name, such as `has crashed`."""
     if row.wanted is not None:
         share = f"{row.placed or 0} of {row.wanted} nodes"
-        return f"runs on {share}", f"runs on only {share}" if row.placed else "is not running on any host"
+        predicate = f"runs on only {share}" if row.placed else "is not running on any host"
+        return f"runs on {share}", predicate
     if row.last_run == "succeeded" and not row.is_failing:
         return "recovered", "has recovered"
     if row.note == PAUSED_REASON:
         return "paused", "is paused"
-    if is_unhealthy and not (row.is_failing and row.health != "unhealthy"):
+    # Being degraded isn't a failure, so a degraded service that is failing is reported as a crash loop.
+    if is_unhealthy and (row.health == "unhealthy" or not row.is_failing):
         return str(row.health), f"is {row.health}"
-    is_again = row.state in ("running", "starting") or (row.state == "restarting" and (row.restarts or 0) > 1)
-    if row.state == "crash_looping" or (row.is_failing and is_again):
+    if _is_crash_looping(row):
         return LOOPING, "is in a crash loop"
-    verbs = {"backing_off": "has crashed", "failed": "has failed", "restarting": "has ended"}
-    return state, verbs.get(row.state or "", f"was {state}" if row.last_state else f"is {state}")
+
+    state = (row.state or row.last_state or "unknown").replace("_", " ")
+    predicates = {"backing_off": "has crashed", "failed": "has failed", "restarting": "has ended"}
+    default = f"was {state}" if row.last_state else f"is {state}"
+    return state, predicates.get(row.state or "", default)
 
 
-def _wait_s(row: AnyService) -> float | None:
-    """A service that is being placed or started, or is held back as planned, is no failure yet."""
+def _is_crash_looping(row: AnyService) -> bool:
+    """Returns True in the state `crash_looping`, and for a service that still counts as failing after a restart."""
+    if row.state == "restarting":
+        return (row.restarts or 0) > 1 and row.is_failing
+    if row.state in ("running", "starting"):
+        return row.is_failing
+    return row.state == "crash_looping"
+
+
+def _grace_period_s(row: AnyService) -> float | None:
+    """Returns `Problem.wait_s`, the grace period of a service that is being placed, started, or held back as planned."""
     if row.wanted is not None and (row.held_for or not row.absent_nodes):
         return inf if row.held_for else PLACING_S
-    is_young = (row.age_ms or 0) < FIRST_CHECKS_MS and not row.restarts
-    if (row.kind, row.state, row.health) == ("daemon", "running", "degraded") and is_young:
+    has_just_started = (row.age_ms or 0) < FIRST_CHECKS_MS and not row.restarts
+    if (row.kind, row.state, row.health) == ("daemon", "running", "degraded") and has_just_started:
         return inf
-    is_due = row.state == "stopped" and row.intent == "run" and not row.reason and not row.held_back
-    return (
-        None
-        if is_due or row.state in ("starting", "stopping") or row.held_for in ("start", "daemon")
-        else 0.0
+    is_about_to_start = (
+        row.state == "stopped" and row.intent == "run" and not row.reason and not row.held_back
     )
+    if is_about_to_start or row.state in ("starting", "stopping") or row.held_for in ("start", "daemon"):
+        return None  # The start timeout applies.
+    return 0.0
 
 
 DAEMONS = ListSpec(

@@ -19,12 +19,14 @@ def decode_row(row_type: type[S], row: Mapping[str, object]) -> S:
     """Returns a row as a struct. A missing or invalid field has its default, or is empty if it has no default."""
     with contextlib.suppress(msgspec.ValidationError):
         return msgspec.convert(row, row_type)
+
+    # At least one field is invalid. Each field gets the first candidate value that fits its type.
     values = {}
     for field in _fields(row_type):
-        given = row.get(field.encode_name)
-        candidates = [given]
-        if isinstance(given, float) and math.isfinite(given):
-            candidates.append(round(given))
+        received = row.get(field.encode_name)
+        candidates = [received]
+        if isinstance(received, float) and math.isfinite(received):
+            candidates.append(round(received))
         if field.required:
             candidates += _EMPTY_VALUES
         for value in candidates:

@@ -1,4 +1,4 @@
-"""The list of what agents find wrong with themselves. `qd doctor` calls each of these WRONG on its own host."""
+"""The list of faults that agents detect in themselves. On the affected host, `qd doctor` reports each as WRONG."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The lists of file systems on hosts, and of what fills a folder."""
+"""The lists `disks` (the file systems of hosts) and `du` (the largest entries of a folder)."""
 
 from __future__ import annotations
 
@@ -10,14 +10,13 @@ from agent.core import formatting
 from agent.core.lists.list_spec import Ago, Doc, Listed, ListSpec, Machine, Mesh, Node, NodeId
 from agent.core.lists.problem import BuiltinAlert, Problem, Rank, Watch, ignore_advice, same_row_key
 
-STATES = MISSING, HANGING, READ_ONLY, FULL, FILLING, OK = (
-    "missing",
-    "hanging",
-    "read_only",
-    "full",
-    "filling",
-    "ok",
-)
+MISSING = "missing"
+HANGING = "hanging"
+READ_ONLY = "read_only"
+FULL = "full"
+FILLING = "filling"
+OK = "ok"
+STATES = (MISSING, HANGING, READ_ONLY, FULL, FILLING, OK)
 """States of a file system, the worst first."""
 STATE_WORDS = {
     MISSING: "is missing",
@@ -26,24 +25,31 @@ STATE_WORDS = {
     FULL: "is full",
     FILLING: "is filling up",
 }
-"""The words for each state that follow the name of a file system."""
-_WORDS = {READ_ONLY: "read-only", FILLING: "filling up"}
-_TITLES = {MISSING: " is missing", READ_ONLY: " is read-only", HANGING: " hangs"}
-"""Words for the states that the name of the built-in alert doesn't say."""
+"""The phrase that follows a file system's name in messages, by state."""
+_STATUS_TEXTS = {READ_ONLY: "read-only", FILLING: "filling up"}
+_TITLE_SUFFIXES = {MISSING: " is missing", READ_ONLY: " is read-only", HANGING: " hangs"}
+"""Suffixes of alert titles, for the states that the alert's name `disk full` doesn't describe."""
 _FAILING = (FULL, READ_ONLY, HANGING, MISSING)
-_ALWAYS_FULL = "If this is normal: `qd ack` it, or raise disk_full in a [[host]] (`qd edit`)"
+_FULL_ADVICE = "If this is normal: `qd ack` it, or raise disk_full in a [[host]] (`qd edit`)"
 WANTED_BY_FSTAB = "fstab wants it mounted; what is written there now fills the disk below"
-"""Hosts of all versions report exactly this reason."""
+"""The reason that hosts of all versions report for an unmounted fstab entry. It is compared exactly."""
 _NOT_MOUNTED = "it is in /etc/fstab but not mounted, so writes now fill the parent file system"
-"""The reason of a missing file system that is no pool."""
-_ON_PURPOSE = "If that is intended: add noauto to its line in /etc/fstab"
+"""The clearer text that replaces WANTED_BY_FSTAB in notifications."""
+_FSTAB_ADVICE = "If that is intended: add noauto to its line in /etc/fstab"
 NO_ROOM_BYTES = 1 << 30
-"""With less than this and less than 1 % left, a full file system is worse. `agent.host.disks.space` says when it is full."""
-ENTRY_KINDS = FOLDER, FILE, DELETED = ("folder", "file", "deleted")
+"""Free space below which a full file system's alert escalates, if less than 1 % is free too.
+
+`agent.host.disks.space` decides when a file system is full.
+"""
+FOLDER = "folder"
+FILE = "file"
+DELETED = "deleted"
+ENTRY_KINDS = (FOLDER, FILE, DELETED)
 WALK_LIMIT_S = 20
-"""Time for which a host adds up the sizes in a folder."""
-ENTRIES, ENTRIES_MAX = 20, 500
-"""Number of the largest entries of a folder that a host lists by default, and at most."""
+"""Maximum time that a host spends scanning a folder for `qd du`."""
+ENTRIES = 20
+ENTRIES_MAX = 500
+"""Maximum number of entries that `qd du` lists for a folder."""
 
 
 class ListedDisk(Listed, frozen=True, kw_only=True):
@@ -79,47 +85,102 @@ class ListedDisk(Listed, frozen=True, kw_only=True):
 
 
 def disk_problems(disk: ListedDisk) -> Iterator[Problem]:
-    """All hosts that have a network share, and all nodes of one machine, have one alert. A dataset that a host and its
-    guest both see is one message."""
-    state, where = "" if disk.state == OK else disk.state, f"{disk.mount} on {disk.node}"
-    group = f"{disk.machine or disk.node_id}/{disk.mount}"
-    if disk.share:
-        server, colon, folder = (disk.device or "").partition(":")
-        group = f"share {server.rpartition('@')[2]}{colon}{folder}".rstrip("/")
-    free = f"{formatting.size(disk.free_bytes)} of {formatting.size(disk.size_bytes)} free"
-    what = ", ".join(filter(None, dict.fromkeys((disk.fstype, disk.device))))
-    verb = state and f" {STATE_WORDS.get(state, f'is {state}')}"
-    left = NO_ROOM_BYTES if disk.free_bytes is None else disk.free_bytes
-    has_nothing_left = state == FULL and left < min(NO_ROOM_BYTES, (disk.size_bytes or 0) / 100)
-    looks_inside = state not in _TITLES and disk.mount.startswith("/")
-    is_in_fstab = disk.reason == WANTED_BY_FSTAB
-    reason = _NOT_MOUNTED if is_in_fstab else disk.reason
-    cause = disk.dataset_id or group
-    if is_in_fstab and (disk.device or "").startswith("/dev/"):  # the subvolumes of one disk
-        cause = f"{disk.machine or disk.node_id} {disk.device}"
-    advice = [_ALWAYS_FULL] * (state == FULL and not has_nothing_left) + [_ON_PURPOSE] * is_in_fstab
-    is_dataset = disk.fstype == "zfs" and "/" in (disk.device or "")  # it may be full on purpose
-    if is_dataset or (state == MISSING and not is_in_fstab):
-        advice.append(ignore_advice("ignore_disks", disk.mount, disk.node))
-    calm = Rank.NOTE if disk.errors else Rank.HEALTHY
+    """Yields the problem of a file system, which has the rank HEALTHY if nothing is wrong."""
+    state = "" if disk.state == OK else disk.state
+    status = _STATUS_TEXTS.get(state, state)
+    if not status and disk.errors:
+        status = "damaged"
+
+    if state not in _TITLE_SUFFIXES and disk.mount.startswith("/"):
+        command = f"qd du {shlex.quote(f'{disk.node}:{disk.mount}')}"
+    else:
+        command = f"qd disks {disk.node}"
+
+    severity_markers: tuple[str, ...] = ()
+    if _is_out_of_space(disk):
+        severity_markers = (state, "nothing left")
+    elif state in _FAILING:
+        severity_markers = (state,)
+
+    group = _alert_group(disk)
     yield Problem(
         disk.mount,
         disk.node,
         disk.node_id,
-        Rank.FAILING if state in _FAILING else Rank.WARNING if state else calm,
-        _WORDS.get(state, state) or "damaged" * bool(disk.errors),
-        disk.reason,
-        disk.since_ms,
-        title=where + _TITLES.get(state, ""),
-        text=f"{where} ({what}){verb}: {reason or f'{formatting.fill(disk.used)} used, {free}'}",
-        more=f"qd du {shlex.quote(f'{disk.node}:{disk.mount}')}" if looks_inside else f"qd disks {disk.node}",
+        rank=_rank(disk, state),
+        status=status,
+        reason=disk.reason,
+        since_ms=disk.since_ms,
+        title=f"{disk.mount} on {disk.node}{_TITLE_SUFFIXES.get(state, '')}",
+        text=_alert_text(disk, state),
+        more=command,
         state=state,
-        details=tuple(advice),
+        details=_advice(disk),
         group=group,
         is_current=state != HANGING,
-        causes=(same_row_key("disks", cause, state),) if state else (),
-        worse=(state, "nothing left") if has_nothing_left else (state,) * (state in _FAILING),
+        causes=(same_row_key("disks", _cause_id(disk, group), state),) if state else (),
+        worse=severity_markers,
     )
+
+
+def _rank(disk: ListedDisk, state: str) -> Rank:
+    if state in _FAILING:
+        return Rank.FAILING
+    if state:
+        return Rank.WARNING
+    return Rank.NOTE if disk.errors else Rank.HEALTHY
+
+
+def _is_out_of_space(disk: ListedDisk) -> bool:
+    """Returns True if a full file system has less than NO_ROOM_BYTES and less than 1 % free."""
+    if disk.state != FULL or disk.free_bytes is None:
+        return False
+    return disk.free_bytes < min(NO_ROOM_BYTES, (disk.size_bytes or 0) / 100)
+
+
+def _alert_group(disk: ListedDisk) -> str:
+    """Returns the key that merges rows into one alert: all mounts of a network share, or all nodes of one machine."""
+    if disk.share:
+        server, colon, folder = (disk.device or "").partition(":")
+        _user, _, host = server.rpartition("@")
+        return f"share {host}{colon}{folder}".rstrip("/")
+    return f"{disk.machine or disk.node_id}/{disk.mount}"
+
+
+def _cause_id(disk: ListedDisk, group: str) -> str:
+    """Returns the id by which notifications about a file system are deduplicated."""
+    if disk.reason == WANTED_BY_FSTAB and (disk.device or "").startswith("/dev/"):
+        # The subvolumes of one disk go missing together.
+        return f"{disk.machine or disk.node_id} {disk.device}"
+    # A host and its guest may both report the same ZFS dataset.
+    return disk.dataset_id or group
+
+
+def _alert_text(disk: ListedDisk, state: str) -> str:
+    type_and_device = ", ".join(filter(None, dict.fromkeys((disk.fstype, disk.device))))
+    summary = f"{disk.mount} on {disk.node} ({type_and_device})"
+    if state:
+        summary += " " + STATE_WORDS.get(state, f"is {state}")
+
+    reason = _NOT_MOUNTED if disk.reason == WANTED_BY_FSTAB else disk.reason
+    if not reason:
+        free = f"{formatting.size(disk.free_bytes)} of {formatting.size(disk.size_bytes)} free"
+        reason = f"{formatting.fill(disk.used)} used, {free}"
+    return f"{summary}: {reason}"
+
+
+def _advice(disk: ListedDisk) -> tuple[str, ...]:
+    """Returns hints on how to stop the alert if the file system's state is intended."""
+    advice = []
+    if disk.state == FULL and not _is_out_of_space(disk):
+        advice.append(_FULL_ADVICE)
+    is_in_fstab = disk.reason == WANTED_BY_FSTAB
+    if is_in_fstab:
+        advice.append(_FSTAB_ADVICE)
+    is_dataset = disk.fstype == "zfs" and "/" in (disk.device or "")  # A dataset may be full on purpose.
+    if is_dataset or (disk.state == MISSING and not is_in_fstab):
+        advice.append(ignore_advice("ignore_disks", disk.mount, disk.node))
+    return tuple(advice)
 
 
 DISKS = ListSpec(

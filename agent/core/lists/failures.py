@@ -29,8 +29,8 @@ from agent.core.lists.problem import (
 from discovery.wording import some_names, span_text
 
 
-def _quotes(row: Row) -> bool:
-    """A change that could not be undone is named by its command line, and a killed process by its name."""
+def _may_quote_command(row: Row) -> bool:
+    """Returns True for a failed undo, which contains a command line, and an OOM kill, which names a process."""
     return row.get("source") in ("unconfirmed", "oom")
 
 
@@ -62,8 +62,10 @@ class ListedFailure(Listed, frozen=True, kw_only=True):
         ),
     ] = None
     action: Annotated[str | None, Doc("what the node tried to do", kind="word")] = None
-    target: Annotated[str | None, Doc("the service, file or node concerned", "operate", _quotes)] = None
-    reason: Annotated[str | None, Doc("why", "operate", _quotes)] = None
+    target: Annotated[
+        str | None, Doc("the service, file or node concerned", "operate", _may_quote_command)
+    ] = None
+    reason: Annotated[str | None, Doc("why", "operate", _may_quote_command)] = None
     retry_after_ms: Annotated[int | None, Doc("the delay before the next attempt")] = None
     from_replica: Annotated[str | None, Doc("if its node is dead: the node whose copy reported it")] = None
     until_ms: Annotated[int | None, Doc("time until it is allowed again")] = None
@@ -79,73 +81,91 @@ class ListedFailure(Listed, frozen=True, kw_only=True):
 
 class AnyFailure(ListedFailure, frozen=True, kw_only=True):
     outage: list[dict[str, str]] = msgspec.field(default_factory=list)
-    """Of a boot after an outage of all hosts: `node` and `node_id` of each."""
+    """For a boot after an outage of all hosts: the `node` and `node_id` of each host."""
 
 
 EVENT_SOURCES = ("boot", "oom", "unconfirmed")
-"""Sources of failures that happen once and have no end: an unplanned reboot, a kill for want of memory, a failed undo."""
+"""Sources of one-time failures, which never resolve: an unplanned reboot, an OOM kill and a failed undo."""
 FAILED = "failed"
 """`Problem.state` of a unit or container."""
 KILLED = "the kernel killed a process because memory ran out"
 LISTED_MS = 7_000
-"""Time after which a crash is known to alerts on daemons, too. These say more, and end when all is well."""
+"""Delay until the list `daemons` shows a crash too. Its alerts are preferred: they have more detail, and resolve."""
 
 
 def failure_problems(row: AnyFailure) -> Iterator[Problem]:
-    """Yields the problem of a failure. Without `text` a message has all fields of its row."""
-    subject, down = row.target or row.node or "", failing_daemon_text(row.target)
-    title, row_id = subject_on_node(subject, row.node), f"{row.node_id or row.node}/{float(row.at_ms)}"
-    found = Problem(subject, row.node, row.node_id, Rank.NOTE, since_ms=row.age_ms, more="qd failures")
-    if row.source in EVENT_SOURCES:  # it has no end, and the hosts of an outage share an id
-        found = found._replace(rank=Rank.FAILING, is_event=True, is_current=False)
-    if row.source == "boot":
-        yield _of_boot(row, found)
-    elif row.source == "oom":
-        cause = (
-            failing_daemon_key(row.node_id, down)
-            if row.target
-            else same_row_key("failures", f"{row.node_id}/oom/")
-        )
-        text = f"{title}: {row.reason or KILLED}"  # a host at `observe` gives no reason
-        yield found._replace(text=text, more=f"qd top {row.node} --by mem", causes=(cause,))
-    elif row.source == "unconfirmed":
-        title = f"a change on {row.node}"  # not its command line
-        text = with_reason(f"{title} was not confirmed, and could not be undone", row.reason)
-        details = (f"The change: {row.target}",) if row.target else ()
-        yield found._replace(
-            title=title, text=text, details=details, causes=(same_row_key("failures", row_id),)
-        )
-    elif row.source in ("unit", "container"):
-        text, more = with_reason(f"{title} failed", row.reason), logs_command(row.node, row.target)
-        yield found._replace(
-            text=text, more=more, state=FAILED, causes=(failing_daemon_key(row.node_id, down),)
-        )
-    elif row.source == "daemon":
-        more, wait_s = logs_command(row.node, row.target), inf if (row.age_ms or 0) < LISTED_MS else 0.0
-        yield found._replace(more=more, cause=DAEMON, daemons=(down,), wait_s=wait_s)
+    """Yields the problem of a failure. If the problem has no `text`, its notification lists all fields of the row."""
+    subject = row.target or row.node or ""
+    title = subject_on_node(subject, row.node)
+    row_id = f"{row.node_id or row.node}/{float(row.at_ms)}"
+    daemon_down = failing_daemon_text(row.target)
+    base = Problem(subject, row.node, row.node_id, Rank.NOTE, since_ms=row.age_ms, more="qd failures")
+    if row.source in EVENT_SOURCES:  # An event never resolves, and the hosts of an outage share an id.
+        base = base._replace(rank=Rank.FAILING, is_event=True, is_current=False)
+
+    match row.source:
+        case "boot":
+            yield _boot_problem(row, base)
+        case "oom":
+            yield _oom_problem(row, base, title)
+        case "unconfirmed":
+            title = f"a change on {row.node}"  # All roles can read titles, so omit the command line.
+            yield base._replace(
+                title=title,
+                text=with_reason(f"{title} was not confirmed, and could not be undone", row.reason),
+                details=(f"The change: {row.target}",) if row.target else (),
+                causes=(same_row_key("failures", row_id),),
+            )
+        case "unit" | "container":
+            yield base._replace(
+                text=with_reason(f"{title} failed", row.reason),
+                more=logs_command(row.node, row.target),
+                state=FAILED,
+                causes=(failing_daemon_key(row.node_id, daemon_down),),
+            )
+        case "daemon":
+            yield base._replace(
+                more=logs_command(row.node, row.target),
+                cause=DAEMON,
+                daemons=(daemon_down,),
+                wait_s=inf if (row.age_ms or 0) < LISTED_MS else 0.0,
+            )
+        case _:
+            yield base._replace(
+                title=title,
+                causes=(same_row_key("failures", f"{row_id}/{row.action or ''}/{row.target or ''}"),),
+                may_fire=row.source != "alert",  # Alerts about failed notifications would never stop.
+            )
+
+
+def _oom_problem(row: AnyFailure, base: Problem, title: str) -> Problem:
+    if row.target:
+        cause = failing_daemon_key(row.node_id, failing_daemon_text(row.target))
     else:
-        yield found._replace(
-            title=title,
-            causes=(same_row_key("failures", f"{row_id}/{row.action or ''}/{row.target or ''}"),),
-            may_fire=row.source != "alert",  # an alert about failed messages could never end
-        )
+        cause = same_row_key("failures", f"{row.node_id}/oom/")
+    text = f"{title}: {row.reason or KILLED}"  # A host whose `max_role` is `observe` omits the reason.
+    return base._replace(text=text, more=f"qd top {row.node} --by mem", causes=(cause,))
 
 
-def _of_boot(row: AnyFailure, found: Problem) -> Problem:
+def _boot_problem(row: AnyFailure, problem: Problem) -> Problem:
     """Returns the problem of a reboot, or that of the outage of all hosts to which it belongs."""
     hosts = row.outage or [{"node": row.node or "", "node_id": row.node_id or ""}]
-    names, reason = sorted(host["node"] for host in hosts), row.reason or ""
-    lasted = "" if row.down_ms is None else f" for about {span_text(row.down_ms)}"
-    found = found._replace(causes=tuple(host_down_key(host["node_id"]) for host in hosts[:CAUSES_MAX]))
-    found = found._replace(hosts=tuple(host["node_id"] for host in hosts))
+    names = sorted(host["node"] for host in hosts)
+    reason = row.reason or ""
+    duration = "" if row.down_ms is None else f" for about {span_text(row.down_ms)}"
+    problem = problem._replace(causes=tuple(host_down_key(host["node_id"]) for host in hosts[:CAUSES_MAX]))
+    problem = problem._replace(hosts=tuple(host["node_id"] for host in hosts))
     if len(hosts) == 1:
-        text = f"{row.node} {reason}" + (lasted and f"; it was down{lasted}")
-        return found._replace(subject=names[0], text=text, more=f"qd changes {row.node}")
-    text = f"All hosts were down{lasted}. {some_names(names)} {reason}"
-    if not lasted:
+        text = f"{row.node} {reason}"
+        if duration:
+            text += f"; it was down{duration}"
+        return problem._replace(subject=names[0], text=text, more=f"qd changes {row.node}")
+
+    text = f"All hosts were down{duration}. {some_names(names)} {reason}"
+    if not duration:
         text += ". The duration is unknown, because no clock was synchronised"
     title = f"all hosts were down ({some_names(names, 3)})"
-    return found._replace(
+    return problem._replace(
         subject=some_names(names), node=None, node_id=None, title=title, text=text, more="qd nodes"
     )
 

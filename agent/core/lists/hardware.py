@@ -12,9 +12,9 @@ from agent.core.lists.problem import BuiltinAlert, Problem, Rank, Watch, same_ro
 KINDS = ("drive", "raid", "pool", "sensor")
 FAILING = "failing"
 STATES = (FAILING, "warning", "unknown", "ok")
-"""Verdicts, worst first."""
+"""States of a device, worst first."""
 READ_LIMIT_S = 35.0
-"""Time for a host to read all of it."""
+"""Timeout for a host to read the state of all its hardware."""
 
 
 class ListedHardware(Listed, frozen=True, kw_only=True):
@@ -39,17 +39,27 @@ class ListedHardware(Listed, frozen=True, kw_only=True):
 
 
 def device_problems(device: ListedHardware) -> Iterator[Problem]:
-    """All nodes of one machine have one alert. A boot may rename things, so a drive goes by its serial number, and an
-    array by the first name that its UUID had."""
-    name, state = f"{'RAID array' if device.kind == 'raid' else device.kind} {device.name}", device.state
+    """Yields the problem of a drive, array, pool or sensor. All nodes of one machine share one alert."""
+    state = device.state
+    kind = "RAID array" if device.kind == "raid" else device.kind
+    name = f"{kind} {device.name}"
     verdict = {"warning": "has a warning", "unknown": "is in an unknown state"}.get(state, f"is {state}")
+    text = with_reason(f"{name} on {device.node} {verdict}", device.reason)
     serial = device.serial if device.kind == "drive" else None
-    which = ", serial ".join(filter(None, (device.model, serial)))
-    identity = f"{serial} {device.model or ''}" if serial else name
-    identity = f"RAID array {device.first_name}" if device.first_name else identity
+    model_and_serial = ", serial ".join(filter(None, (device.model, serial)))
+    if model_and_serial:
+        text += f" ({model_and_serial})"
+
+    # A reboot may rename devices, so an array is identified by its original name, and a drive by its serial number.
+    if device.first_name:
+        identity = f"RAID array {device.first_name}"
+    elif serial:
+        identity = f"{serial} {device.model or ''}"
+    else:
+        identity = name
     group = f"{device.machine or device.node_id}/{identity}"
     cause = same_row_key("hardware", group, state)
-    if device.read_only_at:  # `qd disks` has that too
+    if device.read_only_at:  # The list `disks` reports the same problem.
         cause = same_row_key("disks", f"{device.machine or device.node_id}/{device.read_only_at}", READ_ONLY)
     yield Problem(
         device.name,
@@ -60,7 +70,7 @@ def device_problems(device: ListedHardware) -> Iterator[Problem]:
         device.reason,
         device.since_ms,
         title=f"{name} on {device.node}",
-        text=with_reason(f"{name} on {device.node} {verdict}", device.reason) + f" ({which})" * bool(which),
+        text=text,
         more=f"qd hardware {device.node}",
         state=state,
         lapse=f"{name} on {device.node}: {device.lapse}" if device.lapse else "",

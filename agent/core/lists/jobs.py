@@ -106,7 +106,7 @@ class ListedJob(Listed, frozen=True, kw_only=True):
 
 
 def stage_text(host: JobHost) -> str:
-    """Describes what a host does in a job."""
+    """Returns a host's current stage in a job as text, such as `rebooting`."""
     stage = clean(host.get("stage"))
     return STAGES.get(stage, stage) or ("has no turn" if host.get("reason") else "waits for its turn")
 
@@ -118,7 +118,7 @@ def output_lines(host: JobHost) -> list[str]:
 
 
 def host_outcome(host: JobHost) -> str:
-    """Returns what a host has installed, and its remarks."""
+    """Returns the packages that a host installed in a job, followed by the host's `reason`."""
     return "; ".join(filter(None, (clean(host.get("packages")), clean(host.get("reason")))))
 
 
@@ -141,7 +141,10 @@ def job_name(op: str, command: str | None, window: str | None) -> str:
 
 def left_out_text(left_out: Mapping[str, str]) -> str:
     """Names the hosts that a scheduled patch job skipped, each with the reason; empty if there are none."""
-    return f"left out: {some_names(f'{name} ({why})' for name, why in left_out.items())}" if left_out else ""
+    if not left_out:
+        return ""
+    hosts = some_names(f"{name} ({reason})" for name, reason in left_out.items())
+    return f"left out: {hosts}"
 
 
 def _names(hosts: Iterable[JobHost]) -> list[str]:
@@ -195,11 +198,10 @@ def _alert_title(job: ListedJob, overdue: list[JobHost]) -> str:
     return f"{job.op} on {names}"
 
 
-def _with_alert_text(job: ListedJob, overdue: list[JobHost], problem: Problem) -> Problem:
-    """Returns `problem` with the texts for firing and resolving the job's alert."""
+def _alert_text(job: ListedJob, overdue: list[JobHost], progress: str) -> str:
+    """Returns the first line of a job's notification: its state, its busy and waiting hosts, and who started it."""
     name = job_name(job.op, job.command, job.window)
     hosts = job.hosts
-    progress = f"{job.done}/{job.total} hosts done"
     not_started = _names(host for host in hosts if host.get("stage") is None)
     parts = (
         f"{shorten(name, COMMAND_CHARS)}: {job.state}, {progress}",
@@ -208,7 +210,14 @@ def _with_alert_text(job: ListedJob, overdue: list[JobHost], problem: Problem) -
         f"not started: {', '.join(not_started)}" if not_started else None,
         f"started by {job.by} at {formatting.date(job.started_at_ms)}; job {job.id}",
     )
-    printed = next((host for host in hosts if host.get("failed") and output_lines(host)), JobHost())
+    return "; ".join(filter(None, parts))
+
+
+def _with_alert_text(job: ListedJob, overdue: list[JobHost], problem: Problem) -> Problem:
+    """Returns `problem` with the texts for firing and resolving the job's alert."""
+    name = job_name(job.op, job.command, job.window)
+    progress = f"{job.done}/{job.total} hosts done"
+    failed_host = next((host for host in job.hosts if host.get("failed") and output_lines(host)), JobHost())
     no_recovery = _no_recovery_text(job)
     escalations = []
     if job.state == "failed":
@@ -217,9 +226,9 @@ def _with_alert_text(job: ListedJob, overdue: list[JobHost], problem: Problem) -
         escalations.append("overdue")
     return problem._replace(
         title=_alert_title(job, overdue),
-        text="; ".join(part for part in parts if part),
+        text=_alert_text(job, overdue, progress),
         label=f"job {elide(name, LABEL_CELLS)}",
-        details=last_lines(f"Last lines on {printed.get('node')}:", output_lines(printed)),
+        details=last_lines(f"Last lines on {failed_host.get('node')}:", output_lines(failed_host)),
         end=(f"job {job.id} is {job.state} now,", f"; {progress}"),
         lapse=no_recovery or _retry_text(job),
         is_ignored=bool(no_recovery),
@@ -273,7 +282,7 @@ def _report(job: ListedJob, changed: list[JobHost], problem: Problem) -> Problem
     return problem._replace(
         subject=job.window or "",
         title=title,
-        text="; ".join(part for part in parts if part),
+        text="; ".join(filter(None, parts)),
         state=REPORT,
         details=_report_lines([*changed, *unchanged]),
         is_event=True,

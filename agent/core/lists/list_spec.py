@@ -17,26 +17,26 @@ from agent.core.ops.message import role_suffices
 from discovery.rpc import Method, StreamMethod
 
 NAMES = ("name", "subject", "comment", "id", "mount")
-"""Fields that name a row; the first that it has is used."""
+"""The fields that can provide a row's name, in order of preference."""
 FieldKind = Literal["text", "word", "number", "share", "size", "duration", "time", "flag", "nested"]
 
 
 class Doc(NamedTuple):
-    """Describes a field of a row, in its `Annotated`."""
+    """Documentation and access rules for a row's field, attached with `Annotated`."""
 
     about: str
     role: str = "observe"
-    """Below this role the field is null."""
+    """The role needed to read the field. Lower roles get null."""
     only: Callable[[Row], bool] | None = None
-    """Returns True for the rows in which it needs that role, if not all do."""
+    """A predicate that limits the `role` requirement to certain rows. With None, it applies to all rows."""
     kind: FieldKind | None = None
-    """By default it follows from the field's type and the end of its name: `at_ms`, `_ms`, `_bytes`."""
+    """The kind of value. By default it is inferred from the field's type and suffix: `at_ms`, `_ms` or `_bytes`."""
     words: tuple[str, ...] = ()
-    """All values that it can have in this version."""
+    """The field's possible values in this version, if it is an enumeration."""
     for_admins: tuple[str, ...] = ()
-    """In a list of rows: their keys that are null below the role `admin`."""
+    """For a field that holds nested rows: the nested keys that are null below the role `admin`."""
     instead: str | None = None
-    """Text that stands in place of null for lower roles."""
+    """Placeholder text that lower roles get instead of null."""
 
 
 Node = Annotated[str | None, Doc("the node that reports it")]
@@ -47,11 +47,11 @@ Mesh = Annotated[str | None, Doc("its mesh", kind="word")]
 
 
 class Listed(msgspec.Struct, frozen=True, kw_only=True):
-    """Base of all rows. Fields stand in the order of `--json`. One that a released version lacks needs a default."""
+    """Base class of list rows. Fields are in `--json` order, and need a default if any released version omits them."""
 
     @staticmethod
     def derived(row: Row) -> Row:
-        """Returns fields that a client computes from the others, so that it has them for agents of every version."""
+        """Returns the fields that the client computes from a row, so that they are available for all agent versions."""
         return {}
 
 
@@ -65,7 +65,7 @@ else:
 
 
 class ListField(NamedTuple):
-    """A field with all that its `Doc` leaves to defaults."""
+    """A field's key and the values of its `Doc`, with `kind` resolved."""
 
     key: str
     about: str
@@ -77,37 +77,46 @@ class ListField(NamedTuple):
     instead: str | None = None
 
     def described(self, unit: str = "") -> str:
-        """Returns what it means, with its unit or its values, and the role that it needs."""
-        what, semicolon, more = self.about.partition("; ")
-        words = f": {', '.join(f'`{word}`' for word in self.words)}" if self.words else ""
-        null = "null, if it quotes a command line," if self.only else "null"
-        null = f'for a contact, only "{self.instead}"' if self.instead else null
-        role = f"; {null} below the role `{self.role}`" if self.role != "observe" else ""
-        return f"{what}{unit}{words}{semicolon}{more}{role}"
+        """Returns the field's documentation, including its unit, its possible values and the role needed to read it."""
+        summary, semicolon, details = self.about.partition("; ")
+        text = summary + unit
+        if self.words:
+            text += ": " + ", ".join(f"`{choice}`" for choice in self.words)
+        text += semicolon + details
+        if self.role == "observe":
+            return text
+
+        if self.instead:
+            redacted = f'for a contact, only "{self.instead}"'
+        elif self.only:
+            redacted = "null, if it quotes a command line,"
+        else:
+            redacted = "null"
+        return f"{text}; {redacted} below the role `{self.role}`"
 
 
 @dataclass(frozen=True)
 class ListSpec(Generic[R]):
-    """Declares a list. `name` is that of its method, its view and its command."""
+    """Declares a list that agents serve. `name` also names its RPC method, its console view and its command."""
 
     name: str
     row: type[R]
     about: str
     identity: tuple[str, ...] = ()
-    """Keys whose values tell a row from all others. A row that several nodes report is listed once."""
+    """The keys that together identify a row. A row that several nodes report is listed once."""
     asks: Literal["hosts", "nodes", "nobody"] = "hosts"
-    """The nodes to ask for rows: all but consoles (`hosts`), all (`nodes`), or none, as each has the whole list."""
+    """The nodes to query: all except consoles (`hosts`), all (`nodes`), or none because each has the whole list."""
     role: str = "observe"
     other_meshes: str | None = "operate"
-    """Role that another mesh needs. None: only the nodes of a mesh answer for it."""
+    """The role that another mesh needs to read the list. With None, nodes serve their rows only within their mesh."""
     redact: Callable[[Row], Row] | None = None
     """Returns a row as roles below `operate` see it, where only a part of a field has to be hidden."""
     timeout_s: float = 6.0
-    """Time for one node's answer."""
+    """Timeout for one node's response."""
     refresh_s: float = 0.0
-    """Further time for a node's answer with `Query.refresh`."""
+    """Additional timeout for a request with `Query.refresh`."""
     for_alerts: bool = False
-    """True if `when` of an alert may name it: its rows are states that last, or events that are reported once."""
+    """True if alert rules may use the list in `when`. Its rows must be lasting states or one-time events."""
     alert_poll_s: float = 5.0
     """Interval at which the list is polled while an alert rule uses it."""
     announces_changes: bool = True
@@ -121,13 +130,13 @@ class ListSpec(Generic[R]):
     may_quote_commands: bool = False
     """True if alerts about the rows may quote a command or its output, which not every role may read."""
     watch: Watch | None = None
-    """What counts as a problem in it, and its built-in alerts."""
+    """Declares which rows are problems, and the list's built-in alerts."""
     rest: str = ""
-    """Says how to get the rows of a `{node}` beyond the `{count}` that were listed."""
+    """A hint on how to list the remaining rows after truncation. May contain `{node}` and `{count}`."""
     command: str | None = None
-    """The command that prints it, if that has another name; empty if none does."""
+    """The name of the list's `qd` command if it differs from `name`; empty if the list has no command."""
     single_key: Literal["", "rows", "operators", "specs"] = ""
-    """Key of the rows, in lists that released versions serve as one answer and not as a stream."""
+    """The response key of the rows, for lists that released versions serve as one response instead of a stream."""
 
     @property
     def method(self) -> Method[Query, ListResponse]:
@@ -150,8 +159,8 @@ class ListSpec(Generic[R]):
 
     @cached_property
     def fields(self) -> dict[str, ListField]:
-        found = (_field(info.encode_name, info.type) for info in msgspec.structs.fields(self.row))
-        return {field.key: field for field in found}
+        fields = (_make_field(info.encode_name, info.type) for info in msgspec.structs.fields(self.row))
+        return {field.key: field for field in fields}
 
     def typed_rows(self, rows: Iterable[Mapping[str, object]]) -> list[R]:
         """Returns a struct for each row. An invalid field has its default, and text isn't cleaned."""
@@ -159,7 +168,7 @@ class ListSpec(Generic[R]):
 
     def parse(self, rows: Iterable[Mapping[str, object]]) -> list[R]:
         """Returns the valid rows as structs."""
-        return [found for row in rows if (found := self.parse_one(row)) is not None]
+        return [parsed for parsed in map(self.parse_one, rows) if parsed is not None]
 
     def parse_one(self, row: Mapping[str, object]) -> R | None:
         """Returns a row as a struct; None if a field has the wrong type, or one without a default is missing."""
@@ -167,24 +176,30 @@ class ListSpec(Generic[R]):
             return msgspec.convert(row, self.row)
         except msgspec.ValidationError:
             # `complete` gives null to the fields that an older agent omits. They get their defaults.
-            given = {key: value for key, value in row.items() if value is not None}
-            return self.parse_one(given) if len(given) < len(row) else None
+            non_null = {key: value for key, value in row.items() if value is not None}
+            return self.parse_one(non_null) if len(non_null) < len(row) else None
 
     def problems(self, row: Mapping[str, object]) -> list[Problem]:
         """Returns the problems of a row; at least one, which may have the rank HEALTHY."""
         subject = next(filter(None, map(row.get, NAMES)), "")
-        about = Problem(str(subject), str(row.get("node") or ""), str(row.get("node_id") or ""))
-        try:
-            watch = self.watch
-            found = watch and list(watch.problems(msgspec.convert(row, watch.row or self.row, strict=False)))
-        except msgspec.ValidationError as error:
-            found = [
-                about._replace(rank=Rank.NOTE, status="not understood", reason=str(error), is_current=False)
-            ]
-        return [each._replace(is_stale=bool(row.get("ago_ms"))).completed() for each in found or [about]]
+        healthy = Problem(str(subject), str(row.get("node") or ""), str(row.get("node_id") or ""))
+        problems: list[Problem] = []
+        if self.watch:
+            try:
+                decoded: object = msgspec.convert(row, self.watch.row or self.row, strict=False)
+                problems = list(self.watch.problems(decoded))
+            except msgspec.ValidationError as error:
+                problems = [
+                    healthy._replace(
+                        rank=Rank.NOTE, status="not understood", reason=str(error), is_current=False
+                    )
+                ]
+        is_stale = bool(row.get("ago_ms"))
+        return [problem._replace(is_stale=is_stale).completed() for problem in problems or [healthy]]
 
-    def more_rows(self, more: ListExtras) -> list[Row]:
-        return self.watch.more_rows(more) if self.watch else []
+    def more_rows(self, extras: ListExtras) -> list[Row]:
+        """Returns synthetic rows for the problems that a response reports outside its rows."""
+        return self.watch.more_rows(extras) if self.watch else []
 
     def split_rows(self, rows: list[Row]) -> list[Row]:
         """Returns one row for each object that alerts separately."""
@@ -193,7 +208,7 @@ class ListSpec(Generic[R]):
         return [part for row in rows for part in self.watch.split_row(row)]
 
     def complete(self, row: Row) -> Row:
-        """Returns a row with every declared key, first and in their order."""
+        """Returns a row with all declared keys in order, None for missing values, and the derived fields."""
         return {**dict.fromkeys(self.fields), **row, **self.row.derived(row)}
 
     def for_role(self, rows: list[Row], role: str | None) -> list[Row]:
@@ -210,11 +225,11 @@ class ListSpec(Generic[R]):
         return rows
 
     def unique(self, rows: Iterable[Row]) -> list[Row]:
-        """Returns the first of all rows with the same identity."""
-        found: dict[object, Row] = {}
-        for at, row in enumerate(rows):
-            found.setdefault(self.id_of(row) or at, row)
-        return list(found.values())
+        """Returns the rows without duplicates, keeping the first row of each identity."""
+        by_id: dict[object, Row] = {}
+        for index, row in enumerate(rows):
+            by_id.setdefault(self.id_of(row) or index, row)
+        return list(by_id.values())
 
     def id_of(self, row: Mapping[str, object]) -> str:
         return "/".join(str(row.get(key)) for key in self.identity)
@@ -227,24 +242,34 @@ def _with_nulls(nested_rows: object, keys: Iterable[str]) -> list[Row] | None:
     return [row | dict.fromkeys(keys) for row in nested_rows]
 
 
-def _field(key: str, annotation: object) -> ListField:
+def _make_field(key: str, annotation: object) -> ListField:
     declared, doc = get_args(annotation)
     return ListField(
         key,
         doc.about,
         doc.role,
         doc.only,
-        doc.kind or _kind(key, declared, doc),
+        doc.kind or _infer_kind(key, declared, doc),
         doc.words,
         doc.for_admins,
         doc.instead,
     )
 
 
-def _kind(key: str, declared: object, doc: Doc) -> FieldKind:
-    types = {declared, *get_args(declared)} if type(None) in get_args(declared) else {declared}
-    if key.endswith(("_ms", "_bytes")):
-        return "time" if key.endswith("at_ms") else "duration" if key.endswith("_ms") else "size"
+def _infer_kind(key: str, declared: object, doc: Doc) -> FieldKind:
+    """Infers a field's kind from the suffix of its key, or else from its type."""
+    if key.endswith("at_ms"):
+        return "time"
+    if key.endswith("_ms"):
+        return "duration"
+    if key.endswith("_bytes"):
+        return "size"
+
+    types = {declared}
+    if type(None) in get_args(declared):
+        types.update(get_args(declared))
     if str in types:
         return "word" if doc.words else "text"
-    return "flag" if bool in types else "number" if types & {int, float} else "nested"
+    if bool in types:
+        return "flag"
+    return "number" if types & {int, float} else "nested"

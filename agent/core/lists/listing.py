@@ -1,4 +1,4 @@
-"""The rows of a list, together with what is missing from them."""
+"""The result of a list request: its rows, and the nodes and data sources that are missing from them."""
 
 from __future__ import annotations
 
@@ -17,28 +17,30 @@ from agent.core.unanswered import Unanswered
 from discovery.wording import some_names, span_text
 
 PART_BYTES = 800_000
-"""Size of the rows in one answer. A frame of a link may not exceed 1 MiB."""
+"""Maximum size of the rows in one response. A link's frame may not exceed 1 MiB."""
 NAMED = 3
-"""At most this many nodes are named that have the same note."""
+"""Maximum number of node names shown for a note that several nodes share."""
 CUT: Final = "cut"
+"""Note code: a node's rows were truncated."""
 INVALID = "invalid"
+"""Note code: some of a node's rows couldn't be decoded."""
 AWAY = "away"
-"""Codes of notes: a node has more rows than it listed; some of its rows could not be read; it is dead or has left."""
+"""Note code: the node is dead or has left."""
 NO_OUTAGES = "no_outages"
-"""Code of a note that the failures lack the outages of checks: those of the mesh that the note names, or else all."""
+"""Note code: the list `failures` lacks the check outages of the named mesh, or of all meshes if none is named."""
 UNPLACED = "unplaced"
-"""Code of a note about a daemon that runs on too few nodes."""
+"""Note code: a daemon runs on too few nodes."""
 UNREAD: Final = "unread"
-"""Key of the sources that gave no answer, and code of the note about one that has failed."""
+"""Response key of the data sources that couldn't be read, and the note code for such a source."""
 PENDING: Final = "pending_meshes"
-"""Key of the meshes that have yet to answer, in a partial listing of several."""
+"""Response key of the meshes that haven't responded yet, in a partial listing of several meshes."""
 _COMMON_KEYS = ("rows", "notes", UNREAD, "answered_by", "silent", "old_builds", "refused")
 Other = TypeVar("Other", bound=Listed)
 T = TypeVar("T", bound=msgspec.Struct | Mapping[str, object], covariant=True)
 
 
 class Note(msgspec.Struct, frozen=True):
-    """Something that a node could not report."""
+    """A message about data that a node couldn't report."""
 
     node: str
     text: str
@@ -46,59 +48,59 @@ class Note(msgspec.Struct, frozen=True):
 
 
 class UnreadSource(msgspec.Struct, frozen=True):
-    """A source that gave no answer when it was last asked. Its rows are the last known ones."""
+    """A data source, such as systemd or Docker, whose last read failed. Its rows show the last known state."""
 
     source: str
     reason: str
     since_ms: Count = 0
-    """Time for which it has given none."""
+    """Time since the source started failing."""
     age_ms: Count | None = None
-    """Age of its last good answer; None if there was none since the agent started."""
+    """Time since the last successful read; None if there was none since the agent started."""
     is_absent: bool = False
-    """True if it isn't there, was stopped, or is closed to this agent. That is no failure."""
+    """True if the source isn't installed, was stopped, or denies access to the agent. This doesn't count as a failure."""
     node: str = ""
 
     @classmethod
-    def parse(cls, given: object) -> list[UnreadSource]:
-        """Returns the entries in an answer; none if they are invalid."""
+    def parse(cls, value: object) -> list[UnreadSource]:
+        """Decodes the `unread` field of a response. Returns an empty list if it is invalid."""
         try:
-            return msgspec.convert(given, list[UnreadSource])
+            return msgspec.convert(value, list[UnreadSource])
         except msgspec.ValidationError:
             return []
 
     @property
     def text(self) -> str:
-        """The note for people."""
+        """The message to display: the reason, and the age of the last successful read."""
         return self.reason + (f"; last read {span_text(self.age_ms)} ago" if self.age_ms else "")
 
 
 class Report(NamedTuple, Generic[T]):
-    """The rows of one node itself, the most wanted first. The keys that name the node may be left out."""
+    """One node's own rows of a list, most important first. The keys that identify the node may be omitted."""
 
     rows: Sequence[T]
     notes: Sequence[str] = ()
-    """Sentences about what else is missing in the rows."""
+    """Messages about missing data that `unread` doesn't cover."""
     more: OwnExtras = OwnExtras()
-    """Further keys of the answer, which only this list has."""
+    """Additional response keys that are specific to this list."""
     unread: Sequence[UnreadSource] = ()
 
     def lines(self, *, brief: bool = False) -> list[str]:
-        """Returns all notes for people. `brief` leaves out the sources that are absent."""
-        texts = (each.text for each in self.unread if not (brief and each.is_absent))
+        """Returns the messages about missing data. `brief` omits the absent sources."""
+        texts = (source.text for source in self.unread if not (brief and source.is_absent))
         return list(dict.fromkeys([*texts, *self.notes]))
 
 
 @dataclass
 class Listing(Generic[R]):
-    """Rows, and all that is missing in them."""
+    """The rows of a list from one or more nodes, with the nodes and data sources that are missing from them."""
 
     rows: list[Row] = field(default_factory=list)
     missing: Unanswered = field(default_factory=Unanswered)
     notes: list[Note] = field(default_factory=list)
     answered_by: str = ""
-    """Name of the node that gathered it; empty if several did."""
+    """Name of the node that collected the rows; empty if several nodes did."""
     more: ListExtras = field(default_factory=ListExtras)
-    """Further keys of the answer, which only this list has."""
+    """Additional response keys that are specific to this list."""
     unread: list[UnreadSource] = field(default_factory=list)
     more_by_mesh: dict[str, ListExtras] = field(default_factory=dict)
     """`more` of each mesh, in a listing that a client has joined from several."""
@@ -134,39 +136,43 @@ class Listing(Generic[R]):
     @classmethod
     def join(cls, *parts: Listing[R] | Mapping[str, object]) -> Listing[R]:
         """Merges listings and responses, skipping invalid values. The first part with a row type sets the result's."""
-        found = [part if isinstance(part, Listing) else cls._read(part) for part in parts]
-        responders = {part.answered_by for part in found} - {""}
-        more = ListExtras()
-        for part in found:
-            more.update(part.more)
-        return cls(
-            [row for part in found for row in part.rows],
-            Unanswered.read(*(part.missing.fields() for part in found)),
-            list(dict.fromkeys(note for part in found for note in part.notes)),
-            responders.pop() if len(responders) == 1 else "",
-            more,
-            list(dict.fromkeys(each for part in found for each in part.unread)),
-            row_type=next((part.row_type for part in found if part.row_type), None),
-        )
+        listings = [part if isinstance(part, Listing) else cls._from_response(part) for part in parts]
+        merged = cls(missing=Unanswered.read(*(listing.missing.fields() for listing in listings)))
+        for listing in listings:
+            merged.rows += listing.rows
+            merged.notes += listing.notes
+            merged.unread += listing.unread
+            merged.more.update(listing.more)
+            merged.row_type = merged.row_type or listing.row_type
+        merged.notes = list(dict.fromkeys(merged.notes))
+        merged.unread = list(dict.fromkeys(merged.unread))
+
+        responders = {listing.answered_by for listing in listings} - {""}
+        if len(responders) == 1:
+            merged.answered_by = responders.pop()
+        return merged
 
     @classmethod
-    def _read(cls, response: object) -> Listing[R]:
-        given = response if isinstance(response, Mapping) else {}
-        notes = _maps(given.get("notes"))
+    def _from_response(cls, response: object) -> Listing[R]:
+        fields = response if isinstance(response, Mapping) else {}
+        notes = _dicts_in(fields.get("notes"))
         # Like every TypedDict response, the extras aren't validated, and keep the keys of later versions.
-        more = cast(ListExtras, {key: value for key, value in given.items() if key not in _COMMON_KEYS})
+        more = cast(ListExtras, {key: value for key, value in fields.items() if key not in _COMMON_KEYS})
         return cls(
-            _maps(given.get("rows")),
-            Unanswered.read(given),
-            [Note(str(note.get("node")), str(note.get("text")), _text(note.get("code"))) for note in notes],
-            _text(given.get("answered_by")) or "",
+            _dicts_in(fields.get("rows")),
+            Unanswered.read(fields),
+            [
+                Note(str(note.get("node")), str(note.get("text")), _str_or_none(note.get("code")))
+                for note in notes
+            ],
+            _str_or_none(fields.get("answered_by")) or "",
             more,
-            UnreadSource.parse(_maps(given.get(UNREAD))),
+            UnreadSource.parse(_dicts_in(fields.get(UNREAD))),
         )
 
-    def parts(self, most: int) -> Iterator[ListResponse]:
-        """Yields the response in at least one part, with at most `most` rows in each."""
-        rows = rows_that_fit(self.rows[:most])
+    def parts(self, max_rows: int) -> Iterator[ListResponse]:
+        """Splits the listing into one or more responses of up to `max_rows` rows. Only the first has the notes."""
+        rows = rows_that_fit(self.rows[:max_rows])
         first = ListResponse(rows=rows, answered_by=self.answered_by, notes=msgspec.to_builtins(self.notes))
         first = {**first, **self.missing.fields(), **self.more}
         if self.unread:
@@ -174,31 +180,31 @@ class Listing(Generic[R]):
         yield first
         sent = len(rows)
         while sent < len(self.rows):
-            rows = rows_that_fit(self.rows[sent : sent + most])
+            rows = rows_that_fit(self.rows[sent : sent + max_rows])
             yield {"rows": rows, "silent": [], "answered_by": self.answered_by}
             sent += len(rows)
 
-    def lines(self, most_names: int = NAMED) -> list[str]:
-        """Returns a line for people about each thing that is missing."""
+    def lines(self, max_names: int = NAMED) -> list[str]:
+        """Returns a message for each group of missing nodes, and for each distinct note."""
         nodes: dict[str, list[str]] = {}
         for note in self.notes:
             nodes.setdefault(note.text, []).append(note.node)
         return [
             *self.missing.lines(),
-            *(f"{some_names(by, most_names)}: {text}" for text, by in nodes.items()),
+            *(f"{some_names(names, max_names)}: {text}" for text, names in nodes.items()),
         ]
 
 
 def rows_that_fit(rows: list[Row]) -> list[Row]:
-    """Returns as many of the first rows as fit into one answer."""
+    """Returns the leading rows that fit into one response. The first row is always included."""
     while len(rows) > 1 and (size := len(msgspec.msgpack.encode(rows))) > PART_BYTES:
         rows = rows[: max(1, len(rows) * PART_BYTES // size)]
     return rows
 
 
-def _maps(given: object) -> list[Row]:
-    return [item for item in given if isinstance(item, dict)] if isinstance(given, list) else []
+def _dicts_in(value: object) -> list[Row]:
+    return [item for item in value if isinstance(item, dict)] if isinstance(value, list) else []
 
 
-def _text(given: object) -> str | None:
-    return given if isinstance(given, str) else None
+def _str_or_none(value: object) -> str | None:
+    return value if isinstance(value, str) else None

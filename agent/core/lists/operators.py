@@ -1,4 +1,4 @@
-"""The list of the keys that may command a mesh."""
+"""The list of the operator keys that are authorized in a mesh."""
 
 from __future__ import annotations
 
@@ -62,10 +62,15 @@ class ListedOperator(Listed, frozen=True, kw_only=True):
     def derived(row: Row) -> Row:
         from agent.core.ops.operators_file import parse_operators  # late: loads cryptography
 
-        for key in parse_operators(line)[0] if isinstance(line := row.get("line"), str) else ():
-            until_ms = None if key.expires_s is None else round(key.expires_s * 1000)
-            return {"expires_at_ms": until_ms, "from": None if key.sources is None else list(key.sources)}
-        return {}
+        line = row.get("line")
+        keys = parse_operators(line)[0] if isinstance(line, str) else []
+        if not keys:
+            return {}
+        key = keys[0]
+        return {
+            "expires_at_ms": None if key.expires_s is None else round(key.expires_s * 1000),
+            "from": None if key.sources is None else list(key.sources),
+        }
 
 
 def roster_lines(keys: Iterable[ListedOperator]) -> list[Line]:

@@ -1,4 +1,4 @@
-"""The list of commands for hosts that are or were away."""
+"""The list of orders: commands that were queued for offline hosts."""
 
 from __future__ import annotations
 

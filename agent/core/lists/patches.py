@@ -12,7 +12,7 @@ from discovery.wording import some_names
 
 
 class Package(msgspec.Struct, frozen=True, rename={"before": "from"}):
-    """One upgrade. A package without a version `before` is new."""
+    """A pending package upgrade. `before` is the installed version, or None for a new package."""
 
     name: str
     before: str | None
@@ -24,20 +24,20 @@ class Package(msgspec.Struct, frozen=True, rename={"before": "from"}):
 
 
 class PlannedRestart(msgspec.Struct, frozen=True):
-    """A unit that will run replaced code after the pending upgrades."""
+    """A systemd unit that will need a restart, because the pending upgrades replace its code."""
 
     unit: str
     security: bool
-    """True if that also holds when only security fixes are installed."""
+    """True if the unit needs a restart even when only security fixes are installed."""
     spared: str | None
     """The reason why `qd patch` won't restart the unit; None if it will."""
 
 
 def kept_texts(kept_back: Sequence[str], kept_fixes: Sequence[str]) -> list[str]:
-    """Names the packages that an upgrade leaves as they are."""
+    """Returns messages that name the packages kept back from an upgrade, with security fixes listed separately."""
     others = [name for name in kept_back if name not in kept_fixes]
     groups = {"security fixes kept back": kept_fixes, "kept back": others}
-    return [f"{what}: {some_names(names, 6)}" for what, names in groups.items() if names]
+    return [f"{label}: {some_names(names, 6)}" for label, names in groups.items() if names]
 
 
 class ListedPatches(Listed, frozen=True, kw_only=True):

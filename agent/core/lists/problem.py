@@ -237,8 +237,8 @@ def subject_on_node(subject: str, node: str | None) -> str:
     return f"{subject} on {node}" if node and node != subject else subject
 
 
-def with_reason(problem: str, why: str | None) -> str:
-    return f"{problem}: {why}" if why and why not in problem else problem
+def with_reason(problem: str, reason: str | None) -> str:
+    return f"{problem}: {reason}" if reason and reason not in problem else problem
 
 
 def ignore_advice(setting: str, name: str, node: str | None) -> str:
@@ -248,9 +248,9 @@ def ignore_advice(setting: str, name: str, node: str | None) -> str:
     return f"To ignore it: {assignment} in a [[host]] with {selector} (`qd edit`)"
 
 
-def last_lines(head: str, lines: list[str]) -> tuple[str, ...]:
+def last_lines(heading: str, lines: list[str]) -> tuple[str, ...]:
     """Returns the end of a program's output for `Problem.details`."""
-    return (head, *(shorten(clean(line), OUTPUT_CHARS) for line in lines[-OUTPUT_LINES:])) if lines else ()
+    return (heading, *(shorten(clean(line), OUTPUT_CHARS) for line in lines[-OUTPUT_LINES:])) if lines else ()
 
 
 def failing_daemon_text(name: str | None, is_unhealthy: bool = False) -> str:
@@ -258,9 +258,9 @@ def failing_daemon_text(name: str | None, is_unhealthy: bool = False) -> str:
     return f"{clean(name)} {'unhealthy' if is_unhealthy else 'down'}"[:KEY_CHARS]
 
 
-def failing_daemon_key(node_id: str | None, what: str) -> str:
-    """Returns the deduplication key for a failing daemon on a node. `what` is a text such as `api down`."""
-    return same_row_key(DAEMON, str(node_id), what)
+def failing_daemon_key(node_id: str | None, failure: str) -> str:
+    """Returns the deduplication key for a failing daemon on a node. `failure` is a text such as `api down`."""
+    return same_row_key(DAEMON, str(node_id), failure)
 
 
 def host_down_key(node_id: str) -> str:

@@ -7,8 +7,9 @@ from typing import Annotated
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Node, NodeId
 from agent.core.lists.services import Boot, Cpu, Host, Root
 
-LIMIT, LIMIT_MAX = 20, 500
-"""Number of processes that a host lists by default, and at most."""
+LIMIT = 20
+LIMIT_MAX = 500
+"""Maximum number of processes that a host lists."""
 
 
 class ListedProcess(Listed, frozen=True, kw_only=True):

@@ -93,59 +93,80 @@ SERVICES = ListSpec(
 
 
 def with_services(daemons: Listing[R], services: Sequence[Row]) -> Listing[R]:
-    """Returns an answer about daemons, extended by units, containers, and what each daemon uses of its host. `failing`
-    and `nowhere` are set on the daemons of which that is true."""
+    """Merges the rows of the list `services` into a listing of daemons.
+
+    Each daemon gets its resource usage, and the flags `failing` and `nowhere` of `AnyService` where they apply. Units and
+    containers are appended, unless a daemon adopts them.
+    """
     distinct = once_per_host(services)
-    usage: dict[tuple[str, str], Row] = {}
-    for row in distinct:
-        if row.get("kind") == "daemon":
-            usage.setdefault((clean(row.get("node_id")), clean(row.get("name"))), row)
-        elif row.get("wanted_as"):
-            usage[clean(row.get("node_id")), clean(row.get("wanted_as"))] = row
-    failing = {
-        (clean(row.get("node_id")), clean(row.get("wanted_as") or row.get("name")))
-        for row in distinct
-        if row.get("failing") and (row.get("kind") == "daemon" or row.get("wanted_as"))
-    }
-    up = {
+    service_by_daemon, failing = _index_by_daemon(distinct)
+    active = {
         (clean(row.get("mesh")), clean(row.get("name")))
         for row in daemons.rows
         if row.get("state") not in (None, "stopped")
     }
+
     rows = []
     for row in daemons.rows:
-        key = clean(row.get("node_id")), clean(row.get("name"))
-        more: Row = {"failing": True} if key in failing else {}
-        if row.get("held_back") and (clean(row.get("mesh")), key[1]) not in up and not daemons.missing.names:
-            more["nowhere"] = True
-        if found := usage.get(key):
-            more |= {
-                "cpu": found.get("cpu"),
-                "mem_bytes": found.get("mem_bytes"),
-                "ports": found.get("ports"),
-            }
-            if found.get("recovering"):
-                more["recovering"] = True
-            if found.get("dependents"):
-                more["dependents"] = found["dependents"]
-            if found.get("kind") == "container":
-                more["container"] = found.get("name")
-                more |= {
-                    field: found.get(field)
-                    for field in ("project", "image", "engine", "start_order", "compose_service", "published")
-                }
-        rows.append({**row, **more} if more else row)
-    rows += [
-        {**row, "age_ms": row.get("since_ms")}
-        for row in distinct
-        if row.get("kind") in ("unit", "container") and not row.get("wanted_as")
-    ]
+        name = clean(row.get("name"))
+        key = clean(row.get("node_id")), name
+        extra: Row = {"failing": True} if key in failing else {}
+        # A node that didn't respond may be running the daemon.
+        if (
+            row.get("held_back")
+            and (clean(row.get("mesh")), name) not in active
+            and not daemons.missing.names
+        ):
+            extra["nowhere"] = True
+        if key in service_by_daemon:
+            extra |= _daemon_fields(service_by_daemon[key])
+        rows.append({**row, **extra} if extra else row)
+
+    for row in distinct:
+        if row.get("kind") in ("unit", "container") and not row.get("wanted_as"):
+            rows.append({**row, "age_ms": row.get("since_ms")})
     return replace(daemons, rows=rows)
 
 
+def _index_by_daemon(services: Sequence[Row]) -> tuple[dict[tuple[str, str], Row], set[tuple[str, str]]]:
+    """Returns (rows, failing): each daemon's service row by (node id, name), and the keys of the failing daemons."""
+    rows: dict[tuple[str, str], Row] = {}
+    failing = set()
+    for row in services:
+        adopter = row.get("wanted_as")
+        is_daemon = row.get("kind") == "daemon"
+        if not is_daemon and not adopter:
+            continue
+        node_id = clean(row.get("node_id"))
+        # The row of an adopted unit or container takes precedence over its daemon's row.
+        if is_daemon:
+            rows.setdefault((node_id, clean(row.get("name"))), row)
+        else:
+            rows[node_id, clean(adopter)] = row
+        if row.get("failing"):
+            failing.add((node_id, clean(adopter or row.get("name"))))
+    return rows, failing
+
+
+def _daemon_fields(service: Row) -> Row:
+    """Returns the fields that a daemon's row takes from the corresponding row of the list `services`."""
+    fields = {key: service.get(key) for key in ("cpu", "mem_bytes", "ports")}
+    if service.get("recovering"):
+        fields["recovering"] = True
+    if service.get("dependents"):
+        fields["dependents"] = service["dependents"]
+    if service.get("kind") == "container":
+        fields["container"] = service.get("name")
+        for key in ("project", "image", "engine", "start_order", "compose_service", "published"):
+            fields[key] = service.get(key)
+    return fields
+
+
 def gaps_of(services: Listing, *, with_refusals: bool = False) -> Listing:
-    """Returns what is missing in the services, for a view that has the daemons, too. Refusals are included only
-    `with_refusals`: a node of another mesh may keep its units to itself."""
+    """Returns a service listing's notes and missing nodes without its rows, for a view that also lists daemons.
+
+    Refusals are omitted by default, because a node of another mesh may legitimately refuse to list its units.
+    """
     notes = [note for note in services.notes if note.code != UNPLACED]
     if with_refusals:
         refused = services.missing.refused.items()
@@ -154,20 +175,24 @@ def gaps_of(services: Listing, *, with_refusals: bool = False) -> Listing:
 
 
 def once_per_host(rows: Sequence[Row]) -> list[Row]:
-    """Returns the rows without units and containers that another agent on the same host reports too. The one that adopts
-    them stays, or else one that runs as root and so can act on them."""
+    """Removes duplicate units and containers that several agents on one host report.
+
+    Keeps the row of the agent that adopts the service, or else of an agent that runs as root and so can control it.
+    """
 
     def node_of(row: Row) -> str:
         return clean(row.get("node_id") or row.get("node"))
 
-    def place_of(row: Row) -> tuple[str, ...]:
+    def service_key(row: Row) -> tuple[str, ...]:
         return tuple(clean(row.get(key)) for key in ("boot", "host", "kind", "name"))
 
-    nodes: dict[tuple[str, ...], str] = {}
+    preferred_nodes: dict[tuple[str, ...], str] = {}
     for row in sorted(rows, key=lambda row: (not row.get("wanted_as"), row.get("root") is not True)):
-        nodes.setdefault(place_of(row), node_of(row))
+        preferred_nodes.setdefault(service_key(row), node_of(row))
     return [
         row
         for row in rows
-        if row.get("kind") == "daemon" or row.get("boot") is None or nodes[place_of(row)] == node_of(row)
+        if row.get("kind") == "daemon"
+        or row.get("boot") is None
+        or preferred_nodes[service_key(row)] == node_of(row)
     ]

@@ -1,5 +1,7 @@
-"""The checks that hosts propose for their own ports. It is not in `LISTS`: reading it makes connections, so no view, alert
-or incident file may poll it."""
+"""The list of the checks that hosts suggest for their listening ports.
+
+It isn't in `LISTS`, because reading it opens connections, so views, alerts and incident files must not poll it.
+"""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ _BACKSLASH = 0x5C
 _DEL = 0x7F
 
 
-def typed_row(kind: type[S], row: Mapping[str, object]) -> S:
+def typed_row(row_type: type[S], row: Mapping[str, object]) -> S:
     """Returns a row as a struct, with text that is safe to print and finite numbers.
 
     A missing or invalid field has its default, or is empty if it has no default: one bad field must not hide the others.
@@ -26,17 +26,17 @@ def typed_row(kind: type[S], row: Mapping[str, object]) -> S:
     try:
         text = msgspec.json.encode(row)
         if text.isascii() and _BACKSLASH not in text and _DEL not in text:
-            return msgspec.json.decode(text, type=kind)
+            return msgspec.json.decode(text, type=row_type)
     except (msgspec.MsgspecError, TypeError, ValueError, OverflowError):
         pass
-    return decode_row(kind, {clean(key): _safe(value) for key, value in row.items()})
+    return decode_row(row_type, {clean(key): _sanitize(value) for key, value in row.items()})
 
 
-def _safe(value: object) -> object:
+def _sanitize(value: object) -> object:
     if isinstance(value, str):
         return clean(value)
     if isinstance(value, Mapping):
-        return {clean(key): _safe(each) for key, each in value.items()}
+        return {clean(key): _sanitize(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return list(map(_safe, value))
+        return list(map(_sanitize, value))
     return None if isinstance(value, float) and not math.isfinite(value) else value

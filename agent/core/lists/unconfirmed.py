@@ -1,4 +1,4 @@
-"""The list of changes that hosts undo unless somebody confirms them."""
+"""The list of changes that hosts undo unless an operator confirms them."""
 
 from __future__ import annotations
 

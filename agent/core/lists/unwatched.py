@@ -1,4 +1,4 @@
-"""The list of what can't be seen now."""
+"""The list of monitoring gaps: data sources, checks and contacts that currently can't raise or deliver alerts."""
 
 from __future__ import annotations
 
@@ -21,12 +21,20 @@ from agent.core.lists.problem import (
 )
 from discovery.wording import some_names
 
-KINDS = SOURCE, CHECK, CONTACT, TWINS = ("source", "check", "contact", "twins")
-STATES = UNSEEN, SEEN, IGNORED = ("unwatched", "watched", "ignored")
+SOURCE = "source"
+CHECK = "check"
+CONTACT = "contact"
+TWINS = "twins"
+"""The kind of gap in which two hosts use the same node key."""
+KINDS = (SOURCE, CHECK, CONTACT, TWINS)
+UNSEEN = "unwatched"
+SEEN = "watched"
+IGNORED = "ignored"
+STATES = (UNSEEN, SEEN, IGNORED)
 LONG_GAP_MS = 15 * 60_000
-"""Time for which a lost row is only a note."""
+"""Duration after which a gap in previously working monitoring rises from the rank NOTE to FAILING."""
 TOGETHER_MS = 200_000
-"""Sources of a host that are lost within this time have one cause. The agent notices some later than others."""
+"""Gaps on one host that start within this time are assumed to share a cause, because detection delays differ."""
 DELIVERY_FAILED = "its last delivery failed"
 
 
@@ -65,23 +73,23 @@ class ListedUnwatched(Listed, frozen=True, kw_only=True):
 
 
 def unwatched_problems(row: ListedUnwatched) -> Iterator[Problem]:
-    """Yields the problem of something that can't be seen. A message never has the error of a contact: it may quote a URL."""
+    """Yields the problem of a monitoring gap. Its notification omits a contact's error, which may contain a URL."""
     label = row.subject if row.kind == SOURCE else f"{row.kind} {row.subject}"
-    title, reason = subject_on_node(label, row.node), row.reason.removeprefix(f"{row.subject}: ")
-    is_long = row.lost and (row.kind == TWINS or (row.since_ms or 0) >= LONG_GAP_MS)
-    words = {CONTACT: "failing", TWINS: "on two hosts"}.get(row.kind, "not watched")
-    found = Problem(
+    title = subject_on_node(label, row.node)
+    reason = row.reason.removeprefix(f"{row.subject}: ")
+    status = {CONTACT: "failing", TWINS: "on two hosts"}.get(row.kind, "not watched")
+    problem = Problem(
         row.subject,
         row.node,
         row.node_id,
-        Rank.HEALTHY if row.state != UNSEEN else Rank.FAILING if is_long else Rank.NOTE,
-        words,
-        reason,
-        row.since_ms,
-        title,
-        with_reason(f"{title} is {words}", DELIVERY_FAILED if row.kind == CONTACT else reason),
-        "qd unwatched",
-        label,
+        rank=_rank(row),
+        status=status,
+        reason=reason,
+        since_ms=row.since_ms,
+        title=title,
+        text=with_reason(f"{title} is {status}", DELIVERY_FAILED if row.kind == CONTACT else reason),
+        more="qd unwatched",
+        label=label,
         state=row.kind,
         answers_ms=None if row.node else inf,
         is_blind_spot=row.lost,
@@ -93,13 +101,21 @@ def unwatched_problems(row: ListedUnwatched) -> Iterator[Problem]:
         not_to=row.subject if row.kind == CONTACT else "",
     )
     if row.kind == SOURCE:
-        others = [f"Also not watched there: {some_names(row.others)}"] * bool(row.others)
-        found = found._replace(
+        others = [f"Also not watched there: {some_names(row.others)}"] if row.others else []
+        problem = problem._replace(
             details=(*others, ignore_advice("ignore_unwatched", row.subject, row.node)),
             causes=(same_row_key("unwatched", str(row.node_id)),) if row.lost else (),
             lag_ms=TOGETHER_MS,
         )
-    yield found
+    yield problem
+
+
+def _rank(row: ListedUnwatched) -> Rank:
+    if row.state != UNSEEN:
+        return Rank.HEALTHY
+    is_serious = row.kind == TWINS or (row.since_ms or 0) >= LONG_GAP_MS
+    # A subject that was never monitored stays a note.
+    return Rank.FAILING if row.lost and is_serious else Rank.NOTE
 
 
 UNWATCHED = ListSpec(

@@ -1,7 +1,7 @@
-"""Reads the settings of one home from flags, the environment and config.toml.
+"""Loads settings from flags, the environment and config.toml.
 
-A flag wins over `QD_<OPTION>`, which wins over the key in `config/config.toml`. Errors are reported before anything starts,
-in one line that names the source of the value, the reason and the cure.
+A flag overrides `QD_<OPTION>`, which overrides the key in `config/config.toml`. An invalid value is reported before
+anything starts, in one line with its source, the reason and the fix.
 """
 
 from __future__ import annotations
@@ -50,15 +50,15 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     mem_budget: float
     disk_budget: float = 95.0
     admin_chain_limit: int = 256 << 20
-    """Bytes."""
+    """Size limit of the admin chain, in bytes."""
     rtt_limit: int = 250
-    """Milliseconds."""
+    """Maximum round-trip time to nodes on which this node stores copies, in milliseconds."""
     ssh_port: int = 22
     update_command: tuple[str, ...]
     reboot_command: tuple[str, ...] = ()
     metrics: Addr | None = None
     back_within: int | None = 180_000
-    """Milliseconds; None for `never`."""
+    """Milliseconds that the host may stay offline after a shutdown before it counts as dead; None for `never`."""
     workstation: bool = False
     max_role: str = "admin"
     ignore_services: tuple[str, ...] = ()
@@ -73,7 +73,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     machine: str | None = None
     home: Path | None
     words: dict[str, list[str]] = {}
-    """Options for another start of this node as words of a command line, by name. Without those of config.toml."""
+    """The command-line arguments for restarting this node, by option name. Excludes options from config.toml."""
     sources: dict[str, str] = {}
     """The source of each option that was set: `flag`, `env`, `file` or `spec`."""
 
@@ -100,16 +100,18 @@ def load(
     *,
     on_command_line: Container[str] = (),
 ) -> Settings:
-    """Returns the settings of an agent, or raises LocalError. `flags`: the values from click (unset: None or an empty
-    tuple). `config_dir`: `Home.config`, which may have a config.toml. A mesh is always required: there is no default.
+    """Returns an agent's settings. Raises LocalError if a value is invalid, or if no mesh is specified.
 
-    `on_command_line` names the options given as flags, because click also puts environment variables into `flags`."""
+    `flags` has the values from click, with None or () for unset options. `config_dir` is the folder that may contain
+    config.toml. `on_command_line` names the options given as flags, because click also puts environment variables into
+    `flags`.
+    """
     values = resolve(AGENT_OPTIONS, flags, config_dir, environ)
     if values["mesh"] is None:
         raise LocalError("mesh: not specified; set it with --mesh, QD_MESH or `mesh` in config.toml")
     values["tag"] = dict(values["tag"])
     sources = _sources(flags, config_dir, os.environ if environ is None else environ, on_command_line)
-    settings = Settings(**values, words=_command_words(flags), sources=sources)
+    settings = Settings(**values, words=_restart_arguments(flags), sources=sources)
     if settings.tag:
         _check_tags(settings)
     return settings
@@ -121,32 +123,37 @@ def _sources(
     environ: Mapping[str, str],
     on_command_line: Container[str],
 ) -> dict[str, str]:
-    written = read_file(config_dir / CONFIG_FILE) if config_dir else {}
+    file_values = read_file(config_dir / CONFIG_FILE) if config_dir else {}
     sources = {}
     for option in AGENT_OPTIONS:
         if environ.get(option.variable, "").strip() and option.name not in on_command_line:
             sources[option.name] = "env"
         elif flags.get(option.name) not in (None, ()):
             sources[option.name] = "flag"
-        elif option.name in written:
+        elif option.name in file_values:
             sources[option.name] = "file"
     return sources
 
 
-def _command_words(flags: Mapping[str, Any]) -> dict[str, list[str]]:
-    """Returns the given options as words of a command line, by name."""
-    found = {}
+def _restart_arguments(flags: Mapping[str, Any]) -> dict[str, list[str]]:
+    """Converts the flags that also apply to a restart back into command-line arguments, by option name."""
+    arguments = {}
     for option in AGENT_OPTIONS:
         value = flags.get(option.name)
         if not value or option.name in ONE_START:
             continue
-        texts = value if option.many else [parse.path(value) if option.read is parse.path else value]
-        found[option.name] = (
-            [option.switch]
-            if option.flag
-            else [word for text in texts for word in (option.switch, str(text))]
-        )
-    return found
+        if option.flag:
+            argv = [option.switch]
+        elif option.many:
+            argv = []
+            for item in value:
+                argv += [option.switch, str(item)]
+        elif option.read is parse.path:
+            argv = [option.switch, str(parse.path(value))]  # makes the path absolute
+        else:
+            argv = [option.switch, str(value)]
+        arguments[option.name] = argv
+    return arguments
 
 
 def _check_tags(settings: Settings) -> None:
@@ -185,19 +192,25 @@ def resolve(
     """Returns the value of every option by name: from the flag, the environment, the file, or its default."""
     environ = os.environ if environ is None else environ
     path = config_dir / CONFIG_FILE if config_dir else None
-    written = read_file(path) if path else {}
+    file_values = read_file(path) if path else {}
     values = {}
     for option in options:
-        given, variable = flags.get(option.name), environ.get(option.variable, "").strip()
-        if given is not None and given != ():
-            same = variable and variable == (" ".join(map(str, given)) if option.many else str(given))
-            values[option.name] = _read(option, given, option.variable if same else option.switch)
+        flag_value = flags.get(option.name)
+        variable = environ.get(option.variable, "").strip()
+        if flag_value is not None and flag_value != ():
+            # click also passes environment variables as flags, and an error must name the real source.
+            is_from_env = variable and variable == (
+                " ".join(map(str, flag_value)) if option.many else str(flag_value)
+            )
+            values[option.name] = _parse_option(
+                option, flag_value, option.variable if is_from_env else option.switch
+            )
         elif variable:
-            values[option.name] = _read(
+            values[option.name] = _parse_option(
                 option, variable.split() if option.many else variable, option.variable
             )
-        elif option.name in written:
-            values[option.name] = _read(option, written[option.name], f"{path}: {option.name}")
+        elif option.name in file_values:
+            values[option.name] = _parse_option(option, file_values[option.name], f"{path}: {option.name}")
         else:
             values[option.name] = () if option.many else option.default
     return values
@@ -206,21 +219,24 @@ def resolve(
 def read_section(name: str, config_dir: Path | None) -> dict[str, Any]:
     """Returns one program's table of config.toml, such as `console`: every key, with its default if unset."""
     path = config_dir / CONFIG_FILE if config_dir else None
-    written = read_file(path).get(name, {}) if path else {}
-    return {
-        option.name: _read(option, written[option.name], f"{path}: {name}.{option.name}")
-        if option.name in written
-        else option.default
-        for option in SECTIONS[name]
-    }
+    file_values = read_file(path).get(name, {}) if path else {}
+    values = {}
+    for option in SECTIONS[name]:
+        if option.name in file_values:
+            values[option.name] = _parse_option(
+                option, file_values[option.name], f"{path}: {name}.{option.name}"
+            )
+        else:
+            values[option.name] = option.default
+    return values
 
 
 def check_file(config_dir: Path) -> None:
     """Raises LocalError for the first value in config.toml that would stop an agent, a command or the console."""
-    written = resolve((*AGENT_OPTIONS, *CLIENT_OPTIONS), {}, config_dir, {})
+    file_values = resolve((*AGENT_OPTIONS, *CLIENT_OPTIONS), {}, config_dir, {})
     for name in SECTIONS:
         read_section(name, config_dir)
-    load({"mesh": written["mesh"] or "any"}, config_dir, {})
+    load({"mesh": file_values["mesh"] or "any"}, config_dir, {})
 
 
 def custom_commands(config_dir: Path | None) -> object:
@@ -229,72 +245,77 @@ def custom_commands(config_dir: Path | None) -> object:
 
 
 def read_file(path: Path) -> dict[str, Any]:
-    """Reads config.toml and checks its keys (in any case, `-` counts as `_`); a missing file counts as empty."""
+    """Reads config.toml, and validates its keys. A missing file counts as empty.
+
+    Keys are case-insensitive, and `-` equals `_`. Raises LocalError if the file is unreadable or invalid.
+    """
     try:
-        written = parse_toml(decode_text(path.read_bytes()))
+        file_values = parse_toml(decode_text(path.read_bytes()))
     except FileNotFoundError:
         return {}
     except OSError as error:
         raise LocalError(f"{path}: {error.strerror}; it must be a readable file") from error
     except (ValueError, LocalError) as error:
         raise LocalError(f"{path}: {error}") from error
-    legal = {option.name: option for option in (*AGENT_OPTIONS, *CLIENT_OPTIONS)}
-    known = {}
-    for key, value in written.items():
+    valid = {option.name: option for option in (*AGENT_OPTIONS, *CLIENT_OPTIONS)}
+    values = {}
+    for key, value in file_values.items():
         name = key.replace("-", "_").lower()
-        if name in known:
+        if name in values:
             raise LocalError(f"{path}: {name}: set twice, in different spellings; keep one of them")
         if name in SECTIONS:
-            known[name] = _check_section(path, name, value)
+            values[name] = _check_section(path, name, value)
         elif name == COMMAND:
-            known[name] = value
-        elif name not in legal:
-            raise _unknown(path, key, [option for option in legal if legal[option].in_file] + list(SECTIONS))
-        elif not legal[name].in_file:
-            option = legal[name]
+            values[name] = value
+        elif name not in valid:
+            raise _unknown_key_error(
+                path, key, [option for option in valid if valid[option].in_file] + list(SECTIONS)
+            )
+        elif not valid[name].in_file:
+            option = valid[name]
             raise LocalError(f"{path}: {key}: can't be set here; use {option.switch} or {option.variable}")
         else:
-            known[name] = value
-    return known
+            values[name] = value
+    return values
 
 
 def unknown_variables(environ: Mapping[str, str] | None = None) -> list[tuple[str, str]]:
     """Returns (variable, most similar valid one or "") for every unknown QD_ variable, for `qd doctor`."""
     environ = os.environ if environ is None else environ
-    legal = sorted({option.variable for option in (*AGENT_OPTIONS, *CLIENT_OPTIONS)})
+    valid = sorted({option.variable for option in (*AGENT_OPTIONS, *CLIENT_OPTIONS)})
     return [
-        (name, _nearest(name, legal))
+        (name, _closest_match(name, valid))
         for name in sorted(environ)
-        if name.startswith("QD_") and name not in legal
+        if name.startswith("QD_") and name not in valid
     ]
 
 
-def _read(option: Option, value: Any, where: str) -> Any:
+def _parse_option(option: Option, value: Any, source: str) -> Any:
     if not option.many:
-        return _read_one(option, value, where)
+        return _parse_value(option, value, source)
     if isinstance(value, Mapping) and option.name == _TAG:
         value = [f"{key}={word}" for key, word in value.items()]
     if isinstance(value, str) or not isinstance(value, Iterable):
-        raise LocalError(f'{where}: not a list; write it as ["…", "…"]')
-    items = tuple(_read_one(option, item, where) for item in value)
+        raise LocalError(f'{source}: not a list; write it as ["…", "…"]')
+    items = tuple(_parse_value(option, item, source) for item in value)
     if len(items) > option.limit:
-        raise LocalError(f"{where}: {len(items)} items; the limit is {option.limit}")
+        raise LocalError(f"{source}: {len(items)} items; the limit is {option.limit}")
     return items
 
 
-def _read_one(option: Option, value: Any, where: str) -> Any:
+def _parse_value(option: Option, value: Any, source: str) -> Any:
     try:
         return option.read(value)
     except ValueError as error:
-        raise LocalError(f"{where} {_shown(value)}: {error}") from error
+        raise LocalError(f"{source} {_short_repr(value)}: {error}") from error
     except LocalError as error:
-        raise LocalError(f"{where}: {error}") from error
+        raise LocalError(f"{source}: {error}") from error
 
 
 _TAG = "tag"
 
 
-def _shown(value: Any) -> str:
+def _short_repr(value: Any) -> str:
     text = repr(value)
     return text if len(text) <= 80 else text[:77] + "…" + text[-1]
 
@@ -302,21 +323,21 @@ def _shown(value: Any) -> str:
 def _check_section(path: Path, name: str, value: Any) -> dict[str, object]:
     if not isinstance(value, dict):
         raise LocalError(f"{path}: {name}: not a table; write [{name}] and its keys below")
-    legal = [option.name for option in SECTIONS[name]]
+    valid = [option.name for option in SECTIONS[name]]
     for key in value:
-        if key.replace("-", "_").lower() not in legal:
-            raise _unknown(path, f"{name}.{key}", [f"{name}.{option}" for option in legal])
+        if key.replace("-", "_").lower() not in valid:
+            raise _unknown_key_error(path, f"{name}.{key}", [f"{name}.{option}" for option in valid])
     return {key.replace("-", "_").lower(): inner for key, inner in value.items()}
 
 
-def _unknown(path: Path, key: str, legal: list[str]) -> LocalError:
-    near = _nearest(key, legal)
-    hint = f"did you mean {near}?" if near else "`qd agent --help` lists the settings"
-    return LocalError(f"{path}: unknown key {_shown(key)}; {hint}")
+def _unknown_key_error(path: Path, key: str, valid: list[str]) -> LocalError:
+    suggestion = _closest_match(key, valid)
+    hint = f"did you mean {suggestion}?" if suggestion else "`qd agent --help` lists the settings"
+    return LocalError(f"{path}: unknown key {_short_repr(key)}; {hint}")
 
 
-def _nearest(word: str, legal: list[str]) -> str:
-    """Returns the most similar legal word; an empty string if none is similar."""
+def _closest_match(word: str, valid: list[str]) -> str:
+    """Returns the valid name that is most similar to `word`, or an empty string if none is similar."""
     import difflib
 
-    return next(iter(difflib.get_close_matches(word, legal, n=1)), "")
+    return next(iter(difflib.get_close_matches(word, valid, n=1)), "")

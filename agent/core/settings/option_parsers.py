@@ -1,6 +1,6 @@
-"""Parsers of settings, one for each kind of value: the text of a flag or variable, or a value of the TOML file.
+"""Parsers for option values, which come as text from a flag or environment variable, or as a TOML value.
 
-They raise ValueError("why; what to do") if the value is invalid.
+For an invalid value, each parser raises ValueError with a message of the form "reason; fix".
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ LONGEST_TAG = 64
 BACK_WITHIN_MIN_MS = 5_000
 _HOST = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,252})", re.ASCII)
 _IPV6 = re.compile(r"[0-9A-Fa-f:.]{2,45}(?:%[A-Za-z0-9._-]{1,32})?", re.ASCII)
-_TRUE, _FALSE = frozenset({"1", "true", "yes", "on"}), frozenset({"0", "false", "no", "off"})
+_TRUE = frozenset({"1", "true", "yes", "on"})
+_FALSE = frozenset({"0", "false", "no", "off"})
 
 
 def deadline(value: Any) -> int:
@@ -45,7 +46,8 @@ def host_port(text: str, default_port: int | None = None) -> Addr:
         host, bracket, rest = text[1:].partition("]")
         if not bracket or not _IPV6.fullmatch(host):
             raise ValueError("not an address in brackets; write it as [::1]:7433")
-        port, colon = rest[1:], rest[:1]
+        port = rest[1:]
+        colon = rest[:1]
         if rest and colon != ":":
             raise ValueError("something other than :PORT after the brackets; write it as [::1]:7433")
     elif text.count(":") > 1:
@@ -85,13 +87,15 @@ def drive_type(value: Any) -> str:
     return str(value)
 
 
-def integer(least: int, most: int) -> Callable[[Any], int]:
+def integer(minimum: int, maximum: int) -> Callable[[Any], int]:
+    """Returns a parser for integers from `minimum` to `maximum`, inclusive."""
+
     def read(value: Any) -> int:
         text = str(value)
         if isinstance(value, bool) or not re.fullmatch(r"[0-9]{1,12}", text, re.ASCII):
-            raise ValueError(f"not a whole number; use {least} to {most}")
-        if not least <= int(text) <= most:
-            raise ValueError(f"out of range; use {least} to {most}")
+            raise ValueError(f"not a whole number; use {minimum} to {maximum}")
+        if not minimum <= int(text) <= maximum:
+            raise ValueError(f"out of range; use {minimum} to {maximum}")
         return int(text)
 
     return read
@@ -108,7 +112,7 @@ def percent(value: Any) -> float:
 
 
 def threshold_percent(value: Any) -> float:
-    """Parses a percentage at which something begins. Unlike for a budget, 100 doesn't mean never."""
+    """Parses a threshold from 1 to 100 percent. Unlike in `percent`, 100 doesn't disable the threshold."""
     try:
         return percent(value)
     except ValueError:
@@ -133,19 +137,19 @@ def addr(value: Any) -> Addr:
 
 
 def host(value: Any) -> str:
-    word = text(value)
-    if _HOST.fullmatch(word) or (":" in word and _IPV6.fullmatch(word)):
-        return word
+    address = text(value)
+    if _HOST.fullmatch(address) or (":" in address and _IPV6.fullmatch(address)):
+        return address
     raise ValueError("not a host name or address; specify it without a port")
 
 
 def bind(value: Any) -> str:
     """Parses an address, a host name, the name of an interface, or a network. A network of one address is that address."""
-    word = text(value)
+    address = text(value)
     try:
-        if "/" not in word:
-            return host(word)
-        network = ipaddress.ip_network(word, strict=False)
+        if "/" not in address:
+            return host(address)
+        network = ipaddress.ip_network(address, strict=False)
     except ValueError:
         raise ValueError(
             "not an interface, network, address or host name; write it as wg0 or 100.64.0.0/10, without a port"
@@ -154,40 +158,40 @@ def bind(value: Any) -> str:
 
 
 def backbone(value: Any) -> str:
-    word = text(value)
-    scheme, sep, _ = word.partition("://")
+    address = text(value)
+    scheme, sep, _ = address.partition("://")
     if sep and scheme not in ("nats", "tls"):
         raise ValueError("not a backbone; use HOST:PORT or nats://HOST:PORT")
     if sep:
         from discovery.backbone.buckets import parse_servers
 
-        parse_servers(word)
+        parse_servers(address)
     else:
-        host_port(word)
-    return word
+        host_port(address)
+    return address
 
 
 def tag(value: Any) -> tuple[str, str]:
-    key, sep, word = text(value).partition("=")
+    key, sep, tag_value = text(value).partition("=")
     if (
         not sep
         or not key
         or len(key) > LONGEST_TAG
-        or len(word) > LONGEST_TAG
-        or not (key + word).isprintable()
+        or len(tag_value) > LONGEST_TAG
+        or not (key + tag_value).isprintable()
     ):
         raise ValueError(f"not a tag; write it as key=value, {LONGEST_TAG} characters each at most")
-    return key, word
+    return key, tag_value
 
 
 def command(value: Any) -> tuple[str, ...]:
     try:
-        words = shlex.split(value) if isinstance(value, str) else [text(word) for word in value]
+        argv = shlex.split(value) if isinstance(value, str) else [text(argument) for argument in value]
     except (TypeError, ValueError) as error:
         raise ValueError(f"not a command ({error}); use a string or a list of arguments") from error
-    if not words:
+    if not argv:
         raise ValueError("empty command; use a string or a list of arguments")
-    return tuple(words)
+    return tuple(argv)
 
 
 def keys(value: Any) -> dict[str, str]:
@@ -196,11 +200,11 @@ def keys(value: Any) -> dict[str, str]:
     return dict(value)
 
 
-def choice(*words: str) -> Callable[[Any], str]:
+def choice(*choices: str) -> Callable[[Any], str]:
     def read(value: Any) -> str:
         word = str(value).lower()
-        if word not in words:
-            raise ValueError(f"not one of {', '.join(words)}; use one of them")
+        if word not in choices:
+            raise ValueError(f"not one of {', '.join(choices)}; use one of them")
         return word
 
     return read

@@ -23,22 +23,25 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 
 
 class Option(msgspec.Struct, frozen=True):
-    """One setting. `read` converts the given value (text from a flag or the environment, a TOML value from the file), and
-    raises ValueError("why; what to do") or LocalError if it is invalid."""
+    """Declares one setting, which can come from a flag, an environment variable or config.toml."""
 
     name: str
     read: Callable[[Any], Any]
+    """Parses the text of a flag or variable, or a TOML value. Raises ValueError or LocalError if it is invalid."""
     help: str
     default: Any = None
     many: bool = False
+    """True if the option can be given several times."""
     flag: bool = False
+    """True if the command-line flag takes no value."""
     hidden: bool = False
     metavar: str | None = None
     limit: int = 256
-    """Maximum of values for an option with `many`."""
+    """Maximum number of values for an option with `many`."""
     in_file: bool = True
+    """False if the option can't be set in config.toml."""
     short: tuple[str, ...] = ()
-    """Its short flag, where people know one from other programs."""
+    """Short flags such as `-f`, for options where other programs have established one."""
 
     @property
     def switch(self) -> str:
@@ -323,7 +326,10 @@ AGENT_OPTIONS: tuple[Option, ...] = (
 )
 """Options of `qd agent`. Without `port` the node uses its last one, or a free one."""
 ONE_START = frozenset({"home", "mesh", "kind", "name", "record", "stdin_goodbye"})
-"""Options that name the node, or that are only for one start: a second recording would replace the first."""
+"""Options that aren't saved for a restart, because they identify the node or apply to a single run.
+
+For example, repeating `record` would overwrite the first recording.
+"""
 
 CLIENT_OPTIONS: tuple[Option, ...] = (
     msgspec.structs.replace(MESH, help="Mesh to use."),
@@ -473,17 +479,20 @@ SECTIONS: dict[str, tuple[Option, ...]] = {
 
 
 def click_options(options: Iterable[Option]) -> Callable[[_F], _F]:
-    """Decorates a click command with these options. Their values arrive as text, unset ones as None or (), so that only
-    `agent.core.settings.config` checks them, with the same errors for every source."""
+    """Returns a decorator that adds these options to a click command.
+
+    Values arrive as text, or as None or () if unset. Only `agent.core.settings.config` validates them, so that errors
+    are the same for every source.
+    """
     import click
 
     declared = list(options)
 
     def decorate(command: _F) -> _F:
         for option in reversed(declared):
-            shape: dict[str, Any] = {"type": str, "metavar": option.metavar, "multiple": option.many}
+            kwargs: dict[str, Any] = {"type": str, "metavar": option.metavar, "multiple": option.many}
             if option.flag:
-                shape = {"is_flag": True}
+                kwargs = {"is_flag": True}
             command = click.option(
                 *option.short,
                 option.switch,
@@ -492,7 +501,7 @@ def click_options(options: Iterable[Option]) -> Callable[[_F], _F]:
                 default=None,
                 hidden=option.hidden,
                 help=_help(option),
-                **shape,
+                **kwargs,
             )(command)
         return command
 
@@ -511,5 +520,10 @@ def default_text(option: Option) -> str:
 
 
 def _help(option: Option) -> str:
-    default = f" Default: {default_text(option)}." if default_text(option) else ""
-    return f"{option.help}{default}{' Can be given several times.' if option.many else ''}"
+    text = option.help
+    default = default_text(option)
+    if default:
+        text += f" Default: {default}."
+    if option.many:
+        text += " Can be given several times."
+    return text
