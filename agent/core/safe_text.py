@@ -66,7 +66,7 @@ def head(text: str, cells: int) -> str:
 def tail(text: str, cells: int) -> str:
     """Returns the longest end of `text` that fits into `cells`."""
     if text.isascii():
-        return text[len(text) - cells :] if cells > 0 else ""
+        return text[-cells:] if cells > 0 else ""
     used = 0
     for index in range(len(text) - 1, -1, -1):
         used += char_width(text[index])
@@ -168,7 +168,7 @@ def fold(text: str, cells: int) -> list[str]:
     """
     cells = max(1, cells)
     pieces = []
-    while width(text) > cells:
+    while len(text) > 1 and width(text) > cells:
         piece = head(text, cells) or text[:1]
         word_start = piece.rfind(" ") + 1
         if text[len(piece)] != " " and word_start * 2 > len(piece):
