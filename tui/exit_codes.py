@@ -31,6 +31,7 @@ CURES = {
     TIMED_OUT: "check with `qd nodes`, or allow more time with --timeout",
     STALE: "`qd update` restarts the agent with the installed version",
 }
+"""The default advice for each exit status, for errors that include none."""
 
 KEY_HINTS = {
     "revoked": "a revoked key can't be granted again: ask an admin to grant another one",
@@ -42,13 +43,13 @@ KEY_HINTS = {
     "not_touched": "touch the key when it blinks",
     "not_verified": "use a key that asks for its PIN or a fingerprint",
 }
-"""The hint for each refusal that concerns keys."""
+"""Advice for a rejected operator key, by refusal code."""
 SIMILARITY_MIN = 0.6
-"""Accepts `node` for `nodes` and `lgos` for `logs`, but nothing for `frobnicate`."""
+"""Minimum difflib ratio for a spelling suggestion. `lgos` suggests `logs`, but `frobnicate` suggests nothing."""
 
 
 class Fail(QuarterdeckError):
-    """An error with its exit status. The text reads `what: why`, or `what: why; what to do`."""
+    """A command error with an explicit exit status. The text has the form `subject: cause` or `subject: cause; fix`."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)
@@ -67,7 +68,7 @@ def refusal_status(code: str) -> int:
 
 
 def status_of(error: QuarterdeckError) -> int:
-    """Returns the exit status of any of our errors."""
+    """Returns the exit status for an error."""
     if isinstance(error, Fail):
         return error.status
     if isinstance(error, Refused):
@@ -86,21 +87,23 @@ def text_of(error: Exception) -> str:
 
 
 def error_line(text: str, status: int, command: str | None, code: str | None = None) -> str:
-    """Formats an error as `qd: <what>: <why>; <what to do>` on one line that is safe to print. What to do follows from
-    `code`, the code of a refusal, which is shown too; else from the status."""
+    """Formats an error as `qd: <subject>: <cause>; <advice>`, on one line without control characters.
+
+    The advice depends on the refusal `code`, which is printed too, or else on the exit status.
+    """
     from agent.core.safe_text import clean
     from agent.process.host_text import error_text
 
     sentence = " ".join(clean(error_text(text)).split()).rstrip(".") or "failed"
     if ": " not in sentence:
         sentence = f"{command or 'command line'}: {sentence}"
-    cure = f"see `qd {command} --help`" if status == USAGE and command else CURES[status]
-    return f"qd: {with_advice(sentence, KEY_HINTS.get(code or '', cure), code)}"
+    advice = f"see `qd {command} --help`" if status == USAGE and command else CURES[status]
+    return f"qd: {with_advice(sentence, KEY_HINTS.get(code or '', advice), code)}"
 
 
-def nearest(word: str, known: Iterable[str]) -> str | None:
-    """Returns the known word that is most similar to what was typed; None if no word is similar."""
+def nearest(word: str, candidates: Iterable[str]) -> str | None:
+    """Returns the candidate that is most similar to a mistyped word, or None if none is similar."""
     import difflib
 
-    near = difflib.get_close_matches(word.lower(), sorted(known), n=1, cutoff=SIMILARITY_MIN)
-    return near[0] if near else None
+    matches = difflib.get_close_matches(word.lower(), sorted(candidates), n=1, cutoff=SIMILARITY_MIN)
+    return matches[0] if matches else None

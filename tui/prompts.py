@@ -1,4 +1,4 @@
-"""Asks a person on the terminal. Questions go to stderr, and Ctrl+C cancels them at once."""
+"""Interactive prompts. They are written to stderr, and Ctrl+C cancels them immediately."""
 
 from __future__ import annotations
 

@@ -63,8 +63,11 @@ async def read_toys(query):
 NEW_LINES = {
     "agent/core/lists/__init__.py": ("        DAEMONS,\n", "        TOYS,\n"),
     "agent/node/methods.py": ("        serve(DAEMONS", "        serve(TOYS, read_toys)\n"),
-    "tui/cli/lists.py": ("hardware = list_command(", "toys = list_command(TOYS)\n"),
-    "tui/cli/program.py": ('    "top": (', '    "toys": ("tui.cli.lists:toys", "List toys."),\n'),
+    "tui/cli/commands/monitor/simple_lists.py": ("hardware = list_command(", "toys = list_command(TOYS)\n"),
+    "tui/cli/program.py": (
+        '    "top": (',
+        '    "toys": ("tui.cli.commands.monitor.simple_lists:toys", "List toys."),\n',
+    ),
 }
 """File → a text in it, and the line that is put in front of that."""
 IMPORTS = {"TOYS": "agent.core.lists.toys", "read_toys": "agent.host.toys"}

@@ -9,23 +9,25 @@ import sys
 from agent.process.startup_interrupt import StartupInterrupt
 
 GC_THRESHOLD = 100_000
-"""New objects before a garbage collection. A command's imports create fewer, so a short command never collects."""
+"""Allocations that trigger a garbage collection. A command's imports need fewer, so a short command never collects."""
 
 
 def main(argv: list[str] | None = None) -> int:
     """Runs `qd` and returns its exit status."""
-    words = sys.argv[1:] if argv is None else argv
-    if argv is None and words == ["--version"] and _print_version():
+    args = sys.argv[1:] if argv is None else argv
+    if argv is None and args == ["--version"] and _print_version():
         return 0
-    own, job = split_heartbeat(words)
+    qd_args, job = split_heartbeat(args)
     if job:
-        return _run_in_any_case(own, job)
+        return _run_heartbeat(qd_args, job)
     return _main(argv)
 
 
 def _print_version() -> bool:
-    """Prints the version without click, which takes half of the time. Returns False if the output can't be written: the
-    ordinary way then reports that."""
+    """Prints the version without importing click, which would double the run time.
+
+    Returns False if the write fails, so that the regular code path reports the error.
+    """
     with StartupInterrupt():
         from agent.process.build_id import version_line
 
@@ -36,31 +38,44 @@ def _print_version() -> bool:
         return False
 
 
-def split_heartbeat(words: list[str]) -> tuple[list[str], list[str]]:
-    """Returns the own words of `qd heartbeat`, and its job; no job for other commands. The job begins behind `--`, or
-    with the first word behind NAME that is no option. The launcher of `qd deploy` has the same rule."""
-    end = words.index("--") if "--" in words else len(words)
-    at, found = 0, list[str]()
-    while at < end and found[:1] in ([], ["heartbeat"]):
-        if words[at].partition("=")[0] in ("--home", "--mesh", "--via"):
-            at += "=" not in words[at]
-        elif words[at].startswith("-"):
-            break  # it may have a value, which must not be run
-        elif len(found) == 2:
-            return words[:at], words[at:]
-        else:
-            found.append(words[at])
-        at += 1
-    return (words[:end], words[end + 1 :]) if found[:1] == ["heartbeat"] else (words, [])
+def split_heartbeat(args: list[str]) -> tuple[list[str], list[str]]:
+    """Splits a `qd heartbeat` command line into (qd's arguments, the job's argv). Other commands have an empty job.
+
+    The job starts after `--`, or at the first positional argument after NAME. The launcher that `qd deploy` installs
+    uses the same rule.
+    """
+    separator = args.index("--") if "--" in args else len(args)
+    positionals = 0
+    index = 0
+    while index < separator:
+        argument = args[index]
+        if argument.partition("=")[0] in ("--home", "--mesh", "--via"):
+            index += 1 if "=" in argument else 2
+            continue
+        if argument.startswith("-"):
+            break  # Any other option may take a value, which must not be run as the job.
+        if positionals == 0 and argument != "heartbeat":
+            break
+        if positionals == 2:  # `heartbeat` and NAME
+            return args[:index], args[index:]
+        positionals += 1
+        index += 1
+
+    if positionals == 0:
+        return args, []
+    return args[:separator], args[separator + 1 :]
 
 
-def _run_in_any_case(own: list[str], job: list[str]) -> int:
-    """Runs the job of `qd heartbeat`, also after a wrong option or with a damaged library. Once that command has started
-    the job, it doesn't return."""
+def _run_heartbeat(qd_args: list[str], job: list[str]) -> int:
+    """Runs `qd heartbeat`, and executes the job directly if qd fails, for example on a bad option or a broken library.
+
+    `qd heartbeat` never returns once it has started the job, so the job can't run twice.
+    """
     from tui.cli.commands.alerting.watched_job import exec_job
 
     try:
-        if (status := _main([*own, "--", *job])) > 128:  # interrupted
+        status = _main([*qd_args, "--", *job])
+        if status > 128:  # interrupted
             return status
     except Exception as error:
         import contextlib

@@ -32,30 +32,35 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 OPTIONS = {option.name: option for option in (*AGENT_OPTIONS, *CLIENT_OPTIONS)}
 REACH = ("home", "via", "mesh", "operator_key", "json")
+"""The options that commands take by default."""
 
 
 UNASKED = "tui.cli.unasked"
-"""Set in the context of a command that would have asked, but had no terminal."""
+"""Key in click's `Context.meta`, set when a confirmation was skipped because there is no terminal."""
 
 
-def scoped(*more: str, reach: tuple[str, ...] = REACH, **about: str) -> Callable[[F], Any]:
-    """Decorates a command: it takes the common options, and the further ones named here, as one argument `scope`.
-    Options in front of a subcommand's name count for the subcommand too. `about` has the help of options that mean
-    something special for this command."""
+def scoped(*extra_options: str, reach: tuple[str, ...] = REACH, **help_texts: str) -> Callable[[F], Any]:
+    """Adds shared options to a command, and passes their values to it as the argument `scope`.
+
+    `extra_options` names options in addition to the common ones in `reach`. `help_texts` overrides the help of
+    individual options. Options given before a subcommand's name also apply to the subcommand.
+    """
     options = [
-        msgspec.structs.replace(OPTIONS[name], help=about.get(name, OPTIONS[name].help))
-        for name in (*more, *reach)
+        msgspec.structs.replace(OPTIONS[name], help=help_texts.get(name, OPTIONS[name].help))
+        for name in (*extra_options, *reach)
     ]
 
     def decorate(command: F) -> Any:
-        def wrapped(**given: Any) -> Any:
+        def wrapped(**params: Any) -> Any:
             require_text_params(click.get_current_context())
-            above = click.get_current_context().parent
-            before = above.params if above is not None else {}
-            flags = {option.name: given.pop(option.name) or before.get(option.name) for option in options}
+            parent = click.get_current_context().parent
+            parent_params = parent.params if parent is not None else {}
+            flags = {
+                option.name: params.pop(option.name) or parent_params.get(option.name) for option in options
+            }
             home = Home.open(flags.get("home"))
             if "via" in reach:
-                home = _or_home_of_host(home)
+                home = _fall_back_to_host_home(home)
             values = resolve(options, flags, home.config)
             scope = Scope(
                 home,
@@ -63,11 +68,11 @@ def scoped(*more: str, reach: tuple[str, ...] = REACH, **about: str) -> Callable
                 values.get("mesh"),
                 values.get("operator_key"),
                 bool(values.get("json")),
-                cast(SharedOptions, {name: values[name] for name in more}),
+                cast(SharedOptions, {name: values[name] for name in extra_options}),
             )
             if scope.mesh is not None and len(home.meshes()) > 1:
                 suggest_mesh(scope.mesh)
-            status = command(scope=scope, **given)
+            status = command(scope=scope, **params)
             if not status and click.get_current_context().meta.get(UNASKED):
                 print_notice("no terminal: continued without confirmation, as with --yes")
             return status
@@ -78,42 +83,46 @@ def scoped(*more: str, reach: tuple[str, ...] = REACH, **about: str) -> Callable
     return decorate
 
 
-def _or_home_of_host(home: Home) -> Home:
-    """Returns the home of the host's own agent if root has none, but never to users of the console over ssh."""
+def _fall_back_to_host_home(home: Home) -> Home:
+    """Falls back to the home of the host's installed agent if root has no home. Never does so in a session over ssh."""
     from agent.process.home.host_home import host_home
 
-    if (found := host_home(home)) is None:
+    agent_home = host_home(home)
+    if agent_home is None:
         return home
     from tui.client import attach
 
-    return found if attach.given_client is None else home
+    return agent_home if attach.given_client is None else home
 
 
 def run_async(work: Coroutine[Any, Any, T]) -> T:
-    """Runs an async command to its end. Raises BrokenPipeError when the reader of its output is gone."""
-    return asyncio.run(_while_read(work))
+    """Runs a command's coroutine to completion. Raises BrokenPipeError if the reader of stdout closes the pipe."""
+    return asyncio.run(_cancel_on_broken_pipe(work))
 
 
-async def _while_read(work: Coroutine[Any, Any, T]) -> T:
-    """Cancels the work when stdout is closed by its reader: a command that follows something may write nothing for
-    hours."""
+async def _cancel_on_broken_pipe(work: Coroutine[Any, Any, T]) -> T:
+    """Awaits `work`, and cancels it if the reader of stdout closes the pipe.
+
+    A command that follows a log may write nothing for hours, so it can't rely on a write error.
+    """
     task = asyncio.ensure_future(work)
-    unread = False
+    is_pipe_broken = False
 
-    def gone() -> None:
-        nonlocal unread
-        unread = True
+    def on_pipe_closed() -> None:
+        nonlocal is_pipe_broken
+        is_pipe_broken = True
         task.cancel()
         if pipe is not None:
             loop.remove_reader(pipe)
 
-    loop, pipe = asyncio.get_running_loop(), _piped_to()
+    loop = asyncio.get_running_loop()
+    pipe = _stdout_pipe_fd()
     if pipe is not None:
-        loop.add_reader(pipe, gone)
+        loop.add_reader(pipe, on_pipe_closed)
     try:
         return await task
     except asyncio.CancelledError:
-        if unread:
+        if is_pipe_broken:
             raise BrokenPipeError("stdout was closed by its reader") from None
         raise
     finally:
@@ -121,8 +130,8 @@ async def _while_read(work: Coroutine[Any, Any, T]) -> T:
             loop.remove_reader(pipe)
 
 
-def _piped_to() -> int | None:
-    """Returns the descriptor of stdout if it is a pipe. It becomes readable when the reader is gone."""
+def _stdout_pipe_fd() -> int | None:
+    """Returns stdout's file descriptor if it is a pipe, or None. The descriptor polls as readable once the reader exits."""
     try:
         fd = sys.stdout.fileno()
         return fd if stat.S_ISFIFO(os.fstat(fd).st_mode) else None
@@ -133,26 +142,26 @@ def _piped_to() -> int | None:
 STDIN = "-"
 
 
-def read_input(path: str, most_bytes: int, what: str, too_large: str) -> bytes:
+def read_input(path: str, max_bytes: int, file_kind: str, size_hint: str) -> bytes:
     """Reads a file, or standard input for `-`. Raises a usage error if it can't be read or is too large."""
     try:
         if path == STDIN:
-            data = sys.stdin.buffer.read(most_bytes + 1) if sys.stdin is not None else b""
+            data = sys.stdin.buffer.read(max_bytes + 1) if sys.stdin is not None else b""
         else:
             with Path(path).expanduser().open("rb") as file:
-                data = file.read(most_bytes + 1)
+                data = file.read(max_bytes + 1)
     except OSError as error:
-        raise Fail(USAGE, f"{path}: {error.strerror or error}; specify a readable {what}") from error
-    if len(data) > most_bytes:
-        raise Fail(USAGE, f"{path}: larger than {most_bytes} bytes{too_large}")
+        raise Fail(USAGE, f"{path}: {error.strerror or error}; specify a readable {file_kind}") from error
+    if len(data) > max_bytes:
+        raise Fail(USAGE, f"{path}: larger than {max_bytes} bytes{size_hint}")
     return data
 
 
-def read_text(path: str, most_bytes: int, what: str, too_large: str) -> str:
-    """Reads a file like `read_input` and decodes the text, whatever editor saved it."""
+def read_text(path: str, max_bytes: int, file_kind: str, size_hint: str) -> str:
+    """Reads a text file, or stdin for `-`, and detects its encoding. Raises a usage error if that fails."""
     from agent.process.system.textfiles import decode_text
 
-    data = read_input(path, most_bytes, what, too_large)
+    data = read_input(path, max_bytes, file_kind, size_hint)
     try:
         return decode_text(data)
     except ValueError as error:
@@ -160,7 +169,7 @@ def read_text(path: str, most_bytes: int, what: str, too_large: str) -> str:
 
 
 def print_text(text: str) -> None:
-    """Prints text for people on stdout. Removes colours unless a terminal shows them and NO_COLOR is unset."""
+    """Prints human-readable text on stdout. Colours are stripped unless stdout is a terminal and NO_COLOR is unset."""
     click.echo(text, color=use_colours())
 
 
@@ -174,27 +183,26 @@ async def cancel_tasks(activity: str, *tasks: asyncio.Task[None] | None) -> None
 
 
 def print_json(value: object) -> None:
-    """Prints the one JSON document of a command."""
-    json_out().write(msgspec.json.format(_json(value), indent=2).decode() + "\n")
+    """Prints a value on stdout as an indented JSON document."""
+    json_out().write(msgspec.json.format(_encode_json(value), indent=2).decode() + "\n")
 
 
 def print_json_line(value: Any) -> None:
     """Prints one JSON object on a line of its own and flushes it."""
     stdout = json_out()
-    stdout.write(_json(value).decode() + "\n")
+    stdout.write(_encode_json(value).decode() + "\n")
     stdout.flush()
 
 
-def _json(value: Any) -> bytes:
+def _encode_json(value: Any) -> bytes:
     try:
         return msgspec.json.encode(value)
-    except UnicodeEncodeError:  # the name of a file on this machine
+    except UnicodeEncodeError:  # a local file name that is not UTF-8
         return msgspec.json.encode(with_host_text(value))
 
 
 def json_out() -> TextIO:
-    """Returns stdout in UTF-8, whatever the terminal's encoding. BrokenPipeError if stdout was closed before the
-    start."""
+    """Returns stdout, switched to UTF-8. Raises BrokenPipeError if the process was started with stdout closed."""
     if sys.stdout is None:
         raise BrokenPipeError("stdout is closed")
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.lower() != "utf-8":
@@ -203,7 +211,7 @@ def json_out() -> TextIO:
 
 
 def use_colours() -> bool:
-    """Returns True if stdout is a terminal and colours are wanted."""
+    """Returns True if stdout is a terminal and NO_COLOR is unset."""
     return is_terminal(sys.stdout) and not os.environ.get("NO_COLOR")
 
 
@@ -216,17 +224,20 @@ def is_terminal(stream: Any) -> bool:
 
 
 def on_terminal() -> bool:
-    """Returns True if both stdin and stderr are a terminal, so that a person can be asked. Otherwise stdin is never
-    read for an answer, and a line at the end says that nobody was asked."""
+    """Returns True if stdin and stderr are terminals, so that the user can be prompted.
+
+    Otherwise it marks the command, which then ends with a notice that the confirmation was skipped.
+    """
     if is_terminal(sys.stdin) and is_terminal(sys.stderr):
         return True
-    if (context := click.get_current_context(silent=True)) is not None:
+    context = click.get_current_context(silent=True)
+    if context is not None:
         context.meta[UNASKED] = True
     return False
 
 
 def must_confirm(yes: bool, as_json: bool) -> bool:
-    """Returns True if a person has to confirm before something is sent."""
+    """Returns True if the user must be prompted for confirmation: on a terminal, without `--yes` or `--json`."""
     return not (yes or as_json) and on_terminal()
 
 
@@ -236,7 +247,8 @@ def complete_node_names(ctx: click.Context, param: click.Parameter, incomplete: 
 
     try:
         home = Home.open(ctx.params.get("home"))
-        names = {*(e.name for e in home.running()), *(h.name for h in KnownHosts(home).all() if h.listed)}
+        names = {entry.name for entry in home.running()}
+        names |= {host.name for host in KnownHosts(home).all() if host.listed}
         return sorted(name for name in names if name.startswith(incomplete))
     except Exception:  # no error may disturb the shell
         logger.debug("completion failed", exc_info=True)

@@ -1,4 +1,4 @@
-"""Shell completion of names that only the mesh knows: checks, contacts and services."""
+"""Shell completion of names that have to be fetched from the mesh: checks, contacts, secrets and services."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 
 TIMEOUT_S = 8.0
 _SHELL_SAFE = re.compile(r"\w[\w.@:/+-]*")
-"""Hosts choose these names, and bash inserts a completion without quoting it."""
+"""Matches names that are safe to complete. The names come from remote hosts, and bash inserts them unquoted."""
 
 
 def check_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:

@@ -1,17 +1,19 @@
-"""Commands that run until they are stopped: rows and events as they change, over another agent when one is gone."""
+"""Streams node changes and events for `--watch` and `--follow`, reconnecting if the agent goes away."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import shutil
 import sys
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from typing import TYPE_CHECKING
 
 import click
 
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from tui.cli.common import cancel_tasks, is_terminal, print_json_line, print_text
 from tui.cli.row_selection import RowSelection
@@ -26,19 +28,21 @@ if TYPE_CHECKING:
     from agent.core.api.watch import WatchFrame
     from tui.client.client import Client
 
+logger = logging.getLogger(__name__)
+
 
 EVENTS_KEPT = 10_000
-OVERLAP = 500
-"""Events that are asked for again when a stream follows a question, so that none is lost in between."""
-ASK_OTHERS_EVERY_S = 1.0
+REPLAYED_EVENTS = 500
+"""Number of recent events that the live stream replays, so that none is lost after the history was fetched."""
+REMOTE_POLL_INTERVAL_S = 1.0
 REDRAW_EVERY_S = 0.5
-DRAWING_SHARE = 10
-"""The table of a large mesh takes long to print: printing may take a tenth of the time at most."""
+REDRAW_PAUSE_FACTOR = 10
+"""Minimum pause after printing the table, as a multiple of the time that printing took. Large tables are slow."""
 
 
 @contextlib.asynccontextmanager
 async def attached(scope: Scope) -> AsyncIterator[Client]:
-    """Connects to the agent that answers this command. The agent has to know the mesh that was asked for."""
+    """Connects to an agent for the duration of the block. Raises Refused if `--mesh` names an unknown mesh."""
     from tui.cli.mesh_client import known_meshes
 
     async with await scope.attach() as client:
@@ -48,87 +52,137 @@ async def attached(scope: Scope) -> AsyncIterator[Client]:
 
 
 async def watch_nodes(scope: Scope, selection: RowSelection) -> None:
-    """Prints the nodes as they change. With --json a row is printed when it is new or has changed, and once more, with
-    `gone` true, when it leaves."""
-    from tui.cli.text_table import first_lines, nodes_table
+    """Prints the node table whenever it changes.
 
-    rows: dict[str, Row] = {}
-    unprinted = set[str]()
-    """Rows from the last agent that the current one hasn't sent yet."""
-    redraw = is_terminal(sys.stdout)
-    drawn = 0.0
-    rest_s = 0.0
-    needs_print = False
+    With --json, prints one line per new or changed row instead, and a last line with `gone` set when a row disappears.
+    """
+    nodes = _WatchedNodes(scope.mesh, selection)
+    printer = _TablePrinter(show_all=scope.options["all"])
 
     async def frames(client: Client) -> AsyncIterator[tuple[WatchFrame, str]]:
-        with_away = scope.options["all"] or not scope.json
-        stream = watch(client, scope.mesh, 0) if with_away else client.watch(scope.mesh, events=0)
+        include_offline = scope.options["all"] or not scope.json
+        stream = watch(client, scope.mesh, 0) if include_offline else client.watch(scope.mesh, events=0)
         async for frame in stream:
             yield frame, client.own_id or ""
 
     async for frame, own_id in reconnecting(lambda: attached(scope), frames):
-        received = [r for r in frame.get("rows") or [] if scope.mesh in (None, r.get("mesh"))]
-        changed = selection.keep(received)
-        left = {str(node) for node in frame.get("gone") or []}
-        left |= {str(row.get("id")) for row in received} - {str(row.get("id")) for row in changed}
-        if frame.get("full"):  # of an agent that may see others than the one before
-            unprinted = set(rows)
-        unprinted -= {str(row.get("id")) for row in changed}
-        if not frame.get("more"):
-            left |= unprinted
-            unprinted = set()
-        for row in changed:
-            rows[str(row.get("id"))] = row
-        gone = [rows.pop(node) for node in sorted(left) if node in rows]
+        changed, removed = nodes.apply(frame)
         if scope.json:
             for row in changed:
                 print_json_line({**row, "gone": False})
-            for row in gone:
+            for row in removed:
                 print_json_line({**row, "gone": True})
-            continue
-        needs_print = needs_print or redraw or bool(changed or gone)
-        began = time.monotonic()
-        if not needs_print or (not frame.get("full") and began - drawn < rest_s):
-            continue
-        shown = [row for row in rows.values() if scope.options["all"] or not has_left(row)]
-        table = nodes_table(shown, own_id, scope.options["all"])
-        if redraw:
+        else:
+            printer.has_changes |= bool(changed or removed)
+            printer.print_if_due(nodes.rows.values(), own_id, skip_pause=bool(frame.get("full")))
+
+
+class _WatchedNodes:
+    """The selected node rows by id, kept up to date from the frames of a watch stream."""
+
+    def __init__(self, mesh: str | None, selection: RowSelection) -> None:
+        self.rows: dict[str, Row] = {}
+        self._mesh = mesh
+        self._selection = selection
+        self._stale_ids: set[str] = set()
+        """Ids of earlier rows that the snapshot being received has not included yet."""
+
+    def apply(self, frame: WatchFrame) -> tuple[list[Row], list[Row]]:
+        """Applies a frame, and returns (new or changed rows, removed rows)."""
+        received = [row for row in frame.get("rows") or [] if self._mesh in (None, row.get("mesh"))]
+        changed = self._selection.keep(received)
+        changed_by_id = {str(row.get("id")): row for row in changed}
+
+        removed_ids = set(map(str, frame.get("gone") or []))
+        # A row that no longer matches the filter is removed too.
+        removed_ids |= {str(row.get("id")) for row in received} - changed_by_id.keys()
+        removed_ids |= self._track_snapshot(frame, changed_by_id)
+
+        self.rows.update(changed_by_id)
+        removed = [self.rows.pop(node_id) for node_id in sorted(removed_ids) if node_id in self.rows]
+        return changed, removed
+
+    def _track_snapshot(self, frame: WatchFrame, changed_ids: Iterable[str]) -> set[str]:
+        """Returns the ids of the rows that a snapshot omitted, once its last frame has arrived.
+
+        A snapshot follows each reconnect, and the new agent may list other nodes than the previous one.
+        """
+        if frame.get("full"):
+            self._stale_ids = set(self.rows)
+        self._stale_ids.difference_update(changed_ids)
+        if frame.get("more"):
+            return set()
+        omitted_ids = self._stale_ids
+        self._stale_ids = set()
+        return omitted_ids
+
+
+class _TablePrinter:
+    """Prints the node table at a limited rate. A terminal is redrawn, and a pipe gets a new table after each change."""
+
+    def __init__(self, *, show_all: bool) -> None:
+        self.has_changes = False
+        self._show_all = show_all
+        self._is_terminal = is_terminal(sys.stdout)
+        self._pause_until = 0.0
+
+    def print_if_due(self, rows: Iterable[Row], own_id: str, *, skip_pause: bool) -> None:
+        from tui.cli.text_table import first_lines, nodes_table
+
+        if not self.has_changes and not self._is_terminal:
+            return
+        started_at = time.monotonic()
+        if started_at < self._pause_until and not skip_pause:
+            return
+
+        visible = [row for row in rows if self._show_all or not has_left(row)]
+        table = nodes_table(visible, own_id, self._show_all)
+        if self._is_terminal:
             click.clear()
             print_text(first_lines(table, shutil.get_terminal_size().lines - 1))
         else:
             print_text(table + "\n")
-        drawn = time.monotonic()
-        needs_print = False
-        rest_s = max(REDRAW_EVERY_S if redraw else 0.0, DRAWING_SHARE * (drawn - began))
+
+        finished_at = time.monotonic()
+        min_pause_s = REDRAW_EVERY_S if self._is_terminal else 0.0
+        self._pause_until = finished_at + max(min_pause_s, REDRAW_PAUSE_FACTOR * (finished_at - started_at))
+        self.has_changes = False
 
 
 async def fleet_events(client: Client) -> list[Event]:
-    """Returns all events that the agent keeps, and those that only other nodes know, sorted by time."""
-    kept, others = await asyncio.gather(client.events(EVENTS_KEPT), EventCursors().read_known(client))
-    return sorted([*kept, *others], key=_at_ms)
+    """Returns the connected agent's events together with those stored only on other nodes, sorted by time."""
+    local, remote = await asyncio.gather(client.events(EVENTS_KEPT), EventCursors().read_known(client))
+    return sorted([*local, *remote], key=_at_ms)
 
 
 async def follow_events(scope: Scope, selection: RowSelection, limit: int | None) -> None:
-    """Prints the last `limit` events, then each new one: of the whole fleet, or with --via those that this node
-    keeps."""
+    """Prints the last `limit` events, and then each new one. Covers the whole fleet, or with --via only that node."""
     from agent.views.event_dedup import SAME_EVENT_MS, SeenEvents
     from tui.cli.text_table import event_line
 
-    printed, last_ms = SeenEvents(), None
+    seen = SeenEvents()
+    last_ms: int | None = None
+    is_fleet_wide = scope.via is None
+
+    def should_print(event: Event) -> bool:
+        is_new = seen.add(event)
+        return is_new and is_meant(scope, event) and bool(selection.keep([event]))
 
     async def events(client: Client) -> AsyncIterator[Event]:
-        printed.next_stream()
-        kept = await (fleet_events(client) if scope.via is None else client.events(EVENTS_KEPT))
-        new = selection.keep(event for event in kept if printed.add(event) and is_meant(scope, event))
-        if last_ms is None:
-            new = new[len(new) - limit :] if limit is not None and limit < len(new) else new
-        for event in new:
+        seen.next_stream()
+        history = await (fleet_events(client) if is_fleet_wide else client.events(EVENTS_KEPT))
+        backlog = list(filter(should_print, history))
+        if last_ms is None and limit is not None:
+            backlog = backlog[max(0, len(backlog) - limit) :]
+        for event in backlog:
+            # After a reconnect, skip the new agent's history from before the last printed event.
             if last_ms is None or _at_ms(event) >= last_ms - SAME_EVENT_MS:
                 yield event
-        printed.next_stream()
-        async with contextlib.aclosing(_live(client, fleet=scope.via is None)) as live:
+
+        seen.next_stream()
+        async with contextlib.aclosing(_live_events(client, fleet=is_fleet_wide)) as live:
             async for event in live:
-                if printed.add(event) and is_meant(scope, event) and selection.keep([event]):
+                if should_print(event):
                     yield event
 
     async for event in reconnecting(lambda: attached(scope), events):
@@ -139,34 +193,33 @@ async def follow_events(scope: Scope, selection: RowSelection, limit: int | None
             print_text(event_line(event))
 
 
-async def _live(client: Client, *, fleet: bool) -> AsyncGenerator[Event, None]:
-    """Yields events as they happen, after the last ones. With `fleet` also those that only other nodes know, slightly
-    later."""
-    waiting: asyncio.Queue[Event | None] = asyncio.Queue()
+async def _live_events(client: Client, *, fleet: bool) -> AsyncGenerator[Event, None]:
+    """Yields the agent's most recent events and then new ones. With `fleet`, also polls the other nodes for theirs."""
+    queue: asyncio.Queue[Event | None] = asyncio.Queue()
 
-    async def own() -> None:
+    async def follow_agent() -> None:
         try:
-            async for event in client.follow(OVERLAP):
-                waiting.put_nowait(event)
+            async for event in client.follow(REPLAYED_EVENTS):
+                queue.put_nowait(event)
         finally:
-            waiting.put_nowait(None)
+            queue.put_nowait(None)
 
-    async def others() -> None:
+    async def poll_other_nodes() -> None:
         cursors = EventCursors()
         while True:
-            with contextlib.suppress(QuarterdeckError):  # one that has no answer now is asked again
+            with log_and_ignore(logger, "polling the events of other nodes", QuarterdeckError):
                 for event in await cursors.read_known(client):
-                    waiting.put_nowait(event)
-            await asyncio.sleep(ASK_OTHERS_EVERY_S)
+                    queue.put_nowait(event)
+            await asyncio.sleep(REMOTE_POLL_INTERVAL_S)
 
-    asking = asyncio.create_task(others()) if fleet else None
-    following = asyncio.create_task(own())
+    poll_task = asyncio.create_task(poll_other_nodes()) if fleet else None
+    follow_task = asyncio.create_task(follow_agent())
     try:
-        while (event := await waiting.get()) is not None:
+        while (event := await queue.get()) is not None:
             yield event
-        await following
+        await follow_task
     finally:
-        await cancel_tasks("following events", asking, following)
+        await cancel_tasks("following events", poll_task, follow_task)
 
 
 def _at_ms(event: Event) -> int:
@@ -178,6 +231,7 @@ def is_meant(scope: Scope, event: Event) -> bool:
     """Returns True if `qd events` prints this event."""
     from agent.views.events import EventRow
 
-    if not (scope.json or scope.options["all"]) and is_terminal(sys.stdout) and EventRow(event, 0).is_routine:
+    hides_routine = not (scope.json or scope.options["all"]) and is_terminal(sys.stdout)
+    if hides_routine and EventRow(event, 0).is_routine:
         return False
     return scope.mesh is None or event.get("mesh") in (scope.mesh, None)

@@ -1,4 +1,4 @@
-"""Names the right command to somebody who guesses one, from another tool or by a slip of the finger."""
+"""Suggests the right command after a typo, or when the user types a command from another tool."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _WORDS = {
     "version": "use `qd --version`",
 }
 TRIED_WORDS = {word: hint for words, hint in _WORDS.items() for word in words.split()}
-"""Words that people know from other tools, with the command to use."""
+"""Maps command names from other tools to a hint about the `qd` equivalent."""
 
 _PHRASES = {
     ("check", "add"): _ADD_CHECK,
@@ -58,19 +58,22 @@ _PHRASES = {
 _LISTS = ("nodes", "services", "disks", "checks", "patches", "alerts", "contacts", "secrets", "operators")
 
 
-def hint_for_word(word: str, known: Iterable[str]) -> str:
-    """Returns what to do about a first word that is none of the `known` commands and views."""
+def hint_for_word(word: str, valid_names: Iterable[str]) -> str:
+    """Returns a hint for an unknown command: its `qd` equivalent, a similar name, or how to list all commands."""
     word = word.lower()
     if word in TRIED_WORDS:
         return TRIED_WORDS[word]
-    near = min(((_slips(word, name), name) for name in known), default=None)
-    if near is not None and near[0] <= (2 if len(word) > 6 else 1):
-        return f"did you mean `qd {near[1]}`?"
+    max_distance = 2 if len(word) > 6 else 1
+    distances = [(_edit_distance(word, name), name) for name in valid_names]
+    if distances:
+        distance, closest = min(distances)
+        if distance <= max_distance:
+            return f"did you mean `qd {closest}`?"
     return "`qd help --all` lists all commands"
 
 
 def hint_for_phrase(words: Sequence[str]) -> str | None:
-    """Returns what to do about a command that refused its words, if the first two are a common guess."""
+    """Returns a hint if the first two arguments are a common wrong guess, such as `nodes add`, or else None."""
     if len(words) < 2:
         return None
     command, word = words[:2]
@@ -86,10 +89,10 @@ def hint_for_phrase(words: Sequence[str]) -> str | None:
     return None
 
 
-def _slips(typed: str, name: str) -> int:
-    """Returns the number of letters that are missing, too many, wrong or swapped. The beginning of a name counts as one.
+def _edit_distance(typed: str, name: str) -> int:
+    """Returns the Damerau-Levenshtein distance. A prefix of at least three letters has the distance 1.
 
-    difflib's ratio won't do here: it takes `mute` for `update`.
+    difflib's ratio is too lenient here: it would suggest `update` for `mute`.
     """
     if len(typed) >= 3 and name.startswith(typed) and typed != name:
         return 1
@@ -97,8 +100,11 @@ def _slips(typed: str, name: str) -> int:
     for i, letter in enumerate(typed, 1):
         row = [i]
         for j, other in enumerate(name, 1):
-            count = min(rows[-1][j] + 1, row[-1] + 1, rows[-1][j - 1] + (letter != other))
+            deletion = rows[-1][j] + 1
+            insertion = row[-1] + 1
+            substitution = rows[-1][j - 1] + int(letter != other)
+            cost = min(deletion, insertion, substitution)
             is_swap = i > 1 and j > 1 and (letter, typed[i - 2]) == (name[j - 2], other)
-            row.append(min(count, rows[-2][j - 2] + 1) if is_swap else count)
+            row.append(min(cost, rows[-2][j - 2] + 1) if is_swap else cost)
         rows.append(row)
     return rows[-1][-1]

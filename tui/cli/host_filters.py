@@ -1,4 +1,4 @@
-"""Looks up the hosts that a filter needs, and guards changes whose filter selects more than in version 0.5.0."""
+"""Fetches the host data that a filter needs, and warns before a filter selects unintended hosts for a change."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def with_hosts(scope: Scope, locator: Locator, schema: Schema) -> Locator:
 
 
 async def warn_of_unknown_exclusions(resolver: TargetResolver, verb: str, locator: Locator) -> None:
-    """Warns if a filter excludes a name that no host has. After a typo, the change reaches the host that it should spare."""
+    """Warns if a filter excludes a name that no host has, because a typo there would leave the host selected."""
     exclusions = [term for term in locator.terms if term.negated and term.column in ("node", "name")]
     if not exclusions:
         return
@@ -47,7 +47,7 @@ async def warn_of_unknown_exclusions(resolver: TargetResolver, verb: str, locato
 
 
 def confirm_added_hosts(scope: Scope, verb: str, locator: Locator, rows: Sequence[Row]) -> None:
-    """Raises unless a person confirms the hosts that a filter selects now, but didn't select in version 0.5.0.
+    """Raises Fail unless the user confirms the hosts that a filter selects now, but didn't select in version 0.5.0.
 
     A script in which `node=web-*` matched nothing must not start to reboot hosts after an upgrade.
     """
@@ -58,7 +58,7 @@ def confirm_added_hosts(scope: Scope, verb: str, locator: Locator, rows: Sequenc
         return
     notice = f"`{locator.filter_text()}` selects {', '.join(added)}, which it didn't before version 0.6.0"
     if scope.options.get("dry_run") or needs_confirmation(scope):
-        print_notice(notice)  # The command sends nothing, or asks by itself.
+        print_notice(notice)  # The command sends nothing, or prompts for confirmation later.
     elif must_confirm(yes=False, as_json=False):
         require_yes(verb, "continue?", notice)
     else:

@@ -22,16 +22,16 @@ HELP = (
 )
 HAS_SUBCOMMAND = "tui.cli.list_arguments.has_subcommand"
 READS_QD_SINCE = ("changes",)
-"""The lists that had --since in 0.6.0."""
+"""The lists whose --since also reads QD_SINCE. Only these had the option in 0.6.0."""
 
 
 def list_arguments(declared: ListArguments) -> Callable[[Callable[..., Any]], Any]:
-    """Decorates a list command below `scoped`. The command gets the argument `selection`."""
+    """Adds host and filter arguments to a list command, which receives them as `selection`. Apply it below `@scoped`."""
 
     def decorate(command: Callable[..., Any]) -> Any:
         @functools.wraps(command)
         def wrapped(
-            *, scope: Scope, words: Sequence[str] = (), since: int | None = None, **given: Any
+            *, scope: Scope, words: Sequence[str] = (), since: int | None = None, **kwargs: Any
         ) -> Any:
             selection = EVERYTHING
             has_subcommand = click.get_current_context().invoked_subcommand is not None
@@ -39,7 +39,7 @@ def list_arguments(declared: ListArguments) -> Callable[[Callable[..., Any]], An
                 from tui.cli.list_selection import select_rows  # late: loading the views takes time
 
                 selection = run_async(select_rows(scope, declared, words, since))
-            return command(scope=scope, selection=selection, **given)
+            return command(scope=scope, selection=selection, **kwargs)
 
         wrapped.__doc__ = _with_help(command.__doc__ or "")
         wrapped.list_arguments = declared  # type: ignore[attr-defined]
@@ -57,21 +57,20 @@ def list_arguments(declared: ListArguments) -> Callable[[Callable[..., Any]], An
 
 
 def _with_help(text: str) -> str:
-    """Returns a command's help with the explanation of its words, before the examples."""
-    about, mark, examples = inspect.cleandoc(text).partition("\b\nExample")
-    return f"{about.rstrip()}\n\n{HELP}\n\n{mark}{examples}"
+    """Inserts the explanation of NODE and FILTER into a command's help, before the examples."""
+    description, mark, examples = inspect.cleandoc(text).partition("\b\nExample")
+    return f"{description.rstrip()}\n\n{HELP}\n\n{mark}{examples}"
 
 
 def _complete_word(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
     is_first_word_of_group = isinstance(ctx.command, ListGroup) and not ctx.params.get("words")
     subcommands = sorted(getattr(ctx.command, "commands", ())) if is_first_word_of_group else []
-    return [name for name in subcommands if name.startswith(incomplete)] + complete_node_names(
-        ctx, param, incomplete
-    )
+    matches = [name for name in subcommands if name.startswith(incomplete)]
+    return matches + complete_node_names(ctx, param, incomplete)
 
 
 class ListGroup(QdGroup):
-    """A list command that takes either its words or a subcommand."""
+    """A list command that takes either host and filter arguments, or a subcommand."""
 
     aliases: Mapping[str, str] = {}
     """Other spellings of subcommands, which the help doesn't list."""

@@ -1,4 +1,4 @@
-"""Decides which words of a list command select hosts and which filter rows, and builds the tests for the rows."""
+"""Splits a list command's arguments into host selectors and row filters, and compiles the filters to predicates."""
 
 from __future__ import annotations
 
@@ -51,11 +51,11 @@ async def select_rows(
 
 
 def _without_sorting(view: AnyView, words: Sequence[str]) -> list[str]:
-    """Removes `sort:` words with a notice. They are no error, because version 0.6.0 ignored them among the hosts."""
+    """Removes `sort:` arguments with a notice. They are not an error, because version 0.6.0 ignored them."""
     sorting = [word for word in words if word.startswith("sort:") and " " not in word]
     if sorting:
         print_notice(
-            f"`qd {_command()}` has a fixed order; `qd view '{view.name} {' '.join(sorting)}'` sorts"
+            f"`qd {_command_name()}` has a fixed order; `qd view '{view.name} {' '.join(sorting)}'` sorts"
         )
     return [word for word in words if word not in sorting]
 
@@ -70,7 +70,7 @@ async def _row_terms(scope: Scope, declared: ListArguments, view: AnyView, terms
         host_locator = _parse_for(VIEWS["fleet"], term)
         if isinstance(locator, LocatorError):
             if isinstance(host_locator, LocatorError):
-                raise Fail(USAGE, f"{_command()} {term}: {locator.text}; see `qd view --help`")
+                raise Fail(USAGE, f"{_command_name()} {term}: {locator.text}; see `qd view --help`")
             logger.debug("%s selects hosts: the rows can't match it", term)
         elif isinstance(host_locator, LocatorError):
             row_terms.append(term)
@@ -79,6 +79,7 @@ async def _row_terms(scope: Scope, declared: ListArguments, view: AnyView, terms
         elif selected_hosts_in_0_6 and _names_hosts(locator):
             logger.debug("%s selects hosts by their name or mesh", term)
         elif selected_hosts_in_0_6 and await _matches_a_host(scope, host_locator):
+            # The condition fits both hosts and rows, so it keeps the meaning that it had in 0.6.0.
             if not scope.json:
                 print_notice(f"`{term}` selects hosts here; `qd view '{view.name} {term}'` filters the rows")
         else:
@@ -88,7 +89,7 @@ async def _row_terms(scope: Scope, declared: ListArguments, view: AnyView, terms
     return row_terms
 
 
-def _command() -> str:
+def _command_name() -> str:
     return str(click.get_current_context().info_name)
 
 
@@ -119,7 +120,7 @@ async def _matches_a_host(scope: Scope, locator: Locator) -> bool:
 async def _filter_test(scope: Scope, view: AnyView, terms: Sequence[str]) -> RowTest:
     locator = _parse_for(view, " ".join(terms))
     if isinstance(locator, LocatorError):
-        raise Fail(USAGE, f"{_command()} {' '.join(terms)}: {locator.text}; see `qd view --help`")
+        raise Fail(USAGE, f"{_command_name()} {' '.join(terms)}: {locator.text}; see `qd view --help`")
     locator = await with_hosts(scope, locator, view.schema)
     matches = compile_filter(locator, view.schema, lambda item: item.search, view.tags)
     return lambda row: matches is None or any(matches(item, 0.0) for item in view.items([row], 0.0))

@@ -1,4 +1,4 @@
-"""Chooses the mesh of a command that covers only one, on a machine that is configured for several."""
+"""Chooses the mesh for a single-mesh command when this machine is configured for several meshes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tui.cli.common import is_terminal
 from tui.ops.scope import Scope, print_notice, suggest_mesh
 from tui.prompts import ask_text
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 def mesh_choices(scope: Scope) -> list[str]:
@@ -26,9 +26,9 @@ def mesh_choices(scope: Scope) -> list[str]:
 
 
 def choose_mesh(scope: Scope) -> Scope:
-    """Returns the scope of a change to a whole mesh. A person is asked; a script gets the default mesh.
+    """Returns the scope with a mesh chosen for a mesh-wide change. Prompts on a terminal, and otherwise uses the default.
 
-    The default doesn't depend on which meshes answer, so an outage can't send a change to another site.
+    The default doesn't depend on which meshes respond, so an outage can't send a change to another site.
     """
     meshes = mesh_choices(scope)
     if not meshes:
@@ -39,7 +39,7 @@ def choose_mesh(scope: Scope) -> Scope:
     else:
         mesh = meshes[0]
         print_notice(f"using mesh {mesh}; for {some_names(meshes[1:])} add --mesh")
-    log.debug("chose mesh %s of %s", mesh, meshes)
+    logger.debug("chose mesh %s of %s", mesh, meshes)
     suggest_mesh(mesh)
     return replace(scope, mesh=mesh)
 
@@ -49,7 +49,7 @@ def is_for_script(scope: Scope) -> bool:
 
 
 def say_omitted(scope: Scope, shown: str) -> None:
-    """Names the meshes that output about the mesh `shown` leaves out."""
+    """Prints a notice that the output covers only the mesh `shown`, if other meshes are configured."""
     omitted = [mesh for mesh in mesh_choices(scope) if mesh != shown]
     if omitted:
         print_notice(f"this covers only mesh {shown}; for {', '.join(omitted)} add --mesh")

@@ -1,8 +1,9 @@
-"""Connects to the mesh that a command names: only a mesh's own nodes read and change what the mesh keeps."""
+"""Connects a command to a node of a specific mesh, because only a mesh's own nodes can read and change its data."""
 
 from __future__ import annotations
 
 import contextlib
+import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -16,10 +17,14 @@ if TYPE_CHECKING:
     from agent.core.lists.nodes import ListedNode
     from tui.client.client import Client
 
+logger = logging.getLogger(__name__)
+
 
 async def attach_in_mesh(scope: Scope) -> Client:
-    """Returns a client of the agent that answers for `--mesh`. Refused `unknown_mesh` if `--via` names a node of another
-    mesh, which would act on its own mesh."""
+    """Connects to an agent of the mesh that `--mesh` names.
+
+    Raises Refused `unknown_mesh` if `--via` names a node of another mesh, because the command would affect that mesh.
+    """
     if scope.via is None:
         return await connect_to_mesh(scope)
     client = await scope.attach()
@@ -34,8 +39,10 @@ async def attach_in_mesh(scope: Scope) -> Client:
 
 
 async def connect_to_mesh(scope: Scope, mesh: str | None = None) -> Client:
-    """Returns a client of one mesh: `mesh`, else `--mesh`, else the first that answers. In the last case it names the
-    others on stderr."""
+    """Connects to `mesh`, or else to the mesh of `--mesh`, or else to the first mesh that responds.
+
+    In the last case, a notice on stderr lists the omitted meshes.
+    """
     from tui.client.attach_meshes import switch_to_mesh
 
     scope = replace(scope, mesh=mesh or scope.mesh)
@@ -50,7 +57,10 @@ async def connect_to_mesh(scope: Scope, mesh: str | None = None) -> Client:
 
 
 async def default_mesh(client: Client, command: str) -> str:
-    """Returns the first mesh that accepts the operator. Its outage must not move a command to another site."""
+    """Returns the first configured mesh that accepts the operator.
+
+    Raises Unreachable if an earlier mesh is down, so that an outage doesn't redirect a command to another site.
+    """
     errors = client.mesh_errors()
     for mesh in await client.mesh_names():
         if mesh == client.mesh:
@@ -61,13 +71,15 @@ async def default_mesh(client: Client, command: str) -> str:
 
 
 async def attach_to_meshes(scope: Scope) -> Client:
-    """Returns a client of `--mesh`, or of all meshes: for a command that finds its mesh by an id."""
+    """Connects to the mesh of `--mesh`, or else to all meshes. For commands that look up an id in any mesh."""
     return await (scope.attach() if scope.mesh is None else attach_in_mesh(scope))
 
 
 async def attach_to_keeper(scope: Scope) -> Client:
-    """Returns a client of a host that can store a file: the node that answers if it is one, or was named with --via; else
-    another node of its mesh."""
+    """Connects to a host that can store a file. Raises Unreachable if the mesh's hosts can't.
+
+    Uses the default node if it qualifies or was named with --via, and otherwise another host of its mesh.
+    """
     from tui.client import attach
     from tui.client.all_nodes import list_all_nodes
     from tui.client.mesh_dialer import MeshDialer
@@ -75,22 +87,23 @@ async def attach_to_keeper(scope: Scope) -> Client:
     client = await attach_in_mesh(scope)
     if scope.via is not None or attach.given_client is not None:
         return client
-    async with contextlib.AsyncExitStack() as unless_returned:
-        unless_returned.push_async_callback(client.close)
+    async with contextlib.AsyncExitStack() as cleanup:
+        cleanup.push_async_callback(client.close)
         if client.read_only_reason:
             raise Unreachable(client.read_only_reason)
         hosts = [row for row in await list_all_nodes(client, client.mesh) if row.is_host]
-        keepers = [row for row in hosts if _takes_files(row)]
-        is_one = any(row.id == client.id for row in keepers or hosts)
-        if is_one or not hosts:
-            unless_returned.pop_all()
+        storage_hosts = [row for row in hosts if _can_store_files(row)]
+        is_suitable = any(row.id == client.id for row in storage_hosts or hosts)
+        if is_suitable or not hosts:
+            cleanup.pop_all()
             return client
-    if not keepers:
+    if not storage_hosts:
         raise Unreachable(f"mesh {client.mesh}: no host can store a file now; `qd nodes --all` shows why")
-    return await MeshDialer(scope.home, scope.operator_key).connect_to_one_of(client.mesh, keepers)
+    logger.debug("%s can't store files; connecting to another host", client.name)
+    return await MeshDialer(scope.home, scope.operator_key).connect_to_one_of(client.mesh, storage_hosts)
 
 
-def _takes_files(row: ListedNode) -> bool:
+def _can_store_files(row: ListedNode) -> bool:
     in_service = row.state in ("alive", "degraded") and row.maintenance in (
         None,
         "active",
@@ -100,24 +113,26 @@ def _takes_files(row: ListedNode) -> bool:
 
 
 async def known_meshes(client: Client, mesh: str | None) -> list[MeshInfo]:
-    """Returns rows of the meshes that the agent knows, or of the one named. Refused if the agent doesn't know that
-    one."""
+    """Returns the agent's mesh list, limited to `mesh` if given. Raises Refused `unknown_mesh` if that mesh isn't listed."""
     rows = await client.meshes()
     if mesh is None:
         return rows
-    found = [row for row in rows if row.get("mesh") == mesh]
-    if not found:
-        sees = ", ".join(str(row.get("mesh")) for row in rows)
-        raise Refused("unknown_mesh", f"mesh {mesh}: not known to {client.name}; it knows {sees}")
-    return found
+    matches = [row for row in rows if row.get("mesh") == mesh]
+    if not matches:
+        mesh_names = ", ".join(str(row.get("mesh")) for row in rows)
+        raise Refused("unknown_mesh", f"mesh {mesh}: not known to {client.name}; it knows {mesh_names}")
+    return matches
 
 
 async def tell_hidden(client: Client, mesh: str | None) -> None:
-    """Says on stderr that a mesh has nodes but hides them, because it doesn't list our mesh as authorized."""
-    for row in await client.meshes() if mesh is not None else ():
+    """Prints a notice if `mesh` hides its nodes because it hasn't authorized the client's mesh."""
+    if mesh is None:
+        return
+    for row in await client.meshes():
         nodes = row.get("nodes")
         total = nodes.get("total") if isinstance(nodes, dict) else None
-        if row.get("mesh") == mesh != client.mesh and total and not await client.nodes(mesh):
+        is_foreign_mesh = row.get("mesh") == mesh and mesh != client.mesh
+        if is_foreign_mesh and total and not await client.nodes(mesh):
             print_notice(
                 f"mesh {mesh}: its {total} node{'s are' if total != 1 else ' is'} hidden from mesh {client.mesh}; "
                 f"add the key of {client.mesh} to authorized_meshes on a node of {mesh}, or get a role there"
@@ -129,8 +144,10 @@ def _is_silent(row: ListedNode) -> bool:
 
 
 async def tell_split(scope: Scope, client: Client, mesh: str) -> None:
-    """Names on stderr the hosts that may run beyond a split of the mesh, and may have got a newer spec there: those that
-    are silent, and those that this machine knows and the agent has never met."""
+    """Warns that a newer spec may be active on hosts on the other side of a network partition.
+
+    These are hosts that went silent, and locally known hosts that are missing from the agent's node list.
+    """
     from tui.client.all_nodes import list_all_nodes
     from tui.keys.known_hosts import KnownHosts
 

@@ -26,7 +26,7 @@ async def prepare_for(
     targets: Sequence[Target],
     host_filter: Locator | None = None,
 ) -> Prepared:
-    """Prepares an operation from the views through which its targets are seen, and names the hosts left out."""
+    """Fetches the fleet data for an operation's targets and prepares it. Prints a notice about hosts that are left out."""
     from agent.views.meshes import MeshRow
     from agent.views.node_row import NodeRow
     from tui.ops.prepare import FleetView, HostChoice, prepare, read_details
@@ -52,7 +52,7 @@ async def prepare_for(
 async def confirm_mesh_operation(
     scope: Scope, operation: MeshOperation, receiver: Target, question: str
 ) -> None:
-    """Asks a person on a terminal to confirm an operation on alerts or jobs. Raises unless the person agrees."""
+    """Prompts for confirmation of an operation on alerts or jobs, if needed. Raises Fail if the user declines."""
     if not needs_confirmation(scope):
         return
     from tui.cli.mesh_choice import mesh_choices
@@ -66,7 +66,7 @@ async def confirm_mesh_operation(
 async def confirm_command(
     scope: Scope, resolver: TargetResolver, verb: str, summary: str, selection: Selection
 ) -> None:
-    """Asks a person on a terminal to confirm a `run` or `copy`. Raises unless the person agrees."""
+    """Prompts for confirmation of a `run` or `copy`, if needed. Raises Fail if the user declines."""
     if not selection.targets or not needs_confirmation(scope):
         return
     from tui.ops.prepare import CommandOperation  # late: a script shouldn't wait for these imports
@@ -84,11 +84,13 @@ def show_forecast(
     missed: Missed,
     forecast: Forecast,
 ) -> int:
-    """Prints the forecast and sends nothing. With --json a row for each target, like an op's result, with the forecast
-    in `blast`."""
+    """Prints an operation's predicted effects for `--dry-run`, and returns the exit status.
+
+    With --json, prints one result row per target, with the predicted effect in `blast`.
+    """
     if scope.json:
         effects = dict(forecast.lines)
-        printed_row = [
+        target_rows = [
             {
                 **blank_result(verb, target.name),
                 "state": target.state,
@@ -101,7 +103,7 @@ def show_forecast(
             }
             for target in targets
         ]
-        print_json(printed_row + [row for _, _, row in missed])
+        print_json(target_rows + [row for _, _, row in missed])
     else:
         print_text("\n".join([*forecast_lines(forecast), "nothing was sent"]))
     return max((status for _, status, _ in missed), default=OK)
@@ -115,9 +117,9 @@ async def confirm(
     command: str = "",
     question: str = "continue?",
 ) -> None:
-    """Shows the forecast and asks. Raises unless the person says yes, or types the number of targets.
+    """Prints an operation's predicted effects, and prompts for confirmation. Raises Fail if the user declines.
 
-    `command` names the command in the error, if that isn't the `verb`.
+    For a risky operation, the user must type the number of targets. `command` replaces `verb` in the error message.
     """
     from tui.keys.signers import choose_signer
 
@@ -126,8 +128,8 @@ async def confirm(
         print_notice(line)
     if not forecast.must_type_count:
         return require_yes(command or verb, question)
-    asked = f"type {forecast.count} to confirm, anything else to cancel"
-    if ask_text(asked, default="").strip() != str(forecast.count):
+    prompt = f"type {forecast.count} to confirm, anything else to cancel"
+    if ask_text(prompt, default="").strip() != str(forecast.count):
         raise Fail(FAILED, f"{command or verb}: not confirmed; nothing was sent")
 
 

@@ -1,4 +1,4 @@
-"""The top-level command: finds the command for the first word, and turns every outcome into an exit status."""
+"""The top-level `qd` command: dispatches to subcommands, and converts errors to messages and exit statuses."""
 
 from __future__ import annotations
 
@@ -29,8 +29,14 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "Set up checks, alerts, patch windows and programs from a file.",
     ),
     "audit": ("tui.cli.commands.monitor.audit:audit", "List signed commands, and those that were refused."),
-    "chains": ("tui.cli.lists:chains", "List chains and stored files, with their copies."),
-    "changes": ("tui.cli.lists:changes", "Show what changed on hosts: packages, files, units and more."),
+    "chains": (
+        "tui.cli.commands.monitor.simple_lists:chains",
+        "List chains and stored files, with their copies.",
+    ),
+    "changes": (
+        "tui.cli.commands.monitor.simple_lists:changes",
+        "Show what changed on hosts: packages, files, units and more.",
+    ),
     "check": (
         "tui.cli.commands.alerting.checks:check",
         "Show one check's results per host and its 30-day history.",
@@ -60,7 +66,10 @@ COMMANDS: dict[str, tuple[str, str]] = {
     ),
     "copy": ("tui.cli.commands.operate.copy_files:copy", "Copy files to many hosts."),
     "cordon": ("tui.cli.commands.operate.node_ops:cordon", "Stop scheduling new work on nodes."),
-    "daemons": ("tui.cli.lists:daemons", "List the programs that the mesh runs (daemons)."),
+    "daemons": (
+        "tui.cli.commands.monitor.simple_lists:daemons",
+        "List the programs that the mesh runs (daemons).",
+    ),
     "demo": ("tui.cli.commands.interactive.demo:command", "Try the console on a demo fleet on this machine."),
     "deploy": (
         "tui.cli.commands.setup.deploy:deploy",
@@ -82,13 +91,13 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "du": ("tui.cli.commands.monitor.disks:du", "Show the disk usage of a folder on a host."),
     "edit": ("tui.cli.commands.spec.edit:edit", "Edit the active spec in your editor, and apply it."),
     "events": ("tui.cli.commands.monitor.show:events", "Show what happened in the fleet."),
-    "failures": ("tui.cli.lists:failures", "List recent failures on all nodes."),
+    "failures": ("tui.cli.commands.monitor.simple_lists:failures", "List recent failures on all nodes."),
     "forget": ("tui.cli.commands.access.forget:forget", "Remove nodes that are permanently offline."),
     "get": ("tui.cli.commands.storage.artifacts:get", "Download a file that `qd put` stored."),
     "help": ("tui.cli.program:help_", "List all commands, or explain one."),
-    "unwatched": ("tui.cli.lists:unwatched", "List monitoring gaps."),
+    "unwatched": ("tui.cli.commands.monitor.simple_lists:unwatched", "List monitoring gaps."),
     "hardware": (
-        "tui.cli.lists:hardware",
+        "tui.cli.commands.monitor.simple_lists:hardware",
         "Show the health of drives (SMART), RAID arrays, pools and sensors.",
     ),
     "heartbeat": (
@@ -181,7 +190,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     ),
     "view": ("tui.cli.commands.monitor.show:view", "Print any view of the console as a table."),
 }
-"""Name → location of the click command, and its line in `qd --help`, which imports none of them."""
+"""Maps each command to (`module:attribute`, summary), so that `qd --help` doesn't have to import the commands."""
 
 ALIASES = {"hosts": "nodes"}
 """Other names of commands, which the help doesn't list."""
@@ -241,7 +250,7 @@ SECTIONS: dict[str, tuple[str, ...]] = {
         *("drop-replicas", "invalidate-placement", "clear-avoid", "replay"),
     ),
 }
-"""Groups of commands in `qd help --all`. Commands of no group come last."""
+"""The sections of `qd help --all`. Commands that are in no section are listed last."""
 
 OTHER = "Other"
 
@@ -274,15 +283,14 @@ LEADING_OPTIONS = {
     "--read-only": False,
     "--plain": False,
 }
-"""Options that may also stand in front of the command; True: a value follows."""
+"""Options that may precede the command name, mapped to True if the option takes a value."""
 
 VERBOSE_FLAGS = ("-v", "--verbose")
 INTERRUPTED = 130
 
 
 class Program(click.Group):
-    """The click group `qd`. A word that is no command is a view for the console, or a mistake that gets a
-    suggestion."""
+    """The root click group, which imports commands lazily. A view name or filter in place of a command opens the console."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return sorted(COMMANDS)
@@ -291,7 +299,8 @@ class Program(click.Group):
         cmd_name = ALIASES.get(cmd_name, cmd_name)
         if cmd_name not in COMMANDS:
             return None
-        module, _, attribute = COMMANDS[cmd_name][0].partition(":")
+        location, _ = COMMANDS[cmd_name]
+        module, _, attribute = location.partition(":")
         command: click.Command = getattr(importlib.import_module(module), attribute)
         return command
 
@@ -311,7 +320,7 @@ class Program(click.Group):
             return None, None, args[1:]
         if is_locator(word):
             return "console", self.get_command(ctx, "console"), args
-        raise _unknown(word)
+        raise _unknown_command_error(word)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         _write_commands(formatter, EVERYDAY)
@@ -321,20 +330,25 @@ class Program(click.Group):
 
         words = {name: text for name, (_, text) in COMMANDS.items()}
         words |= {name: "Open the console on this view." for name in view_names() if name not in words}
-        found = [
-            CompletionItem(w, help=text) for w, text in sorted(words.items()) if w.startswith(incomplete)
+        items = [
+            CompletionItem(candidate, help=text)
+            for candidate, text in sorted(words.items())
+            if candidate.startswith(incomplete)
         ]
-        return found + click.Command.shell_complete(self, ctx, incomplete)
+        return items + click.Command.shell_complete(self, ctx, incomplete)
 
 
-def _unknown(word: str) -> Fail:
+def _unknown_command_error(word: str) -> Fail:
     from tui.cli.guesses import hint_for_word
 
     return Fail(USAGE, f"{word}: no such command or view; {hint_for_word(word, {*COMMANDS, *view_names()})}")
 
 
-def _guessed(args: list[str]) -> str | None:
-    """Returns the error for a common guess such as `nodes add`. A node may have such a name, so the command comes first."""
+def _wrong_guess_message(args: list[str]) -> str | None:
+    """Returns the error message for a common wrong guess such as `nodes add`, or None.
+
+    Call it only after the command has failed, because a node could be named `add`.
+    """
     from tui.cli.guesses import hint_for_phrase
 
     hint = hint_for_phrase(args)
@@ -348,10 +362,12 @@ def all_sections() -> dict[str, tuple[str, ...]]:
 
 
 def _write_commands(formatter: click.HelpFormatter, sections: dict[str, tuple[str, ...]]) -> None:
-    wide = max(len(name) for names in sections.values() for name in names)
+    name_width = max(len(name) for names in sections.values() for name in names)
     for title, names in sections.items():
         with formatter.section(title):
-            formatter.write_dl([(name.ljust(wide), COMMANDS[name][1]) for name in names if name in COMMANDS])
+            formatter.write_dl(
+                [(name.ljust(name_width), COMMANDS[name][1]) for name in names if name in COMMANDS]
+            )
 
 
 @click.command("help")
@@ -367,7 +383,7 @@ def help_(word: str | None, every: bool) -> None:
     root = click.get_current_context().find_root()
     if word is not None:
         if (command := program.get_command(root, word)) is None:
-            raise _unknown(word)
+            raise _unknown_command_error(word)
         click.echo(command.get_help(click.Context(command, root, word)))
     elif every:
         formatter = root.make_formatter()
@@ -378,14 +394,13 @@ def help_(word: str | None, every: bool) -> None:
 
 
 def is_locator(word: str) -> bool:
-    """Returns True if a first word that is no command can only be a view."""
-    marked = word.startswith("@") or any(mark in word for mark in LOCATOR_MARKS)
-    return marked or word in view_names() or is_view_alias(word)
+    """Returns True if an argument is a view name or a filter, and should therefore open the console."""
+    is_filter = word.startswith("@") or any(mark in word for mark in LOCATOR_MARKS)
+    return is_filter or word in view_names() or is_view_alias(word)
 
 
 def is_view_alias(word: str) -> bool:
-    """Returns True if the word is a common other name of a view, as the console's `:` accepts them. The beginning of a
-    command, such as `log`, counts as that command misspelt."""
+    """Returns True if the word is an alias of a console view. A command prefix such as `log` counts as a typo instead."""
     from agent.views.registry import VIEW_ALIASES
     from tui.cli.guesses import TRIED_WORDS
 
@@ -394,40 +409,43 @@ def is_view_alias(word: str) -> bool:
 
 
 def view_names() -> list[str]:
-    """Returns the words that open the console on a view. A command of the same name wins."""
+    """Returns the names of the console's views. A command with the same name takes precedence."""
     from agent.views.registry import VIEWS
 
     return list(VIEWS)
 
 
 def command_first(args: Sequence[str]) -> list[str]:
-    """Moves options in front of the command behind it. Without a command, adds `console`."""
-    at = 0
-    while at < len(args) and args[at].startswith("-"):
-        name, equals, _ = args[at].partition("=")
+    """Reorders the arguments so that the command name precedes the shared options. Inserts `console` if there is none."""
+    index = 0
+    while index < len(args) and args[index].startswith("-"):
+        name, equals, _ = args[index].partition("=")
         if name not in LEADING_OPTIONS:
-            return list(args) if at == 0 else ["console", *args]
-        at += 1 + (LEADING_OPTIONS[name] and not equals)
-    if at == 0 and args:
+            return list(args) if index == 0 else ["console", *args]
+        has_separate_value = LEADING_OPTIONS[name] and not equals
+        index += 2 if has_separate_value else 1
+    if index == 0 and args:
         return list(args)
-    if at < len(args) and args[at] in (*COMMANDS, *ALIASES):
-        return [args[at], *args[:at], *args[at + 1 :]]
+    if index < len(args) and args[index] in (*COMMANDS, *ALIASES):
+        return [args[index], *args[:index], *args[index + 1 :]]
     return ["console", *args]
 
 
 def split_verbose(args: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Returns the `-v` flags in front of the command, and all other arguments. A later `-v` may belong to a program that
-    the command runs."""
+    """Returns (the `-v` flags before the command name, all other arguments).
+
+    A later `-v` is left in place, because it may belong to a program that the command runs.
+    """
     flags = []
     others = list(args)
-    at = 0
-    while at < len(others) and others[at].startswith("-"):
-        if others[at] in VERBOSE_FLAGS:
-            flags.append(others.pop(at))
-        elif LEADING_OPTIONS.get(others[at]):
-            at += 2  # the option and its value
+    index = 0
+    while index < len(others) and others[index].startswith("-"):
+        if others[index] in VERBOSE_FLAGS:
+            flags.append(others.pop(index))
+        elif LEADING_OPTIONS.get(others[index]):
+            index += 2  # the option and its value
         else:
-            at += 1
+            index += 1
     return flags, others
 
 
@@ -474,8 +492,8 @@ program = Program(
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs `qd` and returns its exit status."""
     args = list(sys.argv[1:] if argv is None else argv)
-    called = Path(sys.argv[0]).name
-    prog_name = called if called in ("qd", "quarterdeck") else "qd"
+    invoked_as = Path(sys.argv[0]).name
+    prog_name = invoked_as if invoked_as in ("qd", "quarterdeck") else "qd"
     return run_command(program, args, prog_name, next((word for word in args if word in COMMANDS), None))
 
 
@@ -488,58 +506,74 @@ def run_command(entry: click.Command, args: list[str], prog_name: str, command: 
         return status if isinstance(status, int) else 0
     except click.exceptions.Exit as error:
         return error.exit_code
-    except click.UsageError as error:
-        what = error.ctx.info_name if error.ctx and error.ctx.parent else command
-        text = _guessed(args) or f"{what or 'command line'}: {error.format_message()}"
-        return _print_error(text, USAGE, command)
     except click.ClickException as error:
-        return _print_error(f"{command or 'qd'}: {error.format_message()}", FAILED, command)
+        return _report_click_error(error, args, command)
     except (click.Abort, KeyboardInterrupt):
         return INTERRUPTED
     except QuarterdeckError as error:
-        status = status_of(error)
-        _print_error((_guessed(args) if status == USAGE else None) or text_of(error), status, command)
-        if "--json" not in args and _restart_hanging(error):
+        status = _report_command_error(error, args, command)
+        if "--json" not in args and _offer_restart(error):
             return run_command(entry, args, prog_name, command)
         return status
     except BrokenPipeError:
-        _abandon(sys.stdout)
+        _redirect_to_devnull(sys.stdout)
         return FAILED
     except OSError as error:
-        _abandon(sys.stdout)
-        where = f"{error.filename}: " if error.filename else f"{command or 'qd'}: "
-        return _print_error(f"{where}{error.strerror or error}", FAILED, command)
+        _redirect_to_devnull(sys.stdout)
+        return _report_os_error(error, command)
     except Exception as error:
         if os.environ.get("QD_DEBUG"):
             raise
-        from agent.process.masking import mask_message  # late: only a bug needs it
-
-        logger.exception("%s failed", command or "qd")
-        what = f"{command or 'qd'}: unexpected {type(error).__name__}: {mask_message(str(error))}"
-        return _print_error(
-            f"{what}; this is a bug in Quarterdeck: please report it with the output of `qd -v COMMAND`",
-            FAILED,
-            command,
-        )
+        return _report_bug(error, command)
 
 
-def _restart_hanging(why: QuarterdeckError) -> bool:
-    """Offers to restart a node that hangs, where this is why a command found no agent. Returns True if the node runs
-    again."""
+def _report_click_error(error: click.ClickException, args: list[str], command: str | None) -> int:
+    if not isinstance(error, click.UsageError):
+        return _print_error(f"{command or 'qd'}: {error.format_message()}", FAILED, command)
+    subject = error.ctx.info_name if error.ctx and error.ctx.parent else command
+    text = _wrong_guess_message(args) or f"{subject or 'command line'}: {error.format_message()}"
+    return _print_error(text, USAGE, command)
+
+
+def _report_command_error(error: QuarterdeckError, args: list[str], command: str | None) -> int:
+    status = status_of(error)
+    guess_message = _wrong_guess_message(args) if status == USAGE else None
+    return _print_error(guess_message or text_of(error), status, command)
+
+
+def _report_os_error(error: OSError, command: str | None) -> int:
+    subject = error.filename or command or "qd"
+    return _print_error(f"{subject}: {error.strerror or error}", FAILED, command)
+
+
+def _report_bug(error: Exception, command: str | None) -> int:
+    from agent.process.masking import mask_message  # late: only a bug needs it
+
+    logger.error("%s failed", command or "qd", exc_info=error)
+    summary = f"{command or 'qd'}: unexpected {type(error).__name__}: {mask_message(str(error))}"
+    return _print_error(
+        f"{summary}; this is a bug in Quarterdeck: please report it with the output of `qd -v COMMAND`",
+        FAILED,
+        command,
+    )
+
+
+def _offer_restart(cause: QuarterdeckError) -> bool:
+    """Offers to restart a hung local node if that caused the error. Returns True if the node was restarted."""
     from agent.process.home.hanging import Hanging
     from tui.cli.common import on_terminal, run_async
     from tui.client.spawner import restart_hanging
 
-    if not isinstance(why, Hanging) or not on_terminal():
+    if not isinstance(cause, Hanging) or not on_terminal():
         return False
     try:
         if not ask_yes("terminate the process and restart it?"):
             return False
-        run_async(restart_hanging(why.home, why.entry))
+        run_async(restart_hanging(cause.home, cause.entry))
     except (click.Abort, KeyboardInterrupt):
         return False
-    except QuarterdeckError as failed:
-        _print_error(str(failed), status_of(failed), None)
+    except QuarterdeckError as restart_error:
+        _print_error(str(restart_error), status_of(restart_error), None)
         return False
     return True
 
@@ -549,7 +583,7 @@ def _print_error(text: str, status: int, command: str | None) -> int:
     try:
         _flush()
     except OSError:
-        _abandon(sys.stdout)
+        _redirect_to_devnull(sys.stdout)
     try:
         click.echo(error_line(text, status, command), err=True)
     except OSError:
@@ -563,8 +597,8 @@ def _flush() -> None:
         sys.stdout.flush()
 
 
-def _abandon(stream: Any) -> None:
-    """Detaches an output without a reader, so that the interpreter doesn't complain at its end."""
+def _redirect_to_devnull(stream: Any) -> None:
+    """Redirects a broken output stream to /dev/null, so that the interpreter's final flush doesn't print an error."""
     try:
         os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
     except (OSError, ValueError, AttributeError):

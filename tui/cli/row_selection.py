@@ -19,34 +19,34 @@ def own_node(row: Mapping[str, Any]) -> list[object]:
 
 
 def whole_mesh(row: Mapping[str, Any]) -> None:
-    """Marks the rows of a list that is the same for all hosts of a mesh."""
+    """A `hosts_of` function for lists whose rows apply to the whole mesh rather than to specific hosts."""
 
 
 @dataclass(frozen=True)
 class ListArguments:
-    """Declares how the words of a list command select rows."""
+    """Declares how a list command's positional arguments and `--since` select rows."""
 
     view: str
     """The view whose columns a filter can use."""
     hosts_of: HostsOf | None = None
-    """None if the command sends its request only to the selected hosts."""
+    """Returns a row's hosts, for filtering on the client. None if the request goes only to the selected hosts."""
     time_key: str = ""
     """The key that `--since` compares: a time if it ends in `at_ms`, and otherwise an age."""
     default_since: str | None = None
     prefers_rows: bool = False
-    """True if a condition that fits both hosts and rows filters the rows, although the request names hosts."""
+    """True if a condition that is valid for both hosts and rows always filters the rows, instead of selecting hosts."""
     noun: str = ""
-    """The word for several rows, if that isn't the name of the view."""
+    """The plural noun for the rows in messages. Defaults to the view's name."""
     is_own_word: Callable[[str], bool] = lambda word: False
-    """Returns True for a word that looks like a condition, but that the command reads by itself among the hosts."""
+    """Returns True for an argument that looks like a filter, but is passed on in `hosts` for the command to parse."""
 
 
 @dataclass(frozen=True)
 class RowSelection:
-    """The hosts and rows that the words of a list command select."""
+    """The hosts to query and the row predicates, parsed from a list command's arguments."""
 
     hosts: tuple[str, ...] = ()
-    """The words that select the hosts to ask."""
+    """The host names and host filters that select which hosts to query."""
     tests: tuple[Callable[[Mapping[str, Any]], bool], ...] = ()
     since_ms: int | None = None
     noun: str = "rows"

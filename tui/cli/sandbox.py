@@ -1,7 +1,7 @@
-"""Keeps this process from starting programs, changing files and opening connections, whatever its code tries.
+"""Prevents this process from starting programs, changing files and opening connections.
 
-Rights are checked elsewhere, for each view and op. This is a second barrier: a forgotten key of the console must not
-give a shell to somebody who came over ssh.
+Permissions are checked elsewhere, for each view and operation. The sandbox is defence in depth: an overlooked key
+binding in the console must not give an ssh user a shell.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-STARTS = (
+PROCESS_EVENTS = (
     "subprocess.Popen",
     "os.system",
     "os.exec",
@@ -24,40 +24,51 @@ STARTS = (
     "os.forkpty",
     "pty.spawn",
 )
-CHANGES = (
+FILE_CHANGE_EVENTS = (
     *("os.remove", "os.rename", "os.mkdir", "os.rmdir", "os.link", "os.symlink", "os.truncate"),
     *("os.chmod", "os.chown", "os.utime", "os.setxattr", "os.removexattr"),
 )
-DIALS = ("socket.bind", "socket.connect", "socket.sendto", "socket.sendmsg")
-WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND
+SOCKET_EVENTS = ("socket.bind", "socket.connect", "socket.sendto", "socket.sendmsg")
+WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND
 
 
 def confine(private: Iterable[str], reachable: Iterable[str]) -> None:
-    """Restricts this process for good. No file in a `private` folder can be opened; only the Unix sockets in
-    `reachable` can be connected to."""
-    folders = tuple({each.rstrip("/") + "/" for path in private for each in (path, os.path.realpath(path))})
+    """Irreversibly sandboxes this process with an audit hook.
+
+    Files in the `private` folders can't be read, and connections are allowed only to the Unix sockets in `reachable`.
+    """
+    prefixes = set()
+    for folder in private:
+        prefixes.add(folder.rstrip("/") + "/")
+        prefixes.add(os.path.realpath(folder).rstrip("/") + "/")
+    folders = tuple(prefixes)
     sockets = frozenset(reachable)
     for limit in (resource.RLIMIT_FSIZE, resource.RLIMIT_CORE):
         resource.setrlimit(limit, (0, 0))
 
-    def refuse(what: str, path: object = None) -> None:
-        raise PermissionError(errno.EPERM, f"a console over ssh {what}", path)
-
-    def judge(event: str, args: tuple[Any, ...]) -> None:
+    def audit_hook(event: str, args: tuple[Any, ...]) -> None:
         if event == "open":
             path, _, flags = args
-            if isinstance(path, int):
-                return
-            if isinstance(flags, int) and flags & WRITING and path != os.devnull:
-                refuse("can't write files", path)
-            if os.path.normpath(Path.cwd() / os.fsdecode(path)).startswith(folders):
-                refuse("can't read this path", path)
-        elif event in DIALS:
+            _check_open(path, flags, folders)
+        elif event in SOCKET_EVENTS:
             if not (event == "socket.connect" and args[1] in sockets):
-                refuse("can only connect to its agent")
-        elif event in STARTS:
-            refuse("can't start programs")
-        elif event in CHANGES:
-            refuse("can't change files")
+                _refuse("can only connect to its agent")
+        elif event in PROCESS_EVENTS:
+            _refuse("can't start programs")
+        elif event in FILE_CHANGE_EVENTS:
+            _refuse("can't change files")
 
-    sys.addaudithook(judge)
+    sys.addaudithook(audit_hook)
+
+
+def _check_open(path: int | str | bytes, flags: object, private_folders: tuple[str, ...]) -> None:
+    if isinstance(path, int):
+        return  # a file descriptor that is already open
+    if isinstance(flags, int) and flags & WRITE_FLAGS and path != os.devnull:
+        _refuse("can't write files", path)
+    if os.path.normpath(Path.cwd() / os.fsdecode(path)).startswith(private_folders):
+        _refuse("can't read this path", path)
+
+
+def _refuse(reason: str, path: object = None) -> None:
+    raise PermissionError(errno.EPERM, f"a console over ssh {reason}", path)

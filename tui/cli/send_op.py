@@ -1,4 +1,4 @@
-"""How every command sends an op: ask the person, sign and send, wait for the effect, report."""
+"""The shared steps of commands that send operations: confirm, sign and send, wait for the effect, and report."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 SKEW_WARNING_MS = 30_000
 
 Missed = list[tuple[str, int, OpResult]]
-"""Names that couldn't be resolved, as (why, exit status, result)."""
+"""Target names that couldn't be resolved, each as (error message, exit status, result)."""
 
 
 def reason_field(verb: str, reason: str | None) -> dict[str, object]:
@@ -39,12 +39,12 @@ def reason_field(verb: str, reason: str | None) -> dict[str, object]:
 
 
 def needs_confirmation(scope: Scope) -> bool:
-    """Returns True if a person has to agree before something is sent."""
+    """Returns True if the user must confirm before an operation is sent."""
     return must_confirm(scope.options["yes"], scope.json)
 
 
 def require_yes(command: str, question: str, *lines: str) -> None:
-    """Prints the lines and asks. Raises unless the answer is yes."""
+    """Prints `lines` and prompts with a yes/no question. Raises Fail if the user declines."""
     for line in filter(None, lines):
         print_notice(line)
     if not ask_yes(question):
@@ -54,8 +54,10 @@ def require_yes(command: str, question: str, *lines: str) -> None:
 async def send_op(
     scope: Scope, verb: str, ops: Sequence[tuple[Target, Fields]], question: str = ""
 ) -> list[OpResult]:
-    """Sends an op to each target, with its arguments, and returns the results in that order. A person on a terminal has to
-    agree to `question` before. Agents through which the others are reached come last."""
+    """Sends an operation to each (target, arguments) pair, and returns the results in the same order.
+
+    If `question` is set, an interactive user must confirm it first.
+    """
     from agent.core.ops.message import VERBS
     from tui.ops.sender import SIDE_BY_SIDE, OpSender
 
@@ -64,43 +66,54 @@ async def send_op(
     if question and needs_confirmation(scope):
         require_yes(verb.replace("_", " "), question)
     signer = await scope.signer()
-    room = asyncio.Semaphore(1 if VERBS[verb].mesh_wide else SIDE_BY_SIDE)
+    slots = asyncio.Semaphore(1 if VERBS[verb].mesh_wide else SIDE_BY_SIDE)
     results: dict[int, OpResult] = {}
 
-    async def send(at: int, target: Target, fields: Fields) -> None:
-        async with room:
+    async def send(index: int, target: Target, fields: Fields) -> None:
+        async with slots:
             result = await OpSender(target.client, signer).act(verb, target.id, fields, scope.timeout_s)
-        results[at] = target.named_in(result)
+        results[index] = target.named_in(result)
 
-    for last in (False, True):
-        await asyncio.gather(*(send(at, *op) for at, op in enumerate(ops) if op[0].is_agent == last))
-    return [results[at] for at in range(len(ops))]
+    # The connected agents come last, because they forward the operations to the other targets.
+    for is_agent in (False, True):
+        await asyncio.gather(
+            *(
+                send(index, target, fields)
+                for index, (target, fields) in enumerate(ops)
+                if target.is_agent == is_agent
+            )
+        )
+    return [results[index] for index in range(len(ops))]
 
 
 async def wait_after(
     scope: Scope,
-    taken: Sequence[tuple[Target, OpResult]],
-    until: float,
-    reach: Callable[[Target, float], Awaitable[str | None]],
+    accepted: Sequence[tuple[Target, OpResult]],
+    deadline: float,
+    wait_for_target: Callable[[Target, float], Awaitable[str | None]],
 ) -> int:
-    """Waits for the state of `--wait`, stores the outcome in each result, returns the exit status. `reach(target, left_s)`
-    returns None once the target has that state, else what to add to the error; it raises Refused if it never will."""
-    began = time.monotonic()
+    """Waits for each target to reach the `--wait` state and adds the outcome to its result. Returns the exit status.
+
+    `wait_for_target(target, timeout_s)` returns None on success, and a suffix for the error message on a timeout. It
+    raises Refused if the target can no longer reach the state.
+    """
+    started_at = time.monotonic()
     wanted = scope.options["wait"]
     if wanted is None:
         return OK
 
     async def wait(target: Target, result: OpResult) -> int:
         try:
-            more = await reach(target, until - time.monotonic())
-            status = OK if more is None else TIMED_OUT
-            text = f"{target.name}: not {wanted} within {scope.timeout_s:g} s{more}"
+            timeout_detail = await wait_for_target(target, deadline - time.monotonic())
+            status = OK if timeout_detail is None else TIMED_OUT
+            text = f"{target.name}: not {wanted} within {scope.timeout_s:g} s{timeout_detail}"
         except Refused as error:
-            status, text = FAILED, error.sentence
+            status = FAILED
+            text = error.sentence
         result["wait"] = {
             "state": wanted,
             "reached": status == OK,
-            "ms": round((time.monotonic() - began) * 1000),
+            "ms": round((time.monotonic() - started_at) * 1000),
         }
         if status == FAILED:
             result["wait"]["reason"] = text
@@ -108,13 +121,13 @@ async def wait_after(
             click.echo(error_line(text, status, result["op"]), err=True)
         return status
 
-    return max(await asyncio.gather(*(wait(*each) for each in taken)), default=OK)
+    return max(await asyncio.gather(*(wait(*each) for each in accepted)), default=OK)
 
 
 def report(
     scope: Scope, verb: str, results: Sequence[OpResult], missed: Missed | None = None, *, printed: int = 0
 ) -> int:
-    """Prints the results, and returns the command's exit status. The first `printed` have had their line already."""
+    """Prints the results, and returns the command's exit status. Skips the text lines of the first `printed` results."""
     for result in results[printed:]:
         print_result(scope, verb, result)
     if scope.json:
@@ -123,12 +136,12 @@ def report(
 
 
 def printed_row(result: Mapping[str, object]) -> dict[str, object]:
-    """Returns a result as it is printed: promised keys first, then all others."""
+    """Returns a result in its `--json` form, with the keys of RESULT_KEYS first and without `name`."""
     return dict.fromkeys(RESULT_KEYS) | {key: value for key, value in result.items() if key != "name"}
 
 
 def print_result(scope: Scope, verb: str, result: OpResult) -> None:
-    """Prints one line for a target: on stdout if it went well, else as an error on stderr."""
+    """Prints a target's result: a success on stdout, or a failure on stderr."""
     from tui.cli.text_table import result_line
 
     warn_of_clock(result["target"], result["skew_ms"])
@@ -136,18 +149,21 @@ def print_result(scope: Scope, verb: str, result: OpResult) -> None:
     if wait is not None and result.get("well") is False:
         result = {**result, "reason": f"{wait['reason']}, {span_text(wait['ms'])} after the command"}
     if not print_failure(verb, result["target"], result) and not scope.json:
-        back = f"; healthy again after {wait['ms'] / 1000:.1f} s" if wait and result.get("well") else ""
-        print_text(f"{result_line(result)}{back}")
+        recovery = f"; healthy again after {wait['ms'] / 1000:.1f} s" if wait and result.get("well") else ""
+        print_text(f"{result_line(result)}{recovery}")
 
 
-def print_failure(command: str, what: str, result: Mapping[str, object]) -> int:
-    """Prints the error of an op that failed, and returns its exit status."""
-    if (status := exit_status(result)) != OK:
-        click.echo(failure_line(command, what, result), err=True)
+def print_failure(command: str, subject: str, result: Mapping[str, object]) -> int:
+    """Prints an operation's error line if it failed, and returns its exit status."""
+    status = exit_status(result)
+    if status != OK:
+        click.echo(failure_line(command, subject, result), err=True)
     return status
 
 
 def warn_of_clock(name: str, skew_ms: int | None) -> None:
     if skew_ms is not None and abs(skew_ms) > SKEW_WARNING_MS:
-        way = "ahead" if skew_ms > 0 else "behind"
-        print_notice(f"{name}: its clock is {span_text(abs(skew_ms))} {way}; check time sync on its host")
+        direction = "ahead" if skew_ms > 0 else "behind"
+        print_notice(
+            f"{name}: its clock is {span_text(abs(skew_ms))} {direction}; check time sync on its host"
+        )

@@ -1,7 +1,7 @@
-"""The process behind a login with a stock ssh client (`agent.exec.ssh_console`): the console, or one command of `qd`.
+"""Runs the console, or one `qd` command, for a user who logs in to an agent with a standard ssh client.
 
-It has no home and no key. The agent that started it answers everything, with the rights of the key that logged in. Ops
-are signed by the user's own ssh-agent, forwarded by `ssh -A`; without one there are none.
+`agent.exec.ssh_console` starts this process without a home or a key. The parent agent serves all requests, with the
+permissions of the key that logged in. Operations require the user's ssh-agent for signing, forwarded with `ssh -A`.
 """
 
 from __future__ import annotations
@@ -47,11 +47,12 @@ ASKING = frozenset(
         *("nodes", "node", "meshes", "logs", "events", "audit", "view", "history", "tail", "search"),
     }
 )
+"""Read-only commands that are available over ssh."""
 ACTING = (
     frozenset({*SECTIONS["Services, containers and daemons"], *SECTIONS["Alerts"], *SECTIONS["Nodes"]})
     - ASKING
 )
-"""Commands that need nothing but an agent: no file, no home, no other program."""
+"""Commands that send operations and are available over ssh, because they need no file, home or other program."""
 ACTING_BELOW = {
     "checks": {"add", "remove", "pause", "resume"},
     "contacts": {"add", "remove"},
@@ -61,9 +62,9 @@ ACTING_BELOW = {
     "meshes": {"forget"},
     "operators": {"grant", "revoke"},
 }
-"""Subcommands that act, of commands that list."""
+"""The subcommands that send operations, by the list command that they belong to."""
 OF_A_HOME = ("--home", "--via", "--attach", "--operator-key", "--export")
-"""Options that name files or other agents."""
+"""Options that are refused over ssh, because they name local files or other agents."""
 
 
 class VisitorLink:
@@ -73,22 +74,22 @@ class VisitorLink:
         self._control = control
 
     async def client(self) -> Client:
-        """Returns a client of that agent. Unreachable if the agent is gone or allows no further connection."""
+        """Opens a connection to the parent agent. Raises Unreachable if the agent has stopped or refuses it."""
         from agent.core.api.nodes import HELLO
         from discovery.links import Login, link_over_socket
         from discovery.rpc import Empty
         from tui.client.client import Client
 
-        sock = await asyncio.to_thread(self._ask)
-        who = Login("member", None, None, "", None, "")
-        link = await link_over_socket(sock, who, ("127.0.0.1", 0), dialled=True)
+        sock = await asyncio.to_thread(self._request_socket)
+        login = Login("member", None, None, "", None, "")
+        link = await link_over_socket(sock, login, ("127.0.0.1", 0), dialled=True)
         try:
             return Client(link, await link.call(HELLO, Empty(), ANSWER_S))
         except BaseException:
             await link.close()
             raise
 
-    def _ask(self) -> socket.socket:
+    def _request_socket(self) -> socket.socket:
         try:
             self._control.send(b"link")
             message, fds, _, _ = socket.recv_fds(self._control, 16, 1)
@@ -104,58 +105,61 @@ class VisitorLink:
 
 
 def main() -> int:
-    """Runs what the user asked for and returns the exit status."""
+    """Reads the session request from the parent agent, enters the sandbox, runs the request, and returns the exit status."""
     control = socket.socket(fileno=int(sys.argv[-1]))
     control.settimeout(ANSWER_S)
-    letter = msgspec.json.decode(control.recv(LETTER_MOST))
+    request = msgspec.json.decode(control.recv(LETTER_MOST))
     if os.isatty(0):
         fcntl.ioctl(0, termios.TIOCSCTTY, 0)
-    from tui.client import attach  # SSH's library runs a program while it is loaded, to find another one
+    # Import before entering the sandbox: loading the SSH library runs a program to locate a shared library.
+    from tui.client import attach
 
-    confine(letter["private"], filter(None, [os.environ.get("SSH_AUTH_SOCK")]))
-    door = VisitorLink(control)
-    attach.given_client = door.client
-    return serve(letter["words"] or "")
+    confine(request["private"], filter(None, [os.environ.get("SSH_AUTH_SOCK")]))
+    agent_link = VisitorLink(control)
+    attach.given_client = agent_link.client
+    return serve(request["words"] or "")
 
 
 def serve(text: str) -> int:
-    """Runs the console or the command that was asked for. Nothing else can be run."""
+    """Runs the console or the `qd` command that the ssh command line names, and returns the exit status."""
     replace_unprintable()
     try:
         words = shlex.split(text)
     except ValueError as error:
         print_notice(f"qd: {text!r}: {error}; check the quotes")
         return USAGE
-    command, *more = command_first(words[1:] if words and words[0] in NAMES else words)
+    if words and words[0] in NAMES:
+        words = words[1:]
+    command, *arguments = command_first(words)
     if command == "console":
-        return run_command(console, more, "qd", command)
+        return run_command(console, arguments, "qd", command)
     if is_locator(command) and command not in COMMANDS:
-        return run_command(console, [command, *more], "qd", "console")
-    return run([command, *more])
+        return run_command(console, [command, *arguments], "qd", "console")
+    return run([command, *arguments])
 
 
 def run(words: Sequence[str]) -> int:
     """Runs one command of `qd`, if it is allowed here, and returns its exit status."""
-    command, *more = command_first(words)
-    for word in more:
+    command, *arguments = command_first(words)
+    for word in arguments:
         if word.partition("=")[0] in OF_A_HOME:
             print_notice(
                 f"qd: {word}: not available over ssh; only this agent can be queried, and no files are read or written"
             )
             return USAGE
-    acts = command in ACTING or not ACTING_BELOW.get(command, set()).isdisjoint(more)
-    if acts and "SSH_AUTH_SOCK" not in os.environ:
+    needs_signature = command in ACTING or not ACTING_BELOW.get(command, set()).isdisjoint(arguments)
+    if needs_signature and "SSH_AUTH_SOCK" not in os.environ:
         print_notice(
             f"qd: {command}: needs your ssh-agent, which signs commands; connect again with `ssh -A`"
         )
         return NOT_AUTHORISED
     if command not in ASKING | ACTING:
-        there = ", ".join(sorted(ASKING))
+        available = ", ".join(sorted(ASKING))
         print_notice(
-            f"qd: {command}: not available over ssh. Without a command the console opens. Available commands: {there}"
+            f"qd: {command}: not available over ssh. Without a command the console opens. Available commands: {available}"
         )
         return USAGE
-    return qd([command, *more])
+    return qd([command, *arguments])
 
 
 @click.command()
@@ -179,15 +183,15 @@ async def _console(scope: Scope, locator: str) -> int:
     from tui.console.options import ConsoleOptions
 
     assert attach.given_client is not None
-    keys, signer = await agent_keys(), LateSigner(scope.home, None)
+    keys = await agent_keys()
+    signer = LateSigner(scope.home, None)
+    forwarding_hint = "connect with `ssh -A`, so that your ssh-agent can sign commands"
     options = ConsoleOptions(
         locator=locator,
         mesh=scope.mesh,
         visiting=True,
         read_only=scope.options["read_only"] or not keys,
-        unlocked_by=ConsoleOptions.unlocked_by
-        if keys
-        else "connect with `ssh -A`, so that your ssh-agent can sign commands",
+        unlocked_by=ConsoleOptions.unlocked_by if keys else forwarding_hint,
         rights=signer.rights if keys else None,
         signer="your forwarded ssh-agent" if keys else "",
     )

@@ -1,5 +1,8 @@
-"""Selects the nodes of a command: names and `all` add nodes, filter terms narrow. In a command that changes something, a
-filter stays within one mesh, and leaves out consoles and workstations that aren't named."""
+"""Selects a command's target nodes: names and `all` add nodes, and filter terms narrow the selection.
+
+For a command that makes changes, a filter covers only one mesh, and skips consoles and workstations unless they are
+named.
+"""
 
 from __future__ import annotations
 
@@ -35,18 +38,18 @@ logger = logging.getLogger(__name__)
 MARKS = ":><="
 CONSOLE = "console"
 EVERY_HOST = f"!kind:{CONSOLE}"
-NAMED_IN_A_MESH = 5
-"""At most this many nodes of another mesh are named; of more only the number is."""
+HINT_NAMES_MAX = 5
+"""Maximum number of node names that a hint lists."""
 
 
 @dataclass(frozen=True)
 class Selection:
-    """The nodes that the words of a command select."""
+    """The nodes that a command's arguments select, and the names that couldn't be resolved."""
 
     targets: list[Target]
     missed: Missed
     host_filter: Locator | None = None
-    """The filter that has selected the targets, without terms for `all`. None if each target was named."""
+    """The filter that selected the targets. It is empty for `all`, and None if every target was named."""
 
 
 def is_term(word: str) -> bool:
@@ -60,7 +63,7 @@ def selects_group(word: str) -> bool:
 
 
 def _is_ipv6(word: str) -> bool:
-    """Returns True for an IPv6 address, also one with a user before it."""
+    """Returns True for an IPv6 address, with or without a `user@` prefix."""
     try:
         socket.inet_pton(socket.AF_INET6, word.rpartition("@")[2].partition("%")[0])
     except (OSError, ValueError):
@@ -88,104 +91,140 @@ async def select_targets(
     effect: Effect | None = None,
     can_queue: bool = False,
 ) -> Selection:
-    """Returns the nodes that names and filters select. Names that match none are printed.
+    """Returns the nodes that the names and filters in `words` select. Prints an error for each unresolved name.
 
-    `acts` is False for a command that only reads: its filters select every node that they match, in all meshes.
-    `in_all_meshes` has only the latter effect. `away_hint` says what can be done about a node that is away.
-    A command that changes something passes its scope as `confirm_with`; see `confirm_added_hosts`.
-    A filter skips the nodes that refuse the command's `effect`. If the command `can_queue` for offline hosts, `all`
-    selects those too.
+    `acts` is False for a read-only command, whose filters match all kinds of nodes in all meshes.
+    `in_all_meshes` extends the filters of any other command to all meshes.
+    `away_hint` is appended to the error about an offline node.
+    `confirm_with` is the scope of a command that makes changes, and enables the checks of `host_filters`.
+    `effect` makes filters skip the nodes whose restriction forbids that effect.
+    `can_queue` makes `all` include offline hosts, for a command that can be queued.
     """
-    terms = [word for word in words if is_term(word)]
-    names = [word for word in words if not is_term(word)]
-    selects_all = ALL_HOSTS in names and await means_all_hosts(resolver, verb, mesh, acts=acts)
-    if selects_all:
-        names = [name for name in names if name != ALL_HOSTS]
-    has_only_names = bool(names) and not terms and not selects_all
-    if has_only_names:  # before the views are loaded, which takes longer than to ask the nodes
-        return Selection(*await resolve_targets(resolver, verb, names, away_hint=away_hint))
-
-    from agent.views.registry import VIEWS
-    from tui.cli.host_filters import confirm_added_hosts, warn_of_unknown_exclusions
-    from tui.model.did_you_mean import suggest_correction
+    names, terms, selects_all = await _split_arguments(resolver, verb, words, mesh, acts=acts)
+    if names and not selects_all:
+        return await _select_named(resolver, verb, words, names, terms, away_hint, confirm_with)
 
     locator = _parse_filter(verb, terms)
     named: list[Target] = []
     missed: Missed = []
     if names:
         named, missed = await resolve_targets(resolver, verb, names, away_hint=away_hint)
-    is_named = bool(names) and not selects_all
-    if is_named:
-        candidates = _Candidates(named)
-    else:
-        candidates = await _find_candidates(
-            resolver,
-            verb,
-            locator,
-            mesh,
-            named_ids={target.id for target in named},
-            hosts_only=acts or selects_all,
-            in_all_meshes=in_all_meshes or not acts,
-        )
-    skipped_offline = ""
+    candidates = await _find_candidates(
+        resolver,
+        verb,
+        locator,
+        mesh,
+        named_ids={target.id for target in named},
+        hosts_only=acts or selects_all,
+        in_all_meshes=in_all_meshes or not acts,
+    )
+    candidates.add(named)
     if can_queue and selects_all:
-        named += candidates.offline
-    elif candidates.offline:
-        from tui.ops.prepare.left_out import describe_offline  # late: most scripts never need that package
+        candidates.include_offline()
 
-        skipped_offline = describe_offline(target.name for target in candidates.offline)
-    by_id = {target.id: target for target in (*candidates.targets, *named)}
-    seen = [target.row.data for target in by_id.values() if target.row is not None]
-    kept = list(by_id.values())
-    if terms or selects_all:
-        kept = [by_id[row.id] for row in VIEWS["fleet"].select_rows(seen, locator)]
-        kept.sort(key=named.index if is_named else _name)
-    if not is_named:
-        # If the filter matches only such nodes, they stay selected, so that their refusals tell the user why.
-        kept = without_refusing(kept, effect) or kept
-    if not kept and not missed:
-        hint = (
-            skipped_offline
-            or candidates.left_out
-            or candidates.elsewhere
-            or suggest_correction(VIEWS["fleet"], seen, locator)
-            or "`qd nodes` lists all nodes"
+    selected = candidates.targets
+    if words:
+        selected = sorted(_apply_filter(selected, locator), key=_mesh_and_name)
+    # If every match is restricted, the matches stay selected, so that the user sees why they refuse.
+    selected = without_refusing(selected, effect) or selected
+    selection = Selection(selected, missed, locator)
+    await _check_selection(resolver, verb, words, selection, candidates, locator, confirm_with)
+    return selection
+
+
+async def _split_arguments(
+    resolver: TargetResolver, verb: str, words: Sequence[str], mesh: str | None, *, acts: bool
+) -> tuple[list[str], list[str], bool]:
+    """Returns (node names, filter terms, True if the keyword `all` was given)."""
+    terms = [word for word in words if is_term(word)]
+    names = [word for word in words if not is_term(word)]
+    selects_all = ALL_HOSTS in names and await means_all_hosts(resolver, verb, mesh, acts=acts)
+    if selects_all:
+        names = [name for name in names if name != ALL_HOSTS]
+    return names, terms, selects_all
+
+
+async def _select_named(
+    resolver: TargetResolver,
+    verb: str,
+    words: Sequence[str],
+    names: Sequence[str],
+    terms: Sequence[str],
+    away_hint: str,
+    confirm_with: Scope | None,
+) -> Selection:
+    """Returns the named nodes that match the filter terms, in the order in which they were named."""
+    if not terms:  # Avoids importing the views, which takes longer than querying the nodes.
+        return Selection(*await resolve_targets(resolver, verb, names, away_hint=away_hint))
+
+    locator = _parse_filter(verb, terms)
+    named, missed = await resolve_targets(resolver, verb, names, away_hint=away_hint)
+    selection = Selection(sorted(_apply_filter(named, locator), key=named.index), missed)
+    await _check_selection(resolver, verb, words, selection, _Candidates(named), locator, confirm_with)
+    return selection
+
+
+def _apply_filter(targets: Sequence[Target], locator: Locator) -> list[Target]:
+    """Returns the targets that match the filter. A target without a row in the node list never matches."""
+    by_id = {target.id: target for target in targets}
+    rows = [target.row for target in by_id.values() if target.row is not None]
+    return [by_id[node.id] for node in _matching(rows, locator)]
+
+
+async def _check_selection(
+    resolver: TargetResolver,
+    verb: str,
+    words: Sequence[str],
+    selection: Selection,
+    candidates: _Candidates,
+    locator: Locator,
+    confirm_with: Scope | None,
+) -> None:
+    """Prints the warnings about a filtered selection. Raises Fail if it is empty, or lacks a required confirmation."""
+    from tui.cli.host_filters import confirm_added_hosts, warn_of_unknown_exclusions
+
+    if not selection.targets and not selection.missed:
+        raise Fail(
+            USAGE, f"{verb} {' '.join(words)}: no node is selected; {candidates.no_match_hint(locator)}"
         )
-        raise Fail(USAGE, f"{verb} {' '.join(words)}: no node is selected; {hint}")
-    if skipped_offline:  # said here, because a script gets no preview
-        print_notice(f"{verb}: {skipped_offline}")
-    if terms and confirm_with is not None:
+    offline_notice = candidates.offline_notice()
+    if offline_notice:  # printed here, because a script gets no preview
+        print_notice(f"{verb}: {offline_notice}")
+    if confirm_with is not None and any(map(is_term, words)):
         await warn_of_unknown_exclusions(resolver, verb, locator)
-        confirm_added_hosts(confirm_with, verb, locator, [target.row.data for target in kept if target.row])
+        rows = [target.row.data for target in selection.targets if target.row]
+        confirm_added_hosts(confirm_with, verb, locator, rows)
     if candidates.elsewhere:
         print_notice(candidates.elsewhere)
-    return Selection(kept, missed, None if is_named else locator)
 
 
 async def select_for_reading(
     resolver: TargetResolver, nodes: Sequence[str], mesh: str | None, effect: Effect | None, *, gone_too: bool
 ) -> list[Target]:
-    """Returns the nodes that a list is about. `gone_too` also accepts the names of nodes that have left."""
+    """Returns the nodes to query for a list. With `gone_too`, the names of nodes that have left are accepted too."""
     from tui.ops.sender import unlisted_target
 
     if any(map(selects_group, nodes)):
         command = str(click.get_current_context().info_name)
         selection = await select_targets(resolver, command, nodes, mesh, acts=False, effect=effect)
         return [await resolver.near(await resolver.updated(target)) for target in selection.targets]
-    found = []
+    targets = []
     for name in nodes:
         try:
-            found.append(await resolver.near(await resolver.updated(await resolver.resolve(name))))
+            targets.append(await resolver.near(await resolver.updated(await resolver.resolve(name))))
         except Refused as error:
             if error.code != "gone" or not gone_too:
                 raise
             client, missing = await resolver.missing(name)
-            found.append(unlisted_target(missing, client))
-    return found
+            targets.append(unlisted_target(missing, client))
+    return targets
 
 
 async def means_all_hosts(resolver: TargetResolver, verb: str, mesh: str | None, *, acts: bool) -> bool:
-    """Returns False if a host is named `all`. Raises if a command that `acts` could mean a host whose name begins so."""
+    """Returns True if the argument `all` means all hosts, and False if a host has that name.
+
+    For a command that makes changes (`acts`), raises a usage error if `all` is also the prefix of a host name.
+    """
     rows = await list_all_nodes(await resolver.of(mesh), mesh)
     similar = sorted(row.name for row in rows if row.name.startswith(ALL_HOSTS))
     if ALL_HOSTS in similar:
@@ -216,14 +255,47 @@ def _parse_filter(verb: str, terms: Sequence[str]) -> Locator:
     return locator
 
 
-@dataclass(frozen=True)
+@dataclass
 class _Candidates:
     """The nodes that a filter chooses from, and the matching nodes that it can't select."""
 
     targets: list[Target]
     offline: Sequence[Target] = ()
+    """Matching hosts that are skipped because they are offline."""
     left_out: str = ""
+    """A hint about matching consoles and workstations, or an empty string."""
     elsewhere: str = ""
+    """A hint about matching nodes in other meshes, or an empty string."""
+
+    def add(self, targets: Sequence[Target]) -> None:
+        """Adds candidates, replacing any with the same id."""
+        by_id = {target.id: target for target in (*self.targets, *targets)}
+        self.targets = list(by_id.values())
+
+    def include_offline(self) -> None:
+        self.add(self.offline)
+        self.offline = ()
+
+    def offline_notice(self) -> str:
+        if not self.offline:
+            return ""
+        from tui.ops.prepare.left_out import describe_offline  # late: most scripts never need that package
+
+        return describe_offline(target.name for target in self.offline)
+
+    def no_match_hint(self, locator: Locator) -> str:
+        """Returns the most specific explanation of why the filter selected no node."""
+        from agent.views.registry import VIEWS
+        from tui.model.did_you_mean import suggest_correction
+
+        rows = [target.row.data for target in self.targets if target.row is not None]
+        return (
+            self.offline_notice()
+            or self.left_out
+            or self.elsewhere
+            or suggest_correction(VIEWS["fleet"], rows, locator)
+            or "`qd nodes` lists all nodes"
+        )
 
 
 async def _find_candidates(
@@ -248,57 +320,68 @@ async def _find_candidates(
         meshes = [await default_mesh(client, verb)]
     response = await client.nodes_answer(named_mesh)
     rows = [row for row in map(decode_node, response["rows"]) if row.mesh in meshes and row.state]
-    able = _filtered(resolver, rows, locator, hosts_only)
+    selectable = _selectable_rows(resolver, rows, locator, hosts_only)
 
     offline = []
     away = response.get("away")
     if hosts_only and away and away["count"]:
         offline_rows = await _offline_rows(client, meshes, rows)
-        matching = _matching(_filtered(resolver, offline_rows, locator, hosts_only), locator)
-        matching_ids = {node.id for node in matching}
-        offline = [target_of(row, client) for row in offline_rows if row.id in matching_ids]
+        offline = _matching_hosts(resolver, client, offline_rows, locator)
     elsewhere = ""
     if named_mesh is None:
         elsewhere = await matches_elsewhere(resolver, meshes, locator, hosts_only, named_ids)
-    able_ids = {row.id for row in able}
-    left_out = _left_out([row for row in rows if row.id not in able_ids], locator)
-    return _Candidates([target_of(row, client) for row in able], offline, left_out, elsewhere)
+    selectable_ids = {row.id for row in selectable}
+    left_out = _excluded_nodes_hint([row for row in rows if row.id not in selectable_ids], locator)
+    return _Candidates([target_of(row, client) for row in selectable], offline, left_out, elsewhere)
+
+
+def _matching_hosts(
+    resolver: TargetResolver, client: Client, rows: Sequence[ListedNode], locator: Locator
+) -> list[Target]:
+    """Returns a target for each host among `rows` that matches the filter."""
+    from tui.ops.sender import target_of
+
+    hosts = _selectable_rows(resolver, rows, locator, hosts_only=True)
+    matching_ids = {node.id for node in _matching(hosts, locator)}
+    return [target_of(row, client) for row in rows if row.id in matching_ids]
 
 
 def without_refusing(targets: Sequence[Target], effect: Effect | None) -> list[Target]:
     """Returns the targets whose restriction allows the effect."""
-    kept = []
+    allowed = []
     for target in targets:
         if target.row is None or allows(target.row.restriction, effect):
-            kept.append(target)
+            allowed.append(target)
         else:
             logger.debug("skipping %s: its restriction refuses this command", target.name)
-    return kept
+    return allowed
 
 
 async def near_targets(resolver: TargetResolver, selection: Selection) -> list[Target]:
-    """Returns the selected nodes by name, each through an agent of its own mesh if there is one."""
-    return sorted([await resolver.near(target) for target in selection.targets], key=_name)
+    """Returns the selected targets sorted by mesh and name, each with a client in its own mesh if possible."""
+    return sorted([await resolver.near(target) for target in selection.targets], key=_mesh_and_name)
 
 
-def _name(target: Target) -> tuple[str, str]:
+def _mesh_and_name(target: Target) -> tuple[str, str]:
     return target.mesh, target.name
 
 
-def _filtered(
-    resolver: TargetResolver, rows: Sequence[ListedNode], locator: Locator, acts: bool
+def _selectable_rows(
+    resolver: TargetResolver, rows: Sequence[ListedNode], locator: Locator, hosts_only: bool
 ) -> list[ListedNode]:
-    """Returns the rows that a filter may select: a command that acts leaves out workstations, and also consoles, unless
-    the filter says which kinds it means."""
+    """Returns the rows that a filter may select.
+
+    `hosts_only` excludes workstations, and also consoles unless the filter has a condition on `kind`.
+    """
     from tui.client.workstations import Workstations
 
-    if not acts:
+    if not hosts_only:
         return list(rows)
     workstations = Workstations(resolver.home)
-    found = [row for row in rows if not workstations.has(row)]
+    remaining = [row for row in rows if not workstations.has(row)]
     if any(term.column == "kind" for term in locator.terms):
-        return found
-    return [row for row in found if row.kind != CONSOLE]
+        return remaining
+    return [row for row in remaining if row.kind != CONSOLE]
 
 
 def _matching(nodes: Sequence[ListedNode], locator: Locator) -> list[NodeRow]:
@@ -307,14 +390,16 @@ def _matching(nodes: Sequence[ListedNode], locator: Locator) -> list[NodeRow]:
     return VIEWS["fleet"].select_rows((node.data for node in nodes), locator)
 
 
-def _left_out(rows: Sequence[ListedNode], locator: Locator) -> str:
-    """Says which of these nodes, which filters leave out, match the filter; empty if none does."""
+def _excluded_nodes_hint(rows: Sequence[ListedNode], locator: Locator) -> str:
+    """Returns a hint that names the excluded consoles and workstations that match the filter, or an empty string."""
 
     names = sorted(node.name for node in _matching(rows, locator))
     if not names:
         return ""
-    some = ", ".join(names[:NAMED_IN_A_MESH]) + " …" * (len(names) > NAMED_IN_A_MESH)
-    return f"filters exclude consoles and workstations; select {some} by name"
+    names_text = ", ".join(names[:HINT_NAMES_MAX])
+    if len(names) > HINT_NAMES_MAX:
+        names_text += " …"
+    return f"filters exclude consoles and workstations; select {names_text} by name"
 
 
 async def _offline_rows(
@@ -331,24 +416,24 @@ async def matches_elsewhere(
     resolver: TargetResolver,
     meshes: Sequence[str],
     locator: Locator,
-    acts: bool,
+    hosts_only: bool,
     named_ids: Collection[str] = (),
 ) -> str:
-    """Says which nodes of other meshes match the filter: a person who sees several meshes expects them, too."""
+    """Returns a hint about nodes outside `meshes` that also match the filter, or an empty string."""
 
     listed = await resolver.rows(await resolver.first())
     rows = [row for row in listed if row.mesh not in meshes and row.state]
-    found: dict[str, list[str]] = {}
-    for node in _matching(_filtered(resolver, rows, locator, acts), locator):
+    names_by_mesh: dict[str, list[str]] = {}
+    for node in _matching(_selectable_rows(resolver, rows, locator, hosts_only), locator):
         if node.id not in named_ids:
-            found.setdefault(node.mesh, []).append(node.name)
-    if not found:
+            names_by_mesh.setdefault(node.mesh, []).append(node.name)
+    if not names_by_mesh:
         return ""
     texts = []
-    for mesh, names in sorted(found.items()):
-        some = ", ".join(sorted(names)) if len(names) <= NAMED_IN_A_MESH else f"{len(names)} nodes"
-        texts.append(f"{some} of mesh {mesh}")
-    return f"the filter also matches {' and '.join(texts)}: select them with --mesh {min(found)}"
+    for mesh, names in sorted(names_by_mesh.items()):
+        names_text = ", ".join(sorted(names)) if len(names) <= HINT_NAMES_MAX else f"{len(names)} nodes"
+        texts.append(f"{names_text} of mesh {mesh}")
+    return f"the filter also matches {' and '.join(texts)}: select them with --mesh {min(names_by_mesh)}"
 
 
 async def resolve_targets(
@@ -359,11 +444,10 @@ async def resolve_targets(
     *,
     away_hint: str = "",
 ) -> tuple[list[Target], Missed]:
-    """Returns the targets, each once, and the names that couldn't be resolved. `resolve` finds the target of a text that
-    isn't only a node's name.
+    """Resolves names, and returns (unique targets, unresolved names). `resolve` replaces the default node lookup.
 
-    An unknown or ambiguous name is reported before anything is asked or sent. The other targets are handled all the
-    same.
+    Each failure is printed immediately, and doesn't affect the other names. If the only name is unknown or ambiguous,
+    its error is raised instead.
     """
     targets: dict[tuple[str, str], Target] = {}
     missed = []
@@ -375,12 +459,16 @@ async def resolve_targets(
             status = status_of(error)
             if status == USAGE and len(texts) == 1:
                 raise
-            result = "unreachable" if status == UNREACHABLE else "refused"
-            explanation = "; ".join(filter(None, (str(error), away_hint if status == UNREACHABLE else "")))
+            if status == UNREACHABLE:
+                result = "unreachable"
+                explanation = "; ".join(filter(None, (str(error), away_hint)))
+                message = explanation
+            else:
+                result = "refused"
+                explanation = str(error)
+                message = text_of(error)
             missed.append((explanation, status, blank_result(verb, text, result, explanation)))
-            click.echo(
-                error_line(explanation if status == UNREACHABLE else text_of(error), status, verb), err=True
-            )
+            click.echo(error_line(message, status, verb), err=True)
             continue
         targets.setdefault((target.id, target.name), target)
     return list(targets.values()), missed

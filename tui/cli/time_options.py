@@ -1,4 +1,4 @@
-"""The options --since and --until: a span of time, as people type it."""
+"""The --since and --until options, which accept an absolute time or an age such as `40m`."""
 
 from __future__ import annotations
 
@@ -17,13 +17,14 @@ F = TypeVar("F", bound=Callable[..., Any])
 def time_option(
     name: str, about: str, default: str | None = None, *, reads_variable: bool = True
 ) -> Callable[[F], F]:
-    """Returns an option whose value is in Unix milliseconds by this host's clock; None if it is not given.
+    """Returns a click option that parses a time to Unix milliseconds by the local clock. Its value is None if omitted.
 
-    An option that is added to a released command must not read its variable: a script may have set QD_SINCE for
-    another command."""
+    `default` only appears in the help. Set `reads_variable=False` when adding the option to a released command, because
+    a script may have set QD_SINCE for another command.
+    """
     return click.option(
         f"--{name}",
-        callback=_parsed,
+        callback=_parse_time,
         envvar=f"QD_{name.upper()}" if reads_variable else None,
         metavar="TIME",
         help=f'{about}: a time such as 12:03 or "2026-01-31 08:30", or how long ago, such as 40m.'
@@ -31,7 +32,7 @@ def time_option(
     )
 
 
-def _parsed(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
+def _parse_time(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
     if value is None:
         return None
     at_ms = parse_time_ms(value, time.time() * 1000)

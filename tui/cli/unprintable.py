@@ -1,4 +1,4 @@
-"""Output in a terminal whose encoding lacks some characters."""
+"""Prevents encoding errors when the terminal can't display some characters."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ from agent.process.host_text import host_text, is_text
 
 
 def replace_unprintable() -> None:
-    """Replaces characters that the output's encoding lacks by `?`, instead of failing. A byte of a name that is not UTF-8
-    is shown as `\\xe9`."""
+    """Makes stdout and stderr print `?` for unencodable characters, and escapes such as `\\xe9` for non-UTF-8 bytes."""
     codecs.register_error("qd.unprintable", _replacement)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):

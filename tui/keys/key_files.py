@@ -20,7 +20,7 @@ from discovery.sshkey import blob_of
 PASSPHRASE_TRIES = 3
 PUBLIC_MAX_BYTES = 64 * 1024
 _private_keys: dict[bytes, asyncssh.SSHKey] = {}
-"""By the text of the key file. A command logs in to each mesh and signs, but asks and decrypts only once."""
+"""Decrypted keys by file content, so that a command prompts for each passphrase only once."""
 
 
 @dataclass(frozen=True)
@@ -28,25 +28,27 @@ class PublicFile:
     """The public half of a key. The private half may be in an ssh-agent or a hardware token."""
 
     blob: bytes
-    """The key, or the certificate."""
+    """The public key or the certificate, in SSH wire format."""
     key_blob: bytes
-    """The key without a certificate."""
+    """The plain public key in SSH wire format. For a certificate, this is the certified key."""
     certificate: Any
     private: Path | None
     """The private key's file, if it exists."""
 
 
 def read_public(path: Path) -> PublicFile | None:
-    """Returns the public key that belongs to `path` without opening the private one: `path` is a public key itself, or
-    a private key that is locked or missing and has its public key beside it. None if the private key has to be read,
-    or nothing is there."""
-    text = _head(path)
+    """Returns the public key for a key file, without prompting for a passphrase.
+
+    `path` is a public key, or a missing or encrypted private key with a `.pub` file next to it. Returns None for an
+    unencrypted private key, and if there is no public key file.
+    """
+    text = _read_key_text(path)
     if text is not None and "PRIVATE KEY" not in text:
-        beside = path.with_name(path.name.removesuffix(".pub").removesuffix("-cert"))
-        private = beside if beside != path and beside.is_file() else None
-    elif text is None or _locked(path):
+        private_path = path.with_name(path.name.removesuffix(".pub").removesuffix("-cert"))
+        private = private_path if private_path != path and private_path.is_file() else None
+    elif text is None or _is_encrypted(path):
         private = None if text is None else path
-        text = _head(path.with_name(path.name + ".pub"))
+        text = _read_key_text(path.with_name(path.name + ".pub"))
     else:
         return None
     if text is None:
@@ -56,12 +58,11 @@ def read_public(path: Path) -> PublicFile | None:
         certificate = asyncssh.import_certificate(text) if "-cert-v01@" in text.split()[0] else None
     except (RemoteError, ValueError, asyncssh.KeyImportError) as error:
         raise LocalError(f"operator key {path}: {error}; use a key in OpenSSH format") from error
-    return PublicFile(
-        blob, blob if certificate is None else certificate.key.public_data, certificate, private
-    )
+    key_blob = blob if certificate is None else certificate.key.public_data
+    return PublicFile(blob, key_blob, certificate, private)
 
 
-def _head(path: Path) -> str | None:
+def _read_key_text(path: Path) -> str | None:
     """Returns the text of a key file; None if it can't be read."""
     try:
         if not stat.S_ISREG(path.stat().st_mode):
@@ -72,14 +73,17 @@ def _head(path: Path) -> str | None:
         return None
 
 
-def _locked(path: Path) -> bool:
+def _is_encrypted(path: Path) -> bool:
     try:
         asyncssh.import_private_key(path.read_bytes())
-    except asyncssh.KeyEncryptionError:
-        return True
-    except (asyncssh.KeyImportError, ValueError) as error:
-        return "passphrase" in str(error).lower()
+    except (asyncssh.KeyEncryptionError, asyncssh.KeyImportError, ValueError) as error:
+        return _is_passphrase_error(error)
     return False
+
+
+def _is_passphrase_error(error: Exception) -> bool:
+    """Returns True if a key import failed because the passphrase was missing or wrong."""
+    return isinstance(error, asyncssh.KeyEncryptionError) or "passphrase" in str(error).lower()
 
 
 def load(path: Path) -> Any:
@@ -87,8 +91,8 @@ def load(path: Path) -> Any:
 
     Asks for the passphrase on the terminal.
     """
-    text = _read(path)
-    certificate = _certificate(path)
+    text = _read_private_file(path)
+    certificate = _load_certificate(path)
     if text not in _private_keys:
         _private_keys[text] = _import_private_key(path, text)
     key = _private_keys[text]
@@ -96,35 +100,39 @@ def load(path: Path) -> Any:
 
 
 def _import_private_key(path: Path, text: bytes) -> asyncssh.SSHKey:
+    """Parses a private key. If it is encrypted, prompts for the passphrase up to PASSPHRASE_TRIES times."""
     passphrase = None
-    for asked in range(1 + PASSPHRASE_TRIES):
+    prompts = 0
+    while True:
         try:
             return asyncssh.import_private_key(text, passphrase)
         except (asyncssh.KeyEncryptionError, asyncssh.KeyImportError, ValueError) as error:
-            locked = isinstance(error, asyncssh.KeyEncryptionError) or "passphrase" in str(error).lower()
-            if not locked:
+            if not _is_passphrase_error(error):
                 raise LocalError(
                     f"operator key {path}: {error}; use a private key in OpenSSH format"
                 ) from error
-            if asked == PASSPHRASE_TRIES:
-                break
-            if passphrase is not None:
+            if prompts == PASSPHRASE_TRIES:
+                raise LocalError(
+                    f"operator key {path}: wrong passphrase; add the key to an ssh-agent, or try again"
+                ) from None
+            if prompts:
                 print("wrong passphrase", file=sys.stderr)
             passphrase = _ask_passphrase(path, error)
-    raise LocalError(f"operator key {path}: wrong passphrase; add the key to an ssh-agent, or try again")
+            prompts += 1
 
 
-def _certificate(path: Path) -> Any:
-    beside = path.with_name(path.name + "-cert.pub")
+def _load_certificate(path: Path) -> Any:
+    certificate_path = path.with_name(path.name + "-cert.pub")
     try:
-        return asyncssh.import_certificate(beside.read_bytes())
+        return asyncssh.import_certificate(certificate_path.read_bytes())
     except OSError:
         return None
     except (asyncssh.KeyImportError, ValueError) as error:
-        raise LocalError(f"certificate {beside}: {error}; remove it, or get a new one") from error
+        raise LocalError(f"certificate {certificate_path}: {error}; remove it, or get a new one") from error
 
 
-def _read(path: Path) -> bytes:
+def _read_private_file(path: Path) -> bytes:
+    """Returns the content of a private key file. Like ssh, rejects a file that other users can access."""
     from tui.exit_codes import FAILED, Fail
 
     try:
@@ -144,18 +152,18 @@ def _read(path: Path) -> bytes:
         ) from error
 
 
-def _ask_passphrase(path: Path, why: Exception) -> str:
+def _ask_passphrase(path: Path, cause: Exception) -> str:
     import getpass
 
     from tui.prompts import interruptible
 
     try:
-        terminal = sys.stdin is not None and sys.stdin.isatty()
+        has_terminal = sys.stdin is not None and sys.stdin.isatty()
     except ValueError:
-        terminal = False
-    if not terminal:
+        has_terminal = False
+    if not has_terminal:
         raise LocalError(
             f"operator key {path}: has a passphrase, and there is no terminal to ask for it; add the key to an ssh-agent"
-        ) from why
+        ) from cause
     with interruptible():
         return getpass.getpass(f"passphrase of {path}: ", stream=sys.stderr)

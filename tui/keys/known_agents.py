@@ -1,4 +1,4 @@
-"""Host keys of agents elsewhere, pinned at the first connection."""
+"""Stores the host keys of remote agents, which are pinned on first use."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from discovery.sshkey import pub_fingerprint
 
 
 class KnownAgents:
-    """The file `config/known_agents`: one pinned host key a line, `HOST:PORT ssh-ed25519 AAAA…`."""
+    """The file `config/known_agents`, with one pinned host key per line: `HOST:PORT ssh-ed25519 AAAA…`."""
 
     def __init__(self, home: Home) -> None:
         self.path = home.config / "known_agents"
@@ -36,23 +36,25 @@ class KnownAgents:
 
     def addresses(self) -> list[Addr]:
         """Returns the addresses of known agents, oldest first. Skips lines without an address."""
-        found = []
+        addresses = []
         for line in self._lines():
             with contextlib.suppress(ValueError, IndexError):
-                found.append(host_port(line.split()[0]))
-        return found
+                addresses.append(host_port(line.split()[0]))
+        return addresses
 
     def ports(self, host: str) -> list[int]:
         """Returns the ports of known agents on `host`."""
-        met = (line.split()[0].rpartition(":") for line in self._lines() if line.strip())
-        return sorted({int(port) for name, _, port in met if name.strip("[]") == host and port.isdigit()})
+        endpoints = (line.split()[0].rpartition(":") for line in self._lines() if line.strip())
+        return sorted(
+            {int(port) for name, _, port in endpoints if name.strip("[]") == host and port.isdigit()}
+        )
 
     def add(self, addr: Addr, pub: bytes) -> None:
         text = "".join(f"{line}\n" for line in [*self._lines(), f"{addr_text(addr)} {openssh_line(pub)}"])
         write_private(self.path, text.encode())
 
     def pin(self, addr: Addr, pub: bytes) -> None:
-        """Replaces the pinned key of an address by one that was verified."""
+        """Pins a verified key for an address, replacing any earlier key."""
         if self.get(addr) != pub:
             self.drop(addr)
             self.add(addr, pub)
@@ -60,9 +62,9 @@ class KnownAgents:
     def drop(self, addr: Addr) -> None:
         """Removes the pinned key of an address."""
         lines = self._lines()
-        kept = [line for line in lines if line.split()[:1] != [addr_text(addr)]]
-        if kept != lines:
-            write_private(self.path, "".join(f"{line}\n" for line in kept).encode())
+        remaining = [line for line in lines if line.split()[:1] != [addr_text(addr)]]
+        if remaining != lines:
+            write_private(self.path, "".join(f"{line}\n" for line in remaining).encode())
 
     def _lines(self) -> list[str]:
         try:
@@ -72,7 +74,7 @@ class KnownAgents:
 
 
 def changed_key(addr: Addr, pinned: bytes, shown: str, path: Path) -> str:
-    """Returns the warning for an agent that shows another host key than the pinned one."""
+    """Returns the error message for an agent whose host key differs from the pinned key."""
     return (
         f"{addr_text(addr)}: host key changed: stored is {pub_fingerprint(pinned)}, {shown}; "
         f"if the host was reinstalled, remove its line from {path}"

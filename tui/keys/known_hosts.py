@@ -1,12 +1,14 @@
-"""The hosts that this machine asks when it has no node of their mesh: `config/hosts.json`.
+"""Stores in `config/hosts.json` the hosts that the CLI connects to when no node of their mesh runs locally.
 
-`qd deploy` adds a host with its ssh login. Every host that answers a command brings the list of its mesh up to date.
+`qd deploy` adds a host with its ssh login. Whenever a host responds to a command, its node list refreshes the stored
+hosts of its mesh.
 """
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
+import logging
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
@@ -17,21 +19,24 @@ from msgspec.structs import replace
 
 from agent.core.settings.option_parsers import host_port
 from agent.process.home import Home, write_private
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError
 from discovery.member import Addr
 
 if TYPE_CHECKING:
     from agent.core.lists.nodes import ListedNode
 
+logger = logging.getLogger(__name__)
+
 WITHOUT_LOGIN_MAX = 64
-"""Hosts of one mesh that are kept although this machine didn't deploy them."""
+"""Maximum number of stored hosts per mesh that were not deployed from this machine."""
 
 
 class SshLogin(msgspec.Struct, frozen=True, kw_only=True):
     """The login with which `qd deploy` reached a host."""
 
     to: str
-    """`[USER@]HOST`, as it was typed."""
+    """The ssh destination `[USER@]HOST`, as the user typed it."""
     user: str
     options: tuple[str, ...] = ()
     """Values for `ssh -o`."""
@@ -47,44 +52,50 @@ class SshLogin(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class KnownHost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The connection details of one host.
+
+    `kind`, `tags` and `max_role` are stored so that a reinstall can restore them even if no other host responds.
+    """
+
     mesh: str
     name: str
     id: str
     pub: bytes | None = None
-    """The node's key. Until that is known, the id, which is a hash of the key, identifies the node."""
+    """The node's public key. While the key is unknown, the node is verified by its id, which is derived from the key."""
     addr: Addr | None = None
-    """Address at which its mesh reaches it."""
+    """The address at which the other nodes of the mesh reach the host."""
     hostname: str | None = None
-    """Name or address at which ssh reaches it from here."""
+    """The name or address that ssh on this machine uses for the host."""
     login: SshLogin | None = None
     listed: bool = True
-    """False while its mesh doesn't list it, as after `qd forget`. It isn't asked then, but keeps its login."""
+    """False if the mesh no longer lists the host, as after `qd forget`. The host is not contacted, but keeps its login."""
     kind: str = ""
     tags: tuple[tuple[str, str], ...] = ()
     max_role: str = "admin"
-    """A host with a lower one is asked last. A reinstalled host gets these three back, also while no other one answers."""
+    """The highest role that the host grants. Hosts with a role below `admin` are contacted last."""
     behind_nat: bool = False
     through_ssh: bool = False
-    """True if it answered through its ssh login the last time."""
+    """True if the last successful connection went through the host's ssh login."""
     mesh_forgotten: bool = False
-    """True from `qd meshes forget` until a host of its mesh answers again."""
+    """True after `qd meshes forget`, until a host of the mesh responds again."""
 
     @property
     def addrs(self) -> list[Addr]:
-        """Returns the addresses at which its agent may answer this machine."""
+        """The addresses to try when connecting to the host's agent, in order."""
         if self.addr is None:
             return []
-        return list(dict.fromkeys([(self.hostname or self.addr[0], self.addr[1]), self.addr]))
+        ip, port = self.addr
+        return list(dict.fromkeys([(self.hostname or ip, port), self.addr]))
 
 
 @lru_cache(maxsize=1)
 def _decode_hosts(content: bytes) -> tuple[KnownHost, ...]:
-    """Parses the file once for each content: a client reads it several times for each mesh."""
+    """Parses `hosts.json`. The result is cached, because a client reads the file several times per mesh."""
     return msgspec.json.decode(content, type=tuple[KnownHost, ...])
 
 
 class KnownHosts:
-    """The file. Its first host of a mesh is the one that answered last."""
+    """Reads and updates `config/hosts.json`. Within each mesh, the host that responded most recently comes first."""
 
     def __init__(self, home: Home) -> None:
         self.path = home.config / "hosts.json"
@@ -100,16 +111,16 @@ class KnownHosts:
             ) from error
 
     def of(self, mesh: str) -> list[KnownHost]:
-        """Returns the hosts of a mesh, in the order to ask them."""
-        found = (host for host in self.all() if host.mesh == mesh and host.listed)
-        return sorted(found, key=lambda host: host.max_role != "admin")
+        """Returns the hosts of a mesh, in the order in which to contact them."""
+        hosts = (host for host in self.all() if host.mesh == mesh and host.listed)
+        return sorted(hosts, key=lambda host: host.max_role != "admin")
 
     def meshes(self) -> list[str]:
-        """Returns the meshes that have a host to ask, by name."""
+        """Returns the sorted names of the meshes that have at least one listed host."""
         return sorted({host.mesh for host in self.all() if host.listed})
 
     def forgotten_meshes(self) -> list[str]:
-        """Returns those of `meshes` whose outage is no problem."""
+        """Returns the meshes marked by `qd meshes forget`, whose outage is not reported as a problem."""
         hosts = [host for host in self.all() if host.listed]
         watched = {host.mesh for host in hosts if not host.mesh_forgotten}
         return sorted({host.mesh for host in hosts} - watched)
@@ -126,7 +137,7 @@ class KnownHosts:
         return next((host for host in self.all() if host.id == node), None)
 
     def add(self, new: KnownHost) -> None:
-        """Adds a host, or replaces the one of its name."""
+        """Adds a host, replacing any host with the same mesh and name."""
 
         def change(hosts: list[KnownHost]) -> list[KnownHost]:
             return list({(host.mesh, host.name): host for host in (*hosts, new)}.values())
@@ -143,79 +154,99 @@ class KnownHosts:
 
     def drop(self, node: str) -> None:
         """Removes the host with this id."""
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "updating the known hosts", OSError):
             self._change(lambda hosts: [host for host in hosts if host.id != node])
 
     def retag(self, node: str, add: Mapping[str, str], remove: Collection[str]) -> None:
-        """Notes that the host with this id has got and lost tags."""
+        """Adds and removes stored tags of the host with this id."""
 
         def change(host: KnownHost) -> KnownHost:
-            tags = sorted(pair for pair in (dict(host.tags) | dict(add)).items() if pair[0] not in remove)
-            return replace(host, tags=tuple(tags)) if host.id == node else host
+            if host.id != node:
+                return host
+            merged = dict(host.tags) | dict(add)
+            tags = sorted((key, value) for key, value in merged.items() if key not in remove)
+            return replace(host, tags=tuple(tags))
 
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "updating the known hosts", OSError):
             self._change(lambda hosts: list(map(change, hosts)))
 
-    def update(self, answering: KnownHost, rows: Sequence[ListedNode]) -> None:
-        """Stores what `updated` returns. A file that can't be written stays as it is."""
-        with contextlib.suppress(OSError):
-            self._change(lambda hosts: updated(hosts, answering, rows))
+    def update(self, responder: KnownHost, rows: Sequence[ListedNode]) -> None:
+        """Merges a node list from `responder` into the file. Write errors are ignored."""
+        with log_and_ignore(logger, "updating the known hosts", OSError):
+            self._change(lambda hosts: updated(hosts, responder, rows))
 
     def _change(self, change: Callable[[list[KnownHost]], list[KnownHost]]) -> None:
-        if change(hosts := self.all()) == hosts:
+        """Applies `change` to the stored hosts under a lock. Writes nothing if the hosts stay the same."""
+        hosts = self.all()
+        if change(hosts) == hosts:
             return
         self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         folder = os.open(self.path.parent, os.O_RDONLY)
         try:
-            with contextlib.suppress(OSError):  # NFS locks no folders
+            with log_and_ignore(logger, "locking the known hosts", OSError):  # NFS can't lock folders
                 fcntl.flock(folder, fcntl.LOCK_EX)
-            write_private(self.path, msgspec.json.format(msgspec.json.encode(change(self.all()))) + b"\n")
+            # Read the file again, because another command may have changed it before the lock was taken.
+            content = msgspec.json.encode(change(self.all()))
+            write_private(self.path, msgspec.json.format(content) + b"\n")
         finally:
             os.close(folder)
 
 
-def updated(hosts: Iterable[KnownHost], answering: KnownHost, rows: Sequence[ListedNode]) -> list[KnownHost]:
-    """Returns the hosts after a node has answered with these rows of its mesh, which include the nodes that are away.
-
-    A node that knows no other host may never have met its mesh, so it takes no host off the list.
-    """
-    mesh, hosts = answering.mesh, list(hosts)
-    before = {host.name: host for host in hosts if host.mesh == mesh}
+def updated(hosts: Iterable[KnownHost], responder: KnownHost, rows: Sequence[ListedNode]) -> list[KnownHost]:
+    """Returns the known hosts merged with `rows`, the responder's list of its mesh including offline nodes."""
+    mesh = responder.mesh
+    hosts = list(hosts)
+    mesh_hosts = {host.name: host for host in hosts if host.mesh == mesh}
+    other_hosts = [host for host in hosts if host.mesh != mesh]
     # If two nodes have the same name, the running one wins.
     running_last = sorted(rows, key=lambda row: row.is_up)
-    by_name = {row.name: row for row in running_last if row.is_host}
-    found = dict(before)
-    if answering.name in by_name:
-        old = before.get(answering.name, answering)
-        now = replace(old, id=answering.id, pub=answering.pub, through_ssh=answering.through_ssh)
-        found = {answering.name: now} | {name: host for name, host in before.items() if name != now.name}
-    for name, row in by_name.items():
-        found[name] = as_in_row(found.get(name) or KnownHost(mesh=mesh, name=name, id=""), row)
-    if by_name.keys() - {answering.name}:
-        found = {
-            name: host if name in by_name else replace(host, listed=False)
-            for name, host in found.items()
-            if name in by_name or host.login is not None
-        }
-    too_many = [name for name, host in found.items() if host.login is None][WITHOUT_LOGIN_MAX:]
-    kept = [replace(host, mesh_forgotten=False) for name, host in found.items() if name not in too_many]
-    return sorted([*kept, *(host for host in hosts if host.mesh != mesh)], key=lambda host: host.mesh)
+    rows_by_name = {row.name: row for row in running_last if row.is_host}
+
+    if responder.name in rows_by_name:
+        # Move the responder to the front, so that the next command tries it first.
+        stored = mesh_hosts.pop(responder.name, responder)
+        first = replace(stored, id=responder.id, pub=responder.pub, through_ssh=responder.through_ssh)
+        mesh_hosts = {responder.name: first} | mesh_hosts
+    for name, row in rows_by_name.items():
+        mesh_hosts[name] = as_in_row(mesh_hosts.get(name) or KnownHost(mesh=mesh, name=name, id=""), row)
+    # A node that lists no other host may never have reached its mesh, so its list removes nothing.
+    if rows_by_name.keys() - {responder.name}:
+        mesh_hosts = _remove_unlisted(mesh_hosts, rows_by_name)
+
+    retained = [replace(host, mesh_forgotten=False) for host in _limit_hosts_without_login(mesh_hosts)]
+    return sorted([*retained, *other_hosts], key=lambda host: host.mesh)
+
+
+def _remove_unlisted(hosts: Mapping[str, KnownHost], listed_names: Collection[str]) -> dict[str, KnownHost]:
+    """Drops the hosts that the mesh no longer lists. A host with an ssh login is only marked as unlisted."""
+    remaining = {}
+    for name, host in hosts.items():
+        if name in listed_names:
+            remaining[name] = host
+        elif host.login is not None:
+            remaining[name] = replace(host, listed=False)
+    return remaining
+
+
+def _limit_hosts_without_login(hosts: Mapping[str, KnownHost]) -> list[KnownHost]:
+    excess = [name for name, host in hosts.items() if host.login is None][WITHOUT_LOGIN_MAX:]
+    return [host for name, host in hosts.items() if name not in excess]
 
 
 def as_in_row(host: KnownHost, row: ListedNode) -> KnownHost:
-    """Returns a host with the id, address and settings in the row of its node."""
-    node = row.id
+    """Returns a copy of the host with the id, address and settings from its row in the node list."""
+    node_id = row.id
     addr = host.addr
-    if host.id not in ("", node) and not row.is_up:
-        return host  # the row is of the node that had this name before
+    if host.id not in ("", node_id) and not row.is_up:
+        return host  # The row belongs to an earlier node with the same name.
     with contextlib.suppress(ValueError):
         addr = host_port(row.addr or "")
     if row.is_up or not host.id:
         host = replace(with_settings(host, row), behind_nat=row.behind_nat is True)
-    return replace(host, id=node, pub=host.pub if host.id == node else None, addr=addr, listed=True)
+    return replace(host, id=node_id, pub=host.pub if host.id == node_id else None, addr=addr, listed=True)
 
 
 def with_settings(host: KnownHost, row: ListedNode) -> KnownHost:
-    """Returns a host with the kind, tags and `max_role` in the row of its node."""
+    """Returns a copy of the host with the kind, tags and `max_role` from its row in the node list."""
     tags = tuple(sorted(row.tags.items()))
     return replace(host, kind=row.kind or host.kind, tags=tags, max_role=row.max_role or "admin")

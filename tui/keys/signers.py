@@ -1,8 +1,8 @@
-"""Finds the operator's key in a file, an ssh-agent or a hardware token, and signs ops with it.
+"""Finds the operator's key in a file, an ssh-agent or a hardware token, and signs operations with it.
 
-The order is: the named key, the home's operator key, the keys of a running ssh-agent, `~/.ssh/id_ed25519`. Of several
-keys in an ssh-agent, the one that the target knows signs (`choose_signer`). A private key never leaves this process, and a
-key of an ssh-agent never enters it.
+The search order is `--operator-key`, the home's operator key, the keys of a running ssh-agent, and `~/.ssh/id_ed25519`.
+If the ssh-agent has several keys, `choose_signer` picks one that the target accepts. Private keys never leave this
+process, and an ssh-agent's private keys never enter it.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import discovery.links  # noqa: F401  # isort: skip  (imports asyncssh as it mus
 
 import asyncio
 import contextlib
+import logging
 import os
 import shlex
 import sys
@@ -37,6 +38,8 @@ from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.links import TOUCH_NOTICE_AFTER_S, agent_keys, key_line, paused_timeout, wait_for_touch
 from tui.keys.key_files import load, read_public
 
+logger = logging.getLogger(__name__)
+
 RSA_ALGORITHM = b"rsa-sha2-512"
 DEFAULT_KEY = Path("~/.ssh/id_ed25519")
 NO_TOKENS = (
@@ -55,7 +58,7 @@ class Signer(Protocol):
 
 
 class SignedOp(NamedTuple):
-    """A signed op, ready to send. `skew_ms`: how far its target's clock is ahead of ours."""
+    """A signed operation, ready to send. `skew_ms` is how far the target's clock is ahead of the local clock."""
 
     op_id: str
     message: bytes
@@ -75,7 +78,7 @@ class Challenger(Protocol):
 Fields = Mapping[str, object]
 """Arguments of an op, by name."""
 OpFields = Fields | Callable[[Challenge], Fields]
-"""The same, or a function that returns them for the version of the target."""
+"""An operation's arguments, or a function that builds them from the target's challenge, which states its version."""
 
 
 async def sign_op(
@@ -89,20 +92,25 @@ async def sign_op(
     on_stage: Callable[[str], None] = lambda stage: None,
     id_bytes: bytes | None = None,
 ) -> SignedOp:
-    """Signs an op for the node with this id, dated by the node's clock. Its id has the time of our own clock. `limit` is
-    paused while somebody has to touch the key. `id_bytes` replaces the random part of the id."""
+    """Requests a challenge from the node with the id `target`, and signs an operation for that node.
+
+    The operation's timestamp uses the node's clock, while its id uses the local clock. The timeout `limit` is paused
+    during signing, which may wait for a touch of a hardware key. `id_bytes` replaces the random part of the id.
+    """
     on_stage("asking")
-    asked = time.monotonic()
+    requested_at = time.monotonic()
     challenge = await client.challenge(target)
-    now_ms, own_ms = challenge["wall_ms"] + round((time.monotonic() - asked) * 500), wall_ms()
-    op_id = new_ulid(own_ms, id_bytes or os.urandom(10))
+    half_round_trip_ms = round((time.monotonic() - requested_at) * 500)
+    target_ms = challenge["wall_ms"] + half_round_trip_ms
+    local_ms = wall_ms()
+    op_id = new_ulid(local_ms, id_bytes or os.urandom(10))
     message = build_op(
         verb,
         mesh=challenge.get("mesh", ""),
         target=target,
         op_id=op_id,
         nonce=challenge["nonce"],
-        now_ms=now_ms,
+        now_ms=target_ms,
         lifetime_ms=LIFETIME_MAX_MS,
         fields=fields(challenge) if callable(fields) else fields,
     )
@@ -111,14 +119,18 @@ async def sign_op(
     notice = loop.call_later(TOUCH_NOTICE_AFTER_S, on_stage, "waiting for a touch of the key")
     try:
         with contextlib.nullcontext() if limit is None else paused_timeout(limit):
-            return SignedOp(op_id, message, await signer.sign(message, NAMESPACE), challenge, now_ms - own_ms)
+            return SignedOp(
+                op_id, message, await signer.sign(message, NAMESPACE), challenge, target_ms - local_ms
+            )
     finally:
         notice.cancel()
 
 
 class KeySigner:
-    """Signs with an asyncssh key pair, from a file or an ssh-agent. `others` are further keys of that ssh-agent, which
-    a target may know instead."""
+    """Signs with an asyncssh key pair from a file or an ssh-agent.
+
+    `others` are the ssh-agent's remaining keys, which a target may accept instead.
+    """
 
     def __init__(self, pair: Any, label: str, others: Sequence[KeySigner] = ()) -> None:
         self._pair = pair
@@ -134,12 +146,14 @@ class KeySigner:
         return key_line(self._pair.public_data)
 
     async def sign(self, message: bytes, namespace: str) -> str:
-        """Returns the armored SSHSIG signature of `message`. Refused `signing` when the ssh-agent or the hardware
-        refuses."""
+        """Returns the armored SSHSIG signature of `message`.
+
+        Raises Refused `signing` if the ssh-agent or the hardware token fails to sign.
+        """
         pair = self._pair
         if pair.algorithm == b"ssh-rsa" or pair.algorithm.startswith(b"rsa-"):
             pair.set_sig_algorithm(RSA_ALGORITHM)
-        _check_token(pair, self.label)
+        _require_token_support(pair, self.label)
         try:
             signing = self._signature(sshsig.signed_data(message, namespace))
             signature = await wait_for_touch(signing, self.label, self.on_person)
@@ -157,35 +171,42 @@ class KeySigner:
 
 
 async def choose_signer(signer: Any, client: Asked, target: str, verb: str) -> Any:
-    """Returns the signer whose key may do `verb` at the node `target`. Prefers a key that the whole mesh knows, then
-    one that only this host knows, then one that may at least observe. An agent of 0.1.0 can't be asked; there the
-    mesh's list of operators decides."""
+    """Returns the signer, among `signer` and its `others`, whose key is authorized for `verb` on the node `target`.
+
+    Prefers a key that is authorized in the whole mesh, then one that is authorized only on that host, then one with at
+    least the role `observe`. Falls back to `signer`.
+    """
     choices = [signer, *getattr(signer, "others", ())]
     if len(choices) == 1:
         return signer
     try:
         response = await client.ask(
-            KNOWN_KEYS, KnownKeysRequest(target=target, keys=[s.line for s in choices])
+            KNOWN_KEYS, KnownKeysRequest(target=target, keys=[choice.line for choice in choices])
         )
         rows = response.get("known")
     except QuarterdeckError:
-        rows = await _by_roster(client, choices)
-    needed = VERBS[verb].role
+        # Agents of 0.1.0 don't support the request.
+        logger.debug("can't query the key roles on %s; using the mesh's operator list", target)
+        rows = await _roles_from_operator_list(client, choices)
+    required_role = VERBS[verb].role
     if not isinstance(rows, list):
         return signer
-    known = [(choice, row) for choice, row in zip(choices, rows, strict=False) if isinstance(row, dict)]
-    mesh_roles = [(choice, row.get("mesh")) for choice, row in known]
-    host_roles = [(choice, row.get("role")) for choice, row in known]
-    for least in (needed, "observe"):
+    key_roles = [(choice, row) for choice, row in zip(choices, rows, strict=False) if isinstance(row, dict)]
+    mesh_roles = [(choice, row.get("mesh")) for choice, row in key_roles]
+    host_roles = [(choice, row.get("role")) for choice, row in key_roles]
+    for minimum_role in (required_role, "observe"):
         for choice, role in mesh_roles + host_roles:
-            if role_suffices(role, least):
+            if role_suffices(role, minimum_role):
+                logger.debug("signing with %s, which has the role %s", choice.fingerprint, role)
                 return choice
     return signer
 
 
 async def allowed_roles(signer: Any, client: Asked, target: str) -> tuple[str, str] | None:
-    """Returns the roles of the best of an operator's keys: at the node `target`, and in its whole mesh; empty for
-    none. None if the agent is too old to be asked."""
+    """Returns (host role, mesh role): the highest roles of the operator's keys on `target` and in its whole mesh.
+
+    An empty string means no role. Returns None if the agent is too old to report roles.
+    """
     lines = [choice.line for choice in (signer, *getattr(signer, "others", ()))]
     response = await client.ask(KNOWN_KEYS, KnownKeysRequest(target=target, keys=lines))
     rows = [row for row in response.get("known") or () if isinstance(row, dict)]
@@ -198,14 +219,15 @@ def _highest_role(roles: Iterable[str | None]) -> str:
     return max((role for role in roles if role and role in ROLES), key=ROLES.index, default="")
 
 
-async def _by_roster(client: Asked, choices: Sequence[KeySigner]) -> list[KeyRoles]:
+async def _roles_from_operator_list(client: Asked, choices: Sequence[KeySigner]) -> list[KeyRoles]:
     from agent.core.api.lists import Query
     from agent.core.lists.operators import OPERATORS
 
     try:
         response = await client.ask(OPERATORS.method, Query())
         rows = [row for row in response.get("operators") or [] if isinstance(row, dict)]
-    except QuarterdeckError:
+    except QuarterdeckError as error:
+        logger.debug("listing the operators failed: %s", type(error).__name__)
         rows = []
     roles = {operator.fingerprint: operator.role for operator in OPERATORS.typed_rows(rows)}
     return [KeyRoles(role=None, mesh=roles.get(choice.fingerprint)) for choice in choices]
@@ -215,12 +237,13 @@ def grant_command(line: str) -> str:
     """Returns the command with which an admin gives this public key access to the mesh."""
     from agent.mesh.admission.bootstrap import key_comment
 
-    words = line if len(line.split()) > 2 else f"{line} {key_comment()}"
-    return f"qd operators grant {shlex.quote(words)} --role operate"
+    has_comment = len(line.split()) > 2
+    key_text = line if has_comment else f"{line} {key_comment()}"
+    return f"qd operators grant {shlex.quote(key_text)} --role operate"
 
 
 def authorize_key(signer: Any) -> str:
-    """Returns a hint for an operator whose key nobody knows; empty where this key alone can't be granted access."""
+    """Returns advice on getting an unknown key authorized. Empty for a certificate, or if the signer has no public key."""
     line = str(getattr(signer, "line", ""))
     if not line or "-cert-" in line:
         return ""
@@ -228,25 +251,25 @@ def authorize_key(signer: Any) -> str:
 
 
 async def find_signer(home: Home, operator_key: Path | None) -> Signer:
-    """Returns the signer for ops of this home. Refused `no_key` when no key is found."""
-    found = [KeySigner(pair, label) for pair, label in await _pairs(home, operator_key)]
-    if not found:
-        raise _no_key(home)
-    found[0].others = tuple(found[1:])
-    return found[0]
+    """Returns a signer for the operator's preferred key. Raises Refused `no_key` if no key is found."""
+    signers = [KeySigner(pair, label) for pair, label in await _find_key_pairs(home, operator_key)]
+    if not signers:
+        raise _no_key_error(home)
+    signers[0].others = tuple(signers[1:])
+    return signers[0]
 
 
 async def login_keys(home: Home, operator_key: Path | None) -> list[Any]:
-    """Returns the keys for an operator's login, in the order to try them. Refused `no_key` when there is none."""
-    found = await _pairs(home, operator_key, every=True)
-    if not found:
-        raise _no_key(home)
-    if len(found) == 1:
-        _check_token(*found[0])
-    return [pair for pair, _ in found]
+    """Returns the key pairs to try for a login, in order. Raises Refused `no_key` if there are none."""
+    key_pairs = await _find_key_pairs(home, operator_key, always_use_agent=True)
+    if not key_pairs:
+        raise _no_key_error(home)
+    if len(key_pairs) == 1:
+        _require_token_support(*key_pairs[0])
+    return [pair for pair, _ in key_pairs]
 
 
-def _no_key(home: Home) -> Refused:
+def _no_key_error(home: Home) -> Refused:
     return Refused(
         "no_key",
         f"operator key: none found; if you lost {home.operator_key_file}, restore it from a backup. Otherwise "
@@ -254,42 +277,49 @@ def _no_key(home: Home) -> Refused:
     )
 
 
-async def _pairs(home: Home, operator_key: Path | None, every: bool = False) -> list[tuple[Any, str]]:
-    """Returns (key pair, label) of each key found, best first; a named key is the only one."""
+async def _find_key_pairs(
+    home: Home, operator_key: Path | None, always_use_agent: bool = False
+) -> list[tuple[Any, str]]:
+    """Returns (key pair, label) for each available key, in search order. If `operator_key` is set, returns only that key.
+
+    With `always_use_agent`, the ssh-agent's keys are included even if the home has an operator key.
+    """
     if operator_key is not None:
-        return [await _named(operator_key)]
-    found: list[tuple[Any, str]] = []
+        return [await _load_explicit_key(operator_key)]
+    key_pairs: list[tuple[Any, str]] = []
     if home.operator_key_file.exists():
-        found.append((load(home.operator_key_file), str(home.operator_key_file)))
-    if every or not found:
-        found += await _agent_pairs(home)
+        key_pairs.append((load(home.operator_key_file), str(home.operator_key_file)))
+    if always_use_agent or not key_pairs:
+        key_pairs += await _agent_pairs(home)
     default = DEFAULT_KEY.expanduser()
-    if not found and default.exists():
-        found.append((load(default), str(default)))
-    return found
+    if not key_pairs and default.exists():
+        key_pairs.append((load(default), str(default)))
+    return key_pairs
 
 
-async def _named(path: Path) -> tuple[Any, str]:
-    """Returns the key that a file names. A public key or a certificate selects a key of the ssh-agent, as with
-    ssh-keygen; so does the public key beside a private one that is missing or locked."""
+async def _load_explicit_key(path: Path) -> tuple[Any, str]:
+    """Returns (key pair, label) for the file given with `--operator-key`.
+
+    As with ssh-keygen, a public key or certificate selects the matching key of the ssh-agent. So does a missing or
+    encrypted private key that has a `.pub` file.
+    """
     public = read_public(path)
-    if public is not None:
-        for key in await agent_keys():
-            if key.public_data in (public.blob, public.key_blob):
-                if public.certificate is not None and key.public_data != public.blob:
-                    key.set_certificate(public.certificate)
-                return key, f"ssh-agent: {key.get_comment()}"
-    if public is None or public.private is not None:
-        private = path if public is None else public.private
-        assert private is not None
-        return load(private), str(private)
+    if public is None:
+        return load(path), str(path)
+    for key in await agent_keys():
+        if key.public_data in (public.blob, public.key_blob):
+            if public.certificate is not None and key.public_data != public.blob:
+                key.set_certificate(public.certificate)
+            return key, f"ssh-agent: {key.get_comment()}"
+    if public.private is not None:
+        return load(public.private), str(public.private)
     raise LocalError(
         f"operator key {path}: a public key, and your ssh-agent doesn't have its private key; add that with ssh-add"
     )
 
 
 async def _agent_pairs(home: Home) -> list[tuple[Any, str]]:
-    """Returns the keys of the ssh-agent, first those that this home's authorized_operators lists."""
+    """Returns (key pair, label) for each key of the ssh-agent. Keys in the home's `authorized_operators` come first."""
     try:
         listed = decode_text(home.operators_file.read_bytes(), "replace").split()
     except OSError:
@@ -298,13 +328,13 @@ async def _agent_pairs(home: Home) -> list[tuple[Any, str]]:
     return sorted(pairs, key=lambda pair: key_line(pair[0].public_data).split()[1] not in listed)
 
 
-def _check_token(pair: Any, label: str) -> None:
-    """Refused for the file of a hardware key where the library to use the hardware is missing."""
+def _require_token_support(pair: Any, label: str) -> None:
+    """Raises Refused `signing` if the key is on a hardware token and the FIDO2 library is not installed."""
     on_token = pair.algorithm.startswith(b"sk-") and not hasattr(pair, "sign_async")
     if on_token and not asyncssh.sk.sk_available:
         raise Refused("signing", f"{label}: {NO_TOKENS}")
 
 
-def ask_person(what: str) -> None:
-    """Prints on stderr which key waits for a touch."""
-    print(f"{what}: touch the key, or type its PIN", file=sys.stderr)
+def ask_person(label: str) -> None:
+    """Prompts the user on stderr to touch a hardware key or enter its PIN."""
+    print(f"{label}: touch the key, or type its PIN", file=sys.stderr)

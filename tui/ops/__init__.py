@@ -1,1 +1,1 @@
-"""Sends signed operations and follows them to their end."""
+"""Prepares, signs and sends operations, and waits for their results."""

@@ -1,8 +1,9 @@
-"""The alerts that are in force in a mesh: asks a node for them, and writes them as a spec would."""
+"""Fetches the active alert rules of a mesh, and formats them as spec TOML."""
 
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Sequence
 
 import msgspec
@@ -15,9 +16,11 @@ from discovery.levels import if_old
 from discovery.rpc import Empty
 from tui.client.client import Client
 
+logger = logging.getLogger(__name__)
+
 
 async def fetch_rules(client: Client) -> list[AlertRule]:
-    """Returns the rules of the client's mesh. Refused `old_build` by an agent of 0.3.0."""
+    """Returns the active alert rules of the client's mesh. Raises Refused `old_build` for an agent of 0.3.0."""
     try:
         response = await client.ask(ALERT_RULES, Empty())
         return msgspec.convert(response.get("rules"), list[AlertRule])
@@ -28,26 +31,27 @@ async def fetch_rules(client: Client) -> list[AlertRule]:
 
 
 async def missed_alerts(client: Client, contact: str) -> list[str]:
-    """Returns a sentence for each built-in alert that a contact doesn't get because the spec replaces it."""
+    """Returns a warning for each built-in alert that the spec overrides without notifying this contact."""
     try:
         return omitted_contact_warnings(await fetch_rules(client), [contact])
-    except QuarterdeckError:
-        return []  # the next `qd apply` says it
+    except QuarterdeckError as error:
+        logger.debug("fetching the alert rules failed: %s", type(error).__name__)
+        return []  # The next `qd apply` prints the same warnings.
 
 
 def rules_toml(rules: Sequence[AlertRule]) -> str:
-    """Returns the rules as tables of a spec."""
+    """Formats the rules as `[[alert]]` tables."""
     tables = []
     for rule in rules:
-        keys = {
-            key: value for key, value in rule.spec_keys().items() if value not in (None, []) or key == "to"
-        }
-        lines = [f"{key} = {_toml(value)}" for key, value in keys.items()]
-        tables.append("\n".join(["[[alert]]" + "  # built in" * rule.builtin, *lines]))
+        lines = ["[[alert]]  # built in" if rule.builtin else "[[alert]]"]
+        for key, value in rule.spec_keys().items():
+            if value not in (None, []) or key == "to":  # `to = []` differs from an omitted `to`
+                lines.append(f"{key} = {_toml_value(value)}")
+        tables.append("\n".join(lines))
     return "\n\n".join(tables)
 
 
-def _toml(value: object) -> str:
-    """Returns a text, number or list. TOML writes them as JSON does, but has other escapes for rare characters."""
+def _toml_value(value: object) -> str:
+    """Formats a string, number or list as a TOML value. The syntax is JSON's, except for unprintable characters."""
     text = json.dumps(value, ensure_ascii=False)
     return "".join(char if char.isprintable() else f"\\U{ord(char):08X}" for char in text)

@@ -1,10 +1,10 @@
-"""Reads the spec that is in force in a mesh, compares it with another one, and replaces it by a signed op."""
+"""Reads the active spec of a mesh, and replaces it with a signed `apply` operation."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hashlib
+import logging
 import time
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.core.api.specs import SPEC, SpecReach, SpecRequest, SpecResponse, UnconfirmedChange
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.levels import STAYING_DAEMONS, supports, too_old
 from discovery.rpc import Empty
@@ -29,22 +30,25 @@ if TYPE_CHECKING:
     from tui.client.client import Client
     from tui.keys.signers import Signer
 
+logger = logging.getLogger(__name__)
+
 REACH_WAIT_S = 1.5
+"""Maximum time to wait for an applied spec to reach all live nodes."""
 REACH_EVERY_S = 0.03
 
 
 @dataclass(frozen=True)
 class SpecTarget:
-    """A node of the target mesh, and the client through which it is reached."""
+    """The node through which a mesh's spec is read and applied. `target` is the node's id."""
 
     client: Client
     mesh: str
     target: str
     rows: Sequence[ListedNode]
-    """Rows of that mesh."""
+    """The nodes of the target mesh."""
 
     async def request_spec(self, timeout_s: float) -> SpecResponse:
-        """Requests the spec in force from the target node."""
+        """Requests the active spec from the target node."""
         request = SpecRequest(target=self.target, mesh=self.mesh)
         return await self.client.call(SPEC, request, max(0.05, timeout_s))
 
@@ -54,99 +58,111 @@ class SpecTarget:
 
 @dataclass(frozen=True)
 class CurrentSpec:
-    """The spec that is in force in a mesh. `op_id` is empty if there is none; `spec` is None if it can't, or mustn't,
-    be read."""
+    """The active spec of a mesh, as reported by one node."""
 
     op_id: str
+    """The id of the operation that applied the spec. Empty if the mesh has no spec."""
     by: str | None
     at_ms: int | None
     spec: FleetSpec | None
+    """None if the spec can't be parsed, or if the node withheld its text."""
     text: str | None
     keeps: Mapping[str, Sequence[str]]
     running: Mapping[str, Sequence[str]]
     """Daemons that run on each node and could run elsewhere, by node id."""
     stopped: Mapping[str, Mapping[int, str]]
-    """Daemon → nodes on which an operator stopped it, and the operator."""
+    """The operator who stopped a daemon, by daemon name and node id."""
     clock_ahead_ms: float
-    """Difference between that node's wall clock and this host's monotonic clock."""
+    """The reporting node's wall clock minus the local monotonic clock."""
     skew_ms: int
     route: str | None
     unread: str | None = None
+    """The reason why `spec` is None."""
     unconfirmed: UnconfirmedChange | None = None
-    """The change that waits to be confirmed, if this spec does."""
+    """The pending confirmation, if the spec was applied with `--confirm`."""
 
     def now_ms(self) -> int:
-        """Returns the current time of that node's clock."""
+        """Returns the current time by the reporting node's clock."""
         return round(time.monotonic() * 1000 + self.clock_ahead_ms)
 
 
-def describe_spec(now: CurrentSpec) -> str:
-    """Describes the spec in force in a few words."""
+def describe_spec(current: CurrentSpec) -> str:
+    """Returns the author and age of the active spec, or "none"."""
     from agent.core.formatting import age
 
-    if not now.op_id:
+    if not current.op_id:
         return "none"
-    old = "" if now.at_ms is None else f", {age(now.now_ms() - now.at_ms)} ago"
-    return f"by {now.by}{old}"
+    age_suffix = "" if current.at_ms is None else f", {age(current.now_ms() - current.at_ms)} ago"
+    return f"by {current.by}{age_suffix}"
 
 
-def why_refused(spec: FleetSpec, now: CurrentSpec) -> str:
-    """Returns why a new entry can't do what it was written for; empty if each can. Entries that are in force already may
-    stay, because earlier versions accepted such ones."""
+def why_refused(spec: FleetSpec, current: CurrentSpec) -> str:
+    """Returns the first error in the spec's new entries, such as an alert that can never fire, or an empty string.
+
+    Entries of the active spec are exempt, because earlier versions accepted them.
+    """
     from agent.spec.lint import lint_spec
 
-    if now.spec is None:
+    if current.spec is None:
         return ""
-    in_force = [*now.spec.alert, *now.spec.patch]
+    active_entries = [*current.spec.alert, *current.spec.patch]
     findings = (
-        finding.text for finding in lint_spec(spec) if finding.is_error and finding.entry not in in_force
+        finding.text
+        for finding in lint_spec(spec)
+        if finding.is_error and finding.entry not in active_entries
     )
-    return next(chain(findings, _dead_alerts(spec, {alert.when for alert in now.spec.alert})), "")
+    return next(chain(findings, _never_firing_alerts(spec, {alert.when for alert in current.spec.alert})), "")
 
 
-def _dead_alerts(spec: FleetSpec, known: Container[str | None] = ()) -> Iterator[str]:
-    """Yields why an alert could never fire, unless its condition is `known`."""
+def _never_firing_alerts(spec: FleetSpec, exempt_conditions: Container[str | None] = ()) -> Iterator[str]:
+    """Yields a message for each alert that can never fire, unless its `when` is among `exempt_conditions`."""
     from agent.alerts.evaluate.matchers import can_never_fire
     from agent.spec.builtin_alerts import active_rules
 
     for alert in active_rules(spec.alert):
-        if alert.when not in known and (why := can_never_fire(alert)):
-            yield f"alert {alert.name}: {why}"
+        if alert.when in exempt_conditions:
+            continue
+        reason = can_never_fire(alert)
+        if reason:
+            yield f"alert {alert.name}: {reason}"
 
 
 async def find_target(client: Client, rows: Sequence[ListedNode], mesh: str) -> SpecTarget:
-    """Returns a node of `mesh`: the attached one, else the mesh's publisher, else the first one that is up. `rows` are
-    all nodes in view."""
+    """Chooses the node of `mesh` that receives spec requests, from the nodes in `rows`.
+
+    Prefers the connected node, then the mesh's publisher, then a gateway. Raises Unreachable if no node is running.
+    """
     rows = [row for row in rows if row.mesh == mesh]
     if client.mesh == mesh:
         return SpecTarget(client, mesh, client.id, rows)
-    up = [
+    running = [
         row
         for row in rows
         if row.state in ("alive", "degraded") and row.source != "spawned" and not row.expired
     ]
-    if not up:
+    if not running:
         raise Unreachable(f"mesh {mesh}: {client.name} sees no running node of it; specify one with --via")
     publishers = [row.get("publisher") for row in await client.meshes() if row.get("mesh") == mesh]
     publisher_ids = [publisher.get("id") for publisher in publishers if publisher]
-    up.sort(
+    running.sort(
         key=lambda row: (
             row.id not in publisher_ids,
             row.kind != "gateway",
             row.name,
         )
     )
-    return SpecTarget(client, mesh, up[0].id, rows)
+    return SpecTarget(client, mesh, running[0].id, rows)
 
 
-async def read_current(goal: SpecTarget, timeout_s: float) -> CurrentSpec:
-    """Returns the spec in force, as that node has it."""
+async def read_current(target: SpecTarget, timeout_s: float) -> CurrentSpec:
+    """Fetches and parses the active spec from the target node."""
     from agent.spec.parser import read_spec
     from agent.spec.spec_file import FleetSpec
 
-    asked, asked_wall = time.monotonic(), time.time()
-    response = await goal.request_spec(timeout_s)
-    half_s = (time.monotonic() - asked) / 2
+    requested_at = time.monotonic()
+    requested_wall_s = time.time()
+    response = await target.request_spec(timeout_s)
+    half_round_trip_s = (time.monotonic() - requested_at) / 2
     try:
         wall_ms = int(response["wall_ms"])
         op_id = str(response["op_id"] or "")
@@ -160,15 +176,20 @@ async def read_current(goal: SpecTarget, timeout_s: float) -> CurrentSpec:
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise RemoteError("the agent sent an invalid response; is it running a different version?") from error
     spec: FleetSpec | None = FleetSpec()
-    text, unread = None, None
-    if isinstance(content := response.get("content"), bytes):
+    text = None
+    read_error = None
+    content = response.get("content")
+    if isinstance(content, bytes):
         text = content.decode("utf-8", "replace")
         try:
             spec = read_spec(text, in_force=True)
         except LocalError as error:
-            spec, unread = None, f"this version can't read the active spec ({error})"
+            spec = None
+            read_error = f"this version can't read the active spec ({error})"
     elif op_id:
-        spec, unread = None, f"the active spec can't be read through mesh {goal.client.mesh}"
+        spec = None
+        read_error = f"the active spec can't be read through mesh {target.client.mesh}"
+    unconfirmed = response.get("unconfirmed")
     return CurrentSpec(
         op_id=op_id,
         by=None if response.get("by") is None else str(response["by"]),
@@ -178,11 +199,11 @@ async def read_current(goal: SpecTarget, timeout_s: float) -> CurrentSpec:
         keeps=keeps,
         running=running,
         stopped=stopped,
-        clock_ahead_ms=wall_ms - (asked + half_s) * 1000,
-        skew_ms=round(wall_ms - (asked_wall + half_s) * 1000),
-        route=goal.route(response),
-        unread=unread,
-        unconfirmed=waiting if isinstance(waiting := response.get("unconfirmed"), dict) else None,
+        clock_ahead_ms=wall_ms - (requested_at + half_round_trip_s) * 1000,
+        skew_ms=round(wall_ms - (requested_wall_s + half_round_trip_s) * 1000),
+        route=target.route(response),
+        unread=read_error,
+        unconfirmed=unconfirmed if isinstance(unconfirmed, dict) else None,
     )
 
 
@@ -190,19 +211,25 @@ def _names_by_node(received: Mapping[str, Sequence[str]] | None) -> dict[str, li
     return {str(node): [str(name) for name in names] for node, names in (received or {}).items()}
 
 
-def diff_with_current(now: CurrentSpec, spec: FleetSpec, rows: Sequence[ListedNode]) -> SpecDiff | None:
-    """Returns what the file changes for the nodes in view; None if the spec in force isn't known."""
+def diff_with_current(current: CurrentSpec, spec: FleetSpec, rows: Sequence[ListedNode]) -> SpecDiff | None:
+    """Returns the changes that `spec` would cause on these nodes, or None if the active spec is unreadable."""
     from agent.spec.diff import diff_specs
     from agent.spec.patch_entries import preview
 
-    if now.spec is None:
+    if current.spec is None:
         return None
-    view = [c for row in rows if (c := _candidate(row, now)) is not None]
-    windows = tuple(preview(entry, view, now.now_ms()) for entry in spec.patch)
-    return msgspec.structs.replace(diff_specs(now.spec, spec, view, now.stopped), windows=windows)
+    nodes = _candidates(rows, current)
+    windows = tuple(preview(entry, nodes, current.now_ms()) for entry in spec.patch)
+    return msgspec.structs.replace(diff_specs(current.spec, spec, nodes, current.stopped), windows=windows)
 
 
-def _candidate(row: ListedNode, now: CurrentSpec) -> Candidate | None:
+def _candidates(rows: Sequence[ListedNode], current: CurrentSpec) -> list[Candidate]:
+    """Converts node rows to placement candidates. Skips rows with an invalid id."""
+    candidates = (_candidate(row, current) for row in rows)
+    return [candidate for candidate in candidates if candidate is not None]
+
+
+def _candidate(row: ListedNode, current: CurrentSpec) -> Candidate | None:
     from agent.spec.placement import Candidate, may_run
     from agent.spec.resources import Capacity
 
@@ -223,8 +250,8 @@ def _candidate(row: ListedNode, now: CurrentSpec) -> Candidate | None:
         eligible=eligible and row.source != "spawned" and not row.expired,
         cordoned=bool(row.cordoned),
         workstation=row.workstation is True,
-        keeps=frozenset(now.keeps.get(row.id, ())),
-        runs=frozenset(now.running.get(row.id, ())),
+        keeps=frozenset(current.keeps.get(row.id, ())),
+        runs=frozenset(current.running.get(row.id, ())),
         by_rank=not supports(row.data, STAYING_DAEMONS),
         capacity=Capacity(
             None if cpu is None else round(cpu * 1000), None if memory is None else round(memory)
@@ -233,66 +260,76 @@ def _candidate(row: ListedNode, now: CurrentSpec) -> Candidate | None:
 
 
 async def spec_warnings(
-    goal: SpecTarget, now: CurrentSpec, spec: FleetSpec, text: str, *, is_edit: bool = False
+    target: SpecTarget, current: CurrentSpec, spec: FleetSpec, text: str, *, is_edit: bool = False
 ) -> list[str]:
-    """Returns a line for each thing in a new spec that is allowed, but may not do what its author wants.
+    """Returns the preview lines for a valid spec: the hosts that its entries cover, then warnings about likely mistakes.
 
-    The preview of an edit doesn't repeat what unchanged entries cover."""
-    from agent.spec.builtin_alerts import BUILTIN
+    With `is_edit`, coverage lines that also apply to the active spec are omitted.
+    """
     from agent.spec.check_warnings import check_warnings, host_name_warnings
     from agent.spec.command_warnings import command_warnings
     from agent.spec.lint import lint_spec
 
-    nodes = [node for row in goal.rows if (node := _candidate(row, now))] if spec.check else []
-    routed = {name for route in spec.route for name in route.alerts or ()}
-    unheard = (
-        f'alert {alert.name}: notifies no contact; add `to = ["CONTACT"]`, or `to = []` to only display it'
-        for alert in spec.alert
-        if alert.to is None and not alert.run and alert.enabled and alert.name not in (*BUILTIN, *routed)
-    )
-    findings = (*(finding.text for finding in lint_spec(spec)), *_dead_alerts(spec))
-    lines = (*findings, *command_warnings(spec), *check_warnings(spec.check, nodes), *unheard)
-    lines += tuple(await _security_warnings(goal, now, spec)) + tuple(await _token_warnings(goal, spec))
-    lines += tuple(await _route_warnings(goal, now, spec))
-    known_urls = {check.url for check in now.spec.check} if now.spec else set()
-    lines += tuple(host_name_warnings((check for check in spec.check if check.url not in known_urls), nodes))
-    unchanged = set(_coverage(goal, now, now.spec)) if is_edit and now.spec else set()
+    nodes = _candidates(target.rows, current) if spec.check else []
+    warnings = [finding.text for finding in lint_spec(spec)]
+    warnings += _never_firing_alerts(spec)
+    warnings += command_warnings(spec)
+    warnings += check_warnings(spec.check, nodes)
+    warnings += _no_contact_warnings(spec)
+    warnings += await _security_warnings(target, current, spec)
+    warnings += await _token_warnings(target, spec)
+    warnings += await _route_warnings(target, current, spec)
+    active_urls = {check.url for check in current.spec.check} if current.spec else set()
+    warnings += host_name_warnings((check for check in spec.check if check.url not in active_urls), nodes)
+
+    unchanged = set(_coverage(target, current, current.spec)) if is_edit and current.spec else set()
     return [
-        *(line for line in _coverage(goal, now, spec) if line not in unchanged),
-        *(f"! {line}" for line in lines),
-        *await _receiver_warnings(goal, spec, text),
+        *(line for line in _coverage(target, current, spec) if line not in unchanged),
+        *(f"! {warning}" for warning in warnings),
+        *await _receiver_warnings(target, spec, text),
     ]
 
 
-async def why_routes_refused(goal: SpecTarget, spec: FleetSpec) -> str:
+def _no_contact_warnings(spec: FleetSpec) -> Iterator[str]:
+    """Yields a warning for each enabled custom alert that has no contact, program or route."""
+    from agent.spec.builtin_alerts import BUILTIN
+
+    routed = {name for route in spec.route for name in route.alerts or ()}
+    for alert in spec.alert:
+        has_receiver = alert.to is not None or alert.run or alert.name in routed
+        if alert.enabled and not has_receiver and alert.name not in BUILTIN:
+            yield f'alert {alert.name}: notifies no contact; add `to = ["CONTACT"]`, or `to = []` to only display it'
+
+
+async def why_routes_refused(target: SpecTarget, spec: FleetSpec) -> str:
     """Returns an error message if a route names an unknown contact, or else an empty string."""
     if not spec.route:
         return ""
     from tui.ops.route_preview import route_refusal
 
-    return await route_refusal(goal.client, goal.mesh, spec)
+    return await route_refusal(target.client, target.mesh, spec)
 
 
-async def _route_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec) -> list[str]:
-    old = now.spec or msgspec.structs.replace(spec, route=[])
+async def _route_warnings(target: SpecTarget, current: CurrentSpec, spec: FleetSpec) -> list[str]:
+    old = current.spec or msgspec.structs.replace(spec, route=[])
     if not spec.route and not old.route:
         return []
     from tui.ops.route_preview import preview_routes
 
-    nodes = [node for row in goal.rows if (node := _candidate(row, now))]
-    return await preview_routes(goal.client, goal.mesh, old, spec, nodes, now.now_ms())
+    nodes = _candidates(target.rows, current)
+    return await preview_routes(target.client, target.mesh, old, spec, nodes, current.now_ms())
 
 
-def _coverage(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec) -> Iterator[str]:
-    """Yields lines about the hosts that rules and maintenance windows cover, and about `on` values that mislead."""
+def _coverage(target: SpecTarget, current: CurrentSpec, spec: FleetSpec) -> Iterator[str]:
+    """Yields the hosts that alert rules and silence windows cover, and warnings about suspicious `on` selectors."""
     from agent.spec.rule_coverage import coverage_lines
     from agent.spec.selector import read_selector, space_warning
     from agent.spec.silence_rules import plan_line
 
-    yield from coverage_lines(spec.alert, [row.data for row in goal.rows])
-    nodes = list(filter(None, (_candidate(row, now) for row in goal.rows)))
+    yield from coverage_lines(spec.alert, [row.data for row in target.rows])
+    nodes = _candidates(target.rows, current)
     for window in spec.silence:
-        yield plan_line(window, nodes, now.now_ms())
+        yield plan_line(window, nodes, current.now_ms())
     for entry in spec.host:
         if entry.on and not any(map(read_selector(entry.on).matches, nodes)):
             yield f"! [[host]]: no host matches on = {entry.on!r} now; `qd nodes` lists them"
@@ -303,39 +340,49 @@ def _coverage(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec) -> Iterator[s
             yield f"! `on`: {warning}"
 
 
-async def _security_warnings(goal: SpecTarget, now: CurrentSpec, spec: FleetSpec) -> list[str]:
-    """Returns a line for each window of security fixes that has hosts on which nothing counts as one."""
+async def _security_warnings(target: SpecTarget, current: CurrentSpec, spec: FleetSpec) -> list[str]:
+    """Returns a warning for each security-only patch window on hosts whose package sources don't mark security fixes."""
     from agent.core.lists.listing import Query
     from agent.core.lists.patches import PATCHES
     from agent.spec.patch_entries import selects
 
-    if not (entries := [entry for entry in spec.patch if entry.security]):
+    entries = [entry for entry in spec.patch if entry.security]
+    if not entries:
         return []
     try:
-        rows = (await goal.client.fetch(PATCHES, Query(mesh=goal.mesh))).typed_rows()
-    except QuarterdeckError:
-        return []  # `qd patches` says it later
-    ids = {row.node_id for row in rows if row.marks_security is False}
-    nodes = [node for row in goal.rows if row.id in ids and (node := _candidate(row, now))]
-    return [
-        f"patch {entry.name}: `security = true` installs nothing on {names}, where no source marks security fixes"
-        for entry in entries
-        if (names := some_names(sorted(node.name for node in nodes if selects(entry, node))))
-    ]
+        rows = (await target.client.fetch(PATCHES, Query(mesh=target.mesh))).typed_rows()
+    except QuarterdeckError as error:
+        logger.debug("listing the patches failed: %s", type(error).__name__)
+        return []  # `qd patches` reports such hosts later.
+
+    unmarked_ids = {row.node_id for row in rows if row.marks_security is False}
+    nodes = _candidates([row for row in target.rows if row.id in unmarked_ids], current)
+    warnings = []
+    for entry in entries:
+        names = some_names(sorted(node.name for node in nodes if selects(entry, node)))
+        if names:
+            warnings.append(
+                f"patch {entry.name}: `security = true` installs nothing on {names}, where no source marks security fixes"
+            )
+    return warnings
 
 
-async def _token_warnings(goal: SpecTarget, spec: FleetSpec) -> list[str]:
-    """Returns a line for each thing that keeps reports by URL from arriving. None where the mesh can't say."""
+async def _token_warnings(target: SpecTarget, spec: FleetSpec) -> list[str]:
+    """Returns warnings for checks with a `token` that can't receive reports: a closed port or a missing secret.
+
+    Returns no warnings if the mesh can't be queried.
+    """
     from agent.core.api.checks import PING_PORT
     from agent.core.lists.secrets import SECRETS
 
     tokens = {check.name: check.token for check in spec.check if check.token}
-    if not tokens or goal.client.mesh != goal.mesh:
+    if not tokens or target.client.mesh != target.mesh:
         return []
     try:
-        port = await goal.client.ask(PING_PORT, Empty())
-        stored = {row.name for row in (await goal.client.fetch(SECRETS)).typed_rows()}
-    except QuarterdeckError:
+        port = await target.client.ask(PING_PORT, Empty())
+        stored = {row.name for row in (await target.client.fetch(SECRETS)).typed_rows()}
+    except QuarterdeckError as error:
+        logger.debug("checking the report tokens failed: %s", type(error).__name__)
         return []
     closed = (
         f"check {some_names(tokens)}: no reachable host exposes its --metrics port, so only a proxy "
@@ -349,37 +396,45 @@ async def _token_warnings(goal: SpecTarget, spec: FleetSpec) -> list[str]:
     ]
 
 
-async def _receiver_warnings(goal: SpecTarget, spec: FleetSpec, text: str) -> list[str]:
-    """Returns a line for each alert of a new spec that no node could send, or that leaves out contacts. None where
-    the mesh can't say."""
+async def _receiver_warnings(target: SpecTarget, spec: FleetSpec, text: str) -> list[str]:
+    """Returns a warning for each alert that no node could send, or that omits contacts.
+
+    Returns no warnings if the mesh can't be queried.
+    """
     from agent.core.api.alerts import UNSENDABLE, UnsendableRequest
 
-    if not spec.alert or goal.client.mesh != goal.mesh:
+    if not spec.alert or target.client.mesh != target.mesh:
         return []
     try:
-        found = await goal.client.ask(UNSENDABLE, UnsendableRequest(content=text.encode()))
-    except QuarterdeckError:
-        return []  # `qd doctor` names them later
-    alerts = found.get("alerts")
-    left_out = found.get("left_out")
-    return [
-        f"! alert {name}: no node can send it: {why}"
-        for name, why in (alerts.items() if isinstance(alerts, dict) else ())
-    ] + [f"! {line}" for line in (left_out if isinstance(left_out, list) else ())]
+        response = await target.client.ask(UNSENDABLE, UnsendableRequest(content=text.encode()))
+    except QuarterdeckError as error:
+        logger.debug("checking for unsendable alerts failed: %s", type(error).__name__)
+        return []  # `qd doctor` reports such alerts later.
+
+    warnings = []
+    unsendable = response.get("alerts")
+    if isinstance(unsendable, dict):
+        warnings += [f"! alert {name}: no node can send it: {reason}" for name, reason in unsendable.items()]
+    omitted_contacts = response.get("left_out")
+    if isinstance(omitted_contacts, list):
+        warnings += [f"! {line}" for line in omitted_contacts]
+    return warnings
 
 
 def preview_lines(
-    goal: SpecTarget, now: CurrentSpec, diff: SpecDiff | None, warnings: Sequence[str] = ()
+    target: SpecTarget, current: CurrentSpec, diff: SpecDiff | None, warnings: Sequence[str] = ()
 ) -> list[str]:
-    """Returns the preview for people: the spec in force, then the differences and `warnings`."""
-    head = f"spec of mesh {goal.mesh}, active: {describe_spec(now)}"
+    """Returns the preview of an apply: a heading about the active spec, the changes, and `warnings`."""
+    head = f"spec of mesh {target.mesh}, active: {describe_spec(current)}"
     if diff is not None and not diff.changed:
         head += ", nothing changes"
-    return [head, *(f"  {line}" for line in change_lines(now, diff, warnings))]
+    return [head, *(f"  {line}" for line in change_lines(current, diff, warnings))]
 
 
-def change_lines(now: CurrentSpec, diff: SpecDiff | None, warnings: Sequence[str]) -> list[str]:
-    return [f"! {now.unread}, so the changes can't be shown"] if diff is None else [*diff.lines(), *warnings]
+def change_lines(current: CurrentSpec, diff: SpecDiff | None, warnings: Sequence[str]) -> list[str]:
+    return (
+        [f"! {current.unread}, so the changes can't be shown"] if diff is None else [*diff.lines(), *warnings]
+    )
 
 
 class ApplyResult(OpResult):
@@ -388,26 +443,29 @@ class ApplyResult(OpResult):
     nodes: SpecReach
 
 
-def blank_apply(goal: SpecTarget, now: CurrentSpec, sent: OpResult | None = None) -> ApplyResult:
+def blank_apply(target: SpecTarget, current: CurrentSpec, sent: OpResult | None = None) -> ApplyResult:
     """Returns the result row of an apply that has reached no node yet."""
-    result = sent or blank_result("apply", goal.mesh)
+    result = sent or blank_result("apply", target.mesh)
     result |= {
-        "target": goal.mesh,
-        "mesh": goal.mesh,
-        "id": goal.target,
+        "target": target.mesh,
+        "mesh": target.mesh,
+        "id": target.target,
         "state": None,
-        "skew_ms": now.skew_ms,
+        "skew_ms": current.skew_ms,
     }
-    result["route"] = result["route"] or now.route
+    result["route"] = result["route"] or current.route
     result.pop("name", None)
     return {**result, "confirm_id": None, "diff": None, "nodes": {"reached": [], "missed": []}}
 
 
-def _why_too_old(goal: SpecTarget, text: str) -> str:
-    """Returns why the target node can't read a valid spec, or an empty string. It takes a new key for a typo itself."""
+def _version_error(target: SpecTarget, text: str) -> str:
+    """Returns an error message if the spec uses a key that is too new for the target node, or else an empty string.
+
+    The node itself would report such a key as a typo.
+    """
     from agent.spec.compat import needed_levels
 
-    node = next((row for row in goal.rows if row.id == goal.target), None)
+    node = next((row for row in target.rows if row.id == target.target), None)
     if node is None:
         return ""
     key = next((key for level, key in needed_levels(text) if not supports(node.data, level)), None)
@@ -415,8 +473,8 @@ def _why_too_old(goal: SpecTarget, text: str) -> str:
 
 
 async def send_spec(
-    goal: SpecTarget,
-    now: CurrentSpec,
+    target: SpecTarget,
+    current: CurrentSpec,
     text: str,
     signer: Signer,
     timeout_s: float,
@@ -424,42 +482,47 @@ async def send_spec(
     *,
     is_edit: bool = False,
 ) -> ApplyResult:
-    """Signs the op, sends it with the spec, and returns the result row whatever happens. With a `condition` the mesh goes
-    back to the spec before unless it is confirmed. `is_edit`: the text comes from the active spec, not from a file."""
+    """Signs and sends an `apply` operation with the spec `text`. Failures are returned in the result.
+
+    With a `condition`, the mesh rolls back to the previous spec unless the change is confirmed in time. `is_edit` is
+    True if the text was edited from the active spec rather than read from a file.
+    """
     from tui.ops.edit_marker import edit_id_bytes
     from tui.ops.sender import OpSender
 
     content = text.encode()
-    began = time.monotonic()
+    started_at = time.monotonic()
     id_bytes = edit_id_bytes() if is_edit else None
-    fields = with_condition({"sha256": hashlib.sha256(content).hexdigest(), "base": now.op_id}, condition)
-    sent = await OpSender(goal.client, signer).attempt(
-        "apply", goal.target, fields, timeout_s, content=content, id_bytes=id_bytes
+    fields = with_condition({"sha256": hashlib.sha256(content).hexdigest(), "base": current.op_id}, condition)
+    sent = await OpSender(target.client, signer).attempt(
+        "apply", target.target, fields, timeout_s, content=content, id_bytes=id_bytes
     )
-    result = blank_apply(goal, now, sent)
-    outdated = _why_too_old(goal, text) if result["code"] == "bad_spec" else ""
+    result = blank_apply(target, current, sent)
+    outdated = _version_error(target, text) if result["code"] == "bad_spec" else ""
     if outdated:
         result["code"] = "old_build"
         result["reason"] = outdated
     if result["result"] in TAKEN:
         result["confirm_id"] = condition["id"] if condition else None
         try:
-            result["nodes"] = await wait_until_spread(goal, str(result["op_id"]), timeout_s)
+            result["nodes"] = await wait_until_spread(target, str(result["op_id"]), timeout_s)
         except Refused as error:
             result = {**result, **outcome_of(error, sent=True)}
-    result["took_ms"] = round((time.monotonic() - began) * 1000, 1)
+    result["took_ms"] = round((time.monotonic() - started_at) * 1000, 1)
     return result
 
 
-async def wait_until_spread(goal: SpecTarget, op_id: str, timeout_s: float) -> SpecReach:
-    """Returns the live nodes that have the spec. Asks the node that committed it until all have it, or REACH_WAIT_S
-    have passed. Refused `superseded` when a simultaneous spec of another operator won."""
-    until = time.monotonic() + min(REACH_WAIT_S, timeout_s)
+async def wait_until_spread(target: SpecTarget, op_id: str, timeout_s: float) -> SpecReach:
+    """Polls until the spec has reached all live nodes or the wait times out, and returns the reached and missed nodes.
+
+    Raises Refused `superseded` if a concurrently applied spec became active instead.
+    """
+    deadline = time.monotonic() + min(REACH_WAIT_S, timeout_s)
     nodes: SpecReach = {"reached": [], "missed": []}
     while True:
         response: SpecResponse | None = None
-        with contextlib.suppress(QuarterdeckError):
-            response = await goal.request_spec(timeout_s)
+        with log_and_ignore(logger, "polling the spec", QuarterdeckError):
+            response = await target.request_spec(timeout_s)
         if response is not None and response.get("op_id") is not None:
             if response["op_id"] != op_id:
                 raise Refused(
@@ -471,6 +534,6 @@ async def wait_until_spread(goal: SpecTarget, op_id: str, timeout_s: float) -> S
             if isinstance(reach, dict):
                 nodes["reached"] = [str(name) for name in reach.get("reached") or []]
                 nodes["missed"] = [str(name) for name in reach.get("missed") or []]
-        if (nodes["reached"] and not nodes["missed"]) or time.monotonic() > until:
+        if (nodes["reached"] and not nodes["missed"]) or time.monotonic() > deadline:
             return nodes
         await asyncio.sleep(REACH_EVERY_S)

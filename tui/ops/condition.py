@@ -1,4 +1,4 @@
-"""Condition of a change: hosts undo it by themselves unless somebody confirms it in time."""
+"""Builds the `confirm` argument, with which hosts roll back a change unless an operator confirms it in time."""
 
 from __future__ import annotations
 
@@ -15,20 +15,22 @@ if TYPE_CHECKING:
 
 
 class Condition(TypedDict):
-    """The argument `confirm` of an op."""
+    """An operation's `confirm` argument: the id to confirm, and the time until the automatic rollback."""
 
     id: str
     within_ms: int
 
 
 def new_condition(within_ms: int) -> Condition:
-    """Returns a condition with a new id, for all hosts of one command."""
+    """Returns a confirmation requirement with a random id, which all hosts of one command share."""
     return {"id": base64.b32encode(os.urandom(5)).decode().lower(), "within_ms": within_ms}
 
 
 def with_condition(fields: OpFields, condition: Condition | None) -> OpFields:
-    """Returns the arguments of an op with a condition. They refuse `old_build` for a target that doesn't know conditions,
-    so that nothing is sent there."""
+    """Adds the `confirm` argument to an operation's arguments, unless `condition` is None.
+
+    The returned function raises Refused `old_build` for a target that can't roll back, so that nothing is sent to it.
+    """
     if condition is None:
         return fields
 

@@ -1,8 +1,9 @@
-"""Changes that hosts undo by themselves unless they are confirmed: lists and confirms them."""
+"""Confirms changes made with `--confirm`, which hosts would otherwise roll back."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -21,9 +22,11 @@ if TYPE_CHECKING:
     from tui.client.client import Client
     from tui.keys.signers import Fields, Signer
 
+logger = logging.getLogger(__name__)
+
 
 class _Change(NamedTuple):
-    """A row of the list `unconfirmed`, decoded and as it was received."""
+    """A row of the `unconfirmed` list, in decoded and in wire form."""
 
     listed: ListedUnconfirmed
     row: Row
@@ -46,14 +49,16 @@ def signed_by(rows: Sequence[Row], signer: Signer) -> list[Row]:
 async def confirm_changes(
     client: Client, rows: Sequence[Row], signer: Signer, *, force: bool = False, home: Home | None = None
 ) -> list[Row]:
-    """Confirms these changes on each of their nodes. Returns the rows with `result`, `reason` and `code`. A spec is
-    confirmed on all nodes or on none. Without `force` a host has to take the new connections that it took before.
-    `home` gets a copy of a confirmed spec."""
+    """Confirms the changes on their nodes, and returns the rows with `result`, `reason` and `code` added.
+
+    Unless `force` is set, each host must still accept the new connections that it accepted before the change. A spec is
+    confirmed for all nodes together, and a copy is saved in `home`.
+    """
     confirmed: list[Row] = []
     changes = _decode(rows)
     for mesh in dict.fromkeys(str(change.listed.mesh) for change in changes):
-        of_mesh = [change for change in changes if change.listed.mesh == mesh]
-        confirmed += await _confirm_in_mesh(await client.in_mesh(mesh), of_mesh, signer, force, home)
+        mesh_changes = [change for change in changes if change.listed.mesh == mesh]
+        confirmed += await _confirm_in_mesh(await client.in_mesh(mesh), mesh_changes, signer, force, home)
     return confirmed
 
 
@@ -67,53 +72,71 @@ async def _confirm_in_mesh(
             specs.append(change)
         else:
             by_node.setdefault(str(change.listed.node_id), []).append(change)
-    turns = asyncio.Semaphore(BEGINNING)
-
-    async def confirm_on(node: str, there: Sequence[_Change]) -> list[Row]:
-        first = there[0].listed
-        mesh = str(first.mesh)
-        # The node has just listed its changes, so it counts as alive.
-        target = Target(node, str(first.node), mesh, "alive", None, client.for_mesh(mesh))
-        ids = {"ids": sorted({change.listed.id for change in there})}
-
-        def fields(challenge: Challenge) -> Fields:
-            return {**ids, "force": True} if force and supports(challenge, NEW_CONNECTIONS) else ids
-
-        ways = dict.fromkeys(way for change in there for way in change.listed.ways_in or () if not force)
-        still_open = await open_ways(ways, AGAIN_S)
-        if closed := [way for way in ways if way not in still_open]:
-            reason = lockout_text(closed, "this machine")
-            return _with_outcome(there, Outcome(result="refused", reason=reason, code="locked_out"))
-        result = await exec_on("confirm", target, signer, fields, _ignore, turns)
-        return _with_outcome(
-            there, Outcome(result=result["result"], reason=result["reason"], code=result["code"])
+    start_slots = asyncio.Semaphore(BEGINNING)
+    rows_per_node = await asyncio.gather(
+        *(
+            _confirm_on_node(client, node_changes, signer, force, start_slots)
+            for node_changes in by_node.values()
         )
+    )
+    node_rows = [row for rows in rows_per_node for row in rows]
+    return node_rows + await _confirm_spec(client, specs, signer, home)
 
-    done = await asyncio.gather(*(confirm_on(node, there) for node, there in by_node.items()))
-    return [row for found in done for row in found] + await _confirm_spec(client, specs, signer, home)
+
+async def _confirm_on_node(
+    client: Client, changes: Sequence[_Change], signer: Signer, force: bool, start_slots: asyncio.Semaphore
+) -> list[Row]:
+    """Confirms the changes of one node, unless they have locked this machine out."""
+    first = changes[0].listed
+    mesh = str(first.mesh)
+    # The node has just listed its changes, so it counts as alive.
+    target = Target(str(first.node_id), str(first.node), mesh, "alive", None, client.for_mesh(mesh))
+    ids = {"ids": sorted({change.listed.id for change in changes})}
+
+    def fields(challenge: Challenge) -> Fields:
+        if force and supports(challenge, NEW_CONNECTIONS):
+            return {**ids, "force": True}
+        return ids
+
+    if not force:
+        endpoints = dict.fromkeys(way for change in changes for way in change.listed.ways_in or ())
+        still_open = await open_ways(endpoints, AGAIN_S)
+        closed = [endpoint for endpoint in endpoints if endpoint not in still_open]
+        if closed:
+            logger.debug("not confirming on %s: %d endpoints are unreachable", target.name, len(closed))
+            reason = lockout_text(closed, "this machine")
+            return _with_outcome(changes, Outcome(result="refused", reason=reason, code="locked_out"))
+    result = await exec_on("confirm", target, signer, fields, _discard_output, start_slots)
+    return _with_outcome(
+        changes, Outcome(result=result["result"], reason=result["reason"], code=result["code"])
+    )
 
 
 async def _confirm_spec(
     client: Client, changes: Sequence[_Change], signer: Signer, home: Home | None
 ) -> list[Row]:
-    """Confirms the spec on trial: applies it again, without a condition. So versions that know no trial can read it, too."""
+    """Confirms a pending spec by applying it again without `confirm`, which versions without rollback can read too."""
     if not changes:
         return []
     from tui.ops.apply_spec import find_target, read_current, send_spec
     from tui.ops.spec_files import save_copy
 
-    goal = await find_target(client, await client.nodes(client.mesh), client.mesh)
-    now = await read_current(goal, ANSWER_S)
+    target = await find_target(client, await client.nodes(client.mesh), client.mesh)
+    current = await read_current(target, ANSWER_S)
     outcome: Outcome
-    if now.text is None or now.unconfirmed is None or now.unconfirmed.get("id") != changes[0].listed.id:
+    if (
+        current.text is None
+        or current.unconfirmed is None
+        or current.unconfirmed.get("id") != changes[0].listed.id
+    ):
         outcome = {"result": "refused", "reason": "the previous spec is active again", "code": "too_late"}
     else:
-        result = await send_spec(goal, now, now.text, signer, ANSWER_S)
+        result = await send_spec(target, current, current.text, signer, ANSWER_S)
         outcome = {"result": result["result"], "reason": result["reason"], "code": result["code"]}
         if result["result"] in TAKEN:
-            outcome["reason"] = save_copy(home, goal.mesh, now.text) or result["reason"]
+            outcome["reason"] = save_copy(home, target.mesh, current.text) or result["reason"]
     return _with_outcome(changes, outcome)
 
 
-async def _ignore(item: ExecItem) -> None:
-    """The confirmation of a change has no output."""
+async def _discard_output(item: ExecItem) -> None:
+    """Discards a stream item, because a confirmation has no output to show."""

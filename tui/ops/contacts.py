@@ -15,12 +15,12 @@ if TYPE_CHECKING:
     from tui.client.client import Client
 
 TEST_S = 90.0
-"""Timeout of a test notification. A host gives a service one minute."""
+"""Timeout of a test notification. It exceeds the minute that a host waits for a notification service."""
 SPEC_S = 5.0
 
 
 def service_of(url: str) -> str:
-    """Returns the scheme of a URL; for a webhook as its service shows it, the scheme that Apprise has for it."""
+    """Returns the scheme of a contact URL. For a known service's HTTP webhook, returns that service's Apprise scheme."""
     if scheme_of(url) not in PING_SCHEMES:
         return scheme_of(url)
     import apprise
@@ -30,7 +30,7 @@ def service_of(url: str) -> str:
 
 
 async def send_test(client: Client, name: str | None) -> ContactTestResponse:
-    """Has the mesh's alert sender notify one contact, or all of them."""
+    """Sends a test notification from the mesh to one contact, or to all contacts if `name` is None."""
     try:
         response = await client.call(TEST_CONTACT, ContactTestRequest(name=name), TEST_S)
         return msgspec.convert(response, ContactTestResponse)

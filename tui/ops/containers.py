@@ -26,9 +26,10 @@ async def _list_services(client: Client, node_id: str, *units: str) -> Listing[L
 
 
 async def find_project(client: Client, node_id: str, name: str) -> list[ListedService]:
-    """Returns the containers of the Compose project `name` in start order; none if the name means anything else.
+    """Returns the containers of the Compose project `name` in start order, or an empty list if `name` is not a project.
 
-    With the prefix `project:`, raises instead of returning none.
+    A service of the same name takes precedence, unless `name` has the prefix `project:`. With that prefix, a missing
+    project raises Refused.
     """
     if name.startswith(PROJECT_PREFIX):
         return _require_project(await _list_services(client, node_id), name.removeprefix(PROJECT_PREFIX))
@@ -39,7 +40,7 @@ async def find_project(client: Client, node_id: str, name: str) -> list[ListedSe
     except LinkClosed:
         raise
     except QuarterdeckError as error:  # the request that uses the name reports its own error
-        logger.debug("can't look for a project %s: %s", name, error)
+        logger.debug("can't look for a project %s: %s", name, type(error).__name__)
         return []
     services = listing.typed_rows()
     members = project_containers(services, name)
@@ -48,7 +49,7 @@ async def find_project(client: Client, node_id: str, name: str) -> list[ListedSe
     if any(not source.is_absent for source in listing.unread):
         logger.debug("%s may be a service of a manager that didn't respond", name)
         return []
-    if await client.service_named(node_id, name) != name:  # the host knows further spellings of a unit
+    if await client.service_named(node_id, name) != name:  # the host resolves the name to a unit
         return []
     return members
 
@@ -65,21 +66,16 @@ def _require_project(listing: Listing[ListedService], project: str) -> list[List
 
 
 async def find_container(client: Client, node_id: str, node: str, name: str) -> tuple[str, str | None]:
-    """Returns the name and engine of the running container that `name` means. Raises Refused if there is none.
+    """Returns (container name, engine) for a running container. Raises Refused if `name` matches none or several.
 
-    If the agent can't tell, returns `name` without an engine: a shell has to work while the agent is down.
+    If the agent can't list the containers, returns (`name`, None), because a shell has to work while the agent is down.
     """
     try:
         listing = await _list_services(client, node_id)
     except QuarterdeckError as error:
-        logger.debug("can't look up container %s: %s", name, error)
+        logger.debug("can't look up container %s: %s", name, type(error).__name__)
         return name, None
-    containers = [service for service in listing.typed_rows() if service.kind == "container"]
-    matches = (
-        [container for container in containers if container.name == name]
-        or [container for container in containers if container.wanted_as == name]
-        or project_containers(containers, name)
-    )
+    matches = _matching_containers(listing, name)
     if len(matches) > 1:
         choices = some_names([f"{node}/{container.name}" for container in matches])
         raise Refused(
@@ -94,3 +90,13 @@ async def find_container(client: Client, node_id: str, node: str, name: str) -> 
         label = f"{node}/{container.name}"
         raise Refused("not_running", f"{label}: the container is not running; `qd start {label}` starts it")
     return container.name, container.engine
+
+
+def _matching_containers(listing: Listing[ListedService], name: str) -> list[ListedService]:
+    """Looks up containers by their own name, then by their name in the spec, then by their Compose project."""
+    containers = [service for service in listing.typed_rows() if service.kind == "container"]
+    return (
+        [container for container in containers if container.name == name]
+        or [container for container in containers if container.wanted_as == name]
+        or project_containers(containers, name)
+    )

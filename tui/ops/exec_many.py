@@ -1,10 +1,13 @@
-"""Runs `run` and `copy` ops on many nodes at once. Each op is signed for its target and ends when this process
-ends."""
+"""Runs `run`, `copy` and `confirm` operations on many nodes in parallel.
+
+Each operation is signed for its target, and ends when this process exits.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING
@@ -14,6 +17,7 @@ import msgspec
 from agent.core.api.commands import CONFIRM_CHANGE, COPY, RUN, RUN_RESUME, ExecItem, RunResumeRequest
 from agent.core.api.operations import SignedRequest, Waited
 from agent.core.ops.message import RETRY_CODES
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.levels import too_old
 from discovery.rpc import Request, StreamMethod
@@ -24,33 +28,36 @@ if TYPE_CHECKING:
     from tui.client.client import Client
     from tui.ops.sender import Target
 
+logger = logging.getLogger(__name__)
+
 BUSY = "busy"
 BEGINNING = 16
-"""Targets that are started at the same time. Hundreds at once would overload the agent that forwards them."""
+"""Maximum number of operations that start concurrently. Hundreds would overload the agent that forwards them."""
 ANSWER_S = 20.0
-"""Time to wait for the first answer of a target."""
+"""Timeout for a target's first response."""
 
 SILENT_S = 30.0
-"""Time to wait between two messages of a target, which sends one at least every 5 s."""
+"""Timeout between two messages from a target, which sends one at least every 5 s."""
 
 RESUME_S = 60.0
-"""Time to find a command again whose agent, or one on the way to it, was restarted."""
+"""Time allowed for reconnecting to a running command after its agent, or a forwarding agent, restarts."""
 RESUME_EVERY_S = 0.5
 GONE_CODE = "no_command"
 
 Reach = Callable[["Target"], Awaitable["Client"]]
-"""Returns a client for a target, over another agent once the first one is gone."""
+"""Returns a client for a target, reconnecting through another agent if the connection has closed."""
 METHODS = {"run": RUN, "copy": COPY, "confirm": CONFIRM_CHANGE}
 """The RPC method of each verb."""
 UPDATING = "updating"
-UPDATE_S, UPDATE_POLL_S = 30.0, 0.25
-"""Time to wait for the end of an update, and between two attempts."""
+UPDATE_S = 30.0
+"""Maximum time to wait for a target to finish updating its agent."""
+UPDATE_POLL_S = 0.25
 OnItem = Callable[[ExecItem], Awaitable[None]]
-"""Receives the output of a target. The target waits until this returns."""
+"""Callback for a target's output. Reading from the target pauses until the callback returns."""
 
 
 class ExecResult(ExecItem, total=False):
-    """The last item of a target, or why there is none. `result` is done, timed_out, refused or unreachable."""
+    """The outcome of a command on one target. `result` is done, timed_out, refused or unreachable."""
 
     op_id: str | None
     confirm_id: str | None
@@ -64,23 +71,24 @@ async def exec_on(
     signer: Signer,
     fields: OpFields,
     on_item: OnItem,
-    turns: asyncio.Semaphore,
-    reach: Reach | None = None,
+    start_slots: asyncio.Semaphore,
+    reconnect: Reach | None = None,
 ) -> ExecResult:
-    """Runs one op to its end. Raises none of our errors. `turns` limits how many start at once. With `reach` a command
-    that outlives its connection is found again. A target that is being updated is waited for."""
-    began = time.monotonic()
-    updating = target.state == UPDATING
+    """Runs one operation to completion, retrying while the target is updating. Failures are returned in the result.
+
+    `start_slots` limits how many operations start concurrently. With `reconnect`, the output stream is resumed after a
+    lost connection.
+    """
+    started_at = time.monotonic()
+    is_updating = target.state == UPDATING
     while True:
-        outcome = await _exec_once(verb, target, signer, fields, on_item, turns, reach)
-        updating = updating or outcome["code"] in RETRY_CODES
+        outcome = await _exec_once(verb, target, signer, fields, on_item, start_slots, reconnect)
+        is_updating = is_updating or outcome["code"] in RETRY_CODES
         nothing_sent = outcome["op_id"] is None or outcome["code"] in RETRY_CODES
-        if (
-            not (updating and nothing_sent)
-            or outcome["result"] == "done"
-            or time.monotonic() - began >= UPDATE_S
-        ):
-            return outcome | {"took_ms": round((time.monotonic() - began) * 1000, 1)}
+        can_retry = is_updating and nothing_sent and outcome["result"] != "done"
+        if not can_retry or time.monotonic() - started_at >= UPDATE_S:
+            return outcome | {"took_ms": round((time.monotonic() - started_at) * 1000, 1)}
+        logger.debug("retrying %s on %s, which is updating", verb, target.name)
         await asyncio.sleep(UPDATE_POLL_S)
 
 
@@ -90,25 +98,22 @@ async def _exec_once(
     signer: Signer,
     fields: OpFields,
     on_item: OnItem,
-    turns: asyncio.Semaphore,
-    reach: Reach | None,
+    start_slots: asyncio.Semaphore,
+    reconnect: Reach | None,
 ) -> ExecResult:
-    """Makes one attempt for `exec_on`."""
+    """Signs and sends an operation once, streams its output to `on_item`, and returns the outcome."""
     outcome: ExecResult = {"result": "unreachable", "reason": None, "code": None, "op_id": None}
     try:
-        if target.state in ("dead", "leaving"):
-            evidence = target.row.evidence if target.row else None
-            text = evidence.text if evidence else None
-            raise Unreachable(f"it is {target.state}{f' ({text})' if text else ''}")
+        _require_running(target)
         async with contextlib.AsyncExitStack() as stack:
-            async with turns:
-                signed = await _signed(verb, target, signer, fields)
+            async with start_slots:
+                signed = await _sign_with_retry(verb, target, signer, fields)
                 outcome["op_id"] = signed.op_id
                 request = SignedRequest(target=target.id, message=signed.message, signature=signed.signature)
-                session = _Session(target, METHODS[verb], request)
-                stack.push_async_callback(session.close)
-                await session.begin()
-            async for item in session.items(signed.op_id, reach):
+                stream = _ExecStream(target, METHODS[verb], request)
+                stack.push_async_callback(stream.close)
+                await stream.begin()
+            async for item in stream.items(signed.op_id, reconnect):
                 if "result" in item:
                     outcome = {**outcome, **item}
                 elif item:
@@ -119,65 +124,83 @@ async def _exec_once(
         outcome["reason"] = f"no response within {ANSWER_S:g} s"
     except QuarterdeckError as error:
         outcome = {**outcome, **outcome_of(error, sent=False)}
-    if outcome["code"] == "unknown_method":
-        outcome |= {"reason": too_old(target.client.name), "code": "old_build"}
-    elif outcome["code"] == "unknown_key" and (fix := authorize_key(signer)):
-        outcome["reason"] = f"{outcome['reason']}; {fix}"
-    if outcome["reason"]:
-        outcome["reason"] = str(outcome["reason"]).removeprefix(f"{target.name}: ")
+    _clarify_reason(outcome, target, signer)
     return outcome
 
 
-class _Session:
-    """The connection over which a target reports how its op goes, and the next one where that breaks."""
+def _require_running(target: Target) -> None:
+    if target.state not in ("dead", "leaving"):
+        return
+    evidence = target.row.evidence if target.row else None
+    detail = f" ({evidence.text})" if evidence and evidence.text else ""
+    raise Unreachable(f"it is {target.state}{detail}")
+
+
+def _clarify_reason(outcome: ExecResult, target: Target, signer: Signer) -> None:
+    """Rewrites a failure's reason for the user: adds advice, and removes the redundant host name."""
+    if outcome["code"] == "unknown_method":
+        outcome["reason"] = too_old(target.client.name)
+        outcome["code"] = "old_build"
+    elif outcome["code"] == "unknown_key":
+        advice = authorize_key(signer)
+        if advice:
+            outcome["reason"] = f"{outcome['reason']}; {advice}"
+    if outcome["reason"]:
+        outcome["reason"] = str(outcome["reason"]).removeprefix(f"{target.name}: ")
+
+
+class _ExecStream:
+    """The output stream of one operation, which can be resumed on a new connection."""
 
     def __init__(
         self, target: Target, method: StreamMethod[SignedRequest, ExecItem], request: SignedRequest
     ) -> None:
         self._target = target
         self._token: str | None = None
-        self._at = 0
+        self._offset = 0
         self._open(target.client, method, request)
 
     def _open(self, client: Client, method: StreamMethod[Request, ExecItem], request: Request) -> None:
         self._stream = client.link.stream(method, request)
-        self._items = _while_it_lives(self._stream)
+        self._items = _with_idle_timeout(self._stream)
 
     async def begin(self) -> None:
-        begun = await anext(self._items, None) or {}
-        self._token = begun.get("token") or self._token
+        """Waits for the target's first message, which carries the token for resuming the stream."""
+        first_item = await anext(self._items, None) or {}
+        self._token = first_item.get("token") or self._token
 
-    async def items(self, op_id: str, reach: Reach | None) -> AsyncIterator[ExecItem]:
-        """Yields the items until the result."""
+    async def items(self, op_id: str, reconnect: Reach | None) -> AsyncIterator[ExecItem]:
+        """Yields the target's messages up to and including the result. Raises Unreachable if the stream is lost for good."""
         while True:
             try:
                 async for item in self._items:
-                    self._at = item.get("at", self._at)
+                    self._offset = item.get("at", self._offset)
                     yield item
                     if "result" in item:
                         return
-                lost = "the host did not report the result"
+                loss_reason = "the host did not report the result"
             except Unreachable as error:
-                lost = str(error)
-            if self._token is None or reach is None:
-                raise Unreachable(f"{lost}; the outcome is unknown")
-            await self._resume(op_id, self._token, reach, lost)
+                loss_reason = str(error)
+            if self._token is None or reconnect is None:
+                raise Unreachable(f"{loss_reason}; the outcome is unknown")
+            await self._resume(op_id, self._token, reconnect, loss_reason)
 
-    async def _resume(self, op_id: str, token: str, reach: Reach, lost: str) -> None:
-        """Reads on over a new connection. Unreachable if there is none within RESUME_S."""
-        request = RunResumeRequest(target=self._target.id, op_id=op_id, token=token, at=self._at)
-        until = time.monotonic() + RESUME_S
+    async def _resume(self, op_id: str, token: str, reconnect: Reach, loss_reason: str) -> None:
+        """Reopens the stream at the last offset. Raises Unreachable if the command is gone, or after `RESUME_S`."""
+        request = RunResumeRequest(target=self._target.id, op_id=op_id, token=token, at=self._offset)
+        deadline = time.monotonic() + RESUME_S
         while True:
             await self.close()
             try:
-                self._open(await reach(self._target), RUN_RESUME, request)
+                self._open(await reconnect(self._target), RUN_RESUME, request)
                 return await self.begin()
             except Refused as error:
                 if error.code in (GONE_CODE, "unknown_method"):
-                    raise Unreachable(f"{lost}; the outcome of the command is unknown") from error
-            except QuarterdeckError:
-                pass
-            if time.monotonic() >= until:
+                    raise Unreachable(f"{loss_reason}; the outcome of the command is unknown") from error
+                logger.debug("resuming %s was refused: %s", op_id, error.code)
+            except QuarterdeckError as error:
+                logger.debug("resuming %s failed: %s", op_id, type(error).__name__)
+            if time.monotonic() >= deadline:
                 raise Unreachable(
                     f"no connection for {RESUME_S:g} s; the command may continue there, and its outcome is unknown"
                 )
@@ -187,21 +210,21 @@ class _Session:
         await self._stream.aclose()
 
 
-async def _signed(verb: str, target: Target, signer: Signer, fields: OpFields) -> SignedOp:
-    """Signs the op for the target's clock. Asks a target twice, as a busy host may answer the second call only."""
-    for last in (False, True):
-        try:
-            async with asyncio.timeout(ANSWER_S) as limit:
-                whose = await choose_signer(signer, target.client, target.id, verb)
-                return await sign_op(target.client, whose, verb, target.id, fields, limit=limit)
-        except Unreachable:
-            if last:
-                raise
-    raise AssertionError("it was asked twice")
+async def _sign_with_retry(verb: str, target: Target, signer: Signer, fields: OpFields) -> SignedOp:
+    """Signs an operation for the target. Retries once, because a busy host may miss the first challenge request."""
+
+    async def sign() -> SignedOp:
+        async with asyncio.timeout(ANSWER_S) as limit:
+            chosen_signer = await choose_signer(signer, target.client, target.id, verb)
+            return await sign_op(target.client, chosen_signer, verb, target.id, fields, limit=limit)
+
+    with log_and_ignore(logger, "the first challenge request", Unreachable):
+        return await sign()
+    return await sign()
 
 
-async def _while_it_lives(items: AsyncIterator[ExecItem]) -> AsyncIterator[ExecItem]:
-    """Yields the items while the target sends signs of life. Unreachable when they stop."""
+async def _with_idle_timeout(items: AsyncIterator[ExecItem]) -> AsyncIterator[ExecItem]:
+    """Validates and yields a stream's items. Raises Unreachable if none arrives for `SILENT_S`."""
     while True:
         try:
             async with asyncio.timeout(SILENT_S):
@@ -219,31 +242,34 @@ async def _while_it_lives(items: AsyncIterator[ExecItem]) -> AsyncIterator[ExecI
 
 async def exec_on_all(
     count: int,
-    one: Callable[[int], Awaitable[ExecResult]],
+    run_one: Callable[[int], Awaitable[ExecResult]],
     at_once: int,
-    on_end: Callable[[int, ExecResult], None] = lambda at, outcome: None,
+    on_end: Callable[[int, ExecResult], None] = lambda index, outcome: None,
 ) -> list[ExecResult]:
-    """Runs `one` for each number below `count`, at most `at_once` at a time, and returns the results. Cancels all with
-    the caller. A target that was refused as `busy` is tried again after another one has ended: gateways relay a
-    limited number of connections."""
-    room = asyncio.Semaphore(at_once)
-    under_way = 0
+    """Calls `run_one(index)` for `count` targets, at most `at_once` at a time, and returns the results in order.
+
+    A target that is refused as `busy` is retried when another one finishes, because gateways relay a limited number of
+    connections. Cancelling the caller cancels all calls.
+    """
+    slots = asyncio.Semaphore(at_once)
+    running = 0
     ended = asyncio.Event()
 
-    async def turn(at: int) -> ExecResult:
-        nonlocal under_way
+    async def run_with_retry(index: int) -> ExecResult:
+        nonlocal running
         while True:
-            async with room:
-                under_way += 1
-                outcome = await one(at)
-                under_way -= 1
-            if outcome["code"] != BUSY or not under_way:
+            async with slots:
+                running += 1
+                outcome = await run_one(index)
+                running -= 1
+            if outcome["code"] != BUSY or not running:
                 ended.set()
-                on_end(at, outcome)
+                on_end(index, outcome)
                 return outcome
+            logger.debug("target %d was refused as busy; waiting for another to finish", index)
             ended.clear()
             await ended.wait()
 
     async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(turn(at)) for at in range(count)]
+        tasks = [group.create_task(run_with_retry(index)) for index in range(count)]
     return [task.result() for task in tasks]

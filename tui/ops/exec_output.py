@@ -1,7 +1,7 @@
-"""Output of programs on many hosts: printed host by host as it comes, or collected for one JSON document.
+"""Prints the output of a command on many hosts, grouped by host, or collects it into one JSON document.
 
-Memory use is limited to a piece for each host. A program waits while its output can't be shown yet; collected output
-lies in anonymous temporary files.
+Memory use per host is bounded. Printing applies backpressure to hosts that can't be shown yet, and collected output is
+spooled to temporary files.
 """
 
 from __future__ import annotations
@@ -24,91 +24,93 @@ if TYPE_CHECKING:
     from agent.core.api.jobs import JobOutput
 
 AHEAD_CHARS = 256 * 2**10
-"""Output of a host that is held back; beyond this its program waits."""
+"""Maximum buffered output per host. Above this size, reading from the host pauses."""
 IN_MEMORY_BYTES = 64 * 2**10
-PIECE_BYTES = 256 * 2**10
+CHUNK_BYTES = 256 * 2**10
 STREAMS: dict[Literal["out", "err"], str] = {"out": "stdout", "err": "stderr"}
 
 
 class PrintedOutput:
-    """Prints to a terminal or a pipe. Lines of standard error begin with `!`."""
+    """Prints the output of several hosts under a heading per host. Lines from stderr begin with `!`."""
 
-    def __init__(self, names: Sequence[str], to: TextIO, coloured: bool) -> None:
+    def __init__(self, names: Sequence[str], file: TextIO, coloured: bool) -> None:
         self.voices = [HostOutput(name) for name in names]
-        self._to = to
+        self._file = file
         self._coloured = coloured
-        self._floor = OutputMux()
-        self._news = asyncio.Event()
-        self._room = asyncio.Event()
-        self._headed: HostOutput | None = None
-        self._line: str | None = None
-        """The stream of the line that has no end yet."""
+        self._mux = OutputMux()
+        self._has_update = asyncio.Event()
+        self._buffer_drained = asyncio.Event()
+        self._heading_host: HostOutput | None = None
+        self._open_line_stream: str | None = None
+        """The stream (`out` or `err`) whose last printed line has no newline yet."""
 
-    async def hear(self, at: int, item: ExecItem | JobOutput) -> None:
-        voice = self.voices[at]
+    async def hear(self, index: int, item: ExecItem | JobOutput) -> None:
+        """Buffers output from the host at `index`, and waits while that host's buffer is full."""
+        host = self.voices[index]
         for stream in STREAMS:
-            if isinstance(data := item.get(stream), bytes):
-                voice.feed(stream, data, time.monotonic())
-                self._news.set()
-        while voice.size > AHEAD_CHARS:
-            self._room.clear()
-            await self._room.wait()
+            data = item.get(stream)
+            if isinstance(data, bytes):
+                host.feed(stream, data, time.monotonic())
+                self._has_update.set()
+        while host.size > AHEAD_CHARS:
+            self._buffer_drained.clear()
+            await self._buffer_drained.wait()
 
-    def ended(self, at: int, outcome: str, ok: bool, reason: str = "") -> None:
-        self.voices[at].end(outcome, ok, time.monotonic(), reason)
-        self._news.set()
+    def ended(self, index: int, outcome: str, ok: bool, reason: str = "") -> None:
+        self.voices[index].end(outcome, ok, time.monotonic(), reason)
+        self._has_update.set()
 
     async def write(self) -> None:
         """Prints until all hosts have ended and everything is shown."""
         while True:
-            self._news.clear()
-            voice = self._floor.choose(self.voices, time.monotonic())
-            if voice is not None and voice.pending_since is not None:
-                self._say(voice)
-                self._room.set()
+            self._has_update.clear()
+            host = self._mux.choose(self.voices, time.monotonic())
+            if host is not None and host.pending_since is not None:
+                self._print_pending(host)
+                self._buffer_drained.set()
                 await asyncio.sleep(0)
-            elif all(voice.outcome is not None for voice in self.voices):
+            elif all(host.outcome is not None for host in self.voices):
                 return
             else:
                 try:
                     async with asyncio.timeout(SILENT_S):
-                        await self._news.wait()
+                        await self._has_update.wait()
                 except TimeoutError:
                     pass
 
-    def _say(self, voice: HostOutput) -> None:
-        taken = voice.take()
-        if taken and self._headed is not voice:
+    def _print_pending(self, host: HostOutput) -> None:
+        chunks = host.take()
+        if chunks and self._heading_host is not host:
             self._end_line()
-            self._to.write(self._styled(f"{voice.name}:", bold=True) + "\n")
-            self._headed = voice
-        for stream, text in taken:
-            if self._line not in (None, stream):
+            self._file.write(self._styled(f"{host.name}:", bold=True) + "\n")
+            self._heading_host = host
+        for stream, text in chunks:
+            if self._open_line_stream not in (None, stream):
                 self._end_line()
-            sign = "  " if stream == "out" else self._styled("! ", fg="red")
-            body = text.removesuffix("\n").replace("\n", f"\n{sign}")
-            self._to.write(("" if self._line else sign) + body)
-            self._line = stream
+            prefix = "  " if stream == "out" else self._styled("! ", fg="red")
+            body = text.removesuffix("\n").replace("\n", f"\n{prefix}")
+            self._file.write(("" if self._open_line_stream else prefix) + body)
+            self._open_line_stream = stream
             if text.endswith("\n"):
                 self._end_line()
-        if voice.outcome is not None and not voice.succeeded:
+        if host.outcome is not None and not host.succeeded:
             self._end_line()
-            line = ": ".join(filter(None, (voice.name, voice.outcome, voice.reason)))
-            self._to.write(self._styled(line, fg="red", bold=True) + "\n")
-            self._headed = None
-        self._to.flush()
+            line = ": ".join(filter(None, (host.name, host.outcome, host.reason)))
+            self._file.write(self._styled(line, fg="red", bold=True) + "\n")
+            self._heading_host = None
+        self._file.flush()
 
     def _end_line(self) -> None:
-        if self._line:
-            self._to.write("\n")
-            self._line = None
+        if self._open_line_stream:
+            self._file.write("\n")
+            self._open_line_stream = None
 
-    def _styled(self, text: str, **how: Any) -> str:
-        return click.style(text, **how) if self._coloured else text
+    def _styled(self, text: str, **style: Any) -> str:
+        return click.style(text, **style) if self._coloured else text
 
 
 class CollectedOutput:
-    """Stores the output of each host for `document`."""
+    """Collects each host's output, to be written as one JSON document at the end."""
 
     def __init__(self, count: int) -> None:
         self._files: list[dict[str, IO[bytes]]] = [
@@ -116,33 +118,35 @@ class CollectedOutput:
             for _ in range(count)
         ]
 
-    async def hear(self, at: int, item: ExecItem | JobOutput) -> None:
+    async def hear(self, index: int, item: ExecItem | JobOutput) -> None:
         for stream, name in STREAMS.items():
-            if isinstance(data := item.get(stream), bytes):
-                self._files[at][name].write(data)
+            data = item.get(stream)
+            if isinstance(data, bytes):
+                self._files[index][name].write(data)
 
-    def document(self, rows: Sequence[Mapping[str, object]], to: TextIO) -> None:
+    def document(self, rows: Sequence[Mapping[str, object]], file: TextIO) -> None:
         """Writes one JSON array. The row of each host gets its output as `stdout` and `stderr`."""
-        to.write("[")
-        for at, row in enumerate(rows):
-            to.write("," * bool(at) + "\n  {")
-            files = self._files[at] if at < len(self._files) else {}
+        file.write("[")
+        for index, row in enumerate(rows):
+            file.write(",\n  {" if index else "\n  {")
+            files = self._files[index] if index < len(self._files) else {}
             for number, (key, value) in enumerate(row.items()):
-                to.write("," * bool(number) + f"\n    {json.dumps(key)}: ")
+                separator = "," if number else ""
+                file.write(f"{separator}\n    {json.dumps(key)}: ")
                 if key in files:
-                    to.writelines(_quoted(files[key]))
+                    file.writelines(_json_string_chunks(files[key]))
                 else:
-                    to.write(json.dumps(value, ensure_ascii=False))
-            to.write("\n  }")
-        to.write("\n]\n" if rows else "]\n")
+                    file.write(json.dumps(value, ensure_ascii=False))
+            file.write("\n  }")
+        file.write("\n]\n" if rows else "]\n")
 
 
-def _quoted(file: IO[bytes]) -> Iterator[str]:
-    """Yields a file's text as a JSON string, piece by piece."""
+def _json_string_chunks(file: IO[bytes]) -> Iterator[str]:
+    """Yields a file's text as a JSON string literal, in chunks."""
     file.seek(0)
     decoder = codecs.getincrementaldecoder("utf-8")(HOST_ERRORS)
     yield '"'
-    while data := file.read(PIECE_BYTES):
+    while data := file.read(CHUNK_BYTES):
         yield json.dumps(decoder.decode(data), ensure_ascii=False)[1:-1]
     yield json.dumps(decoder.decode(b"", True), ensure_ascii=False)[1:-1]
     yield '"'

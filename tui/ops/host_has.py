@@ -1,12 +1,15 @@
-"""Keeps an op for the whole mesh from being called done while only a workstation or a console has it.
+"""Prevents a mesh-wide operation from being reported as done before it has been replicated to a host.
 
-Such a node commits the op as any member does, but its machine may be cut off, or be shut a moment later.
+A workstation or console commits an operation like any other member, but may be disconnected or shut down a moment
+later.
 """
 
 from __future__ import annotations
 
+import logging
 from typing import NamedTuple
 
+from agent.core.lists.nodes import ListedNode
 from agent.core.ops.message import VERBS
 from discovery.errors import Unreachable
 from discovery.wording import some_names
@@ -14,6 +17,8 @@ from tui.client.all_nodes import list_all_nodes
 from tui.client.client import Client
 from tui.client.mesh_agent import any_node_responds
 from tui.ops.op_result import OpResult
+
+logger = logging.getLogger(__name__)
 
 ANSWER_S = 8.0
 
@@ -27,18 +32,26 @@ class OwnMachine(NamedTuple):
 
 
 async def check_hosts(client: object, verb: str, target: str) -> OwnMachine | None:
-    """Returns the target if it commits this op for the whole mesh, and is no host. Raises Unreachable if it can't pass the
-    op on to a host. Only `forget` is sent then, because the last host can be forgotten, too."""
+    """Checks that a workstation or console that commits a mesh-wide operation can replicate it to a host.
+
+    Returns the committing node, or None if the target is a host or the check doesn't apply. Raises Unreachable if no
+    host responds. `forget` is allowed without a running host, because the last host can be forgotten too.
+    """
     if not isinstance(client, Client) or not VERBS[verb].mesh_wide or target != client.id:
         return None
     if client.read_only_reason and verb != "forget":
         raise Unreachable(f"nothing was sent: {client.read_only_reason}")
     rows = await list_all_nodes(client, client.mesh)
-    hosts = [row for row in rows if row.is_host]
-    if all(row.id != target or row.is_host for row in rows):
+    is_own_machine = any(row.id == target and not row.is_host for row in rows)
+    if not is_own_machine:
         return None
+    return await _require_reachable_host(client, verb, [row for row in rows if row.is_host])
+
+
+async def _require_reachable_host(client: Client, verb: str, hosts: list[ListedNode]) -> OwnMachine:
     running = [row.id for row in hosts if row.is_up]
     if not hosts or (verb == "forget" and not running):
+        logger.debug("sending %s although no host is running", verb)
         return OwnMachine(client.name, has_hosts=False)
     if not await any_node_responds(client, running, ANSWER_S):
         names = some_names(sorted(row.name for row in hosts))
@@ -49,7 +62,7 @@ async def check_hosts(client: object, verb: str, target: str) -> OwnMachine | No
 
 
 def only_here(result: OpResult, node: OwnMachine) -> OpResult:
-    """Returns the result, corrected if no other node has confirmed the op's record."""
+    """Downgrades a `done` result to `accepted` or `unknown` if only the committing node has stored the operation."""
     if result["result"] != "done" or result["recorded"] != "local":
         return result
     if not node.has_hosts:

@@ -1,8 +1,9 @@
-"""Starts jobs, changes them and follows them, whichever agent answers."""
+"""Lists jobs and follows their progress and output, failing over between agents."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
@@ -19,9 +20,11 @@ from tui.ops.find_by_id import find_id
 if TYPE_CHECKING:
     from tui.client.client import Client
 
+logger = logging.getLogger(__name__)
+
 LOOK_EVERY_S = 0.5
 SILENT_S = 660.0
-"""Time without any agent that answers. The one that we use may be rebooted, too."""
+"""Maximum time to follow a job while no agent responds. It is long because the job may reboot the connected host."""
 OUTPUT_S = 20.0
 
 
@@ -35,21 +38,24 @@ def _by_id(rows: Sequence[Row]) -> dict[str, Row]:
 
 
 def find_job(text: str, rows: Sequence[Row]) -> Row:
-    """Returns the job with this id, or with this beginning or end of it. Refused `unknown`, `ambiguous`."""
+    """Returns the job whose id equals, starts with or ends with `text`. Raises Refused `unknown` or `ambiguous`."""
     jobs = _by_id(rows)
     return jobs[find_id(text, jobs, "job", "qd jobs")]
 
 
 def change_fields(verb: str, row: Mapping[str, object], *, retry: bool = False) -> dict[str, object]:
-    """Returns the arguments of an op that changes a job. When resumed, it goes on without the hosts that failed, or with
-    `retry` they begin again."""
+    """Returns the arguments for pausing, resuming or cancelling a job.
+
+    A resumed job skips its failed hosts, or restarts them if `retry` is set.
+    """
     (job,) = JOBS.typed_rows([row])
     failed = [host["node_id"] for host in job.hosts if host["failed"]] if verb == "job_resume" else []
-    return {"job": job.id, "retry" if retry and failed else "skip": failed}
+    action = "retry" if retry and failed else "skip"
+    return {"job": job.id, action: failed}
 
 
 class JobFollower:
-    """Reads one job again and again, over another agent when the first one is gone. `attach()` finds an agent."""
+    """Polls one job. If the connection closes, it calls `attach` to connect to another agent."""
 
     def __init__(self, job_id: str, client: Client, attach: Callable[[], Awaitable[Client]]) -> None:
         self._job_id = job_id
@@ -57,55 +63,60 @@ class JobFollower:
         self._attach = attach
 
     async def rows(self) -> AsyncGenerator[Row, None]:
-        """Yields the job whenever it has changed, until it has ended. Raises Unreachable after SILENT_S without an agent
-        that knows the job."""
-        last: Row | None = None
-        heard = time.monotonic()
+        """Yields the job's row on every change, until the job ends.
+
+        Raises Unreachable if no agent has reported the job for `SILENT_S`.
+        """
+        previous: Row | None = None
+        last_seen_at = time.monotonic()
         while True:
-            if (row := await self._read()) is not None:
-                heard = time.monotonic()
-                if row != last:
-                    last = row
+            row = await self._read()
+            if row is not None:
+                last_seen_at = time.monotonic()
+                if row != previous:
+                    previous = row
                     yield row
                 if has_ended(decode_row(ListedJob, row)):
                     return
-            if time.monotonic() - heard > SILENT_S:
+            if time.monotonic() - last_seen_at > SILENT_S:
                 raise Unreachable(
                     f"job {self._job_id}: no agent responds; the job continues without this command"
                 )
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def _read(self) -> Row | None:
-        """Returns the job, or None if no agent knows it now. Raises Refused once the key has lost its rights."""
+        """Returns the job's row, or None if it is unavailable. Raises Refused if the key is no longer authorized."""
         try:
-            rows = await list_jobs(await self._reach())
+            rows = await list_jobs(await self._connected_client())
         except (QuarterdeckError, TimeoutError) as error:
             if isinstance(error, Refused) and error.code in NOT_AUTHORISED_CODES:
                 raise
+            logger.debug("polling job %s failed: %s", self._job_id, type(error).__name__)
             return None
         return _by_id(rows).get(self._job_id)
 
-    async def _reach(self) -> Client:
+    async def _connected_client(self) -> Client:
         if self._client.closed:
             self._client = await self._attach()
         return self._client
 
     async def output(self, node: str) -> list[JobOutput]:
-        """Returns the output of the job's command on a node, as `{"out": bytes}` and `{"err": bytes}`; empty if it can't be
-        read any more."""
-        found: list[JobOutput] = []
-        until = time.monotonic() + OUTPUT_S
-        while time.monotonic() < until:
-            found.clear()
+        """Returns the job's output on a node as `{"out": bytes}` and `{"err": bytes}` items. Empty if it is unavailable."""
+        items: list[JobOutput] = []
+        deadline = time.monotonic() + OUTPUT_S
+        while time.monotonic() < deadline:
+            items.clear()
             try:
                 async with asyncio.timeout(OUTPUT_S):
-                    client = await self._reach()
+                    client = await self._connected_client()
                     request = JobOutputRequest(job=self._job_id, node=node)
                     async for item in client.link.stream(JOB_OUTPUT, request):
-                        found.append(item)
-                return found
-            except Refused:
+                        items.append(item)
+                return items
+            except Refused as error:
+                logger.debug("reading the job output of %s was refused: %s", node, error.code)
                 return []
-            except (QuarterdeckError, TimeoutError):
+            except (QuarterdeckError, TimeoutError) as error:
+                logger.debug("retrying the job output of %s after %s", node, type(error).__name__)
                 await asyncio.sleep(LOOK_EVERY_S)
-        return found
+        return items

@@ -42,17 +42,17 @@ from tui.ops.theft_plan import MeshView, Theft, keys_to_revoke
 logger = logging.getLogger(__name__)
 
 ATTEMPTS = 4
-"""Number of attempts of a step that a failing host, or the thief, can disturb."""
+"""Maximum attempts for a step, which a failing host or the thief may disrupt."""
 RETRIED_CODES = ("no_answer", "superseded")
 
 
 def new_key_file(home: Home) -> Path:
-    """Returns the path of a new admin key until it replaces the stolen one."""
+    """Returns the temporary path of the new admin key, used until that key replaces the stolen one."""
     return home.operator_key_file.with_name(f"{home.operator_key_file.name}.new")
 
 
 class LockOutSession:
-    """Talks to one trusted host of a mesh, and signs with a key that can change during the command."""
+    """Runs the lock-out steps through one trusted host. The signing key can be replaced between steps."""
 
     def __init__(self, scope: Scope, stolen_names: Collection[str] = ()) -> None:
         self.scope = scope
@@ -77,7 +77,7 @@ class LockOutSession:
         return self._client
 
     async def _connect(self) -> Client:
-        """Connects to the mesh, and moves on if the responding node can't be used."""
+        """Connects to the mesh, and switches to another host if the first node is stolen or otherwise unsuitable."""
         client = await self._connect_to_known_host() or await self.scope.attach()
         try:
             better = await self._connect_elsewhere(client)
@@ -91,22 +91,22 @@ class LockOutSession:
         return better
 
     async def _connect_to_known_host(self) -> Client | None:
-        """Returns a connection to a known host that isn't stolen. Returns None if the usual choice of an agent is safe,
-        or if no such host responds.
+        """Connects to a known host that isn't stolen. Returns None if the default connection is safe, or none responds.
 
-        The usual choice stores the responding host's list of hosts, with which a thief could hide or replace the others.
+        The default connection saves the responding host's node list, so a stolen host could hide or replace the other
+        hosts.
         """
         scope = self.scope
         if scope.mesh is None or scope.via is not None:
             return None
-        known = hosts_of(scope.home, scope.mesh)
-        trusted = [host for host in known if not self._is_stolen(host.name, host.id)]
-        if len(trusted) in (0, len(known)):
+        known_hosts = hosts_of(scope.home, scope.mesh)
+        trusted = [host for host in known_hosts if not self._is_stolen(host.name, host.id)]
+        if len(trusted) in (0, len(known_hosts)):
             return None
         try:
             return await attach_any(scope.home, trusted, scope.operator_key, {scope.mesh})
         except Unreachable as error:
-            logger.debug("no other known host responds: %s", error)
+            logger.debug("no other known host responds: %s", type(error).__name__)
             return None
 
     async def _connect_elsewhere(self, client: Client) -> Client | None:
@@ -121,11 +121,15 @@ class LockOutSession:
         is_stolen = self._is_stolen(client.name, client.id)
         if not is_stolen and supports(client.hello, LOCK_OUTS):
             return None
-        running = [row for row in await client.nodes(mesh) if row.is_host and row.is_up]
-        others = [row for row in running if not self._is_stolen(row.name, row.id)]
-        upgraded = [row for row in others if supports(row.data, LOCK_OUTS)]
-        candidates = upgraded or (others if is_stolen else [])
+        others = await self._trusted_running_hosts(client, mesh)
+        candidates = [row for row in others if supports(row.data, LOCK_OUTS)]
+        if not candidates and is_stolen:
+            candidates = others  # An outdated host is still better than a stolen one.
         return await dialer.connect_to_one_of(mesh, candidates) if candidates else None
+
+    async def _trusted_running_hosts(self, client: Client, mesh: str) -> list[ListedNode]:
+        running = [row for row in await client.nodes(mesh) if row.is_host and row.is_up]
+        return [row for row in running if not self._is_stolen(row.name, row.id)]
 
     def _is_stolen(self, name: str, node_id: str) -> bool:
         return name in self._stolen_names or node_id in self._stolen_names
@@ -161,7 +165,7 @@ class LockOutSession:
         return self._signer
 
     async def signer_keys(self) -> list[str]:
-        """Returns the fingerprints that the signer's access depends on."""
+        """Returns the fingerprint of the signing key, and for a certificate also that of its authority."""
         return fingerprints_of(blob_of((await self.signer()).line))
 
     async def sign_with(self, key_file: Path) -> None:
@@ -219,7 +223,7 @@ class LockOutSession:
             key = pending[0]
             result = await self._send("revoke_operator", revocation_fields(key))
             if result["result"] in TAKEN:
-                await self._save(key, keys, result["op_id"])
+                await self._save_revocation(key, keys, result["op_id"])
                 report(key)
                 continue
             # A lost connection hides the result. The next list shows whether the key was revoked.
@@ -229,18 +233,22 @@ class LockOutSession:
         # An interrupted command may have revoked a stolen key without saving that.
         for key in keys:
             if key.fingerprint in theft.keys:
-                await self._save(key, keys, None)
+                await self._save_revocation(key, keys, None)
 
     async def _listed_keys(self) -> list[ListedOperator]:
         client = await self.client()
         return (await client.fetch(OPERATORS, Query(mesh=client.mesh))).typed_rows()
 
-    async def _save(self, key: ListedOperator, keys: Sequence[ListedOperator], op_id: str | None) -> None:
+    async def _save_revocation(
+        self, key: ListedOperator, keys: Sequence[ListedOperator], op_id: str | None
+    ) -> None:
         save_for_rebuild(self.scope.home, str(self.scope.mesh), key, keys, await self.signer(), op_id)
 
     async def replace_mesh_key(self, hosts: Collection[str], stolen: Collection[str]) -> set[str]:
-        """Locks out all nodes except `hosts`, and gives those hosts a new mesh key. Returns the ids of the hosts that
-        remain: a host that fails meanwhile is left out."""
+        """Locks out all nodes except `hosts`, and gives those hosts a new mesh key.
+
+        Returns the ids of the remaining hosts. A host that fails during the rotation is left out.
+        """
         remaining = set(hosts)
         for attempt in range(1, ATTEMPTS + 1):
             try:
@@ -250,7 +258,7 @@ class LockOutSession:
                 is_temporary = isinstance(error, Unreachable) or error.code in RETRIED_CODES
                 if not is_temporary or attempt == ATTEMPTS:
                     raise
-                logger.debug("attempt %d failed: %s", attempt, error)
+                logger.debug("attempt %d failed: %s", attempt, type(error).__name__)
             remaining &= await self._running_nodes()
         await take_new_key(self.scope, await self.client())
         return remaining & await self._running_nodes()
@@ -276,7 +284,7 @@ class LockOutSession:
         while True:
             keys = await (await self.client()).ask(KEYS, Empty())
             if keys["generation"] >= generation and keys["stage"] == "settled":
-                # The other hosts switched a moment later, and their old key is valid for as long.
+                # The other hosts switched a moment later, so they still accept the old key briefly.
                 await asyncio.sleep(RETIRE_MIN_MS / 1000)
                 return
             if time.monotonic() >= deadline:

@@ -1,7 +1,8 @@
-"""Gets invitations and the keys of a mesh for new hosts, and keeps this machine's copy of them current."""
+"""Obtains invitations and mesh keys for new hosts, and keeps the local copy of the mesh key up to date."""
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -22,6 +23,8 @@ from tui.ops.scope import Scope, print_notice
 if TYPE_CHECKING:
     from tui.client.client import Client
 
+logger = logging.getLogger(__name__)
+
 INVITED_MS = 600_000
 POLL_EVERY_S = 0.2
 
@@ -34,8 +37,7 @@ class IssuedInvitation(InviteResponse):
 
 
 async def ask_token(scope: Scope, client: Client, ttl_ms: int) -> IssuedInvitation:
-    """Returns an invitation from the agent that answers: its `token`, the addresses where it is valid, and for how
-    long."""
+    """Requests an invitation from the connected agent, and returns its token, addresses and lifetime."""
     from tui.keys.signers import choose_signer, sign_op
 
     signer = await choose_signer(await scope.signer(), client, client.id, "invite")
@@ -46,16 +48,20 @@ async def ask_token(scope: Scope, client: Client, ttl_ms: int) -> IssuedInvitati
 
 
 async def pin_first_keys(scope: Scope, token_text: str) -> str:
-    """Returns the token with the first operators that this machine knows, so that the new host accepts no others."""
+    """Adds the mesh's trusted founding operator keys to a token, so that the new host accepts no other founders."""
     token = decode_token(token_text)
     trusted = trusted_first_keys(scope.home, token.mesh, (await scope.signer()).fingerprint)
     if len(trusted) > FIRST_KEYS_MAX:
-        return token_text  # they don't fit into a token
+        logger.debug("not pinning %d founding keys: too many for a token", len(trusted))
+        return token_text
     return encode_token(msgspec.structs.replace(token, first_keys=tuple(trusted)))
 
 
 async def bundle_of_agent(scope: Scope, client: Client) -> JoinBundle:
-    """Has the agent issue an invitation, and uses it from here: a new host may be unable to call that agent."""
+    """Fetches the bundle that a new host needs to join, by requesting an invitation and redeeming it locally.
+
+    The new host itself may be unable to reach the inviting agent.
+    """
     token = decode_token(str((await ask_token(scope, client, INVITED_MS))["token"]))
     link = await client.log_in_again(token.key(), "join")
     try:
@@ -65,20 +71,20 @@ async def bundle_of_agent(scope: Scope, client: Client) -> JoinBundle:
 
 
 def bundle_of_home(home: Home, mesh: str) -> JoinBundle:
-    """Returns the keys that this machine has of a mesh, for its first hosts."""
-    kept = KeyFile(home.mesh_key_file(mesh), mesh).read(wall_ms())
-    return make_join_bundle(home, mesh, pack_ring(kept, _identity(home, mesh).sign, wall_ms()), [])
+    """Builds a join bundle from the locally stored mesh keys, for deploying the first hosts of a mesh."""
+    keyring = KeyFile(home.mesh_key_file(mesh), mesh).read(wall_ms())
+    return make_join_bundle(home, mesh, pack_ring(keyring, _identity(home, mesh).sign, wall_ms()), [])
 
 
 def update_own_keys(home: Home, mesh: str, bundle: JoinBundle) -> None:
-    """Stores the bundle's key of the mesh if this machine has an older one, so that a console can join."""
+    """Stores the bundle's mesh key if the local one is older, so that a console on this machine can join."""
     if mesh in home.meshes():
-        kept = unpack_ring(bundle.ring, mesh, _identity(home, mesh).pub, verify, wall_ms())
-        KeyFile(home.mesh_key_file(mesh), mesh).advance(kept, wall_ms())
+        keyring = unpack_ring(bundle.ring, mesh, _identity(home, mesh).pub, verify, wall_ms())
+        KeyFile(home.mesh_key_file(mesh), mesh).advance(keyring, wall_ms())
 
 
 async def take_new_key(scope: Scope, client: Client) -> None:
-    """Gets the new key for this machine after a rotation, unless a node here has got it."""
+    """Fetches the new mesh key after a rotation. Skipped if the client uses a local node, which already has the key."""
     if client.entry is None and client.mesh in scope.home.meshes():
         try:
             update_own_keys(scope.home, client.mesh, await bundle_of_agent(scope, client))

@@ -1,4 +1,4 @@
-"""The result of an op as the sender knows it, and the exit status that follows from it. Pure."""
+"""The client-side result of an operation, with its exit status and error line. Pure."""
 
 from __future__ import annotations
 
@@ -10,12 +10,17 @@ from discovery.errors import QuarterdeckError, Refused, Unreachable
 from tui.exit_codes import FAILED, OK, UNREACHABLE, error_line, refusal_status
 
 RESULT_KEYS = ("op_id", "target", "op", "result", "state", "route", "took_ms", "reason", "skew_ms")
-"""Keys that the result of every op is printed with, before all others."""
+"""The keys that come first in every operation's `--json` result."""
 TAKEN = ("done", "accepted")
+"""The values of `result` that count as success."""
 
 
 class OpResult(OpResponse):
-    """`result` is done, accepted, refused, unreachable, or unknown where the op may have arrived; None if none was sent."""
+    """The result of an operation on one target.
+
+    `result` is done, accepted, refused, unreachable, or unknown if the operation may have arrived. It is None if
+    nothing was sent.
+    """
 
     id: str | None
     mesh: str | None
@@ -23,13 +28,13 @@ class OpResult(OpResponse):
     """Name of the node that got the op."""
     wait: NotRequired[Waited]
     well: NotRequired[bool]
-    """For one node after the other: True if this one was healthy again in time."""
+    """In a rolling operation, True if the node became healthy again in time. The key is released JSON."""
     note: NotRequired[str]
-    """Why a node had no turn."""
+    """The reason why a rolling operation skipped the node."""
 
 
 def blank_result(verb: str, target: str, result: str | None = None, reason: str | None = None) -> OpResult:
-    """Returns the result of an op for which no node has answered."""
+    """Returns a result with all required keys, for an operation that has no response."""
     return {
         "op_id": None, "target": target, "op": verb, "result": result, "state": None, "route": None, "took_ms": None,
         "reason": reason, "skew_ms": None, "code": None, "recorded": None, "id": None, "mesh": None,
@@ -37,13 +42,13 @@ def blank_result(verb: str, target: str, result: str | None = None, reason: str 
 
 
 def outcome_of(error: QuarterdeckError, *, sent: bool) -> Outcome:
-    """Returns how an op ended whose sending raised this error. `sent`: False if it had not left yet."""
+    """Converts an error to an operation's outcome. `sent` is False if the error occurred before sending."""
     if isinstance(error, Refused):
-        word = "unreachable" if error.code == "gone" else "refused"
-        return {"result": word, "reason": error.sentence, "code": error.code}
+        result = "unreachable" if error.code == "gone" else "refused"
+        return {"result": result, "reason": error.sentence, "code": error.code}
     if isinstance(error, Unreachable):
-        word = "unknown" if sent and error.maybe_arrived else "unreachable"
-        return {"result": word, "reason": str(error), "code": None}
+        result = "unknown" if sent and error.maybe_arrived else "unreachable"
+        return {"result": result, "reason": str(error), "code": None}
     return {"result": "refused", "reason": str(error), "code": "nonsense"}
 
 
@@ -54,12 +59,12 @@ def exit_status(result: Mapping[str, object]) -> int:
     return refusal_status(str(result["code"])) if result["result"] == "refused" else UNREACHABLE
 
 
-def failure_line(command: str, what: str, result: Mapping[str, object]) -> str:
+def failure_line(command: str, subject: str, result: Mapping[str, object]) -> str:
     """Returns the error line for an op that failed."""
-    word = "outcome unknown: " if result["result"] == "unknown" else ""
-    why = result.get("note") or result["reason"] or result["result"]
+    prefix = "outcome unknown: " if result["result"] == "unknown" else ""
+    reason = result.get("note") or result["reason"] or result["result"]
     return error_line(
-        f"{command} {what}: {word}{why}", exit_status(result), command, str(result["code"] or "")
+        f"{command} {subject}: {prefix}{reason}", exit_status(result), command, str(result["code"] or "")
     )
 
 

@@ -1,7 +1,8 @@
-"""Roles of the operator's key, so that the console offers only what the key may do.
+"""Caches the roles of the operator's key, so that the console offers only permitted operations.
 
-Asks each mesh once, when one of its nodes is first selected. A host's own file can allow more than the mesh does: that
-host is asked before an op is refused here. Where nobody can be asked, everything is offered and the target decides.
+Each mesh is queried once, when one of its nodes is first selected. A host's own operators file can grant more than the
+mesh does, so the host is queried before the console refuses an operation. If the role is unknown, every operation is
+offered and the target authorizes it.
 """
 
 from __future__ import annotations
@@ -21,67 +22,69 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 Ask = Callable[["Client", str], Awaitable[tuple[str, str] | None]]
-"""Takes (client, node id) and returns the key's roles (on that host, in its whole mesh), empty for none; None if
-nobody can say."""
+"""Takes (client, node id), and returns (host role, mesh role), or None if unknown. An empty string means no role."""
 LIMIT_S = 3.0
 
 
 class Permissions:
-    """The answers so far. Calls `fresh` when a new one has come."""
+    """The cached roles of the operator's key, per mesh and per host. Calls `on_update` after each query."""
 
-    def __init__(self, ask: Ask | None, fresh: Callable[[], None]) -> None:
-        self._ask = ask
-        self._fresh = fresh
-        self._meshes: dict[str, str | None] = {}
-        self._hosts: dict[str, str | None] = {}
+    def __init__(self, fetch_roles: Ask | None, on_update: Callable[[], None]) -> None:
+        self._fetch_roles = fetch_roles
+        self._on_update = on_update
+        self._mesh_roles: dict[str, str | None] = {}
+        self._host_roles: dict[str, str | None] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._clients: dict[str, Client] = {}
-        """The connection over which each mesh was asked."""
+        """The connection on which each mesh's role was queried."""
 
     def look(self, client: Client | None, row: NodeRow | None) -> None:
-        """Asks about the mesh of this node, once for each connection, as roles may have changed."""
-        if self._ask is None or client is None or row is None:
+        """Starts a background query for the role in this node's mesh. Repeats it after a reconnect, as roles may change."""
+        if self._fetch_roles is None or client is None or row is None:
             return
         connection = client.for_mesh(row.mesh)
         if self._clients.setdefault(row.mesh, connection) is not connection:
             self._clients[row.mesh] = connection
-            self._meshes.pop(row.mesh, None)
-            self._hosts.clear()
-        if not row.present or row.mesh in self._meshes:
+            self._mesh_roles.pop(row.mesh, None)
+            self._host_roles.clear()
+        if not row.present or row.mesh in self._mesh_roles:
             return
-        self._meshes[row.mesh] = None
+        self._mesh_roles[row.mesh] = None
         task = asyncio.create_task(self.learn(client, [row]))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def learn(self, client: Client, rows: Iterable[NodeRow]) -> None:
-        """Asks each of these hosts for the key's role there."""
-        await asyncio.gather(*(self._learn(client, row) for row in rows))
-        self._fresh()
+        """Queries the key's role on each of these hosts, and caches the results."""
+        await asyncio.gather(*(self._query_host(client, row) for row in rows))
+        self._on_update()
 
-    async def _learn(self, client: Client, row: NodeRow) -> None:
-        if self._ask is None:
+    async def _query_host(self, client: Client, row: NodeRow) -> None:
+        if self._fetch_roles is None:
             return
-        found = None
         try:
             async with asyncio.timeout(LIMIT_S):
-                found = await self._ask(client, row.id)
-        except Exception as error:  # nobody can tell: the op is offered, and its target judges it
+                roles = await self._fetch_roles(client, row.id)
+        except Exception as error:  # With an unknown role, operations are offered and the target decides.
             log_error(logger, "reading permissions", error)
-            found = None
-        self._hosts[row.id] = None if found is None else found[0]
-        if found is not None:
-            self._meshes[row.mesh] = found[1]
+            roles = None
+        if roles is None:
+            self._host_roles[row.id] = None
+            return
+        host_role, mesh_role = roles
+        self._host_roles[row.id] = host_role
+        self._mesh_roles[row.mesh] = mesh_role
 
     def role(self, row: NodeRow | None) -> str | None:
-        """Returns `append`, `observe`, `operate`, `admin`, an empty string for none, or None if it isn't known."""
+        """Returns the key's highest role on a node: an empty string if it has no role, and None if the role is unknown."""
         if row is None:
             return None
-        here, mesh = self._hosts.get(row.id), self._meshes.get(row.mesh)
-        known = [role for role in (here, mesh) if role is not None]
-        return max(known, key=lambda role: ROLES.index(role) if role in ROLES else -1, default=None)
+        host_role = self._host_roles.get(row.id)
+        mesh_role = self._mesh_roles.get(row.mesh)
+        roles = [role for role in (host_role, mesh_role) if role is not None]
+        return max(roles, key=lambda role: ROLES.index(role) if role in ROLES else -1, default=None)
 
     def may(self, verb: str, row: NodeRow | None) -> bool:
-        """Returns False if the key is known to lack the right to do this to that node."""
+        """Returns True unless the key is known to lack the role that `verb` requires on the node."""
         role = self.role(row)
         return role is None or role_suffices(role, VERBS[verb].role)

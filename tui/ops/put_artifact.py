@@ -33,16 +33,15 @@ class Stored(TypedDict):
 async def put_artifact(
     client: Client,
     signer: Signer,
-    offer: UploadSource,
+    source: UploadSource,
     name: str,
     replicas: int,
     on_progress: Callable[[int], None] = lambda done: None,
 ) -> Stored:
-    """Uploads a file to the node that `client` is attached to. Calls `on_progress` with the number of bytes that have
-    arrived."""
-    about = {"name": name, "hash": offer.hash, "list": offer.list_digest, "size": offer.size}
-    op = await sign_op(client, signer, "put", client.id, about | {"replicas": replicas})
-    client.link.methods = {**client.link.methods, **offer.methods()}
+    """Uploads a file to the connected node. Calls `on_progress` with the number of bytes transferred so far."""
+    fields = {"name": name, "hash": source.hash, "list": source.list_digest, "size": source.size}
+    op = await sign_op(client, signer, "put", client.id, fields | {"replicas": replicas})
+    client.link.methods = {**client.link.methods, **source.methods()}
     response: ArtifactPutItem | None = None
     async for item in client.link.stream(
         ARTIFACT_PUT, SignedMessage(message=op.message, signature=op.signature)

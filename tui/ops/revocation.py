@@ -1,4 +1,4 @@
-"""Finds operator keys by name, revokes them, and finds what they leave behind."""
+"""Supports revoking operator keys: looks up keys, saves revocations, and finds the grants and data that a key created."""
 
 from __future__ import annotations
 
@@ -35,14 +35,16 @@ BEFORE_ALL_RECORDS = [0, 0, "0" * 16, 0]
 
 
 def find_key(keys: Sequence[ListedOperator], text: str, command: str) -> ListedOperator:
-    """Returns the row of the key with this fingerprint or name. A fingerprint needn't be listed, because a host that is
-    offline may accept the key. Raises Fail for an unknown or ambiguous name."""
+    """Returns the key with this fingerprint or name. Raises Fail for an unknown or ambiguous name.
+
+    An unlisted fingerprint is allowed, because an offline host may accept that key.
+    """
     matches = [key for key in keys if text in (key.fingerprint, key.comment)]
     if not matches and FINGERPRINT.fullmatch(text):
         return ListedOperator(fingerprint=text)
     if not matches:
-        known = ", ".join(sorted({str(key.comment) for key in keys if not key.revoked}))
-        raise Fail(USAGE, f"{command}: {text}: no such key in the mesh; known keys: {known or 'none'}")
+        known_names = ", ".join(sorted({str(key.comment) for key in keys if not key.revoked}))
+        raise Fail(USAGE, f"{command}: {text}: no such key in the mesh; known keys: {known_names or 'none'}")
     # A name can be used again after its first key was revoked.
     candidates = [key for key in matches if not key.revoked] or matches
     fingerprints = list(dict.fromkeys(key.fingerprint for key in candidates))
@@ -55,23 +57,25 @@ def find_key(keys: Sequence[ListedOperator], text: str, command: str) -> ListedO
 def granted_keys(
     keys: Iterable[ListedOperator], granters: Collection[str], trusted: Collection[str] = ()
 ) -> list[ListedOperator]:
-    """Returns the mesh's operators that got a role from one of `granters`, directly or through other keys. The search
-    passes through revoked keys, and stops at `trusted` keys."""
+    """Returns the mesh's operators that got a role from one of `granters`, directly or through other keys.
+
+    The search continues through revoked keys, and stops at `trusted` keys.
+    """
     mesh_keys = [key for key in keys if key.node is None]
     reached = set(granters)
-    found: list[ListedOperator] = []
+    granted: list[ListedOperator] = []
     while True:
-        new = [
+        next_level = [
             key
             for key in mesh_keys
             if key.fingerprint not in reached
             and key.fingerprint not in trusted
             and not reached.isdisjoint(_granters_of(key, mesh_keys))
         ]
-        if not new:
-            return [key for key in found if not key.revoked]
-        found += new
-        reached.update(key.fingerprint for key in new)
+        if not next_level:
+            return [key for key in granted if not key.revoked]
+        granted += next_level
+        reached.update(key.fingerprint for key in next_level)
 
 
 def _granters_of(key: ListedOperator, keys: Iterable[ListedOperator]) -> list[str]:
@@ -88,11 +92,15 @@ def key_label(key: ListedOperator) -> str:
 
 
 def revocation_fields(key: ListedOperator, *, from_now: bool = False) -> dict[str, object]:
-    """Returns the arguments of `revoke_operator`. Unless `from_now` is set, the key's commands that haven't arrived yet
-    become void."""
+    """Returns the arguments of `revoke_operator`.
+
+    Unless `from_now` is set, the revocation also voids commands that the key has signed but that haven't arrived yet.
+    """
     # The list has the position of the last command only for the mesh's operators.
     is_mesh_operator = key.node is None and key.role is not None
-    last = None if from_now or not is_mesh_operator else key.last or BEFORE_ALL_RECORDS
+    last = None
+    if is_mesh_operator and not from_now:
+        last = key.last or BEFORE_ALL_RECORDS
     return {"fingerprint": key.fingerprint, "last": last}
 
 
@@ -132,52 +140,57 @@ def _saved_revocation(
     revocation = key.revoked or Revocation(
         by=admins[0].comment if admins else key.comment, op_id=op_id, upto=key.last
     )
-    held = None
+    grant = None
     if key.line and key.node is None:
-        held = parse_grant(key.line, by=key.by, at_ms=key.at_ms, granted_by=tuple(key.granted_by or ()))[0]
+        grant = parse_grant(key.line, by=key.by, at_ms=key.at_ms, granted_by=tuple(key.granted_by or ()))[0]
     match revocation.get("upto"):
         case [int(at_ms), int(counter), str(node), int(number)]:
             upto = Position(at_ms, counter, int(node, 16), number)
         case _:  # No command of the key is known, so the earlier ones stay valid, as in the admin chain.
             upto = Position(wall_ms(), 0, 0, 0)
-    return SavedRevocation(key.fingerprint, upto, revocation.get("by") or "", revocation.get("op_id"), held)
+    return SavedRevocation(key.fingerprint, upto, revocation.get("by") or "", revocation.get("op_id"), grant)
 
 
 async def made_by(client: Client, fingerprint: str) -> dict[str, list[str]]:
-    """Returns the names of what a key has stored and what outlasts its rights, by the list that has them."""
+    """Returns the names of the contacts, secrets and patch windows that a key created, by kind.
+
+    These stay active after the key is revoked.
+    """
     if not levels.supports(client.hello, levels.SECRETS):
         return {}
     contacts = (await client.fetch(CONTACTS)).typed_rows()
     secrets = (await client.fetch(SECRETS)).typed_rows()
-    made = {
+    created = {
         CONTACTS.name: [contact.name for contact in contacts if fingerprint in contact.keys],
         SECRETS.name: [secret.name for secret in secrets if fingerprint in secret.keys],
     }
     specs = (await client.fetch(SPECS)).typed_rows()
     windows = [name for spec in specs if spec.fingerprint == fingerprint for name in spec.windows]
-    return made | ({"patch": windows} if windows else {})
+    return created | ({"patch": windows} if windows else {})
 
 
 async def access_in_other_meshes(
     scope: Scope, mesh: str, fingerprints: Collection[str]
 ) -> list[tuple[str, str, str]]:
-    """Returns the fingerprint, the mesh and a description of each role that these keys have in this machine's other
-    meshes. A mesh that can't be asked counts as possible access."""
+    """Returns (fingerprint, mesh, description) for each role that these keys have in this machine's other meshes.
+
+    A mesh that can't be queried is reported as possible access.
+    """
     if attach.given_client is not None:
         return []
-    found = []
+    access = []
     for other in sorted({*read_mesh_config(scope.home).names, *scope.home.meshes()} - {mesh}):
-        open_keys = sorted(set(fingerprints) - saved_revocations(scope.home, other))
-        if not open_keys:
+        unrevoked = sorted(set(fingerprints) - saved_revocations(scope.home, other))
+        if not unrevoked:
             continue
         try:
             async with await attach.attach(scope.home, None, other, scope.operator_key) as client:
                 keys = (await client.fetch(OPERATORS, Query(mesh=other))).typed_rows()
         except QuarterdeckError as error:
-            logger.debug("mesh %s can't be asked for its operators: %s", other, error)
-            found += [(key, other, "may still have a role") for key in open_keys]
+            logger.debug("listing the operators of mesh %s failed: %s", other, type(error).__name__)
+            access += [(key, other, "may still have a role") for key in unrevoked]
             continue
         for key in keys:
-            if key.fingerprint in open_keys and not key.revoked:
-                found.append((key.fingerprint, other, f"still has the role {key.role}"))
-    return found
+            if key.fingerprint in unrevoked and not key.revoked:
+                access.append((key.fingerprint, other, f"still has the role {key.role}"))
+    return access

@@ -1,8 +1,9 @@
-"""Runs an op on several nodes one after the other. The next node follows when the last one is healthy again."""
+"""Runs an operation on one node at a time, waiting for each node to become healthy before the next."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
@@ -21,11 +22,13 @@ from tui.ops.op_result import TAKEN, OpResult, blank_result, outcome_of
 if TYPE_CHECKING:
     from agent.core.api.node_page import NodePage
 
+logger = logging.getLogger(__name__)
+
 LOOK_EVERY_S = 0.25
 
 
 class TargetNode(Protocol):
-    """A target node."""
+    """Any object that identifies a node by id and name."""
 
     @property
     def id(self) -> str: ...
@@ -35,7 +38,7 @@ class TargetNode(Protocol):
 
 @dataclass(frozen=True)
 class PendingNode:
-    """A node that waits for its turn."""
+    """A node that is queued in a rolling operation."""
 
     id: str
     name: str
@@ -45,8 +48,10 @@ T = TypeVar("T", bound=TargetNode)
 
 
 class RollingOp(Generic[T]):
-    """Rolls one op over nodes. `page(target)` fetches the page of a node; `act(target, timeout_s)` sends the op and
-    returns its result."""
+    """Runs one operation on a sequence of nodes, and stops at the first failure.
+
+    `page(target)` fetches a node's details for the health check. `act(target, timeout_s)` sends the operation.
+    """
 
     def __init__(
         self,
@@ -59,63 +64,73 @@ class RollingOp(Generic[T]):
         on_stage: Callable[[T, str], None] = lambda target, stage: None,
     ) -> None:
         self._verb = verb
-        self._page = page
-        self._act = act
+        self._fetch_page = page
+        self._send = act
         self._timeout_s = timeout_s
         self._on_end = on_end
         self._on_stage = on_stage
 
     async def take(self, targets: Sequence[T]) -> list[OpResult]:
-        """Runs the op on all targets in this order. `well` in a result says whether the node was alive and its daemons
-        ran in time. If not, `reason` says why, and the remaining nodes are refused as `not_tried`."""
+        """Runs the operation on the targets in order, and returns one result per target.
+
+        A result's `well` is True if the node and its daemons were running again in time. After a failure, the remaining
+        nodes are reported as refused with the code `not_tried`.
+        """
         results: list[OpResult] = []
-        failed = ""
+        failed_name = ""
         for target in targets:
-            if failed:
+            if failed_name:
+                logger.debug("skipping %s, because %s failed", target.name, failed_name)
                 result = blank_result(self._verb, target.name, "refused", NOT_TRIED)
-                result |= {"code": NOT_TRIED, "note": not_tried_text(failed)}
+                result |= {"code": NOT_TRIED, "note": not_tried_text(failed_name)}
             else:
-                result = await self._one(target)
-                failed = "" if result["well"] else target.name
+                result = await self._run_on_node(target)
+                failed_name = "" if result["well"] else target.name
             results.append(result)
             self._on_end(target, result)
         return results
 
-    async def _one(self, target: T) -> OpResult:
+    async def _run_on_node(self, target: T) -> OpResult:
         loop = asyncio.get_running_loop()
-        began = loop.time()
-        until = began + self._timeout_s
-        before = await self._before(target, until)
+        started_at = loop.time()
+        deadline = started_at + self._timeout_s
+        baseline = await self._read_baseline(target, deadline)
         try:
-            result = await self._act(target, max(0.1, until - loop.time()))
-        except Unreachable as lost:
-            result = {**blank_result(self._verb, target.name), **outcome_of(lost, sent=True)}
+            result = await self._send(target, max(0.1, deadline - loop.time()))
+        except Unreachable as error:
+            result = {**blank_result(self._verb, target.name), **outcome_of(error, sent=True)}
         if result.get("result") not in TAKEN:
             return {**result, "well": False}
         self._on_stage(target, "accepted; coming back")
-        sent = loop.time()
-        why: str | None = "does not respond"
+        problem = await self._wait_until_healthy(target, baseline, deadline)
+
+        took_ms = round((loop.time() - started_at) * 1000)
+        wait: Waited = {"state": "alive", "reached": problem is None, "ms": took_ms}
+        if problem is not None:
+            wait["reason"] = f"{target.name} {problem}"
+        return {**result, "well": problem is None, "wait": wait}
+
+    async def _wait_until_healthy(self, target: T, baseline: NodeHealthBefore, deadline: float) -> str | None:
+        """Polls the node. Returns None once it is healthy, or its remaining problem at the deadline."""
+        loop = asyncio.get_running_loop()
+        sent_at = loop.time()
         while True:
             try:
-                async with asyncio.timeout(max(0.1, until - loop.time())):
-                    page = await self._page(target)
-                why = health_problem(self._verb, before, page, (loop.time() - sent) * 1000)
+                async with asyncio.timeout(max(0.1, deadline - loop.time())):
+                    page = await self._fetch_page(target)
+                problem = health_problem(self._verb, baseline, page, (loop.time() - sent_at) * 1000)
             except (QuarterdeckError, TimeoutError):
-                why = "does not respond"
-            if why is None or loop.time() >= until:
-                break
-            self._on_stage(target, f"accepted; {why}")
+                problem = "does not respond"
+            if problem is None or loop.time() >= deadline:
+                return problem
+            self._on_stage(target, f"accepted; {problem}")
             await asyncio.sleep(LOOK_EVERY_S)
-        took_ms = round((loop.time() - began) * 1000)
-        wait: Waited = {"state": "alive", "reached": why is None, "ms": took_ms}
-        if why is not None:
-            wait["reason"] = f"{target.name} {why}"
-        return {**result, "well": why is None, "wait": wait}
 
-    async def _before(self, target: T, until: float) -> NodeHealthBefore:
-        """Returns how healthy the node is before the op; nothing if it doesn't answer, as its op will say why."""
+    async def _read_baseline(self, target: T, deadline: float) -> NodeHealthBefore:
+        """Returns the node's health before the operation, or an empty baseline if the node doesn't respond."""
         try:
-            async with asyncio.timeout(max(0.1, until - asyncio.get_running_loop().time())):
-                return health_before(target.name, await self._page(target))
-        except (QuarterdeckError, TimeoutError):
+            async with asyncio.timeout(max(0.1, deadline - asyncio.get_running_loop().time())):
+                return health_before(target.name, await self._fetch_page(target))
+        except (QuarterdeckError, TimeoutError) as error:  # The operation will report the cause.
+            logger.debug("no health baseline for %s: %s", target.name, type(error).__name__)
             return NodeHealthBefore(target.name)

@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 
 
 async def route_refusal(client: Client, mesh: str, spec: FleetSpec) -> str:
-    """Returns why a route's contact is unusable. Empty if all are usable, or if only the agent can tell."""
+    """Returns an error message if a route names an unusable contact. Empty otherwise, or if contacts can't be listed."""
     contacts = await _fetch_contacts(client, mesh)
     return "" if contacts is None else unknown_contact(spec.route, contacts)
 
@@ -61,11 +61,11 @@ async def _hosts_by_check(
         logger.debug("listing the checks failed with %s", type(error).__name__)
         rows = []
     by_id = {id_text(host.id): host for host in hosts}
-    found = {}
+    hosts_by_name = {}
     for row in rows:
         ids = {host.node_id for host in row.hosts} | {port.partition(":")[0] for port in ports_of(row)}
-        found[row.name] = [by_id[node_id] for node_id in ids if node_id in by_id]
+        hosts_by_name[row.name] = [by_id[node_id] for node_id in ids if node_id in by_id]
     for check in spec.check:
         if check.on and not check.url:
-            found[check.name] = list(filter(read_selector(check.on).matches, hosts))
-    return found
+            hosts_by_name[check.name] = list(filter(read_selector(check.on).matches, hosts))
+    return hosts_by_name

@@ -1,4 +1,4 @@
-"""The options that every command takes, and how a command tells the operator what it does."""
+"""The options that all commands share, and the printing of notices on stderr."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class SharedOptions(TypedDict, total=False):
 
 @dataclass(frozen=True)
 class Scope:
-    """The options that every command takes: home, agent to ask, and output format."""
+    """A command's shared options, such as the home, mesh and output format, with methods to connect and sign."""
 
     home: Home
     via: str | None
@@ -86,14 +86,16 @@ class Scope:
         return TargetResolver(self.home, self.via, self.mesh, self.operator_key, print_notice)
 
     async def attach(self) -> Client:
-        """Returns a client of the agent that answers this command."""
+        """Connects to an agent, chosen according to `--via` and `--mesh`."""
         from tui.client.attach import attach
 
         return await attach(self.home, self.via, self.mesh, self.operator_key, print_line=print_notice)
 
     async def attach_across(self, *, quiet: bool = False) -> MultiMeshClient:
-        """Returns the same, but able to log in to other meshes even with `--via`. `quiet`: the caller reports the meshes
-        that don't answer."""
+        """Connects to an agent, and returns a client that can also log in to other meshes, even with `--via`.
+
+        With `quiet`, unreachable meshes are left for the caller to report.
+        """
         from tui.client.attach import attach, given_client
         from tui.client.attach_meshes import across_meshes
         from tui.client.mesh_dialer import MeshDialer
@@ -108,7 +110,7 @@ class Scope:
 
 
 def require_mesh(client: Client, mesh: str | None, command: str) -> None:
-    """Raises Refused `unknown_mesh` if the agent belongs to another mesh than `--mesh`, on which it would then act."""
+    """Raises Refused `unknown_mesh` if the connected agent is not in `mesh`, so that no command changes the wrong mesh."""
     if mesh is not None and client.mesh != mesh:
         raise Refused(
             "unknown_mesh",
@@ -117,7 +119,7 @@ def require_mesh(client: Client, mesh: str | None, command: str) -> None:
 
 
 def suggest_mesh(mesh: str) -> None:
-    """Has `say` add `--mesh` to the commands that it suggests, for the rest of this command."""
+    """Makes `print_notice` add `--mesh` to suggested commands, for the rest of the current command."""
     context = click.get_current_context(silent=True)
     if context is not None:
         context.meta[SUGGESTED_MESH] = mesh
@@ -134,5 +136,5 @@ def for_operator(line: str) -> str:
 
 
 def print_notice(line: str) -> None:
-    """Prints one line for people, always on stderr."""
+    """Prints a human-readable line on stderr."""
     click.echo(for_operator(line), err=True)

@@ -1,7 +1,7 @@
-"""Signs and sends ops, for the command line and the console alike.
+"""Signs and sends operations for the command line and the console.
 
-An op is signed for the target's own clock and sent through the agent that the client is attached to. It always ends in
-a result: done, accepted, refused, unreachable, or unknown where it may have arrived and no answer came.
+An operation is timestamped by the target's clock, and sent through the connected agent. Its result is done, accepted,
+refused, unreachable, or unknown if it may have arrived but there was no response.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from agent.core.api.operations import Challenge, OpResponse
 from agent.core.lists.nodes import ListedNode
 from agent.core.ops.message import RETRY_CODES, VERBS
 from agent.process.home import Home
-from discovery.error_log import log_and_continue
+from discovery.error_log import log_and_continue, log_and_ignore
 from discovery.errors import QuarterdeckError, Refused
 from discovery.levels import PLANNED_ENDS, supports, too_old
 from tui.client import attach as attach_module
@@ -54,12 +54,13 @@ PLANNED = frozenset({"reason", "for_ms"})
 POLL_EVERY_S = 0.1
 DEFAULT_TIMEOUT_S = 30.0
 COMING_BACK = ("updating", "joining")
-"""States of a node that will soon answer."""
+"""States of a node that is expected to respond again soon."""
 SIDE_BY_SIDE = 32
+"""Maximum number of operations that one command sends concurrently."""
 TIMED_OUT = "timed_out"
 
 Stage = Callable[[str], None]
-"""Called for each step of an op: `asking`, `signing`, `sent`, then the word of the result."""
+"""Progress callback of an operation. Receives `asking`, `signing`, `sent`, and finally the result, such as `done`."""
 
 
 class OpClient(Asked, Challenger, Protocol):
@@ -78,8 +79,8 @@ class OpClient(Asked, Challenger, Protocol):
     ) -> OpResponse: ...
 
 
-class _Answer(msgspec.Struct):
-    """The parts of a target's answer that go into the result."""
+class _ResponseFields(msgspec.Struct):
+    """The fields of a target's response that are copied into the result."""
 
     result: str | None = None
     state: str | None = None
@@ -87,6 +88,12 @@ class _Answer(msgspec.Struct):
     code: str | None = None
     recorded: str | None = None
     route: str | None = None
+
+
+def _legacy_fields(verb: str, fields: Fields) -> Fields:
+    """Returns an operation's arguments without those that versions 0.1.0 and 0.2.0 don't support."""
+    unsupported = {"reason"} if VERBS[verb].mesh_wide else PLANNED
+    return {key: value for key, value in fields.items() if key not in unsupported}
 
 
 class OpSender:
@@ -104,52 +111,70 @@ class OpSender:
         timeout_s: float = DEFAULT_TIMEOUT_S,
         on_stage: Stage = lambda stage: None,
     ) -> OpResult:
-        """Runs one op to its end. Raises none of our errors.
+        """Sends an operation and returns its result. Failures are returned in the result rather than raised.
 
-        Tries again while the target is updating, signed anew each time, until `timeout_s` has passed. Time to touch
-        the key isn't counted.
+        While the target is updating, retries with a new signature until `timeout_s` has passed. Waiting for a touch of a
+        hardware key doesn't time out. Arguments that an old target would reject are omitted.
         """
-        fields, mesh_wide = fields or {}, VERBS[verb].mesh_wide
-        plain = {key: fields[key] for key in fields if key not in ({"reason"} if mesh_wide else PLANNED)}
-        if mesh_wide and plain != fields and await self._has_old_nodes(target_id):
-            # 0.1.0 and 0.2.0 ignore a record with a reason, and one of them may send the notifications
-            first = await self.act(verb, target_id, plain, timeout_s, on_stage)
-            if first["result"] not in TAKEN:
-                return first
-        signed = fields
+        fields = fields or {}
+        legacy_fields = _legacy_fields(verb, fields)
+        if VERBS[verb].mesh_wide and legacy_fields != fields and await self._has_old_nodes(target_id):
+            # 0.1.0 and 0.2.0 ignore a record with a reason, and such a node may be sending the notifications.
+            logger.debug("sending %s without its reason first, for older nodes", verb)
+            legacy_result = await self.act(verb, target_id, legacy_fields, timeout_s, on_stage)
+            if legacy_result["result"] not in TAKEN:
+                return legacy_result
+        signed_fields = fields
 
-        def readable(challenge: Challenge) -> Fields:
-            nonlocal signed
-            if challenge.get("updating") and verb != "kill":  # it may end before it has answered the op
+        def fields_for_target(challenge: Challenge) -> Fields:
+            nonlocal signed_fields
+            if challenge.get("updating") and verb != "kill":  # The agent may exit before it responds.
                 raise Refused("in_update", "the node is updating; try again when it is back")
-            signed = fields if supports(challenge, PLANNED_ENDS) else plain
-            return signed
+            signed_fields = fields if supports(challenge, PLANNED_ENDS) else legacy_fields
+            return signed_fields
 
-        began, updating, tried = time.monotonic(), False, False
-        while True:
-            left_s = began + timeout_s - time.monotonic()
-            result = await self.attempt(verb, target_id, readable, left_s, on_stage)
-            # A link that closes at once may belong to a node that has just begun its update: the next attempt tells.
-            closed = result["code"] is None and not tried and time.monotonic() - began < 1.0
-            updating, tried = updating or result["code"] in RETRY_CODES, True
-            lost = result["result"] == "unreachable" and (updating or closed)
-            again = lost or result["code"] in RETRY_CODES
-            if not again or time.monotonic() + RETRY_EVERY_S >= began + timeout_s:
-                break
-            on_stage("waiting for its update")
-            await asyncio.sleep(RETRY_EVERY_S)
-        if signed != fields and result["result"] in TAKEN:
-            old = "an older version, which doesn't store the reason or planned end"
-            result["reason"] = "; ".join(filter(None, (result["reason"], old)))
-        result["took_ms"] = round((time.monotonic() - began) * 1000, 1)
+        result = await self._send_with_retries(verb, target_id, fields_for_target, timeout_s, on_stage)
+        if signed_fields != fields and result["result"] in TAKEN:
+            note = "an older version, which doesn't store the reason or planned end"
+            result["reason"] = "; ".join(filter(None, (result["reason"], note)))
         on_stage(str(result["result"]))
         return result
+
+    async def _send_with_retries(
+        self, verb: str, target_id: str, fields: OpFields, timeout_s: float, on_stage: Stage
+    ) -> OpResult:
+        """Repeats `attempt` while the target appears to be updating, and returns the last result."""
+        started_at = time.monotonic()
+        deadline = started_at + timeout_s
+        is_updating = False
+        is_first_attempt = True
+        while True:
+            result = await self.attempt(verb, target_id, fields, deadline - time.monotonic(), on_stage)
+            should_retry = False
+            if result["code"] in RETRY_CODES:
+                is_updating = True
+                should_retry = True
+            elif result["result"] == "unreachable":
+                # A link that closes immediately may belong to a node that has just started its update.
+                closed_at_once = (
+                    is_first_attempt and result["code"] is None and time.monotonic() - started_at < 1.0
+                )
+                should_retry = is_updating or closed_at_once
+            if not should_retry or time.monotonic() + RETRY_EVERY_S >= deadline:
+                result["took_ms"] = round((time.monotonic() - started_at) * 1000, 1)
+                return result
+
+            logger.debug("retrying %s on %s after %s (%s)", verb, target_id, result["result"], result["code"])
+            is_first_attempt = False
+            on_stage("waiting for its update")
+            await asyncio.sleep(RETRY_EVERY_S)
 
     async def _has_old_nodes(self, target_id: str) -> bool:
         """Returns True if a node of the target's mesh may run 0.2.0 or earlier."""
         try:
             rows = await self._client.nodes()
-        except QuarterdeckError:
+        except QuarterdeckError as error:
+            logger.debug("assuming old nodes, because listing them failed: %s", type(error).__name__)
             return True
         mesh = next((row.mesh for row in rows if row.id == target_id), None)
         return any(not supports(row.data, PLANNED_ENDS) for row in rows if mesh in (None, row.mesh))
@@ -165,10 +190,13 @@ class OpSender:
         content: bytes | None = None,
         id_bytes: bytes | None = None,
     ) -> OpResult:
-        """Makes one attempt: challenge, signature, answer. `content` is the data that the op names by its hash. Raises none
-        of our errors."""
-        result, loop = blank_result(verb, target_id), asyncio.get_running_loop()
-        began = loop.time()
+        """Signs and sends an operation once. Failures are returned in the result rather than raised.
+
+        `content` is a payload that the signed arguments refer to by its hash.
+        """
+        result = blank_result(verb, target_id)
+        loop = asyncio.get_running_loop()
+        started_at = loop.time()
         try:
             async with asyncio.timeout(max(0.05, timeout_s)) as limit:
                 own_machine = await check_hosts(self._client, verb, target_id)
@@ -186,12 +214,14 @@ class OpSender:
                 result |= {"op_id": op.op_id, "skew_ms": op.skew_ms}
                 result |= {"route": op.challenge.get("route"), "name": op.challenge.get("name")}
                 on_stage("sent")
-                left_s = max(0.05, (limit.when() or 0) - loop.time())
-                given = await self._client.op(target_id, op.message, op.signature, left_s, content=content)
-            answer = msgspec.convert(given, _Answer)
-            result["result"] = answer.result if answer.result in (*TAKEN, "refused") else "unknown"
-            result |= {"state": answer.state, "reason": answer.reason, "code": answer.code}
-            result |= {"recorded": answer.recorded, "route": answer.route or result["route"]}
+                remaining_s = max(0.05, (limit.when() or 0) - loop.time())
+                raw_response = await self._client.op(
+                    target_id, op.message, op.signature, remaining_s, content=content
+                )
+            response = msgspec.convert(raw_response, _ResponseFields)
+            result["result"] = response.result if response.result in (*TAKEN, "refused") else "unknown"
+            result |= {"state": response.state, "reason": response.reason, "code": response.code}
+            result |= {"recorded": response.recorded, "route": response.route or result["route"]}
             if own_machine is not None:
                 result = only_here(result, own_machine)
         except msgspec.ValidationError:
@@ -200,25 +230,27 @@ class OpSender:
                 "reason": "invalid response; is the agent running a different version?",
             }
         except TimeoutError:
-            word, fate = (
-                ("unknown", "the command may have arrived")
-                if result["op_id"]
-                else ("unreachable", "nothing was sent")
-            )
-            result |= {"result": word, "reason": f"no response in time; {fate}", "code": TIMED_OUT}
+            result["code"] = TIMED_OUT
+            if result["op_id"]:
+                result |= {"result": "unknown", "reason": "no response in time; the command may have arrived"}
+            else:
+                result |= {"result": "unreachable", "reason": "no response in time; nothing was sent"}
         except QuarterdeckError as error:
             result = {**result, **outcome_of(error, sent=result["op_id"] is not None)}
         if result["code"] == "unknown_op":
             result["reason"] = too_old(result.get("name") or target_id)
-        if result["code"] == "unknown_key" and (fix := authorize_key(self._signer)):
-            result["reason"] = f"{result['reason']}; {fix}"
-        result["took_ms"] = round((loop.time() - began) * 1000, 1)
+        elif result["code"] == "unknown_key":
+            advice = authorize_key(self._signer)
+            if advice:
+                result["reason"] = f"{result['reason']}; {advice}"
+        logger.debug("%s on %s: %s (%s)", verb, target_id, result["result"], result["code"])
+        result["took_ms"] = round((loop.time() - started_at) * 1000, 1)
         return result
 
 
 @dataclass(frozen=True)
 class Target:
-    """A target node, and the client through which it is seen and reached."""
+    """The target node of a command, with the client that reaches it."""
 
     id: str
     name: str
@@ -229,22 +261,23 @@ class Target:
 
     @property
     def is_agent(self) -> bool:
-        """Returns True if the client is attached to this very node."""
+        """True if the client is connected directly to this node."""
         return self.client.id == self.id
 
     @classmethod
     def agent(cls, client: Client, name: str = "") -> Target:
-        """Returns the node that a client is attached to, for an op on its mesh. `name`: what the op is about."""
+        """Returns the connected node as the target of a mesh-wide operation. `name` labels it in the output."""
         return cls(client.id, name or client.name, client.mesh, "alive", None, client)
 
     def named_in(self, result: OpResult) -> OpResult:
+        """Returns a copy of the result with this target's name, id and mesh."""
         return {**result, "target": self.name, "id": self.id, "mesh": self.mesh}
 
 
 class TargetResolver:
-    """Resolves names to nodes. Holds the clients that this needed; `async with` closes them.
+    """Resolves node names to targets. Use it with `async with`, which closes the connections that it opened.
 
-    Without `via` a name that the connected meshes don't list is looked up in the other meshes of their directory.
+    Unless `via` is set, a name that the connected meshes don't list is also looked up in the other known meshes.
     """
 
     def __init__(
@@ -253,17 +286,17 @@ class TargetResolver:
         via: str | None,
         mesh: str | None,
         operator_key: Path | None,
-        tell: PrintLine = lambda line: None,
+        print_line: PrintLine = lambda line: None,
     ) -> None:
         self.home = home
         self._via = via
         self._mesh = mesh
         self._operator_key = operator_key
-        self._tell = tell
+        self._print_line = print_line
         self._clients: list[Client] = []
         self._rows: dict[int, list[ListedNode]] = {}
-        self._successors: dict[int, Client] = {}
-        """Clients that replace a closed one, by its id."""
+        self._replacements: dict[int, Client] = {}
+        """The replacement for each closed client, by the `id()` of the closed client."""
         self._reattaching = asyncio.Lock()
 
     async def __aenter__(self) -> TargetResolver:
@@ -275,47 +308,54 @@ class TargetResolver:
                 await client.close()
 
     async def first(self) -> Client:
-        """Returns the client of the agent that answers."""
+        """Returns the command's primary client, connecting on first use."""
         if not self._clients:
-            client = await attach(self.home, self._via, self._mesh, self._operator_key, print_line=self._tell)
+            client = await attach(
+                self.home, self._via, self._mesh, self._operator_key, print_line=self._print_line
+            )
             self._clients.append(client)
-            await self._look(client)
+            await self._fetch_rows(client)
         return self._clients[0]
 
     async def of(self, mesh: str | None) -> Client:
-        """Returns a client of an agent of `mesh` if the operator can log in there, else of the agent that answers."""
+        """Returns a client connected to `mesh` if the operator can log in there, or else the primary client."""
         client = await self.first()
         return client if mesh is None else await client.closest_to(mesh)
 
     async def rows(self, client: Client) -> list[ListedNode]:
-        """Returns the rows that this client's agent sees, asked for once."""
+        """Returns the node list of this client's agent. The list is fetched once and cached."""
         if id(client) not in self._rows:
-            await self._look(client)
+            await self._fetch_rows(client)
         return self._rows[id(client)]
 
     async def resolve(self, text: str) -> Target:
-        """Returns the one node that `text` names. Refused `unknown`, `ambiguous` (with candidates) or `gone`."""
+        """Returns the node with this name, id or prefix. Raises Refused `unknown`, `ambiguous` or `gone`."""
         if not text.strip():
             raise Refused("unknown", "node: empty name; use a name, an id, or a prefix of one")
         client = await self.first()
         client.check_name(text)
-        for known in self._clients:
-            if found := self._seen(known, text):
-                return found
-        if self._via is None and (found := await self._of_this_home(client, text)):
-            return found
+        for open_client in self._clients:
+            target = self._find_cached(open_client, text)
+            if target:
+                return target
+        if self._via is None:
+            target = await self._find_local_node(client, text)
+            if target:
+                return target
+
         try:
-            return await self._ask(client, text)
+            return await self._resolve_on_agent(client, text)
         except Refused as error:
             if error.code != "unknown" or self._via is not None:
                 raise
             if self._mesh is not None:
-                raise self._in_other_mesh(text) or error from None
-            if found := await self._elsewhere(text):
-                return found
+                raise self._wrong_mesh_error(text) or error from None
+            target = await self._find_in_other_meshes(text)
+            if target:
+                return target
             raise
 
-    def _in_other_mesh(self, name: str) -> Refused | None:
+    def _wrong_mesh_error(self, name: str) -> Refused | None:
         """Returns the error for a known host that isn't in the mesh of `--mesh`."""
         if attach_module.given_client is not None:
             return None
@@ -327,35 +367,38 @@ class TargetResolver:
         return None
 
     async def updated(self, target: Target) -> Target:
-        """Returns the target as it is after its update, if one is under way."""
-        until = time.monotonic() + DEFAULT_TIMEOUT_S
-        while target.state in COMING_BACK and time.monotonic() < until:
+        """Waits while the target is updating or joining, and returns it with its latest state."""
+        deadline = time.monotonic() + DEFAULT_TIMEOUT_S
+        while target.state in COMING_BACK and time.monotonic() < deadline:
             await asyncio.sleep(POLL_EVERY_S)
-            with contextlib.suppress(QuarterdeckError):
+            with log_and_ignore(logger, "polling an updating node", QuarterdeckError):
                 client = await self.reach(target)
                 row = next((row for row in await client.nodes() if row.id == target.id), None)
-                target = target if row is None else target_of(row, client)
+                if row is not None:
+                    target = target_of(row, client)
         return target
 
     async def near(self, target: Target) -> Target:
-        """Returns the target through an agent of its own mesh, if there is one: services of a host are open
-        to their own mesh only."""
+        """Returns the target with a client in the target's own mesh, if possible. A host exposes its services only there."""
         client = target.client if target.mesh == target.client.mesh else await self.of(target.mesh)
         return replace(target, client=client) if client.mesh == target.mesh else target
 
     async def reach(self, target: Target) -> Client:
-        """Returns the client of a target, or that of another agent once it is closed."""
+        """Returns an open client for the target, reconnecting to its mesh if the connection has closed."""
         async with self._reattaching:
-            client = self._successors.get(id(target.client), target.client)
+            client = self._replacements.get(id(target.client), target.client)
             if client.closed:
+                logger.debug("reconnecting to mesh %s", target.mesh)
                 client = await attach(self.home, self._via, target.mesh, self._operator_key)
-                self._successors[id(target.client)] = client
+                self._replacements[id(target.client)] = client
                 self._clients.append(client)
             return client
 
     async def missing(self, text: str) -> tuple[Client, ResolvedNode]:
-        """Returns a missing node and a client of the agent that misses it. Refused `unknown`, `ambiguous` or
-        `alive`."""
+        """Resolves the name of an offline node. Returns (client, node), where the client's agent lists the node as missing.
+
+        Raises Refused `unknown`, `ambiguous` or `alive`.
+        """
         client = await self.first()
         try:
             node = await resolve_missing(client, text)
@@ -363,75 +406,81 @@ class TargetResolver:
         except Refused as error:
             if error.code != "unknown" or self._via is not None or self._mesh is not None:
                 raise
-            for other in await self._others():
-                with contextlib.suppress(Refused):
+            for other in await self._connect_to_other_meshes():
+                with log_and_ignore(logger, "looking up an offline node in another mesh", Refused):
                     return other, await resolve_missing(other, text)
             raise
 
-    async def _look(self, client: Client) -> None:
+    async def _fetch_rows(self, client: Client) -> None:
         self._rows[id(client)] = await client.nodes(self._mesh)
 
-    def _seen(self, client: Client, text: str) -> Target | None:
-        """Returns the node with exactly that name or id among the rows. Prefixes are left to the agent, which also
-        knows the nodes that have left."""
+    def _find_cached(self, client: Client, text: str) -> Target | None:
+        """Returns the only node with exactly this name or id in the client's cached node list, or None.
+
+        Prefixes are resolved by the agent, which also considers nodes that have left.
+        """
         exact = [row for row in self._rows.get(id(client), ()) if text in (row.name, row.id)]
         return target_of(exact[0], client) if len(exact) == 1 else None
 
-    async def _of_this_home(self, first: Client, text: str) -> Target | None:
-        """Returns the node of this home with exactly that name, if a host answers in its place because it is cut off."""
-        entries = self.home.running() if first.entry is None and attach_module.given_client is None else ()
-        for entry in entries:
+    async def _find_local_node(self, primary: Client, text: str) -> Target | None:
+        """Returns the locally running node with exactly this name or id, if the primary client uses a remote host.
+
+        That happens when the local node is cut off from its mesh.
+        """
+        if primary.entry is not None or attach_module.given_client is not None:
+            return None
+        for entry in self.home.running():
             if text in (entry.name, entry.id) and self._mesh in (None, entry.mesh):
-                self._clients.append(client := await attach_entry(self.home, entry, self._operator_key))
-                await self._look(client)
-                return self._seen(client, text)
+                client = await attach_entry(self.home, entry, self._operator_key)
+                self._clients.append(client)
+                await self._fetch_rows(client)
+                return self._find_cached(client, text)
         return None
 
-    async def _ask(self, client: Client, text: str) -> Target:
-        found = await client.resolve(text)
-        if self._mesh not in (None, found.get("mesh")):
+    async def _resolve_on_agent(self, client: Client, text: str) -> Target:
+        resolved = await client.resolve(text)
+        if self._mesh not in (None, resolved.get("mesh")):
             raise Refused("unknown", f"{text}: no such node in mesh {self._mesh}")
         rows = await client.nodes()
-        others = sorted({r.mesh for r in rows if r.name == text} - {str(found.get("mesh"))})
-        if others and self._mesh is None:
-            self._tell(
-                f"{text}: using the node of mesh {found.get('mesh')}; for {', '.join(others)} add --mesh"
+        other_meshes = sorted({node.mesh for node in rows if node.name == text} - {str(resolved.get("mesh"))})
+        if other_meshes and self._mesh is None:
+            self._print_line(
+                f"{text}: using the node of mesh {resolved.get('mesh')}; for {', '.join(other_meshes)} add --mesh"
             )
-        row = next((r for r in rows if r.id == found.get("id")), None)
-        return target_of(row, client) if row else unlisted_target(found, client)
+        row = next((node for node in rows if node.id == resolved.get("id")), None)
+        return target_of(row, client) if row else unlisted_target(resolved, client)
 
-    async def _elsewhere(self, text: str) -> Target | None:
-        """Looks the node up in the meshes that have no connection yet. Passes on a refusal for any reason but an unknown
-        name."""
-        found: list[Target] = []
-        for client in await self._others():
+    async def _find_in_other_meshes(self, text: str) -> Target | None:
+        """Looks up a node in the meshes that are not connected yet. Raises any refusal other than `unknown`."""
+        targets: list[Target] = []
+        for client in await self._connect_to_other_meshes():
             try:
-                found.append(await self._ask(client, text))
+                targets.append(await self._resolve_on_agent(client, text))
             except Refused as error:
                 if error.code != "unknown":
                     raise
-        if len({target.id for target in found}) > 1:
-            matches = ", ".join(f"{target.name} of mesh {target.mesh}" for target in found)
+        if len({target.id for target in targets}) > 1:
+            matches = ", ".join(f"{target.name} of mesh {target.mesh}" for target in targets)
             raise Refused("ambiguous", f"{text}: matches {matches}; add --mesh")
-        return next(iter(found), None)
+        return next(iter(targets), None)
 
-    async def _others(self) -> list[Client]:
-        """Returns a client of each further mesh that accepts the operator: those that run in this home, and those whose
-        nodes the directory doesn't list."""
+    async def _connect_to_other_meshes(self) -> list[Client]:
+        """Connects to the remaining meshes that accept the operator: local ones, and those that hide their node lists."""
         client = await self.first()
         try:
             hidden = [row["mesh"] for row in await client.meshes() if row.get("listed") is False]
-            asked = {each.mesh for each in client.mesh_clients()}
+            connected = {each.mesh for each in client.mesh_clients()}
             meshes = [
-                mesh for mesh in dict.fromkeys([*await client.mesh_names(), *hidden]) if mesh not in asked
+                mesh for mesh in dict.fromkeys([*await client.mesh_names(), *hidden]) if mesh not in connected
             ]
             return list((await ask_meshes(meshes, client.in_mesh)).results.values())
-        except QuarterdeckError:
+        except QuarterdeckError as error:
+            logger.debug("connecting to the other meshes failed: %s", type(error).__name__)
             return []
 
 
 def target_of(row: ListedNode, client: Client) -> Target:
-    """Returns the target for a row that this client's agent shows."""
+    """Returns the target for a row of this client's node list."""
     return Target(row.id, row.name, row.mesh, str(row.state), row, client.for_mesh(row.mesh))
 
 
@@ -452,93 +501,135 @@ async def wait_for(
     *,
     restarted: bool = False,
 ) -> bool:
-    """Returns True if `target` reached the state `wanted` in time, as another node sees it: a lifecycle state, a
-    maintenance state, or `gone`.
+    """Returns True if the target reaches the state `wanted` in time: a lifecycle state, a maintenance state or `gone`.
 
-    Refused `drain_failed` as soon as a maintenance has failed. With `restarted` (an update) the state counts only from
-    the next incarnation on. If the attached agent is the target itself, another agent of its mesh is asked; if there
-    is none, the target itself, and its run file tells whether it is gone.
+    With `restarted`, as for an update, the node must also have a new incarnation. Raises Refused `drain_failed` as soon
+    as the node fails to enter maintenance.
     """
-    until = time.monotonic() + timeout_s
-    before = target.row.incarnation if target.row and restarted else None
-    stood = target.row.maintenance if target.row else None
-    client: Client | None = None if target.is_agent else target.client
-    own: Client | None = None
-    failure: str | None = None
-    try:
-        while True:
-            try:
-                if client is None or client.closed:
-                    client = own = await _witness(home, target, operator_key)
-                if client is None and wanted != "gone" and not target.client.closed:
-                    client = target.client
-                if client is None:
-                    if wanted == "gone" and not _runs(home, target.id):
-                        return True
-                else:
-                    row = next((r for r in await client.nodes() if r.id == target.id), None)
-                    if _reached(row, wanted, before):
-                        return True
-                    stands = row.maintenance if row else stood
-                    if wanted == "maintenance" and stands == "drain_failed" != stood:
-                        failure = (row.reason or "its deadline passed") if row else ""
-                    stood = stands
-            except QuarterdeckError:
-                client = None
-            if failure is not None:
-                raise Refused("drain_failed", f"{target.name}: drain_failed: {failure}")
-            if time.monotonic() >= until:
+    deadline = time.monotonic() + timeout_s
+    poller = _StatePoller(home, target, wanted, operator_key, restarted=restarted)
+    async with contextlib.aclosing(poller):
+        while not await poller.has_reached_state():
+            if time.monotonic() >= deadline:
                 return False
             await asyncio.sleep(POLL_EVERY_S)
-    finally:
-        if own is not None:
+        return True
+
+
+class _StatePoller:
+    """Polls a node's state, through another agent of its mesh if possible, because the node may stop or restart."""
+
+    def __init__(
+        self, home: Home, target: Target, wanted: str, operator_key: Path | None, *, restarted: bool
+    ) -> None:
+        self._home = home
+        self._target = target
+        self._wanted = wanted
+        self._operator_key = operator_key
+        self._old_incarnation = target.row.incarnation if target.row and restarted else None
+        self._last_maintenance = target.row.maintenance if target.row else None
+        self._client = None if target.is_agent else target.client
+        self._opened_client: Client | None = None
+
+    async def aclose(self) -> None:
+        if self._opened_client is not None:
             with log_and_continue(logger, "closing a connection"):
-                await own.close()
+                await self._opened_client.close()
+
+    async def has_reached_state(self) -> bool:
+        """Polls once. Raises Refused `drain_failed` if the awaited drain has failed since the last poll."""
+        target_id = self._target.id
+        try:
+            client = await self._connected_client()
+            if client is None:
+                # Without any agent, only the local run file shows whether the node has stopped.
+                return self._wanted == "gone" and not _is_running_locally(self._home, target_id)
+            row = next((row for row in await client.nodes() if row.id == target_id), None)
+        except QuarterdeckError as error:
+            logger.debug("polling %s failed: %s", self._target.name, type(error).__name__)
+            self._client = None
+            return False
+
+        if _has_state(row, self._wanted, self._old_incarnation):
+            return True
+        if row is not None:
+            self._check_drain(row)
+        return False
+
+    async def _connected_client(self) -> Client | None:
+        if self._client is None or self._client.closed:
+            self._opened_client = await _connect_to_observer(self._home, self._target, self._operator_key)
+            self._client = self._opened_client
+        # As a last resort, poll the target itself. It can report any state except `gone`.
+        if self._client is None and self._wanted != "gone" and not self._target.client.closed:
+            self._client = self._target.client
+        return self._client
+
+    def _check_drain(self, row: ListedNode) -> None:
+        # A `drain_failed` that was already there belongs to an earlier command.
+        has_just_failed = row.maintenance == "drain_failed" and self._last_maintenance != "drain_failed"
+        self._last_maintenance = row.maintenance
+        if self._wanted == "maintenance" and has_just_failed:
+            reason = row.reason or "its deadline passed"
+            raise Refused("drain_failed", f"{self._target.name}: drain_failed: {reason}")
 
 
 async def wait_for_node(client: Client, text: str, wanted: str, timeout_s: float) -> bool:
-    """Returns True if the node with this name or id reached a state in time, as this agent sees it. It may be away now."""
-    until = time.monotonic() + timeout_s
+    """Returns True if the client's agent reports the state `wanted` in time for the node with this name or id.
+
+    The node doesn't have to be in the node list yet.
+    """
+    deadline = time.monotonic() + timeout_s
     while True:
-        with contextlib.suppress(Refused):
+        with log_and_ignore(logger, "polling the node list", Refused):
             row = next((row for row in await client.nodes() if text in (row.name, row.id)), None)
-            if _reached(row, wanted, None):
+            if _has_state(row, wanted, None):
                 return True
-        if time.monotonic() >= until:
+        if time.monotonic() >= deadline:
             return False
         await asyncio.sleep(POLL_EVERY_S)
 
 
-def _reached(row: ListedNode | None, wanted: str, before: int | None) -> bool:
+def _has_state(row: ListedNode | None, wanted: str, old_incarnation: int | None) -> bool:
     if row is None:
         return wanted == "gone"
-    from agent.views.node_row import NodeRow as Shown
+    from agent.views.node_row import NodeRow
 
-    stands = wanted in (row.state, row.maintenance, Shown(row.data, 0.0).word) or (
-        wanted == "alive" and row.state == "degraded"
-    )
-    return stands and (before is None or row.incarnation != before)
+    if old_incarnation is not None and row.incarnation == old_incarnation:
+        return False
+    if wanted == "alive" and row.state == "degraded":
+        return True
+    return wanted in (row.state, row.maintenance, NodeRow(row.data, 0.0).word)
 
 
-async def _witness(home: Home, target: Target, operator_key: Path | None) -> Client | None:
-    """Returns a client of an agent of the target's mesh; the target itself only if no other agent answers."""
-    entries = [e for e in local_agents(home, target.mesh) if e.mesh == target.mesh]
-    for entry in sorted(entries, key=lambda e: e.id == target.id):
-        try:
+async def _connect_to_observer(home: Home, target: Target, operator_key: Path | None) -> Client | None:
+    """Connects to an agent of the target's mesh, or returns None if none responds.
+
+    Local agents are tried before known hosts. In both groups, the target itself comes last.
+    """
+    entries = [entry for entry in local_agents(home, target.mesh) if entry.mesh == target.mesh]
+    for entry in sorted(entries, key=lambda entry: entry.id == target.id):
+        with log_and_ignore(logger, "connecting to a local agent", QuarterdeckError):
             return await attach_entry(home, entry, operator_key)
-        except QuarterdeckError:
-            continue
+
     hosts = KnownHosts(home).of(target.mesh)
-    for some in filter(None, ([host for host in hosts if host.id != target.id], hosts)):
+    other_hosts = [host for host in hosts if host.id != target.id]
+    for candidates in (other_hosts, hosts):
+        if not candidates:
+            continue
         from tui.client.any_host import attach_any
         from tui.client.mesh_relay import MeshRelay
 
-        with contextlib.suppress(QuarterdeckError):
+        with log_and_ignore(logger, "connecting to a known host", QuarterdeckError):
             return await attach_any(
-                home, some, operator_key, {target.mesh}, relay=MeshRelay(home, operator_key, target.mesh)
+                home,
+                candidates,
+                operator_key,
+                {target.mesh},
+                relay=MeshRelay(home, operator_key, target.mesh),
             )
     return None
 
 
-def _runs(home: Home, node: str) -> bool:
-    return any(e.id == node for e in home.running())
+def _is_running_locally(home: Home, node: str) -> bool:
+    return any(entry.id == node for entry in home.running())

@@ -1,7 +1,8 @@
-"""Chooses the host that commits changes which must not overwrite each other.
+"""Routes spec changes through one host, the coordinator, so that concurrent changes don't overwrite each other.
 
-A host compares an `apply` with its own copy of the spec. Two hosts can therefore each accept a change at the same moment,
-and the mesh keeps only one. If all clients use the same host, that host refuses the second change, which can be retried.
+A host compares an `apply` with its own copy of the spec. Two hosts can therefore each accept a change at the same
+moment, and the mesh keeps only one. If all clients use the same host, that host refuses the second change, which can be
+retried.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ async def send_in_order(
     *,
     is_edit: bool = False,
 ) -> ApplyResult:
-    """Like `send_spec`, but through the coordinator."""
+    """Applies a spec through the host that serializes changes. Falls back to `target` if that host can't commit it."""
     coordinator = await _find_coordinator(target, current)
     result = await send_spec(coordinator, current, text, signer, timeout_s, condition, is_edit=is_edit)
     is_not_committed = result["result"] in ("refused", "unreachable")
@@ -62,12 +63,12 @@ async def _find_coordinator(target: SpecTarget, current: CurrentSpec) -> SpecTar
             async with asyncio.timeout(TIMEOUT_S):
                 responder = await _catch_up(candidate, target, current)
         except (QuarterdeckError, TimeoutError) as error:
-            logger.debug("%s can't commit the spec: %r", host.name, error)
+            logger.debug("%s can't commit the spec: %s", host.name, type(error).__name__)
             continue
         if responder == host.name:
             logger.debug("%s commits the spec", responder)
             return candidate
-        break  # before 0.6.0, an agent answers for itself instead of forwarding the request
+        break  # before 0.6.0, an agent responds itself instead of forwarding the request
     return target
 
 

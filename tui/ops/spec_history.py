@@ -14,25 +14,28 @@ if TYPE_CHECKING:
     from tui.client.client import Client
 
 PREVIOUS = "previous"
-"""Word that may stand for an id. No id contains it: ids have no I, O or U."""
+"""Keyword that selects the previous spec. It can't collide with an id, because ids have no I, O or U."""
 
 
 @dataclass(frozen=True)
 class SpecHistory:
-    """The specs of a mesh, newest first, and how to read them."""
+    """The specs that were applied to a mesh, newest first, with a client for fetching their text."""
 
     client: Client
     mesh: str
     specs: tuple[ListedSpec, ...]
     wall_ms: int
-    """The time of the agent that answered."""
+    """The agent's wall-clock time when it listed the specs."""
 
     def find(self, text: str) -> ListedSpec:
-        """Returns the spec with this id, or with this beginning or end of it. `previous` is the last spec that differs
-        from the one in force. Refused `unknown` or `ambiguous`."""
+        """Returns the spec whose id equals, starts with or ends with `text`. Raises Refused `unknown` or `ambiguous`.
+
+        `previous` selects the most recent earlier spec whose text differs from the active one.
+        """
         if text.lower() == PREVIOUS:
-            in_force = next((spec for spec in self.specs if spec.in_force), None)
-            if in_force is None or (previous := self.before(in_force, other_text=True)) is None:
+            active = next((spec for spec in self.specs if spec.in_force), None)
+            previous = None if active is None else self.before(active, other_text=True)
+            if previous is None:
                 raise Refused(
                     "unknown", f"previous: mesh {self.mesh} has no earlier spec; `qd specs` lists all"
                 )
@@ -41,21 +44,21 @@ class SpecHistory:
         return specs[find_id(text, specs, f"spec in mesh {self.mesh}", "qd specs")]
 
     def before(self, spec: ListedSpec, other_text: bool = False) -> ListedSpec | None:
-        """Returns the spec that was in force before this one; with `other_text` the last one that differs from it. None if
-        none is listed."""
+        """Returns the spec that preceded `spec`, or None. With `other_text`, specs with identical text are skipped."""
         older = self.specs[self.specs.index(spec) + 1 :]
         return next((each for each in older if not other_text or each.sha256 != spec.sha256), None)
 
     async def text(self, spec: ListedSpec | None) -> str:
-        """Returns the text as it was applied, with its comments; empty for None."""
+        """Fetches a spec's original text, including comments. Returns an empty string if `spec` is None."""
         return "" if spec is None else await self.client.spec_text(spec.id, self.mesh)
 
 
 async def read_history(client: Client, mesh: str) -> SpecHistory:
-    """Returns the specs that were applied to `mesh`, as the node of `client` has them."""
-    found = await client.fetch(SPECS, Query(mesh=mesh))
-    specs, wall_ms = tuple(SPECS.parse(found.rows)), found.more.get("wall_ms")
-    if len(specs) < len(found.rows) or not isinstance(wall_ms, int):
+    """Fetches the list of specs that were applied to `mesh`."""
+    listing = await client.fetch(SPECS, Query(mesh=mesh))
+    specs = tuple(SPECS.parse(listing.rows))
+    wall_ms = listing.more.get("wall_ms")
+    if len(specs) < len(listing.rows) or not isinstance(wall_ms, int):
         raise RemoteError(
             f"specs: {client.name} sent an invalid response; is it running a different version?"
         )

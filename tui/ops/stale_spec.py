@@ -29,8 +29,10 @@ HISTORY_MAX_CHARS = 2_000_000
 
 
 async def is_active(target: SpecTarget, current: CurrentSpec, name: str) -> bool:
-    """Returns True if `name` is the active spec's id, or an abbreviation of it. Refused `ambiguous` if the abbreviation
-    also fits an older spec."""
+    """Returns True if `name` is the active spec's id, or an abbreviation of it.
+
+    Raises Refused `ambiguous` if the abbreviation also matches an older spec.
+    """
     if name.upper() == current.op_id:
         return True
     if not ids_like(name, [current.op_id]):
@@ -46,8 +48,10 @@ async def revert_warnings(
     spec: FleetSpec,
     find_signer: Callable[[], Awaitable[Signer]] | None,
 ) -> list[str]:
-    """Returns a warning for each entry that `spec` removes or reverts, unless the operator's own file changed it last.
-    Without `find_signer`, no change counts as the operator's own."""
+    """Returns a warning for each entry of the active spec that `spec` removes or reverts.
+
+    Entries that this operator last changed by applying a file are exempt. Without `find_signer`, no entry is exempt.
+    """
     if not current.op_id or current.spec is None or current.spec == spec:
         return []
     try:
@@ -106,6 +110,6 @@ async def _fingerprints(find_signer: Callable[[], Awaitable[Signer]] | None) -> 
     try:
         signer = await find_signer()
     except QuarterdeckError as error:  # a dry run needs no signing key
-        logger.debug("no signing key: %s", error)
+        logger.debug("no signing key: %s", type(error).__name__)
         return set()
     return {key.fingerprint for key in (signer, *getattr(signer, "others", ()))}

@@ -1,6 +1,8 @@
-"""Sends the op that stores a secret or a contact, with its value encrypted for the host that takes it."""
+"""Stores a secret or a contact in the mesh, encrypting its value for the receiving host."""
 
 from __future__ import annotations
+
+import logging
 
 from agent.core.lists.nodes import ListedNode
 from agent.core.ops.secret_args import UNREACHED
@@ -14,14 +16,18 @@ from tui.keys.signers import Fields, Signer
 from tui.ops.op_result import OpResult, blank_result, outcome_of
 from tui.ops.sender import OpSender, Target, target_of
 
+logger = logging.getLogger(__name__)
+
 HOSTS_TRIED = 3
 
 
 async def holders(client: Client) -> list[Target]:
-    """Returns the running nodes of the client's mesh that may hold values: the answering one first, workstations last.
-    Refused `max_role` if there is none."""
+    """Returns the running nodes that may store secrets, with the connected node first and workstations last.
 
-    def may(row: ListedNode) -> bool:
+    Raises Refused `max_role` if there are none.
+    """
+
+    def can_store(row: ListedNode) -> bool:
         running = row.state not in ("dead", "leaving", "updating") and not row.away
         return running and may_hold_secrets(row.kind, row.max_role or "admin")
 
@@ -33,20 +39,25 @@ async def holders(client: Client) -> list[Target]:
             row.name,
         )
 
-    if rows := sorted(filter(may, await client.nodes(client.mesh)), key=rank):
+    rows = sorted(filter(can_store, await client.nodes(client.mesh)), key=rank)
+    if rows:
         return [target_of(row, client) for row in rows]
-    why = "no running host may hold contacts and secrets"
-    raise Refused("max_role", f'mesh {client.mesh}: {why}; this requires one with max_role = "admin"')
+    reason = "no running host may hold contacts and secrets"
+    raise Refused("max_role", f'mesh {client.mesh}: {reason}; this requires one with max_role = "admin"')
 
 
 async def store_value(
     client: Client, signer: Signer, verb: str, fields: Fields, value: bytes, timeout_s: float
 ) -> OpResult:
-    """Returns the result of the first host that answers, and that gets a connection for the test of a contact."""
+    """Sends an encrypted secret or contact to a host, and returns the result.
+
+    Tries the next host, up to HOSTS_TRIED, if a host is unreachable or can't connect to the contact's service to test
+    it.
+    """
     results = []
     for target in (await holders(client))[:HOSTS_TRIED]:
         try:
-            envelope = seal(value, await _key_of(target, has_report="report" in fields))
+            envelope = seal(value, await _fetch_public_key(target, has_report="report" in fields))
         except QuarterdeckError as error:
             result: OpResult = {**blank_result(verb, target.id), **outcome_of(error, sent=False)}
         else:
@@ -56,19 +67,21 @@ async def store_value(
             )
         if result["result"] != "unreachable" and result["code"] != UNREACHED:
             return target.named_in(result)
+        logger.debug("%s failed on %s: %s (%s)", verb, target.name, result["result"], result["code"])
         results.append(target.named_in(result))
     return next((result for result in results if result["code"] == UNREACHED), results[0])
 
 
-async def _key_of(target: Target, *, has_report: bool) -> bytes:
-    """Returns the public key of a node. Its id is the beginning of that key, so a node on the way can't name another."""
+async def _fetch_public_key(target: Target, *, has_report: bool) -> bytes:
+    """Fetches a node's public key, and verifies it against the node's id, so that a relay can't substitute it."""
     challenge = await target.client.challenge(target.id)
     if has_report and not supports(challenge, REPORTS):
         raise Refused("old_build", too_old(target.name, to="send reports"))
-    if (text := challenge.get("key")) is None:
+    key_hex = challenge.get("key")
+    if key_hex is None:
         raise Refused("old_build", too_old(target.name, to="store contacts and secrets"))
     try:
-        key = bytes.fromhex(text)
+        key = bytes.fromhex(key_hex)
     except ValueError:
         key = b""
     if len(key) != 32 or id_text(node_id(key)) != target.id:

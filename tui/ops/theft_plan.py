@@ -14,7 +14,7 @@ from tui.ops.revocation import granted_keys
 
 @dataclass(frozen=True)
 class Theft:
-    """What was stolen."""
+    """The operator keys and hosts that were reported as stolen."""
 
     keys: frozenset[str]
     """Fingerprints of the stolen operator keys."""
@@ -26,7 +26,7 @@ class Theft:
 
 @dataclass(frozen=True)
 class MeshView:
-    """What one host reports about its mesh."""
+    """A snapshot of a mesh's nodes and operator keys, as reported by one host."""
 
     nodes: Sequence[ListedNode]
     """All nodes, including those that are offline."""
@@ -54,7 +54,7 @@ class TheftPlan:
     visitors: list[ListedNode]
     """Consoles and workstations, which have to join again."""
     at_risk: list[ListedNode] = field(default_factory=list)
-    """The `hosts` that store a stolen key. They stay only if no other host is running."""
+    """Hosts that get the new mesh key although they store a stolen key, because no other host is running."""
 
     @property
     def older(self) -> list[ListedNode]:
@@ -80,6 +80,12 @@ def plan_theft(
     remaining = roster_lines(key for key in view.keys if key.fingerprint not in revoked)
     needs_new_key = not theft.keys.isdisjoint(signer) or not has_admin(remaining, now_ms)
     plan = TheftPlan(needs_new_key, revoke, [], [], [], [])
+    _classify_nodes(plan, theft, view, local_nodes)
+    return plan
+
+
+def _classify_nodes(plan: TheftPlan, theft: Theft, view: MeshView, local_nodes: Collection[str]) -> None:
+    """Adds each node that is neither stolen nor locked out to the matching list of the plan."""
     for node in sorted(view.nodes, key=lambda node: node.name):
         if node.id in theft.hosts or node.id in view.locked_out:
             continue
@@ -99,7 +105,6 @@ def plan_theft(
             plan.exposed.remove(node)
             plan.hosts.append(node)
             plan.at_risk.append(node)
-    return plan
 
 
 def keys_to_revoke(
@@ -114,11 +119,13 @@ def keys_to_revoke(
 
 
 def keys_stored_on(host_id: str, name: str, view: MeshView) -> set[str]:
-    """Returns the fingerprints of the keys that are stored on a host: the key that its agent reported, and keys whose
-    name says that they were created there, such as `root@web-1`."""
-    found = {view.own_keys[host_id]} if view.own_keys.get(host_id) else set()
+    """Returns the fingerprints of the operator keys that are stored on a host.
+
+    These are the key that its agent reported, and keys whose comment names the host, such as `root@web-1`.
+    """
+    fingerprints = {view.own_keys[host_id]} if view.own_keys.get(host_id) else set()
     for key in view.keys:
         _, at, machine = (key.comment or "").rpartition("@")
         if at and name in (machine, machine.partition(".")[0]):
-            found.add(key.fingerprint)
-    return found
+            fingerprints.add(key.fingerprint)
+    return fingerprints

@@ -1,8 +1,9 @@
-"""Notes which new connections from this machine to a host succeed, before a change that has to be confirmed."""
+"""Records which of a host's ports are reachable before a `--confirm` change, so that a lock-out can be detected."""
 
 from __future__ import annotations
 
 import contextlib
+import logging
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -18,17 +19,23 @@ if TYPE_CHECKING:
     from tui.keys.signers import Fields
     from tui.ops.sender import Target
 
+logger = logging.getLogger(__name__)
+
 
 async def note_ways_in(home: Home, target: Target) -> Fields:
-    """Returns the argument `ways_in` of a `run` or `copy`; nothing for a host of 0.3.0, which can't keep it."""
+    """Probes the target's endpoints, and returns the reachable ones as the `ways_in` argument of a `run` or `copy`.
+
+    Returns no argument for a host of version 0.3.0, which doesn't support it.
+    """
     try:
         challenge = await target.client.challenge(target.id)
-        known = KnownHosts(home).with_id(target.id)
-    except QuarterdeckError:
-        return {}  # the op says why
+        known_host = KnownHosts(home).with_id(target.id)
+    except QuarterdeckError as error:
+        logger.debug("not probing the endpoints of %s: %s", target.name, type(error).__name__)
+        return {}  # The operation will report the cause.
     if not supports(challenge, NEW_CONNECTIONS):
         return {}
-    addrs = [] if known is None else known.addrs
+    addrs = [] if known_host is None else known_host.addrs
     addr = target.row.addr if target.row else None
     with contextlib.suppress(ValueError):
         addrs.append(host_port(str(addr)))

@@ -47,7 +47,7 @@ def test_silent_host_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         heard = []
         with pytest.raises(Unreachable, match="no response for"):
-            async for item in exec_many._while_it_lives(items()):
+            async for item in exec_many._with_idle_timeout(items()):
                 heard.append(item)
         assert heard == [{"begun": True}]
 

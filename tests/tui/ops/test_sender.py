@@ -22,7 +22,7 @@ from tests.tui.fake_agent import CannedAgent, home_with_meshes
 from tui.client.connect import attach_entry
 from tui.keys.signers import find_signer
 from tui.ops.op_result import RESULT_KEYS
-from tui.ops.sender import OpSender, _reached, target_of, wait_for
+from tui.ops.sender import OpSender, _has_state, target_of, wait_for
 
 TARGET = "c1" * 8
 
@@ -263,8 +263,8 @@ def test_wait_for_the_agent_that_answers_ends_without_an_agent_in_this_home(tmp_
 
 def test_wait_for_alive_ends_with_a_degraded_node_of_the_new_process_too() -> None:
     row = {"state": "degraded", "maintenance": "active", "incarnation": 2}
-    assert _reached(decode_node(row), "alive", 1) and not _reached(decode_node(row), "alive", 2)
-    assert not _reached(decode_node({**row, "state": "draining"}), "alive", None) and _reached(
+    assert _has_state(decode_node(row), "alive", 1) and not _has_state(decode_node(row), "alive", 2)
+    assert not _has_state(decode_node({**row, "state": "draining"}), "alive", None) and _has_state(
         None, "gone", None
     )
 

@@ -1,7 +1,7 @@
 """Prepares an operation: its targets and their order, the hosts left out, its warnings, and the confirmation that it needs.
 
-The command line, `qd --plain` and the console only display the result. `read_details` asks the hosts for what the fleet's
-rows don't show. `prepare` is pure, so that an open dialog can repeat it whenever the fleet changes.
+The command line, `qd --plain` and the console only display the result. `read_details` fetches the data that the node list
+lacks. `prepare` is pure, so that an open dialog can repeat it whenever the fleet changes.
 """
 
 from __future__ import annotations

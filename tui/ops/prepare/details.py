@@ -1,4 +1,4 @@
-"""Asks the hosts for the facts that the preview of an operation needs beyond the fleet's rows."""
+"""Fetches the data for an operation's preview that the node list doesn't contain."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ TIMEOUT_S = 10.0
 async def read_details(operation: Operation, view: FleetView, client_of: Callable[[str], Client]) -> Details:
     """Returns the details of an operation. `client_of(node id)` returns the client that reaches a target.
 
-    A request that fails becomes a warning if its response could have led to one.
+    If a request that checks for a risk fails, a warning says that the risk is unknown.
     """
     reader = _DetailReader(client_of, view.now)
     targets = view.find_rows(operation.node_ids)
@@ -60,42 +60,55 @@ class _DetailReader:
         self._now = now
 
     def requests_for(self, operation: Operation, targets: Sequence[NodeRow]) -> list[Awaitable[None]]:
-        requests = []
+        """Returns the requests that fill in `details` when they are awaited."""
         match operation:
             case NodeOperation():
-                if VERBS[operation.verb].stops_daemons:
-                    requests += self._daemon_requests(targets)
-                if operation.verb == "drop_replicas":
-                    requests += [self._try(partial(self._read_held_copies, node)) for node in targets]
-                if operation.verb == "kill":
-                    for node in {row.mesh: row for row in targets}.values():
-                        subject = f"whether other nodes of {node.mesh} have copies of its files"
-                        requests.append(self._try(partial(self._read_chains, node), subject))
+                return self._node_requests(operation.verb, targets)
             case JobOperation() if targets:
-                if operation.options.drain:
-                    requests += self._daemon_requests(targets)
-                if "patch" in operation.fields:
-                    subject = "the result of the last patch job"
-                    requests.append(self._try(partial(self._read_last_patch, targets[0]), subject))
-                if operation.options.reboot != "never":
-                    subject = "which services are not enabled"
-                    requests.append(self._try(partial(self._read_reboot_effects, targets), subject))
+                return self._job_requests(operation, targets)
             case ServiceOperation() if operation.verb != "start":
                 daemons = [service for service in operation.services if is_daemon(service.name)]
-                requests += [self._try(partial(self._read_dependents, daemon)) for daemon in daemons]
+                return [self._read_or_warn(partial(self._read_dependents, daemon)) for daemon in daemons]
+        return []
+
+    def _node_requests(self, verb: str, targets: Sequence[NodeRow]) -> list[Awaitable[None]]:
+        requests = []
+        if VERBS[verb].stops_daemons:
+            requests += self._daemon_requests(targets)
+        if verb == "drop_replicas":
+            requests += [self._read_or_warn(partial(self._read_held_copies, node)) for node in targets]
+        if verb == "kill":
+            one_per_mesh = {row.mesh: row for row in targets}
+            for node in one_per_mesh.values():
+                subject = f"whether other nodes of {node.mesh} have copies of its files"
+                requests.append(self._read_or_warn(partial(self._read_chains, node), subject))
+        return requests
+
+    def _job_requests(self, job: JobOperation, targets: Sequence[NodeRow]) -> list[Awaitable[None]]:
+        requests = []
+        if job.options.drain:
+            requests += self._daemon_requests(targets)
+        if "patch" in job.fields:
+            subject = "the result of the last patch job"
+            requests.append(self._read_or_warn(partial(self._read_last_patch, targets[0]), subject))
+        if job.options.reboot != "never":
+            subject = "which services are not enabled"
+            requests.append(self._read_or_warn(partial(self._read_reboot_effects, targets), subject))
         return requests
 
     def _daemon_requests(self, targets: Sequence[NodeRow]) -> list[Awaitable[None]]:
         with_daemons = [row for row in targets if row.present and row.daemons and row.daemons[0]]
-        return [self._try(partial(self._read_daemons, row)) for row in with_daemons[:QUERIED_NODES_MAX]]
+        return [
+            self._read_or_warn(partial(self._read_daemons, row)) for row in with_daemons[:QUERIED_NODES_MAX]
+        ]
 
-    async def _try(self, read: Callable[[], Awaitable[None]], subject: str = "") -> None:
+    async def _read_or_warn(self, read: Callable[[], Awaitable[None]], subject: str = "") -> None:
         """Makes one request. If the request fails, a warning says that its `subject` is unknown."""
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 await read()
         except (QuarterdeckError, TimeoutError) as error:
-            logger.debug("a request for the preview failed: %r", error)
+            logger.debug("a request for the preview failed: %s", type(error).__name__)
             # A version without that list also lacks the feature that the warning is about.
             is_unsupported = isinstance(error, Refused) and error.code in ("unknown_method", "old_build")
             if subject and not is_unsupported:
@@ -120,7 +133,7 @@ class _DetailReader:
         self.details.chains += chains.recent(self._now)
 
     async def _read_last_patch(self, host: NodeRow) -> None:
-        """Warns if the last patch job has failed: a new job may bring its packages to further hosts."""
+        """Warns if the last patch job failed, because a new job may install the same packages on more hosts."""
         listing = await self._client_of(host.id).fetch(JOBS, Query(mesh=host.mesh))
         patches = [job for job in listing.typed_rows() if job.op == "patch" and not job.missed]
         last = max(patches, key=lambda job: job.started_at_ms, default=None)
@@ -130,7 +143,7 @@ class _DetailReader:
             )
 
     async def _read_reboot_effects(self, hosts: Sequence[NodeRow]) -> None:
-        """Warns about everything that the health gate doesn't wait for after a reboot."""
+        """Warns about services that the job's health check doesn't wait for after a reboot, such as disabled units."""
         query = Query(mesh=hosts[0].mesh, nodes=tuple(host.id for host in hosts), all=True)
         listing = await self._client_of(hosts[0].id).fetch(SERVICES, query)
         services = SERVICES.parse(listing.rows)

@@ -27,7 +27,7 @@ COMMAND_TEXTS = {
     "run": ("Run a command on", "runs it as the agent's user"),
     "copy": ("Copy files to", "writes them as the agent's user"),
 }
-"""The beginning of the title, and the effect on a host."""
+"""The preview texts of each command verb, as (title prefix, effect on a host)."""
 
 
 def prepare_node_operation(operation: NodeOperation, view: FleetView, details: Details) -> Prepared:

@@ -22,7 +22,7 @@ ONE_MESH = "all hosts must be in one mesh; name it with --mesh, or one of its no
 
 def prepare_job(job: JobOperation, view: FleetView, details: Details) -> Prepared:
     warnings: list[str] = []
-    hosts = _able_hosts(job, view, warnings)
+    hosts = _eligible_hosts(job, view, warnings)
     if not job.is_named:
         hosts.sort(key=lambda host: host.id == view.receiver_id)  # the user follows the job through that host
     batches = _batches(job, hosts, warnings)
@@ -48,9 +48,9 @@ def prepare_job(job: JobOperation, view: FleetView, details: Details) -> Prepare
     return Prepared(effects, batches, {**job.fields, **settle_fields})
 
 
-def _able_hosts(job: JobOperation, view: FleetView, warnings: list[str]) -> list[NodeRow]:
+def _eligible_hosts(job: JobOperation, view: FleetView, warnings: list[str]) -> list[NodeRow]:
     """Returns the hosts that take part. Raises if the job can't start with this selection."""
-    hosts = _without_limited(job, view.find_rows(job.node_ids), warnings)
+    hosts = _without_role_limited(job, view.find_rows(job.node_ids), warnings)
     if len({host.mesh for host in hosts}) > 1:
         raise Fail(USAGE, f"{job.verb}: {ONE_MESH}")
     offline = [host.name for host in hosts if not host.present]
@@ -63,7 +63,7 @@ def _able_hosts(job: JobOperation, view: FleetView, warnings: list[str]) -> list
     return hosts
 
 
-def _without_limited(job: JobOperation, hosts: Sequence[NodeRow], warnings: list[str]) -> list[NodeRow]:
+def _without_role_limited(job: JobOperation, hosts: Sequence[NodeRow], warnings: list[str]) -> list[NodeRow]:
     """Returns the hosts whose `max_role` allows a job. Raises Refused for a named host that doesn't, or if none is left."""
     limited = [host for host in hosts if host.fields.max_role not in (None, ADMIN)]
     if not limited:
@@ -116,7 +116,10 @@ def _require_level(
 def _settle_fields(
     job: JobOperation, hosts: Sequence[NodeRow], receiver: NodeRow | None, warnings: list[str]
 ) -> dict[str, int]:
-    """Returns `--settle` as an argument of the job, if it changes anything. 0.3.0 can't read it, and behaves as with 0."""
+    """Returns the job's `settle_ms` argument, or no argument if `--settle` equals the hosts' default.
+
+    Version 0.3.0 can't read the argument, and behaves as if it were 0.
+    """
     settle_ms = job.options.settle_ms
     old = [host.name for host in hosts if not supports(host.data, SETTLING)]
     if settle_ms is None:

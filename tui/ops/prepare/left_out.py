@@ -1,4 +1,4 @@
-"""Names the hosts that a user might expect among the targets of an operation. Pure."""
+"""Explains which hosts an operation's selection leaves out, such as offline hosts. Pure."""
 
 from __future__ import annotations
 

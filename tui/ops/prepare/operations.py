@@ -24,11 +24,11 @@ class NodeOperation:
     node_ids: Sequence[str]
     fields: Mapping[str, Any] = field(default_factory=dict)
     at_once: bool = False
-    """True if a rolling verb goes to all nodes together."""
+    """True to send an operation to all nodes in parallel, although it normally runs on one node at a time."""
 
     @property
     def has_remote_warnings(self) -> bool:
-        """True if `read_details` can find a reason for a warning."""
+        """True if the preview may gain warnings from data that `read_details` fetches from the hosts."""
         return self.verb == "kill"
 
 
@@ -44,7 +44,7 @@ class JobOperation:
 
     @property
     def verb(self) -> str:
-        """The command that starts such a job."""
+        """The name of the `qd` command that starts this kind of job."""
         if "patch" in self.fields:
             return "patch"
         return "run --rolling" if self.fields.get("argv") else "reboot"
@@ -66,13 +66,13 @@ class CommandOperation:
 
 @dataclass(frozen=True)
 class ServiceTarget:
-    """A daemon, unit or container. `name` is the name in the operation, which has a kind unless it is a daemon's."""
+    """A daemon, systemd unit or container on a node. Except for daemons, `name` is prefixed with the kind of service."""
 
     node_id: str
     node: str
     name: str
     row: Mapping[str, object] | None
-    """None if its node has no such service."""
+    """The service's row in the service list, or None if the node has no such service."""
     error: str = ""
     """The reason why the row couldn't be read."""
 
@@ -136,9 +136,9 @@ class HostChoice:
     """How the user selected an operation's hosts."""
 
     host_filter: Locator | None = None
-    """None if the user named each host."""
+    """The filter that selected the hosts, or None if the user named each host."""
     offline: Sequence[str] = ()
-    """Names of the selected hosts that are no targets, because they are offline."""
+    """Names of the selected hosts that are skipped because they are offline."""
 
 
 @dataclass(frozen=True)
@@ -163,13 +163,13 @@ class FleetView:
         return (self.now - min(received, default=self.now)) * 1000
 
     def find_rows(self, node_ids: Sequence[str]) -> list[NodeRow]:
-        """Returns the rows of the known nodes among these."""
+        """Returns the rows for these node ids, skipping unknown ids."""
         return [self.rows[node_id] for node_id in node_ids if node_id in self.rows]
 
 
 @dataclass
 class Details:
-    """The facts about an operation's targets that only the hosts know."""
+    """Data about an operation's targets that is not in the node list, and has to be fetched from the hosts."""
 
     daemons: dict[str, Sequence[str]] = field(default_factory=dict)
     """Names of the running daemons, by node id."""
@@ -177,7 +177,7 @@ class Details:
     held_copies: dict[str, str] = field(default_factory=dict)
     """For `drop_replicas`: a description of each chain that the node holds."""
     dependents: dict[tuple[str, str], list[str]] = field(default_factory=dict)
-    """Containers that depend on the container that a daemon adopts, by node id and daemon."""
+    """For each daemon that manages a container, the containers that depend on it, by (node id, daemon name)."""
     host_warnings: dict[str, list[str]] = field(default_factory=dict)
     """Warnings by node id."""
     warnings: list[str] = field(default_factory=list)
@@ -188,6 +188,6 @@ class Prepared:
     forecast: Forecast
     """The effects, the warnings, and the confirmation that is needed."""
     batches: Sequence[Sequence[str]] = ()
-    """For a job: the ids of its hosts, without those that it leaves out."""
+    """For a job: the ids of the participating hosts, grouped into batches in execution order."""
     fields: Mapping[str, object] = field(default_factory=dict)
-    """For a job: its command, with the options that its hosts can read."""
+    """For a job: the arguments to send, limited to those that the hosts' versions support."""

@@ -19,7 +19,7 @@ from agent.process.home import Home, RunEntry, read_identity
 from discovery.identity import id_text
 from tests.agent.programs.copies.data_nodes import DataNode, random_bytes, running_nodes, wait_for_holders
 from tests.tui.fake_agent import BUILD, home_with_meshes
-from tui.cli import lists
+from tui.cli.commands.monitor import simple_lists
 from tui.cli.commands.storage import artifacts
 from tui.cli.program import run_command
 
@@ -86,7 +86,7 @@ def mesh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Mesh]:
 
 def qd(command: str, *args: str) -> int:
     return run_command(
-        getattr(lists if command == "chains" else artifacts, command), list(args), "qd", command
+        getattr(simple_lists if command == "chains" else artifacts, command), list(args), "qd", command
     )
 
 

@@ -1,0 +1,102 @@
+"""Commands that only fetch and print a list, such as `qd daemons` and `qd hardware`."""
+
+from __future__ import annotations
+
+import click
+
+from agent.core.lists.chains import CHAINS
+from agent.core.lists.changes import CHANGES
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.failures import FAILURES
+from agent.core.lists.hardware import HARDWARE
+from agent.core.lists.unwatched import UNWATCHED
+from tui.cli.common import run_async, scoped
+from tui.cli.help_layout import QdCommand
+from tui.cli.list_arguments import list_arguments
+from tui.cli.lists import list_command, print_list, read_list, sort_rows
+from tui.cli.mesh_choice import is_for_script
+from tui.cli.row_selection import ListArguments, RowSelection, own_node
+from tui.ops.scope import Scope
+
+hardware = list_command(
+    HARDWARE,
+    "Show the health of drives (SMART), RAID arrays, pools and temperature sensors. Problems come first.",
+    refresh="Take new readings now, without waking sleeping disks.",
+)
+
+unwatched = list_command(
+    UNWATCHED,
+    "List monitoring gaps, where a failure would go unnoticed: systemd or a container engine that doesn't "
+    "respond, a check without a result, or a contact that can't be notified.\n\n"
+    "LOST: the item was monitored before. After 15 minutes this is a problem, and the `not watched` alert fires.",
+)
+
+chains = list_command(
+    CHAINS,
+    "List the chains and stored files of a mesh, and which nodes have copies.\n\nA chain is a log that is "
+    "replicated on several nodes. `qd put` stores files.",
+    arguments=ListArguments(CHAINS.name, lambda row: row.get("holders") or ()),
+)
+
+
+@click.command(cls=QdCommand)
+@scoped(
+    "all",
+    all="With --json: include daemons that should run and don't, and those of dead nodes; their `state` is null. "
+    "The table always includes them.",
+)
+@list_arguments(ListArguments(DAEMONS.name, own_node))
+def daemons(scope: Scope, selection: RowSelection) -> int:
+    """List all daemons: the programs that the spec runs, with their state and health.
+
+    \b
+    Example:
+      qd daemons
+    """
+    listing = run_async(read_list(scope, DAEMONS, all=scope.options["all"] or not scope.json))
+    return print_list(scope, DAEMONS, listing, selection)
+
+
+@click.command(cls=QdCommand)
+@click.option(
+    "--skip",
+    type=click.IntRange(0, 10**6),
+    default=0,
+    metavar="N",
+    envvar="QD_SKIP",
+    help="Skip the newest N changes of each host. A host lists up to 2,000 at a time.",
+)
+@scoped()
+@list_arguments(ListArguments(CHANGES.name, time_key="at_ms", default_since="24h"))
+def changes(scope: Scope, selection: RowSelection, skip: int) -> int:
+    """Show what changed on hosts, oldest first: packages, files in /etc, systemd units, and what operators did.
+
+    It also shows new kernels, network addresses, disks, and images of containers. Changes are kept for 30 days, also those
+    of dead hosts.
+
+    \b
+    Example:
+      qd changes web-1 --since 2h
+    """
+    since_ms = selection.since_ms and max(0, selection.since_ms)
+    listing = run_async(read_list(scope, CHANGES, selection.hosts, since_ms=since_ms, skip=skip))
+    sort_rows(listing, lambda change: change.at_ms)
+    return print_list(scope, CHANGES, listing, selection, by_name=False)
+
+
+@click.command(cls=QdCommand)
+@scoped(
+    "all",
+    all="Include recovered services and checks that went down, which otherwise appear only on a terminal.",
+)
+@list_arguments(ListArguments(FAILURES.name, time_key="at_ms"))
+def failures(scope: Scope, selection: RowSelection) -> int:
+    """List recent failures on all nodes, including dead ones.
+
+    \b
+    Example:
+      qd failures --since 1h
+    """
+    with_history = scope.options["all"] or not is_for_script(scope)
+    listing = run_async(read_list(scope, FAILURES, selection.hosts, recovered=with_history))
+    return print_list(scope, FAILURES, listing, selection)
