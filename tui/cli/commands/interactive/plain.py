@@ -234,7 +234,7 @@ async def _print_summary(scope: Scope) -> None:
     from tui.cli.commands.monitor.status import read_status, sentence
 
     status = await read_status(scope)
-    problems = list(map(sentence, without_lasting_notes(status.troubles)))
+    problems = list(map(sentence, without_lasting_notes(status.problems)))
     firing = status.fleet.firing
     if firing:
         problems.insert(0, f"{counted(firing, 'alert')} firing; type alerts to see them")

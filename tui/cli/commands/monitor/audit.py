@@ -45,10 +45,10 @@ def audit(scope: Scope, selection: RowSelection, place: Path | None) -> None:
 
 
 @retry_on_lost_link
-async def _audit(scope: Scope, selection: RowSelection, place: Path | None) -> None:
+async def _audit(scope: Scope, selection: RowSelection, export_dir: Path | None) -> None:
     async with await scope.attach() as client:
         require_mesh(client, scope.mesh, "audit")
-        rows, gaps = await read_audit(scope, client, with_bytes=place is not None)
+        rows, gaps = await read_audit(scope, client, with_bytes=export_dir is not None)
         names = {node.id: node.name for node in await client.nodes()} if selection.is_filtered else {}
     for line in gaps.missing.lines():
         print_notice(f"{line}; what was run, copied or refused there may be missing")
@@ -56,29 +56,29 @@ async def _audit(scope: Scope, selection: RowSelection, place: Path | None) -> N
     if selection.is_filtered:
         from agent.views.audit import with_names
 
-        named = with_names(rows, names)  # a filter names hosts, and the records have their ids
+        named = with_names(rows, names)  # Filters use host names, but the records have node ids.
         if selection.print_if_none_match(scope, named):
             return
         rows = [row for row, with_name in zip(rows, named, strict=True) if selection.keep([with_name])]
-    if place is not None:
+    if export_dir is not None:
         from agent.chain.admin.audit_rows import export
 
-        count = export(rows, place)
+        count = export(rows, export_dir)
         print_notice(
-            f"{counted(count, 'signed command')} of {len(rows)} rows written to {place}; see {place / 'README'}"
+            f"{counted(count, 'signed command')} of {len(rows)} rows written to {export_dir}; see {export_dir / 'README'}"
         )
     if scope.json:
         print_json([_json_row(row) for row in rows])
-    elif place is None:
+    elif export_dir is None:
         print_text(audit_table(rows, with_mesh=bool(mesh_choices(scope)) and not is_for_script(scope)))
 
 
 async def read_audit(
     scope: Scope, client: Client, mesh: str | None = None, *, with_bytes: bool = False
 ) -> tuple[list[AuditRecord], Listing]:
-    """Returns the signed commands of all meshes, oldest first, and a listing that says which are missing.
+    """Returns (records, gaps): the audit records, oldest first, and a listing of the nodes that didn't respond.
 
-    A script or an export gets one mesh, as in 0.5.0.
+    Without `mesh`, reads all meshes. Scripts and exports read only one mesh, as in 0.5.0.
     """
     from tui.client.mesh_requests import ask_meshes
 
@@ -91,9 +91,9 @@ async def read_audit(
         return log["rows"], Listing.join(log)
     responses = await ask_meshes(meshes, client.audit)
     gaps = Listing.join(*responses.results.values(), Listing(missing=responses.missing()))
-    rows: list[AuditRecord] = [
-        {**row, "mesh": name} for name, log in responses.results.items() for row in log["rows"]
-    ]
+    rows: list[AuditRecord] = []
+    for name, log in responses.results.items():
+        rows += [{**row, "mesh": name} for row in log["rows"]]
     return sorted(rows, key=lambda row: row.get("at_ms") or 0), gaps
 
 
@@ -107,7 +107,7 @@ def _json_row(row: AuditRecord) -> dict[str, object]:
 
 
 def audit_table(rows: Sequence[AuditRecord], with_mesh: bool = False) -> str:
-    """Formats audit rows for people."""
+    """Returns the text table that `qd audit` prints."""
     from agent.core.formatting import UNKNOWN, date, finite_number
     from agent.views.command_outcome import failure_text
     from tui.cli.text_table import table

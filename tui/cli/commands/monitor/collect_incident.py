@@ -1,9 +1,10 @@
-"""Collects what all nodes report about a span of time, for an incident file."""
+"""Collects the events, logs, metrics and state of all nodes over a period, for an incident file."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, TypeVar
 
@@ -24,6 +25,7 @@ from agent.process.masking import Source, mask
 from agent.process.system.log_levels import level_of
 from agent.spec.parser import read_spec
 from agent.views.overview import NAMES_MAX, name_list
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.rpc import Empty
 from tui.cli.follow import fleet_events
@@ -43,54 +45,61 @@ if TYPE_CHECKING:
     from tui.client.client import Client
     from tui.client.multi_mesh import MultiMeshClient
 
+logger = logging.getLogger(__name__)
+
+
 T = TypeVar("T")
 
 WINDOW_MS = 2 * 3_600_000
-"""Longest span of one question about loads."""
-LINES_A_SERVICE, LINES_MAX = 2_000, 50_000
+"""Longest period that one request for host metrics may cover."""
+LINES_PER_SERVICE = 2_000
+LINES_MAX = 50_000
 LINE_MAX_CHARS = 1_000
 PAGES_MAX = 200
-SIDE_BY_SIDE = 8
+MAX_CONCURRENT_REQUESTS = 8
 LOG_TIMEOUT_S = 30.0
 SPECS_READ = 10
-"""Number of the newest specs whose secrets are removed: a log may still have those of an earlier one."""
+"""Number of recent specs whose secrets are redacted, because logs may still contain the secrets of an earlier spec."""
 
 
 class IncidentCollector:
-    """Asks all nodes through one client. What they can't answer is named in `Incident.missing`."""
+    """Builds an `Incident` by querying all nodes. Data that can't be read is listed in `Incident.missing`."""
 
     def __init__(self, client: MultiMeshClient, mesh: str | None, from_ms: int) -> None:
         self._client = client
         self._mesh = mesh
         self._from_ms = from_ms
         self._missing: dict[str, None] = {}
+        """Messages about missing data, as an ordered set."""
         self._gaps: dict[str, ListResponse] = {}
         self._agents: dict[str, Client] = {}
         """A client of each mesh that accepts the operator."""
-        self._slots = asyncio.Semaphore(SIDE_BY_SIDE)
+        self._request_slots = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
 
     async def collect(self) -> Incident:
-        """Returns everything but secrets. Refused `role` for a key that may not read processes."""
+        """Returns the incident with secrets redacted. Raises Refused (`role`) if the key may not list processes."""
         client = self._client
         self._agents = (await ask_meshes(await client.mesh_names(), client.in_mesh)).results
         client.connections.is_frozen = True  # a later connection would not mask secrets
         await self._mask_stored_secrets()
-        frame, found = await asyncio.gather(
-            self._first_frame(), asyncio.gather(*map(self._rows, LISTS.values()))
+
+        frame, list_rows = await asyncio.gather(
+            self._first_frame(), asyncio.gather(*map(self._read_list, LISTS.values()))
         )
-        secrets = await asyncio.gather(*map(self._secrets, self._agents.values()))
-        remove = remover(set().union(*secrets))
+        secrets = await asyncio.gather(*map(self._read_spec_secrets, self._agents.values()))
+        redact = remover(set().union(*secrets))
         rows = frame["rows"]
         now_ms = int(frame["at_ms"])
-        lists = dict(zip(LISTS, found, strict=True))
+        lists = dict(zip(LISTS, list_rows, strict=True))
         changes = lists.pop(CHANGES.name)
         events, commands, loads, pages, logs = await asyncio.gather(
             self._or_missing("events", fleet_events(client)),
-            self._commands(),
-            self._loads(now_ms),
-            self._pages(map(decode_node, rows)),
-            self._logs([*lists["daemons"], *lists["services"]], remove),
+            self._read_audit(),
+            self._read_metrics(now_ms),
+            self._read_pages(map(decode_node, rows)),
+            self._read_logs([*lists["daemons"], *lists["services"]], redact),
         )
+
         incident = Incident(
             from_ms=self._from_ms,
             to_ms=now_ms,
@@ -113,20 +122,21 @@ class IncidentCollector:
             gaps=self._gaps,
             missing=list(self._missing),
         )
-        return msgspec.convert(remove(msgspec.to_builtins(incident)), Incident)
+        return msgspec.convert(redact(msgspec.to_builtins(incident)), Incident)
 
     async def _mask_stored_secrets(self) -> None:
-        """Has the agent of each mesh mask the values of `qd secrets` in its answers, or says that it can't."""
+        """Requests each mesh's agent to mask the values of `qd secrets` in its responses. Adds a warning on failure."""
         for client in self._agents.values():
             try:
                 is_masked = not (await client.ask(MASK_SECRETS, Empty())).get("lacking")
-            except Refused:  # an older agent
+            except Refused as error:  # Older agents lack this method.
+                logger.debug("%s refused to mask secrets: %s", client.name, error.code)
                 is_masked = False
             if not is_masked:
-                what = f"{client.name} can't mask the values of `qd secrets`, so the file may contain some"
-                self._missing[f"{what}; save it --via an up-to-date host that has them"] = None
+                warning = f"{client.name} can't mask the values of `qd secrets`, so the file may contain some"
+                self._missing[f"{warning}; save it --via an up-to-date host that has them"] = None
 
-    async def _commands(self) -> list[AuditRecord]:
+    async def _read_audit(self) -> list[AuditRecord]:
         commands: list[AuditRecord] = []
         for mesh, client in self._agents.items():
             audit = await self._or_missing("signed commands", client.audit(None))
@@ -139,137 +149,146 @@ class IncidentCollector:
         is_in_span = isinstance(at_ms, int) and at_ms >= self._from_ms
         return is_in_span and (self._mesh is None or mesh in (None, self._mesh))
 
-    async def _or_missing(self, what: str, request: Awaitable[T]) -> T | None:
-        """Returns the response, or None if the request fails. The file then says what is missing, and why."""
+    async def _or_missing(self, subject: str, request: Awaitable[T]) -> T | None:
+        """Returns the response. If the request fails, records `subject` as missing and returns None."""
         try:
             return await request
         except (QuarterdeckError, TimeoutError) as error:
-            self._missing[f"missing: {what}: {str(error) or 'timed out'}"] = None
+            self._missing[f"missing: {subject}: {str(error) or 'timed out'}"] = None
             return None
 
     async def _first_frame(self) -> WatchFrame:
         """Returns the nodes and meshes that the client's agent sees, as one frame of `watch`."""
         return {**await self._client.snapshot(self._mesh), "events": []}
 
-    async def _rows(self, spec: ListSpec) -> list[Row]:
+    async def _read_list(self, spec: ListSpec) -> list[Row]:
         query = Query(mesh=self._mesh, all=spec is DAEMONS, since_ms=max(0, self._from_ms))
         request = self._client.fetch(spec, query)
         if spec is PROCESSES:
             # `processes` is refused to a key without the role that an incident needs, which ends the command.
-            found = await request
+            listing = await request
         else:
-            found = await self._or_missing(spec.name, request) or Listing()
-        self._gaps[spec.name] = next(Listing(missing=found.missing, notes=found.notes).parts(0))
-        lines = [f"{name} did not respond" for name in sorted(found.missing.silent)]
-        found.missing.silent.clear()
-        self._missing |= dict.fromkeys(f"missing: {line}" for line in (*lines, *found.lines()))
-        return found.rows
+            listing = await self._or_missing(spec.name, request) or Listing()
+        self._gaps[spec.name] = next(Listing(missing=listing.missing, notes=listing.notes).parts(0))
+        lines = [f"{name} did not respond" for name in sorted(listing.missing.silent)]
+        listing.missing.silent.clear()
+        self._missing |= dict.fromkeys(f"missing: {line}" for line in (*lines, *listing.lines()))
+        return listing.rows
 
-    async def _loads(self, now_ms: int) -> list[PastRow]:
-        """Returns the recorded loads of each node, oldest first."""
-        found: dict[str | None, PastRow] = {}
+    async def _read_metrics(self, now_ms: int) -> list[PastRow]:
+        """Returns one row for each node with its recorded metric samples, oldest first."""
+        by_node: dict[str | None, PastRow] = {}
         for start_ms in range(self._from_ms, now_ms, WINDOW_MS):
             request = self._client.past(start_ms, min(start_ms + WINDOW_MS, now_ms), now_ms, self._mesh)
             response = await self._or_missing("loads", request)
             if response is None:
                 continue
             for row in response["rows"]:
-                known = found.setdefault(row.get("node_id"), {**row, "samples": []})
-                known["samples"] = [*known["samples"], *(row.get("samples") or ())]
-        return list(found.values())
+                merged = by_node.setdefault(row.get("node_id"), {**row, "samples": []})
+                merged["samples"] = [*merged["samples"], *(row.get("samples") or ())]
+        return list(by_node.values())
 
-    async def _pages(self, rows: Iterable[ListedNode]) -> dict[str, NodePage]:
-        """Returns the page of each node, those in trouble first."""
+    async def _read_pages(self, rows: Iterable[ListedNode]) -> dict[str, NodePage]:
+        """Returns the detail pages of up to PAGES_MAX hosts, by node id. Unhealthy hosts have priority."""
         hosts = sorted(
             (row for row in rows if row.kind != "console"),
             key=lambda row: (row.state == "alive", row.name),
         )
+        pages = await asyncio.gather(*map(self._read_page, hosts[:PAGES_MAX]))
+        by_id = {row.id: page for row, page in zip(hosts, pages, strict=False) if page is not None}
+        omitted = [row.name for row in hosts if row.id not in by_id]
+        if omitted:
+            self._missing[f"missing: the details of {name_list(omitted, NAMES_MAX)}"] = None
+        return by_id
 
-        async def page(row: ListedNode) -> NodePage | None:
-            async with self._slots:
-                try:
-                    return await (
-                        self._client.last(row.name, row.mesh) if row.away else self._client.node(row.id)
-                    )
-                except QuarterdeckError:
-                    return None
+    async def _read_page(self, row: ListedNode) -> NodePage | None:
+        async with self._request_slots:
+            with log_and_ignore(logger, "reading a node's page", QuarterdeckError):
+                if row.away:
+                    return await self._client.last(row.name, row.mesh)
+                return await self._client.node(row.id)
+        return None
 
-        pages = await asyncio.gather(*map(page, hosts[:PAGES_MAX]))
-        found = {row.id: page for row, page in zip(hosts, pages, strict=False) if page is not None}
-        if lacking := [row.name for row in hosts if row.id not in found]:
-            self._missing[f"missing: the details of {name_list(lacking, NAMES_MAX)}"] = None
-        return found
+    async def _read_logs(self, rows: Iterable[Row], redact: Callable[[str], str]) -> list[ServiceLog]:
+        """Returns the last log lines of each service in `rows`. `redact` removes secrets from a line."""
+        services = self._log_sources(rows)
+        limit = min(LINES_PER_SERVICE, max(1, LINES_MAX // max(1, len(services))))
+        labels_by_problem: dict[str, list[str]] = {}
 
-    async def _logs(self, services: Iterable[Row], remove: Callable[[str], str]) -> list[ServiceLog]:
-        """Returns the last lines of each service that is listed without `--all`. `remove` takes secrets out of a line."""
-        names: dict[tuple[str, str], AnyService] = {}
-        for row in services:
+        async def read(node_id: str, name: str, service: AnyService) -> ServiceLog:
+            lines, problem = await self._read_log(node_id, name, limit, redact)
+            if problem:
+                labels_by_problem.setdefault(problem, []).append(f"{service.node}/{name}")
+            return ServiceLog(node_id, str(service.node), str(service.mesh), name, lines)
+
+        logs = await asyncio.gather(
+            *(read(node_id, name, service) for (node_id, name), service in services.items())
+        )
+        for problem, labels in labels_by_problem.items():
+            self._missing[f"missing: the log of {name_list(sorted(labels), NAMES_MAX)}: {problem}"] = None
+        return [log for log in logs if log.lines]
+
+    def _log_sources(self, rows: Iterable[Row]) -> dict[tuple[str, str], AnyService]:
+        """Returns the services whose logs can be redacted, by (node id, log name)."""
+        services: dict[tuple[str, str], AnyService] = {}
+        for row in rows:
             service = decode_row(AnyService, row)
             name = service.name if service.kind == "daemon" else f"{service.kind}:{service.name}"
             mesh = service.mesh
             if mesh not in self._agents:
-                # The secrets of another mesh's spec are not known here, and may be in its logs.
+                # Without a login to the mesh, its spec can't be read, so its secrets can't be redacted.
                 self._missing[f"missing: the logs of mesh {mesh}; save them through one of its nodes"] = None
             elif service.node_id is not None:
-                names.setdefault((service.node_id, name), service)
-        limit = min(LINES_A_SERVICE, max(1, LINES_MAX // max(1, len(names))))
-        lacking: dict[str, list[str]] = {}
+                services.setdefault((service.node_id, name), service)
+        return services
 
-        async def read(node_id: str, name: str, service: AnyService) -> ServiceLog:
-            lines: list[SentLine] = []
-            lack = ""
-            try:
-                # The last lines are found at once; a search by time reads all of a busy daemon's log.
-                async with (
-                    self._slots,
-                    asyncio.timeout(LOG_TIMEOUT_S),
-                    contextlib.aclosing(
-                        self._client.log(node_id, name, LogQuery(limit + 1).params())
-                    ) as found,
-                ):
-                    async for line in found:
-                        at_ms, text = line.get("at_ms"), str(line.get("line"))
-                        if len(text) > LINE_MAX_CHARS:  # half a secret would not be found
-                            text = remove(text[: 2 * LINE_MAX_CHARS])[:LINE_MAX_CHARS] + "…"
-                        lines.append(
-                            {
-                                "at_ms": at_ms,
-                                "line": mask(Source.INCIDENT_FILE, text),
-                                "level": level_of(text),
-                            }
-                        )
-                        if isinstance(at_ms, int) and at_ms < self._from_ms:
-                            lines.clear()
-            except (QuarterdeckError, TimeoutError) as error:
-                if not (isinstance(error, Refused) and error.code == "unknown"):  # it never ran
-                    lack = str(error) or "timed out"
-            if len(lines) > limit:
-                lack = f"all but the last {limit:,} lines; `qd logs --since` has them"
-            if lack:
-                lacking.setdefault(lack, []).append(f"{service.node}/{name}")
-            return ServiceLog(node_id, str(service.node), str(service.mesh), name, lines[-limit:])
-
-        logs = await asyncio.gather(
-            *(read(node_id, name, service) for (node_id, name), service in names.items())
-        )
-        for lack, labels in lacking.items():
-            self._missing[f"missing: the log of {name_list(sorted(labels), NAMES_MAX)}: {lack}"] = None
-        return [log for log in logs if log.lines]
-
-    async def _secrets(self, client: Client) -> set[str]:
-        """Returns the secrets in the last specs of the agent's mesh."""
-        texts: list[str] = []
+    async def _read_log(
+        self, node_id: str, name: str, limit: int, redact: Callable[[str], str]
+    ) -> tuple[list[SentLine], str]:
+        """Returns (lines, problem): the period's last `limit` lines, and why the log is incomplete, or "" if it isn't."""
+        lines: list[SentLine] = []
+        problem = ""
+        # Request a number of lines, because a search by time reads the whole log. The extra line reveals truncation.
+        params = LogQuery(limit + 1).params()
         try:
+            async with (
+                self._request_slots,
+                asyncio.timeout(LOG_TIMEOUT_S),
+                contextlib.aclosing(self._client.log(node_id, name, params)) as stream,
+            ):
+                async for line in stream:
+                    at_ms = line.get("at_ms")
+                    text = str(line.get("line"))
+                    if len(text) > LINE_MAX_CHARS:
+                        # Redact before truncating, because a secret that is cut in half wouldn't be recognised.
+                        text = redact(text[: 2 * LINE_MAX_CHARS])[:LINE_MAX_CHARS] + "…"
+                    masked = mask(Source.INCIDENT_FILE, text)
+                    lines.append({"at_ms": at_ms, "line": masked, "level": level_of(text)})
+                    if isinstance(at_ms, int) and at_ms < self._from_ms:
+                        lines.clear()  # This also drops earlier lines without a timestamp.
+        except (QuarterdeckError, TimeoutError) as error:
+            has_never_run = isinstance(error, Refused) and error.code == "unknown"
+            if not has_never_run:
+                problem = str(error) or "timed out"
+        if len(lines) > limit:
+            problem = f"all but the last {limit:,} lines; `qd logs --since` has them"
+        return lines[-limit:], problem
+
+    async def _read_spec_secrets(self, client: Client) -> set[str]:
+        """Returns the secret values in the active spec and the recent specs of the client's mesh."""
+        texts: list[str] = []
+        # An older agent has only the active spec, and any agent may lack the text of an old spec.
+        with log_and_ignore(logger, "reading the spec history", Refused):
             history = await read_history(client, client.mesh)
             for spec in history.specs[:SPECS_READ]:
-                with contextlib.suppress(Refused):  # no copy of an old one
+                with log_and_ignore(logger, "reading an earlier spec", Refused):
                     texts.append(await history.text(spec))
-        except Refused:  # an older agent has only the one in force
-            pass
         content = (await client.ask(SPEC, SpecRequest())).get("content")
-        texts += [content.decode("utf-8", "replace")] if isinstance(content, bytes) else []
-        found = set[str]()
+        if isinstance(content, bytes):
+            texts.append(content.decode("utf-8", "replace"))
+
+        secrets: set[str] = set()
         for text in texts:
-            with contextlib.suppress(LocalError):
-                found |= secrets_of(msgspec.to_builtins(read_spec(text, in_force=True)))
-        return found
+            with log_and_ignore(logger, "parsing a spec", LocalError):
+                secrets |= secrets_of(msgspec.to_builtins(read_spec(text, in_force=True)))
+        return secrets

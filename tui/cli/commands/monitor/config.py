@@ -34,15 +34,15 @@ def config(scope: Scope, selection: RowSelection) -> int:
     Example:
       qd config web-1
     """
-    found = run_async(read_list(scope, CONFIG, selection.hosts))
-    if selection.print_if_none_match(scope, found.rows):
-        return say_missing(found, by_name=bool(selection.hosts))
-    rows = sorted(CONFIG.typed_rows(selection.keep(found.rows)), key=_sort_key)
+    listing = run_async(read_list(scope, CONFIG, selection.hosts))
+    if selection.print_if_none_match(scope, listing.rows):
+        return say_missing(listing, by_name=bool(selection.hosts))
+    rows = sorted(CONFIG.typed_rows(selection.keep(listing.rows)), key=_sort_key)
     if scope.json:
         print_json([{key: getattr(row, key) for key in JSON_KEYS} for row in rows])
     elif rows:
         print_text(table(("NODE", "MESH", "KEY", "SOURCE", "VALUE"), map(_cells, rows)))
-    return say_missing(found, by_name=bool(selection.hosts))
+    return say_missing(listing, by_name=bool(selection.hosts))
 
 
 def _sort_key(row: ListedSetting) -> tuple[str, str, bool, str]:

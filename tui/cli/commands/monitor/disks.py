@@ -1,4 +1,4 @@
-"""`qd disks`, `qd du`: the file systems of hosts, and what fills them."""
+"""`qd disks` and `qd du`: list the file systems of hosts, and the largest entries of a folder."""
 
 from __future__ import annotations
 
@@ -37,21 +37,22 @@ def du(scope: Scope, place: str) -> int:
     node, colon, rest = place.partition(":/")
     if not node or not colon:
         raise Fail(USAGE, f"du {place!r}: specify a node and an absolute path, such as web-1:/var")
-    most = min(ENTRIES_MAX, scope.options["limit"] or ENTRIES)
-    found = run_async(read_list(scope, DU, [node], path=host_text(f"/{rest}"), limit=most))
-    _raise_refusal(found)
-    sort_rows(found, lambda entry: -(entry.size_bytes or 0))
-    if found.missing.names and not found.rows and not scope.json:
-        return print_list(scope, DU, found, RowSelection(hosts=(node,)), empty="du: no response")
-    return print_list(scope, DU, found, RowSelection(hosts=(node,)))
+    limit = min(ENTRIES_MAX, scope.options["limit"] or ENTRIES)
+    listing = run_async(read_list(scope, DU, [node], path=host_text(f"/{rest}"), limit=limit))
+    _raise_refusal(listing)
+    sort_rows(listing, lambda entry: -(entry.size_bytes or 0))
+    if listing.missing.names and not listing.rows and not scope.json:
+        return print_list(scope, DU, listing, RowSelection(hosts=(node,)), empty="du: no response")
+    return print_list(scope, DU, listing, RowSelection(hosts=(node,)))
 
 
-def _raise_refusal(found: Listing) -> None:
-    """Raises the refusal of the only node that was asked, so that its code decides the exit status."""
-    if found.rows or len(found.missing.names) != 1:
+def _raise_refusal(listing: Listing) -> None:
+    """Raises the error of the only queried node if that node refused, so that the error's code sets the exit status."""
+    if listing.rows or len(listing.missing.names) != 1:
         return
-    (name,) = found.missing.names
-    if name in found.missing.old:
+    (name,) = listing.missing.names
+    if name in listing.missing.old:
         raise Refused("old_build", too_old(name))
-    if (why := found.missing.refused.get(name)) is not None:
-        raise why
+    refusal = listing.missing.refused.get(name)
+    if refusal is not None:
+        raise refusal

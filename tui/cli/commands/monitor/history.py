@@ -15,7 +15,7 @@ from tui.cli.completion import service_names
 from tui.cli.help_layout import QdCommand
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE, Fail
-from tui.ops.scope import Scope, print_notice
+from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
     from agent.core.api.history import History, ServiceHistory
@@ -23,13 +23,15 @@ if TYPE_CHECKING:
     from agent.views.spans import Line
     from tui.ops.sender import Target, TargetResolver
 
-DAY = "24h"
+DEFAULT_SPAN = "24h"
 MINUTE_MS = 60_000
 DAY_MS = 86_400_000
-STEPS = 288
-"""Steps in `--json`: five minutes each in a day."""
-LEAST_MS = 5 * MINUTE_MS
-CELLS, CELLS_MOST, LINES = 80, 160, 9
+JSON_STEPS = 288
+"""Maximum number of samples in the output of `--json`. For one day, each sample covers five minutes."""
+SPAN_MIN_MS = 5 * MINUTE_MS
+DEFAULT_WIDTH = 80
+WIDTH_MAX = 160
+GRAPH_HEIGHT = 9
 
 
 @click.command(cls=QdCommand)
@@ -38,7 +40,7 @@ CELLS, CELLS_MOST, LINES = 80, 160, 9
     "--for",
     "span",
     metavar="DURATION",
-    default=DAY,
+    default=DEFAULT_SPAN,
     help="How far back, such as 90m, 24h or 7d. Default: 24h.",
 )
 @scoped()
@@ -57,46 +59,40 @@ def history(scope: Scope, node: str, span: str) -> None:
         span_ms = duration_ms(span)
     except ValueError as error:
         raise Fail(USAGE, f"history: --for {span!r}: {error}") from error
-    if span_ms < LEAST_MS:
+    if span_ms < SPAN_MIN_MS:
         raise Fail(USAGE, f"history: --for {span!r}: too short; use at least 5m")
     if "/" in node:  # no node's name contains a slash
         run_async(_service_history(scope, node, span_ms))
     else:
-        run_async(_history(scope, node, span_ms))
+        run_async(_host_history(scope, node, span_ms))
 
 
 @retry_on_lost_link
-async def _history(scope: Scope, text: str, span_ms: int) -> None:
-    from tui.ops.sender import TargetResolver
+async def _host_history(scope: Scope, text: str, span_ms: int) -> None:
 
-    cells = _cells()
-    steps = min(STEPS if scope.json else 2 * cells, span_ms // MINUTE_MS)
-    async with TargetResolver(
-        scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
-    ) as resolver:
+    cells = _graph_width()
+    steps = min(JSON_STEPS if scope.json else 2 * cells, span_ms // MINUTE_MS)
+    async with scope.resolver() as resolver:
         target = await _resolve(resolver, text)
         now_ms = round(time.time() * 1000)
         response = await target.client.history(target.id, now_ms - span_ms, now_ms, now_ms, steps)
     if scope.json:
-        print_json(document_of(target, response))
+        print_json(host_document(target, response))
     else:
-        print_text("\n".join(page(target, response, cells)))
+        print_text("\n".join(host_page(target, response, cells)))
 
 
 @retry_on_lost_link
 async def _service_history(scope: Scope, text: str, span_ms: int) -> None:
     from agent.core.api.history import SERVICE_HISTORY, SERVICE_HISTORY_DAYS, ServiceHistoryQuery
     from tui.model.ops.service_ref import parse_service_ref
-    from tui.ops.sender import TargetResolver
 
     reference = parse_service_ref(text)
     if reference.name.startswith("project:"):
         raise Fail(USAGE, f"{text}: a project has no history of its own; name one of its containers")
     if span_ms > SERVICE_HISTORY_DAYS * DAY_MS:
         raise Fail(USAGE, f"history: --for: too long for a service; use at most {SERVICE_HISTORY_DAYS}d")
-    async with TargetResolver(
-        scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
-    ) as resolver:
+    async with scope.resolver() as resolver:
         target = await resolver.near(await _resolve(resolver, reference.node))
         now_ms = round(time.time() * 1000)
         query = ServiceHistoryQuery(target.id, reference.name, now_ms - span_ms, now_ms, now_ms)
@@ -104,7 +100,7 @@ async def _service_history(scope: Scope, text: str, span_ms: int) -> None:
     if scope.json:
         print_json(service_document(target, response))
     else:
-        print_text("\n".join(service_page(target, response, _cells())))
+        print_text("\n".join(service_page(target, response, _graph_width())))
 
 
 async def _resolve(resolver: TargetResolver, text: str) -> Target:
@@ -121,7 +117,7 @@ async def _resolve(resolver: TargetResolver, text: str) -> Target:
 
 
 def service_document(target: Target, response: ServiceHistory) -> dict[str, object]:
-    """Returns a service's history in the shape of `document_of`."""
+    """Returns the `--json` output for a service, which has the same structure as `host_document`."""
     from msgspec.structs import asdict
 
     from agent.core.api.history import SERVICE_STEP_MS, ServiceHour
@@ -143,8 +139,8 @@ def service_document(target: Target, response: ServiceHistory) -> dict[str, obje
     }
 
 
-def document_of(target: Target, response: History) -> dict[str, object]:
-    """Returns the response for scripts: a sample for each step, dated by the step's end."""
+def host_document(target: Target, response: History) -> dict[str, object]:
+    """Returns the `--json` output for a host: one sample per interval, with the interval's end as its time."""
     from agent.core.host_metrics import HOST_METRICS, metric_keys
     from agent.views.graph import read_figure, read_shares
 
@@ -157,16 +153,15 @@ def document_of(target: Target, response: History) -> dict[str, object]:
         "disk": read_shares(series.get("disk")),
     }
     count = min(map(len, columns.values()))
-    figures = [read_figure(series, figure) for figure in HOST_METRICS]
+    metrics = [read_figure(series, metric) for metric in HOST_METRICS]
     step_ms = (series["to_ms"] - series["from_ms"]) / max(1, count)
-    samples = [
-        {
-            "at_ms": round(series["from_ms"] + (at + 1) * step_ms),
-            **{name: of[at] for name, of in columns.items()},
-            **metric_keys([of[at] if at < len(of) else None for of in figures]),
-        }
-        for at in range(count)
-    ]
+
+    samples = []
+    for index in range(count):
+        at_ms = round(series["from_ms"] + (index + 1) * step_ms)
+        usage = {name: values[index] for name, values in columns.items()}
+        metric_values = [values[index] if index < len(values) else None for values in metrics]
+        samples.append({"at_ms": at_ms, **usage, **metric_keys(metric_values)})
     return {
         "id": target.id,
         "name": target.name,
@@ -178,12 +173,12 @@ def document_of(target: Target, response: History) -> dict[str, object]:
     }
 
 
-def page(target: Target, response: History, cells: int) -> list[str]:
+def host_page(target: Target, response: History, cells: int) -> list[str]:
     """Returns the graphs of a host."""
     from agent.core.formatting import finite_number
     from agent.views.graph import load_graphs
 
-    graphs = load_graphs(response["course"], cells, LINES, glyphs=_glyphs())
+    graphs = load_graphs(response["course"], cells, GRAPH_HEIGHT, glyphs=_glyphs())
     subject = f"{target.name} of {target.mesh}"
     return _with_heading(
         subject, response.get("from_replica"), finite_number(response.get("last_ms")), graphs
@@ -194,7 +189,7 @@ def service_page(target: Target, response: ServiceHistory, cells: int) -> list[s
     """Returns the graphs of a service."""
     from agent.views.service_graph import service_graphs
 
-    graphs = service_graphs(response, cells, LINES, _glyphs())
+    graphs = service_graphs(response, cells, GRAPH_HEIGHT, _glyphs())
     subject = f"{target.name}/{response.name} of {target.mesh}"
     lines = _with_heading(subject, response.from_replica, response.last_ms, graphs)
     if response.last_ms is None:
@@ -202,20 +197,22 @@ def service_page(target: Target, response: ServiceHistory, cells: int) -> list[s
     return lines
 
 
-def _with_heading(subject: str, holder: str | None, last_ms: float | None, graphs: list[Line]) -> list[str]:
+def _with_heading(
+    subject: str, replica_node: str | None, last_ms: float | None, graphs: list[Line]
+) -> list[str]:
     from agent.core.formatting import date
     from agent.core.safe_text import clean
     from agent.views.spans import line_text
 
-    source = f"from the copy of its log on {holder}" if holder else "reported by the node"
+    source = f"from the copy of its log on {replica_node}" if replica_node else "reported by the node"
     heading = f"{subject}, {source}"
     if last_ms is not None:
         heading += f", last recorded {date(last_ms)}"
     return [clean(heading), *(line_text(line).rstrip() for line in graphs)]
 
 
-def _cells() -> int:
-    return min(CELLS_MOST, shutil.get_terminal_size((CELLS, LINES)).columns)
+def _graph_width() -> int:
+    return min(WIDTH_MAX, shutil.get_terminal_size((DEFAULT_WIDTH, GRAPH_HEIGHT)).columns)
 
 
 def _glyphs() -> Glyphs:

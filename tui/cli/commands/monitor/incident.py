@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from tui.model.fleet.incident import Incident
 
 SPAN_MAX_MS = 24 * 3_600_000
-DEFAULT_MS = 3_600_000
+DEFAULT_SPAN_MS = 3_600_000
 
 
 @click.group(cls=QdGroup, invoke_without_command=True)
@@ -50,7 +50,7 @@ def incident(ctx: click.Context, scope: Scope, since: int | None, output: Path |
     """
     if ctx.invoked_subcommand is None:
         now_ms = round(time.time() * 1000)
-        from_ms = now_ms - DEFAULT_MS if since is None else since
+        from_ms = now_ms - DEFAULT_SPAN_MS if since is None else since
         if not 0 < now_ms - from_ms <= SPAN_MAX_MS:
             raise Fail(USAGE, "incident: --since: expected a time in the last 24 hours, such as 40m")
         run_async(_write(scope, from_ms, output))
@@ -66,12 +66,12 @@ async def _write(scope: Scope, from_ms: int, output: Path | None) -> None:
     path = output or Path(time.strftime("%Y-%m-%d-%H%M.incident"))
     signer = await find_signer(scope.home, scope.operator_key)
     async with await scope.attach_across() as client:
-        found = await IncidentCollector(client, scope.mesh, from_ms).collect()
-    for line in summary(found):
+        recording = await IncidentCollector(client, scope.mesh, from_ms).collect()
+    for line in summary(recording):
         print_notice(line)
     if must_confirm(scope.options["yes"], scope.json) and not ask_yes(f"write {path}?"):
         raise Fail(FAILED, "incident: not confirmed; nothing was written")
-    data = await pack(found, signer)
+    data = await pack(recording, signer)
     try:
         if path.exists() and not path.is_file():  # a pipe or device
             path.write_bytes(data)
@@ -80,7 +80,9 @@ async def _write(scope: Scope, from_ms: int, output: Path | None) -> None:
     except OSError as error:
         raise Fail(FAILED, f"{path}: {error.strerror or error}; specify another file with -o") from error
     if scope.json:
-        print_json({"file": str(path), "bytes": len(data), "from_ms": found.from_ms, "to_ms": found.to_ms})
+        print_json(
+            {"file": str(path), "bytes": len(data), "from_ms": recording.from_ms, "to_ms": recording.to_ms}
+        )
     else:
         from agent.core.quantities import size_text
 
@@ -103,17 +105,18 @@ def open_(scope: Scope, file: Path) -> int:
     from tui.model.fleet.incident import records
 
     signed = read(file)
-    found, verified = signed.incident, _is_verified(scope, signed)
-    for line in found.missing:
+    recording = signed.incident
+    verified = _is_verified(scope, signed)
+    for line in recording.missing:
         print_notice(line)
     if scope.json:
-        names = sorted({row.name for row in found.nodes})
+        names = sorted({row.name for row in recording.nodes})
         print_json(
             {
-                "from_ms": found.from_ms,
-                "to_ms": found.to_ms,
+                "from_ms": recording.from_ms,
+                "to_ms": recording.to_ms,
                 "nodes": names,
-                "records": records(found),
+                "records": records(recording),
                 "verified": verified,
             }
         )
@@ -121,7 +124,7 @@ def open_(scope: Scope, file: Path) -> int:
     print_notice(_signature_line(file, signed, verified))
     if not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
         raise Fail(USAGE, "incident open: needs a terminal; without one use --json")
-    return run_async(_show(scope, found, file.name))
+    return run_async(_show_in_console(scope, recording, file.name))
 
 
 def _is_verified(scope: Scope, signed: SignedIncident) -> bool:
@@ -131,37 +134,35 @@ def _is_verified(scope: Scope, signed: SignedIncident) -> bool:
 
 
 def _signature_line(file: Path, signed: SignedIncident, verified: bool) -> str:
-    """Returns who signed a file, in a sentence."""
+    """Returns a line that names the file's signing key, or explains why the signature isn't verified."""
     if signed.signer is None:
         return f"{file}: not verified: it was changed after it was signed"
     key = signed.signer.fingerprint
-    return (
-        f"{file}: signed by {key}"
-        if verified
-        else f"{file}: not verified: signed by {key}, which this machine doesn't know"
-    )
+    if verified:
+        return f"{file}: signed by {key}"
+    return f"{file}: not verified: signed by {key}, which this machine doesn't know"
 
 
-async def _show(scope: Scope, found: Incident, name: str) -> int:
-    """Runs the console on a file until the user leaves."""
+async def _show_in_console(scope: Scope, recording: Incident, name: str) -> int:
+    """Runs a read-only console on the recorded incident until the user quits."""
     from agent.core.settings.config import read_section
     from tui.client.recorded_agent import READ_ONLY, connect
     from tui.console.app import QuarterdeckApp
     from tui.console.options import ConsoleOptions
 
-    written = read_section("console", scope.home.config)
+    settings = read_section("console", scope.home.config)
     options = ConsoleOptions(
         locator="events",
         read_only=True,
         recorded=name,
         unlocked_by=READ_ONLY,
-        theme=written["theme"],
-        glyphs=written["glyphs"],
-        keys=written["keys"],
+        theme=settings["theme"],
+        glyphs=settings["glyphs"],
+        keys=settings["keys"],
     )
-    status = await QuarterdeckApp(partial(connect, found, name), _send_nothing, options).run_async()
+    status = await QuarterdeckApp(partial(connect, recording, name), _refuse_op, options).run_async()
     return status if isinstance(status, int) else 0
 
 
-async def _send_nothing(*_: Any) -> NoReturn:
+async def _refuse_op(*_: Any) -> NoReturn:
     raise LocalError("this is a file")

@@ -1,9 +1,10 @@
-"""`qd logs`: the logs of daemons, units and containers, of one or of many, and a node's own events."""
+"""`qd logs`: prints or merges the logs of daemons, units and containers, and prints the events of a node."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from dataclasses import dataclass, replace
@@ -15,6 +16,7 @@ from agent.core.api.logs import JOURNAL
 from agent.core.lists.listing import Query
 from agent.core.lists.services import SERVICES
 from agent.core.restrictions import Effect
+from discovery.error_log import log_and_ignore
 from discovery.errors import LinkClosed, QuarterdeckError, Refused
 from tui.cli.common import is_terminal, print_json_line, print_text, run_async, scoped
 from tui.cli.completion import service_names
@@ -32,12 +34,15 @@ if TYPE_CHECKING:
     from agent.host.log_query import LogQuery
     from tui.ops.sender import Target, TargetResolver
 
-LINES_SHOWN = 2_048
-"""Lines that are printed where neither a number nor a time or text is given."""
-LINES_OF_ONE = 10_000
-"""Lines that are read of each program where several logs are merged."""
-SIDE_BY_SIDE = 16
-FOLLOW_AGAIN_S = 2.0
+logger = logging.getLogger(__name__)
+
+
+DEFAULT_LINES = 2_048
+"""Number of lines to print without --limit, --since, --until and --grep."""
+MERGED_LINES_PER_PROGRAM = 10_000
+"""Maximum number of lines to read from each log when several logs are merged."""
+MAX_CONCURRENT_READS = 16
+FOLLOW_RETRY_S = 2.0
 Item = TypeVar("Item")
 
 
@@ -77,23 +82,15 @@ def logs(scope: Scope, source: str | None, since: int | None, until: int | None,
     Example:
       qd logs web-1/nginx --since 40m --grep error
     """
-    from agent.host.log_query import LogQuery
-
-    if since is not None and until is not None and since > until:
-        raise Fail(USAGE, "logs: --since is later than --until; swap them")
-    selects = bool(grep) or since is not None or until is not None
-    limit = scope.options["limit"]
-    if limit is None and not selects:
-        limit = LINES_SHOWN
-    query = LogQuery(limit, scope.options["follow"], since, until, grep)
-    node, slash, name = _split(source or "")
+    query = _build_query(scope, since, until, grep)
+    node, slash, name = _split_source(source or "")
     if source is not None and (not node or (slash and not name)):
         raise Fail(USAGE, f"logs {source}: not a log; use NODE/NAME as `qd services` lists them, or NODE")
     if source is None or selects_group(node) or (scope.options["all"] and not name):
-        return run_async(_many(scope, node, name, query))
+        return run_async(_print_selected_logs(scope, node, name, query))
     if name:
         return run_async(_service_or_project(scope, node, name, query))
-    run_async(_one(scope, node, name, query, _NodeEvents(scope, query)))
+    run_async(_print_log(scope, node, name, query, _NodeEvents(scope, query)))
     if not scope.json and is_terminal(sys.stdout):
         print_notice(
             f"these are the events of its agent; `qd logs {node} --all` shows the logs of its services"
@@ -101,18 +98,33 @@ def logs(scope: Scope, source: str | None, since: int | None, until: int | None,
     return OK
 
 
-def _split(source: str) -> tuple[str, str, str]:
-    """Splits a node or a filter from the name of the program behind it."""
+def _build_query(scope: Scope, since_ms: int | None, until_ms: int | None, grep: str) -> LogQuery:
+    from agent.host.log_query import LogQuery
+
+    if since_ms is not None and until_ms is not None and since_ms > until_ms:
+        raise Fail(USAGE, "logs: --since is later than --until; swap them")
+    is_filtered = bool(grep) or since_ms is not None or until_ms is not None
+    limit = scope.options["limit"]
+    if limit is None and not is_filtered:
+        limit = DEFAULT_LINES
+    return LogQuery(limit, scope.options["follow"], since_ms, until_ms, grep)
+
+
+def _split_source(source: str) -> tuple[str, str, str]:
+    """Splits NODE/NAME into (node or filter, slash, name), like `str.partition`."""
     node, slash, name = source.partition("/")
     if not is_term(node) and node:
         return node, slash, name
+    # A filter can contain slashes itself, so only the last slash can start the name.
     node, slash, name = source.rpartition("/")
-    return (node, slash, name) if node and is_term(node) and not is_term(name) else (source, "", "")
+    if node and is_term(node) and not is_term(name):
+        return node, slash, name
+    return source, "", ""
 
 
 @dataclass(frozen=True)
 class Program:
-    """A program whose log is read. `name` is as an op names it: with its kind, where that is no daemon."""
+    """A daemon, unit or container on one node. Except for a daemon, `name` has a prefix such as `unit:`."""
 
     target: Target
     name: str
@@ -133,17 +145,18 @@ class _Log(Protocol[Item]):
 async def _service_or_project(scope: Scope, node: str, name: str, query: LogQuery) -> int:
     """Prints the log of a service or, if no service has that name, the merged logs of a Compose project."""
     # A followed log waits for an unknown service to appear, so the project has to be looked up first.
-    # The host would also answer for a project named `journal`.
+    # The same applies to a project named `journal`, for which the host would return the systemd journal.
     is_project_first = query.follow or name.startswith("project:") or name == JOURNAL
     if is_project_first:
         status = await _print_project(scope, node, name, query)
         if status is not None:
             return status
     try:
-        await _one(scope, node, name, query, _ProgramLog(scope, name, query))
+        await _print_log(scope, node, name, query, _ProgramLog(scope, name, query))
     except Refused as error:
         if error.code != "unknown" or is_project_first:
             raise
+        logger.debug("no service has the name; trying a Compose project")
         status = await _print_project(scope, node, name, query)
         if status is None:
             raise
@@ -153,7 +166,7 @@ async def _service_or_project(scope: Scope, node: str, name: str, query: LogQuer
 
 @retry_on_lost_link
 async def _print_project(scope: Scope, node: str, name: str, query: LogQuery) -> int | None:
-    """Prints the merged logs of a Compose project and returns the exit status; None if `name` is no project."""
+    """Prints the merged logs of a Compose project. Returns the exit status, or None if `name` isn't a project."""
     async with scope.resolver() as resolver:
         programs = await _project_programs(await _find_node(resolver, node), name)
         if not programs:
@@ -162,96 +175,99 @@ async def _print_project(scope: Scope, node: str, name: str, query: LogQuery) ->
 
 
 async def _project_programs(target: Target, name: str) -> list[Program]:
-    """Returns the containers of the Compose project `name`; none if the name means anything else."""
+    """Returns the containers of the Compose project `name`, or an empty list if `name` isn't a project."""
     from tui.ops.containers import find_project
 
     containers = await find_project(target.client, target.id, name)
     return [Program(target, f"container:{container.name}") for container in containers]
 
 
-async def _one(scope: Scope, text: str, name: str, query: LogQuery, lines: _Log[Item]) -> None:
+async def _print_log(scope: Scope, text: str, name: str, query: LogQuery, log: _Log[Item]) -> None:
     if query.follow:
-        async for target, item in reconnecting(lambda: _resolved(scope, text), lines.items):
-            lines.show(target, item)
+        async for target, item in reconnecting(lambda: _connect_to_node(scope, text), log.items):
+            log.show(target, item)
         return
-    any_line = False
+    has_output = False
 
     @retry_on_lost_link
     async def show_all() -> None:
-        nonlocal any_line
-        async with _resolved(scope, text) as target, contextlib.aclosing(lines.items(target)) as items:
+        nonlocal has_output
+        async with _connect_to_node(scope, text) as target, contextlib.aclosing(log.items(target)) as items:
             async for _, item in items:
-                any_line = True
-                lines.show(target, item)
+                has_output = True
+                log.show(target, item)
 
     await show_all()
-    if name and not any_line and query.limit != 0:
+    if name and not has_output and query.limit != 0:
         print_notice(f"{text}/{name}: " + ("no line matches" if query.selects else "its log is empty"))
 
 
 @contextlib.asynccontextmanager
-async def _resolved(scope: Scope, text: str) -> AsyncIterator[Target]:
-    from tui.ops.sender import TargetResolver
+async def _connect_to_node(scope: Scope, text: str) -> AsyncIterator[Target]:
 
-    async with TargetResolver(
-        scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
-    ) as resolver:
+    async with scope.resolver() as resolver:
         yield await _find_node(resolver, text)
 
 
 async def _find_node(resolver: TargetResolver, text: str) -> Target:
-    """Returns the node that `text` names, also one that is away: other nodes may have copies of its logs."""
+    """Returns the node that `text` names, even if it is offline, because other nodes may have copies of its logs."""
     from tui.ops.sender import Target
 
     try:
         return await resolver.near(await resolver.updated(await resolver.resolve(text)))
-    except Refused as gone:
-        if gone.code == "unknown" and (place := await _place_of(resolver, text)):
-            raise Refused(
-                "unknown", f"{text}: no such node; `qd logs {place}` prints the log of {text}"
-            ) from gone
-        if gone.code != "gone":
+    except Refused as error:
+        if error.code == "unknown":
+            source = await _find_service_source(resolver, text)
+            if source:
+                raise Refused(
+                    "unknown", f"{text}: no such node; `qd logs {source}` prints the log of {text}"
+                ) from error
+        if error.code != "gone":
             raise
         try:
             client, node = await resolver.missing(text)
         except QuarterdeckError:
-            raise gone from None
+            raise error from None
     return Target(node["id"], node["name"], node["mesh"], "dead", None, client)
 
 
-async def _place_of(resolver: TargetResolver, program: str) -> str:
-    """Returns the first `NODE/NAME` of a program that was named without its node; empty if there is none."""
-    with contextlib.suppress(QuarterdeckError):
-        rows = (await (await resolver.first()).fetch(SERVICES, Query(all=True))).typed_rows()
+async def _find_service_source(resolver: TargetResolver, program: str) -> str:
+    """Returns `NODE/NAME` for the first node that has a service named `program`, or "" if no node has one."""
+    with log_and_ignore(logger, "listing the services", QuarterdeckError):
+        client = await resolver.first()
+        rows = (await client.fetch(SERVICES, Query(all=True))).typed_rows()
         names = (program, f"{program}.service")
         return next((f"{row.node}/{program}" for row in rows if row.name in names), "")
     return ""
 
 
 class _ProgramLog:
-    """The output of one program. Prints each line once, over any number of connections."""
+    """Reads and prints the log of one program. Skips lines that are repeated after a reconnect."""
 
     def __init__(self, scope: Scope, name: str, query: LogQuery, *, labelled: bool = False) -> None:
         from agent.views.event_dedup import SeenLines
 
-        self._scope, self._name, self._printed = scope, name, SeenLines()
+        self._scope = scope
+        self._name = name
+        self._printed = SeenLines()
         self._query = query
         self._labelled = labelled
         self._kept_by = ""
 
     async def items(
-        self, target: Target, now_only: int | None = None
+        self, target: Target, backlog_limit: int | None = None
     ) -> AsyncGenerator[tuple[Target, SentLine], None]:
-        """Yields the wanted lines. With `now_only` at most that many, which are there now."""
+        """Yields the lines that match the query. With `backlog_limit`, yields at most that many and doesn't follow."""
         self._printed.restart()
-        asked = self._query.params()
-        if now_only is not None:
-            limit = now_only if self._query.limit is None else min(now_only, self._query.limit)
-            asked = asked | {"limit": limit, "follow": False, "all": False}
-        async with contextlib.aclosing(target.client.log(target.id, self._name, asked)) as lines:
+        params = self._query.params()
+        if backlog_limit is not None:
+            limit = backlog_limit if self._query.limit is None else min(backlog_limit, self._query.limit)
+            params = params | {"limit": limit, "follow": False, "all": False}
+        async with contextlib.aclosing(target.client.log(target.id, self._name, params)) as lines:
             async for item in lines:
-                at_ms, line = item.get("at_ms"), str(item.get("line"))
-                # A node of 0.2.0 sends all lines.
+                at_ms = item.get("at_ms")
+                line = str(item.get("line"))
+                # A node of 0.2.0 ignores the filter, so apply it here too.
                 if self._query.matches(at_ms, line) and self._printed.add(at_ms, line):
                     yield target, item
 
@@ -259,19 +275,18 @@ class _ProgramLog:
         kept_by = str(item.get("kept_by") or "")
         if kept_by != self._kept_by:
             self._kept_by = kept_by
-            print_notice(
-                f"{target.name}/{self._name}: {target.name} is away; {kept_by} kept these lines"
-                if kept_by
-                else f"{target.name} is back"
-            )
+            if kept_by:
+                print_notice(f"{target.name}/{self._name}: {target.name} is away; {kept_by} kept these lines")
+            else:
+                print_notice(f"{target.name} is back")
         if self._scope.json:
             blank = {"at_ms": None, "node": target.name, "daemon": self._name, "line": None, "kept_by": None}
             print_json_line({**blank, **item})
         else:
-            print_text(_line(item, f"{target.name}/{self._name}" if self._labelled else ""))
+            print_text(_format_line(item, f"{target.name}/{self._name}" if self._labelled else ""))
 
 
-def _line(item: SentLine, label: str = "") -> str:
+def _format_line(item: SentLine, label: str = "") -> str:
     from agent.core.formatting import finite_number
     from agent.views.logs import LogSource, item_text
     from tui.cli.text_table import printed_time
@@ -281,31 +296,36 @@ def _line(item: SentLine, label: str = "") -> str:
 
 
 class _NodeEvents:
-    """The events of one node. Prints each event once, over any number of connections."""
+    """Reads and prints the events of one node. Skips events that are repeated after a reconnect."""
 
     def __init__(self, scope: Scope, query: LogQuery) -> None:
         from agent.views.event_dedup import SeenEvents
 
-        self._scope, self._printed, self._query = scope, SeenEvents(), query
+        self._scope = scope
+        self._printed = SeenEvents()
+        self._query = query
         self._limit = EVENTS_KEPT if scope.options["limit"] is None else scope.options["limit"]
         self._last_ms = 0
 
     async def items(self, target: Target) -> AsyncGenerator[tuple[Target, Event], None]:
         self._printed.next_stream()
         if not self._query.follow:
-            found = await target.client.events(EVENTS_KEPT, target.id)
-            wanted = [event for event in found if self._wants(event)]
-            for event in wanted[len(wanted) - min(self._limit, len(wanted)) :]:
+            events = await target.client.events(EVENTS_KEPT, target.id)
+            matching = [event for event in events if self._matches(event)]
+            for event in matching[len(matching) - min(self._limit, len(matching)) :]:
                 yield target, event
             return
-        since_ms, limit, self._limit = self._last_ms, self._limit, EVENTS_KEPT
+
+        since_ms = self._last_ms
+        limit = self._limit
+        self._limit = EVENTS_KEPT  # After a reconnect, request all events so that none is missed.
         async for event in target.client.follow(limit, target.id):
             at_ms = event.get("at_ms") or 0
-            if self._printed.add(event) and at_ms >= since_ms and self._wants(event):
+            if self._printed.add(event) and at_ms >= since_ms and self._matches(event):
                 self._last_ms = max(self._last_ms, at_ms)
                 yield target, event
 
-    def _wants(self, event: Event) -> bool:
+    def _matches(self, event: Event) -> bool:
         from tui.cli.text_table import event_line
 
         return self._query.matches(event.get("at_ms"), event_line(event))
@@ -320,15 +340,14 @@ class _NodeEvents:
 
 
 @retry_on_lost_link
-async def _many(scope: Scope, words: str, name: str, query: LogQuery) -> int:
-    """Prints the logs of several programs, sorted by time. Returns 1 if some could not be read, or 4 if for lack of
-    rights."""
-    from tui.ops.sender import TargetResolver
+async def _print_selected_logs(scope: Scope, selector: str, name: str, query: LogQuery) -> int:
+    """Prints the merged logs of the selected programs, sorted by time.
 
-    async with TargetResolver(
-        scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
-    ) as resolver:
-        programs = await _programs(resolver, scope, words, name)
+    Returns FAILED if a log can't be read completely, or NOT_AUTHORISED if access to a log is denied.
+    """
+
+    async with scope.resolver() as resolver:
+        programs = await _select_programs(resolver, scope, selector, name)
         if not programs:
             raise Fail(
                 USAGE, "logs: `qd services` lists no programs; --all reads the logs of all running ones"
@@ -340,92 +359,107 @@ async def _print_merged(
     resolver: TargetResolver, scope: Scope, programs: Sequence[Program], query: LogQuery
 ) -> int:
     printers = [_ProgramLog(scope, program.name, query, labelled=True) for program in programs]
-    notes = await _merged(programs, printers, query)
+    problems = await _print_backlog(programs, printers, query)
     if query.follow:
         pairs = zip(programs, printers, strict=True)
-        await asyncio.gather(*(_follow(resolver, program, printer, notes) for program, printer in pairs))
-    return max(notes.values(), default=OK)
+        await asyncio.gather(*(_follow(resolver, program, printer, problems) for program, printer in pairs))
+    return max(problems.values(), default=OK)
 
 
-async def _programs(resolver: TargetResolver, scope: Scope, words: str, name: str) -> list[Program]:
-    """Returns the programs that `qd services` lists on the selected nodes, or those of one name."""
-    from agent.core.lists.services import gaps_of
-    from tui.cli.lists import say_missing
+async def _select_programs(resolver: TargetResolver, scope: Scope, selector: str, name: str) -> list[Program]:
+    """Returns the program `name` on each selected node or, without a name, the programs that `qd services` lists."""
     from tui.ops.sender import target_of
 
-    if words:
-        selection = await select_targets(
-            resolver, "logs", [words], scope.mesh, acts=False, effect=Effect.SHOW_LOGS
-        )
-        targets = await near_targets(resolver, selection)
-        if name:
-            projects = await asyncio.gather(*(_project_programs(target, name) for target in targets))
-            programs: list[Program] = []
-            for host, containers in zip(targets, projects, strict=True):
-                programs += containers or [Program(host, name)]
-            return programs
-    else:
+    if not selector:
         client = await resolver.first()
         rows = await client.nodes(scope.mesh)
         targets = [await resolver.near(target_of(row, client)) for row in rows if row.state]
-        targets = without_refusing(targets, Effect.SHOW_LOGS)
+        return await _listed_programs(scope, without_refusing(targets, Effect.SHOW_LOGS))
+
+    selection = await select_targets(
+        resolver, "logs", [selector], scope.mesh, acts=False, effect=Effect.SHOW_LOGS
+    )
+    targets = await near_targets(resolver, selection)
+    if not name:
+        return await _listed_programs(scope, targets)
+
+    projects = await asyncio.gather(*(_project_programs(target, name) for target in targets))
+    programs: list[Program] = []
+    for host, containers in zip(targets, projects, strict=True):
+        programs += containers or [Program(host, name)]
+    return programs
+
+
+async def _listed_programs(scope: Scope, targets: Sequence[Target]) -> list[Program]:
+    """Returns the programs that `qd services` lists on the targets. With --all, omits stopped programs."""
+    from agent.core.lists.services import gaps_of
+    from tui.cli.lists import say_missing
+
     by_id = {target.id: target for target in targets}
-    found = []
-    for client in {id(target.client): target.client for target in targets}.values():
+    programs = []
+    clients = {id(target.client): target.client for target in targets}
+    for client in clients.values():
         ids = [target.id for target in targets if target.client is client]
         query = Query(mesh=scope.mesh, nodes=tuple(ids), all=scope.options["all"])
-        say_missing(gaps_of(listed := await client.fetch(SERVICES, query)))
-        for row in listed.typed_rows():
+        listing = await client.fetch(SERVICES, query)
+        say_missing(gaps_of(listing))
+        for row in listing.typed_rows():
             if row.wanted_as:
-                continue  # the daemon that adopts it has the same log
+                continue  # The daemon that adopts this service has the same log.
             target = by_id.get(str(row.node_id))
             if target is not None and (row.state != "stopped" or not scope.options["all"]):
                 kind = "" if row.kind == "daemon" else f"{row.kind}:"
-                found.append(Program(target, f"{kind}{row.name}"))
-    return found
+                programs.append(Program(target, f"{kind}{row.name}"))
+    return programs
 
 
-async def _merged(
+async def _print_backlog(
     programs: Sequence[Program], logs: Sequence[_ProgramLog], query: LogQuery
 ) -> dict[str, int]:
-    """Prints what the logs have now. Returns the lines that it has written to stderr, each with its exit status."""
-    turns = asyncio.Semaphore(SIDE_BY_SIDE)
-    found: list[tuple[float, int, SentLine]] = []
-    notes: dict[str, int] = {}
+    """Prints the existing lines of all logs, sorted by time. Returns the exit status for each printed error message."""
+    read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
+    lines: list[tuple[float, int, SentLine]] = []
+    problems: dict[str, int] = {}
 
-    async def read(number: int, program: Program) -> None:
-        count, at_ms = 0, 0.0
+    async def read(index: int, program: Program) -> None:
+        count = 0
+        at_ms = 0.0
         try:
-            async with turns, contextlib.aclosing(logs[number].items(program.target, LINES_OF_ONE)) as items:
+            async with (
+                read_slots,
+                contextlib.aclosing(logs[index].items(program.target, MERGED_LINES_PER_PROGRAM)) as items,
+            ):
                 async for _, item in items:
                     at_ms = item.get("at_ms") or at_ms  # a line without a time belongs to the one before
-                    found.append((at_ms, number, item))
+                    lines.append((at_ms, index, item))
                     count += 1
         except LinkClosed:
             raise
         except QuarterdeckError as error:
-            notes[f"{program.label}: {error}"] = (
-                NOT_AUTHORISED if status_of(error) == NOT_AUTHORISED else FAILED
-            )
-        if count == LINES_OF_ONE != query.limit:
-            notes[f"{program.label}: more than {count:,} lines; `qd logs {program.label}` prints all"] = (
-                FAILED
-            )
+            is_denied = status_of(error) == NOT_AUTHORISED
+            problems[f"{program.label}: {error}"] = NOT_AUTHORISED if is_denied else FAILED
+        is_truncated = count == MERGED_LINES_PER_PROGRAM and count != query.limit
+        if is_truncated:
+            text = f"{program.label}: more than {count:,} lines; `qd logs {program.label}` prints all"
+            problems[text] = FAILED
 
-    await asyncio.gather(*(read(number, program) for number, program in enumerate(programs)))
-    found.sort(key=lambda line: line[:2])
-    for _, number, item in found if query.limit is None else found[max(0, len(found) - query.limit) :]:
-        logs[number].show(programs[number].target, item)
-    for text in sorted(notes):
+    await asyncio.gather(*(read(index, program) for index, program in enumerate(programs)))
+    lines.sort(key=lambda line: line[:2])  # by time, then by program
+    start = 0 if query.limit is None else max(0, len(lines) - query.limit)
+    for _, index, item in lines[start:]:
+        logs[index].show(programs[index].target, item)
+    for text in sorted(problems):
         print_notice(text)
-    return notes
+    return problems
 
 
 async def _follow(
-    resolver: TargetResolver, program: Program, log: _ProgramLog, notes: dict[str, int]
+    resolver: TargetResolver, program: Program, log: _ProgramLog, problems: dict[str, int]
 ) -> None:
-    """Prints the new lines of one program, over another connection whenever one is lost. Ends when the operator may no
-    longer read them, and adds that to `notes`."""
+    """Prints new lines of one program, and reconnects after errors.
+
+    Returns only if access to the log is denied, after adding that error to `problems`.
+    """
     refusals = 0
     while True:
         try:
@@ -433,11 +467,13 @@ async def _follow(
             async for _, item in log.items(target):
                 refusals = 0
                 log.show(target, item)
-        except QuarterdeckError as error:  # mostly it has no log yet, or its node is away
+        except QuarterdeckError as error:  # Usually the program has no log yet, or its node is offline.
             refusals = refusals + 1 if status_of(error) == NOT_AUTHORISED else 0
-            if refusals > 1:  # any new role ends a connection once
-                if (text := f"{program.label}: {error}") not in notes:
+            # Any change of the operator's role closes the connection once, so only a repeated refusal is final.
+            if refusals > 1:
+                text = f"{program.label}: {error}"
+                if text not in problems:
                     print_notice(text)
-                notes[text] = NOT_AUTHORISED
+                problems[text] = NOT_AUTHORISED
                 return
-        await asyncio.sleep(FOLLOW_AGAIN_S)
+        await asyncio.sleep(FOLLOW_RETRY_S)

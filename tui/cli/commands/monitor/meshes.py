@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING
 
 import click
@@ -21,6 +22,9 @@ from tui.ops.scope import Scope, print_notice
 if TYPE_CHECKING:
     from tui.client.client import Client
 
+logger = logging.getLogger(__name__)
+
+
 FORGET = "forget_mesh"
 
 
@@ -36,11 +40,11 @@ def meshes(ctx: click.Context, scope: Scope, selection: RowSelection) -> None:
       qd meshes
     """
     if ctx.invoked_subcommand is None:
-        run_async(_list(scope, selection))
+        run_async(_list_meshes(scope, selection))
 
 
 @retry_on_lost_link
-async def _list(scope: Scope, selection: RowSelection) -> None:
+async def _list_meshes(scope: Scope, selection: RowSelection) -> None:
     from tui.cli.text_table import meshes_table
 
     async with await scope.attach() as client:
@@ -49,8 +53,8 @@ async def _list(scope: Scope, selection: RowSelection) -> None:
         return
     rows = selection.keep(rows)
     if scope.json:
-        nobody = dict.fromkeys(("id", "name", "addr"))
-        print_json([{**row, "publisher": nobody} if row.get("expired") else row for row in rows])
+        no_publisher = dict.fromkeys(("id", "name", "addr"))
+        print_json([{**row, "publisher": no_publisher} if row.get("expired") else row for row in rows])
     else:
         print_text(meshes_table(rows))
 
@@ -71,16 +75,20 @@ def forget(scope: Scope, name: str) -> int:
 
     results = run_async(_forget(scope, name))
     statuses = [print_failure("meshes forget", f"{name} in mesh {each['mesh']}", each) for each in results]
-    done = [f"in mesh {each['mesh']}" for each, status in zip(results, statuses, strict=True) if status == OK]
+    forgotten_in = [
+        f"in mesh {each['mesh']}" for each, status in zip(results, statuses, strict=True) if status == OK
+    ]
     # A key that may only observe must not hide an outage, even from its own machine.
-    is_denied = NOT_AUTHORISED in statuses and not done
+    is_denied = NOT_AUTHORISED in statuses and not forgotten_in
     if not is_denied and _is_configured(scope, name):
         KnownHosts(scope.home).forget_mesh(name)
-        done.append("on this machine")
+        forgotten_in.append("on this machine")
     if scope.json:
         print_json([printed_row(each) for each in results])
-    elif done:
-        print_text(f"mesh {name}: forgotten {', '.join(done)}; it will be monitored again if it returns")
+    elif forgotten_in:
+        print_text(
+            f"mesh {name}: forgotten {', '.join(forgotten_in)}; it will be monitored again if it returns"
+        )
     return max(statuses, default=OK)
 
 
@@ -92,7 +100,7 @@ def _is_configured(scope: Scope, name: str) -> bool:
 
 
 async def _forget(scope: Scope, name: str) -> list[OpResult]:
-    """Returns a result for each mesh that may watch `name`."""
+    """Sends `forget_mesh` to each mesh that may monitor the mesh `name`, and returns the results."""
     from tui.client.attach_meshes import NoMeshAnswers
     from tui.client.mesh_config import read_mesh_config
     from tui.client.mesh_requests import ask_meshes
@@ -102,22 +110,24 @@ async def _forget(scope: Scope, name: str) -> list[OpResult]:
     except Unreachable as outage:
         if scope.via is not None or not _is_configured(scope, name):
             raise
+        logger.debug("no agent responds; forgetting mesh %s only on this machine", name)
         _confirm(scope, name)
         watchers = [scope.mesh] if scope.mesh is not None else read_mesh_config(scope.home).names
         errors = outage.errors if isinstance(outage, NoMeshAnswers) else {}
-        return [_not_sent(name, mesh, errors.get(mesh, outage)) for mesh in watchers if mesh != name]
+        return [_unsent_result(name, mesh, errors.get(mesh, outage)) for mesh in watchers if mesh != name]
     async with client:
         watchers = await _watchers(scope, client, name)
         _confirm(scope, name)
-        await scope.signer()  # asks for a passphrase once
+        await scope.signer()  # Prompt for a passphrase once, before the parallel requests.
         responses = await ask_meshes(watchers, lambda mesh: _forget_in(scope, client, mesh, name))
     return [result for results in responses.results.values() for result in results]
 
 
 async def _watchers(scope: Scope, client: Client, name: str) -> list[str]:
-    """Returns the meshes that get the command. Refused `unknown_mesh` for a name that nobody knows."""
+    """Returns the meshes that must forget the mesh `name`. Raises Refused (`unknown_mesh`) if the name is unknown."""
     rows = {str(row["mesh"]): row for row in await client.meshes()}
-    if name not in rows and not _is_configured(scope, name) and name not in scope.home.meshes():
+    is_known = name in rows or _is_configured(scope, name) or name in scope.home.meshes()
+    if not is_known:
         raise Refused(
             "unknown_mesh", f"mesh {name}: not known, or already forgotten; known meshes: {', '.join(rows)}"
         )
@@ -126,10 +136,10 @@ async def _watchers(scope: Scope, client: Client, name: str) -> list[str]:
             f"mesh {name} is still running, so it will be monitored again immediately; `qd undeploy` removes its hosts"
         )
     if scope.mesh is not None or scope.via is not None:
-        candidates = [scope.mesh or client.mesh]
-    else:
-        candidates = [mesh for mesh, row in rows.items() if (row.get("hosts") or row["nodes"])["total"]]
-    return [mesh for mesh in candidates if mesh != name]
+        mesh = scope.mesh or client.mesh
+        return [] if mesh == name else [mesh]
+    with_hosts = [mesh for mesh, row in rows.items() if (row.get("hosts") or row["nodes"])["total"]]
+    return [mesh for mesh in with_hosts if mesh != name]
 
 
 def _confirm(scope: Scope, name: str) -> None:
@@ -143,7 +153,7 @@ async def _forget_in(scope: Scope, client: Client, mesh: str, name: str) -> list
     try:
         watcher = await client.in_mesh(mesh)
     except QuarterdeckError as error:
-        return [_not_sent(name, mesh, error)]
+        return [_unsent_result(name, mesh, error)]
     if not supports(watcher.hello, MESH_WATCH):
         print_notice(
             f"mesh {mesh}: {watcher.name} runs an older version, which drops an expired mesh after 10 minutes"
@@ -152,5 +162,5 @@ async def _forget_in(scope: Scope, client: Client, mesh: str, name: str) -> list
     return await send_op(scope, FORGET, [(Target.agent(watcher, name), {"name": name})])
 
 
-def _not_sent(name: str, mesh: str, error: QuarterdeckError) -> OpResult:
+def _unsent_result(name: str, mesh: str, error: QuarterdeckError) -> OpResult:
     return {**blank_result(FORGET, name), **outcome_of(error, sent=False), "mesh": mesh}

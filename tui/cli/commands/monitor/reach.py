@@ -1,4 +1,4 @@
-"""`qd reach`: which hosts can connect to an address, and where that fails."""
+"""`qd reach`: tests from each host whether an address accepts connections."""
 
 from __future__ import annotations
 
@@ -23,11 +23,10 @@ if TYPE_CHECKING:
     from tui.client.client import Client
     from tui.ops.sender import Target, TargetResolver
 
-KEYS = ("node", "result", "address", "took_ms", "detail")
-NO_ANSWER = ("silent", "gone")
-"""Codes of rows of nodes that did not answer."""
+JSON_KEYS = ("node", "result", "address", "took_ms", "detail")
+NO_RESPONSE_CODES = ("silent", "gone")
 GONE_STATES = ("dead", "leaving")
-NAMED = 5
+NAMES_SHOWN = 5
 
 
 class NotProbed(TypedDict, total=False):
@@ -75,92 +74,110 @@ def reach(scope: Scope, endpoint: str, selectors: tuple[str, ...]) -> int:
     return run_async(_reach(scope, endpoint, selectors))
 
 
-async def _reach(scope: Scope, endpoint: str, words: Sequence[str]) -> int:
-    from tui.ops.sender import TargetResolver
+async def _reach(scope: Scope, endpoint: str, selectors: Sequence[str]) -> int:
 
-    async with TargetResolver(
-        scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
-    ) as resolver:
+    async with scope.resolver() as resolver:
         selection = await select_targets(
-            resolver, "reach", words, scope.mesh, acts=bool(words), in_all_meshes=True
+            resolver, "reach", selectors, scope.mesh, acts=bool(selectors), in_all_meshes=True
         )
         targets = selection.targets
-        if not words:
-            targets = [
-                t
-                for t in targets
-                if t.state not in GONE_STATES and (t.row is None or t.row.kind != "console")
-            ]
-        rows = await _check_from(resolver, targets, endpoint)
+        if not selectors:
+            targets = [target for target in targets if _is_live_host(target)]
+        rows = await _probe_from(resolver, targets, endpoint)
     rows += [
         NotProbed(node=row["target"], detail=row["reason"], code="gone") for _, _, row in selection.missed
     ]
-    rows.sort(key=_trouble_first)
+    rows.sort(key=_problems_first)
     if scope.json:
-        print_json([{**dict.fromkeys(KEYS), **row} for row in rows])
+        print_json([{**dict.fromkeys(JSON_KEYS), **row} for row in rows])
     else:
         print_text(_table(rows))
         for line in summary(rows):
             print_notice(line)
-    return max([_status(row) for row in rows] + [status for _, status, _ in selection.missed], default=OK)
+    return max(
+        [_exit_status(row) for row in rows] + [status for _, status, _ in selection.missed], default=OK
+    )
 
 
-async def _check_from(resolver: TargetResolver, targets: Sequence[Target], endpoint: str) -> list[NodeResult]:
-    """Returns a row for each target. Nodes are asked through an agent of their own mesh."""
-    rows: list[NodeResult] = [
-        _unasked(t, "gone", f"this node is {t.state}") for t in targets if t.state in GONE_STATES
-    ]
-    asked: dict[int, tuple[Client, dict[str, Target]]] = {}
-    for target in [await resolver.near(t) for t in targets if t.state not in GONE_STATES]:
+def _is_live_host(target: Target) -> bool:
+    is_console = target.row is not None and target.row.kind == "console"
+    return target.state not in GONE_STATES and not is_console
+
+
+async def _probe_from(resolver: TargetResolver, targets: Sequence[Target], endpoint: str) -> list[NodeResult]:
+    """Probes the endpoint from each target, through an agent of the target's own mesh. Returns one row per target."""
+    rows: list[NodeResult] = []
+    online = []
+    for target in targets:
+        if target.state in GONE_STATES:
+            rows.append(_not_probed(target, "gone", f"this node is {target.state}"))
+        else:
+            online.append(await resolver.near(target))
+
+    groups: dict[int, tuple[Client, dict[str, Target]]] = {}
+    for target in online:
         if target.client.mesh != target.mesh:
-            why = f"a node of mesh {target.mesh}; name a node of that mesh with --via"
-            rows.append(_unasked(target, "other_mesh", why))
+            reason = f"a node of mesh {target.mesh}; name a node of that mesh with --via"
+            rows.append(_not_probed(target, "other_mesh", reason))
             continue
-        asked.setdefault(id(target.client), (target.client, {}))[1][target.id] = target
+        _, group = groups.setdefault(id(target.client), (target.client, {}))
+        group[target.id] = target
 
-    async def ask(client: Client, there: dict[str, Target]) -> list[NodeResult]:
-        try:
-            found = [row async for row in client.reach(endpoint, list(there))]
-        except Refused as error:
-            if len(asked) == 1:
-                raise
-            return [_unasked(target, error.code, error.sentence) for target in there.values()]
-        seen = {row.get("node_id") for row in found}
-        lost = [_unasked(t, "gone", "this node has left") for node, t in there.items() if node not in seen]
-        return [*found, *lost]
-
-    for more in await asyncio.gather(*(ask(client, there) for client, there in asked.values())):
-        rows += more
+    probes = (
+        _probe_through(client, group, endpoint, raise_refusal=len(groups) == 1)
+        for client, group in groups.values()
+    )
+    for results in await asyncio.gather(*probes):
+        rows += results
     return rows
 
 
-def _unasked(target: Target, code: str, reason: str) -> NotProbed:
+async def _probe_through(
+    client: Client, targets: dict[str, Target], endpoint: str, *, raise_refusal: bool
+) -> list[NodeResult]:
+    """Probes the endpoint from the targets of one client. Without `raise_refusal`, a refusal is each target's result."""
+    try:
+        rows: list[NodeResult] = [row async for row in client.reach(endpoint, list(targets))]
+    except Refused as error:
+        if raise_refusal:
+            raise
+        return [_not_probed(target, error.code, error.sentence) for target in targets.values()]
+    reported_ids = {row.get("node_id") for row in rows}
+    for node_id, target in targets.items():
+        if node_id not in reported_ids:
+            rows.append(_not_probed(target, "gone", "this node has left"))
+    return rows
+
+
+def _not_probed(target: Target, code: str, reason: str) -> NotProbed:
     return {"node": target.name, "node_id": target.id, "mesh": target.mesh, "detail": reason, "code": code}
 
 
-def _trouble_first(row: NodeResult) -> tuple[bool, str, str]:
+def _problems_first(row: NodeResult) -> tuple[bool, str, str]:
     return row.get("result") == "open", str(row.get("result")), str(row.get("node"))
 
 
-def _status(row: NodeResult) -> int:
+def _exit_status(row: NodeResult) -> int:
     if row.get("result") == "open":
         return OK
-    return (
-        UNREACHABLE
-        if row.get("code") in NO_ANSWER
-        else NOT_AUTHORISED
-        if row.get("code") in ("max_role", "role")
-        else FAILED
-    )
+    if row.get("code") in NO_RESPONSE_CODES:
+        return UNREACHABLE
+    if row.get("code") in ("max_role", "role"):
+        return NOT_AUTHORISED
+    return FAILED
+
+
+def _colour(row: NodeResult) -> str:
+    if not row.get("result"):
+        return "yellow"
+    return "green" if row.get("result") == "open" else "red"
 
 
 def _table(rows: Sequence[NodeResult]) -> str:
     from agent.core.formatting import UNKNOWN, finite_number, rtt
     from tui.cli.text_table import table
 
-    colours = [
-        "green" if row.get("result") == "open" else "red" if row.get("result") else "yellow" for row in rows
-    ]
+    colours = [_colour(row) for row in rows]
     cells = [
         [
             str(row.get("node")),
@@ -179,19 +196,25 @@ def _table(rows: Sequence[NodeResult]) -> str:
 
 
 def summary(rows: Sequence[NodeResult]) -> list[str]:
-    """Says from how many hosts the address is open, and which of them have other addresses for its name than most."""
+    """Returns lines that count the hosts that can connect, and name hosts whose DNS result differs from the majority."""
     if len(rows) < 2:
         return []
     lines = [f"open from {sum(row.get('result') == 'open' for row in rows)} of {len(rows)} nodes"]
-    found = {str(row.get("node")): tuple(sorted(map(str, row.get("addresses") or ()))) for row in rows}
-    usual = Counter(addresses for addresses in found.values() if addresses).most_common(1)
-    others: dict[tuple[str, ...], list[str]] = {}
-    for node, addresses in found.items():
-        if addresses and addresses != usual[0][0]:
-            others.setdefault(addresses, []).append(node)
-    for addresses, nodes in others.items():
+    addresses_by_node = {
+        str(row.get("node")): tuple(sorted(map(str, row.get("addresses") or ()))) for row in rows
+    }
+    counts = Counter(addresses for addresses in addresses_by_node.values() if addresses)
+    if not counts:
+        return lines
+
+    [(usual, _)] = counts.most_common(1)
+    outliers: dict[tuple[str, ...], list[str]] = {}
+    for node, addresses in addresses_by_node.items():
+        if addresses and addresses != usual:
+            outliers.setdefault(addresses, []).append(node)
+    for addresses, nodes in outliers.items():
         lines.append(
-            f"{some_names(nodes, NAMED)}: the name resolves to {', '.join(addresses)} there, "
-            f"and {', '.join(usual[0][0])} on most nodes"
+            f"{some_names(nodes, NAMES_SHOWN)}: the name resolves to {', '.join(addresses)} there, "
+            f"and {', '.join(usual)} on most nodes"
         )
     return lines

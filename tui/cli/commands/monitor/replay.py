@@ -36,19 +36,19 @@ def replay(scope: Scope, file: str, admit: bool) -> None:
 
     try:
         if file == "-":
-            run = read(sys.stdin.buffer)
+            recording = read(sys.stdin.buffer)
         else:
-            with _opened(file) as lines:
-                run = read(lines)
+            with _open_recording(file) as lines:
+                recording = read(lines)
     except BadLine as error:
         raise Fail(
             USAGE, f"{file}: {error}; correct that line, or record again with `qd agent --record`"
         ) from error
-    for document in play(run, admit=admit):
+    for document in play(recording, admit=admit):
         sys.stdout.write(json.dumps(document, separators=(",", ":")) + "\n")
 
 
-def _opened(file: str) -> IO[bytes]:
+def _open_recording(file: str) -> IO[bytes]:
     try:
         return Path(file).open("rb")
     except OSError as error:

@@ -1,4 +1,4 @@
-"""`qd search`: finds a text in everything that the nodes know."""
+"""`qd search`: searches the events, logs, alerts and other records of all nodes for a text."""
 
 from __future__ import annotations
 
@@ -48,18 +48,18 @@ async def _search(scope: Scope, text: str, nodes: Sequence[str], since_ms: int |
 
     results = SearchResults()
 
-    async def ask(client: Client, ids: Sequence[str] | None) -> Listing:
+    async def search_nodes(client: Client, ids: Sequence[str] | None) -> Listing:
         parts = [part async for part in client.search(text, since_ms, scope.mesh, ids)]
         for part in parts:
             results.add(part)
         return Listing.join(*parts)
 
-    found = await collect(scope, nodes, ask, scope.mesh)
+    listing = await collect(scope, nodes, search_nodes, scope.mesh)
     if scope.json:
         print_json(results.rows)
     else:
         print_text(_hits_table(results.rows))
-    status = say_missing(found, by_name=bool(nodes))
+    status = say_missing(listing, by_name=bool(nodes))
     if results.more:
         print_notice(f"there are more than {HITS_MAX:,} matches; --since or a NODE narrows the search")
     return status

@@ -1,7 +1,8 @@
-"""`qd services`, `qd top`: services and processes on hosts, reported by each host. Names what a host can't report."""
+"""`qd services` and `qd top`: list the services and the processes of hosts."""
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Iterable, Sequence
 
@@ -22,10 +23,13 @@ from tui.cli.row_selection import ListArguments, RowSelection
 from tui.cli.targets import selects_group
 from tui.cli.time_options import time_option
 from tui.client.reconnect import retry_on_lost_link
-from tui.exit_codes import USAGE as WRONG_USE
+from tui.exit_codes import USAGE as USAGE_ERROR
 from tui.exit_codes import Fail
 from tui.model.ops.service_ref import has_kind
 from tui.ops.scope import Scope, print_notice
+
+logger = logging.getLogger(__name__)
+
 
 MINUTE_MS = 60_000
 
@@ -53,51 +57,70 @@ async def _services(scope: Scope, selection: RowSelection) -> int:
     from agent.views.services import distinct_services, service_key
     from tui.model.ops.service_ref import is_named
 
+    listing, nodes, names = await _read_services(scope, selection)
+    _require_services(listing, names)
+    rows = listing.rows
+    if names:
+        rows = [row for row in rows if any(is_named(row, name) for name in names)]
+    listing.rows = sorted(rows if scope.json else distinct_services(rows), key=service_key)
+    if scope.json or listing.rows:
+        return print_list(scope, SERVICES, listing, selection, by_name=bool(nodes))
+    return await _print_no_failures(scope, listing, nodes)
+
+
+async def _read_services(scope: Scope, selection: RowSelection) -> tuple[Listing, list[str], list[str]]:
+    """Returns (listing, nodes, names): the services, and the arguments split into node selectors and service names."""
     names = [word for word in selection.hosts if has_kind(word)]
     nodes = [word for word in selection.hosts if word not in names]
+    include_healthy = scope.options["all"] or bool(names) or selection.is_filtered
     try:
-        found = await read_list(
-            scope, SERVICES, nodes, all=scope.options["all"] or bool(names) or selection.is_filtered
-        )
+        listing = await read_list(scope, SERVICES, nodes, all=include_healthy)
     except Refused as error:
         if error.code != "unknown":
             raise
-        names += (other := await _no_nodes(scope, nodes))
-        nodes = [word for word in nodes if word not in other]
-        found = await read_list(scope, SERVICES, nodes, all=True)
-    if missing := [name for name in names if not any(is_named(row, name) for row in found.rows)]:
-        say_missing(found)
-        known = {
-            str(name).removesuffix(".service") for row in found.typed_rows() for name in (row.name, row.node)
-        }
-        raise _unknown_service(missing[0], known)
-    rows = [row for row in found.rows if not names or any(is_named(row, name) for name in names)]
-    found.rows = sorted(rows if scope.json else distinct_services(rows), key=service_key)
-    if scope.json or found.rows:
-        return print_list(scope, SERVICES, found, selection, by_name=bool(nodes))
-    if not found.missing.names and all(each.is_absent for each in found.unread):
-        found = Listing.join(found, await read_list(scope, SERVICES, nodes, all=True, brief=True))
+        unknown = await _unknown_node_names(scope, nodes)
+        logger.debug("%s arguments aren't nodes; treating them as service names", len(unknown))
+        names += unknown
+        nodes = [word for word in nodes if word not in unknown]
+        listing = await read_list(scope, SERVICES, nodes, all=True)
+    return listing, nodes, names
+
+
+def _require_services(listing: Listing, names: Sequence[str]) -> None:
+    """Raises Refused (`unknown`) for the first name that matches no service in the listing."""
+    from tui.model.ops.service_ref import is_named
+
+    for name in names:
+        if any(is_named(row, name) for row in listing.rows):
+            continue
+        say_missing(listing)
+        known_names: set[str] = set()
+        for service in SERVICES.typed_rows(listing.rows):
+            known_names.update(str(each).removesuffix(".service") for each in (service.name, service.node))
+        raise _unknown_service(name, known_names)
+
+
+async def _print_no_failures(scope: Scope, listing: Listing, nodes: Sequence[str]) -> int:
+    """Prints a summary instead of an empty table: the number of running services, or the sources that can't be read."""
+    if not listing.missing.names and all(each.is_absent for each in listing.unread):
+        listing = Listing.join(listing, await read_list(scope, SERVICES, nodes, all=True, brief=True))
     unread = [
-        *found.missing.names,
-        *(subject_on_node(each.source, each.node) for each in found.unread if not each.is_absent),
+        *listing.missing.names,
+        *(subject_on_node(each.source, each.node) for each in listing.unread if not each.is_absent),
     ]
-    print_text(
-        f"no failed service is known, but not all could be read: {some_names(unread)}"
-        if unread
-        else _all_well(found.rows)
-    )
-    return say_missing(found, by_name=bool(nodes))
+    if unread:
+        print_text(f"no failed service is known, but not all could be read: {some_names(unread)}")
+    else:
+        print_text(_healthy_summary(listing.rows))
+    return say_missing(listing, by_name=bool(nodes))
 
 
 @retry_on_lost_link
-async def _no_nodes(scope: Scope, words: Sequence[str]) -> list[str]:
-    """Returns the words that name no node."""
-    from tui.ops.sender import TargetResolver
+async def _unknown_node_names(scope: Scope, words: Sequence[str]) -> list[str]:
+    """Returns the arguments that are neither a filter nor the name of a known node."""
 
-    found = []
-    async with TargetResolver(
-        scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
-    ) as resolver:
+    unknown = []
+    async with scope.resolver() as resolver:
         for word in words:
             try:
                 if not selects_group(word):
@@ -105,15 +128,15 @@ async def _no_nodes(scope: Scope, words: Sequence[str]) -> list[str]:
             except Refused as error:
                 if error.code != "unknown":
                     raise
-                found.append(word)
-    return found
+                unknown.append(word)
+    return unknown
 
 
-def _unknown_service(name: str, known: Iterable[str]) -> Refused:
+def _unknown_service(name: str, known_names: Iterable[str]) -> Refused:
     from tui.model.did_you_mean import suggest
 
-    near = suggest(name.rpartition(":")[2], known)
-    hint = f"did you mean {near}?" if near else "`qd nodes` and `qd services --all` list both"
+    similar = suggest(name.rpartition(":")[2], known_names)
+    hint = f"did you mean {similar}?" if similar else "`qd nodes` and `qd services --all` list both"
     return Refused("unknown", f"{name}: neither a node nor a service; {hint}")
 
 
@@ -140,13 +163,15 @@ def top(scope: Scope, selection: RowSelection, by: str, at: int | None) -> int:
     if at is not None:
         return _top_at(scope, selection, at, by, limit)
     wants_all = selection.is_filtered or limit > LIMIT_MAX
-    found = run_async(
+    listing = run_async(
         read_list(scope, PROCESSES, selection.hosts, by=by, limit=LIMIT_MAX if wants_all else limit)
     )
-    found.rows = PROCESSES.unique(found.rows)
-    _keep_largest(found, selection, by, limit)
-    found.notes = [note for note in found.notes if note.code != CUT or wants_all]  # else it was asked to cut
-    return print_list(scope, PROCESSES, found, selection)
+    listing.rows = PROCESSES.unique(listing.rows)
+    _keep_largest(listing, selection, by, limit)
+    if not wants_all:
+        # The hosts truncated their lists as requested, which needs no warning.
+        listing.notes = [note for note in listing.notes if note.code != CUT]
+    return print_list(scope, PROCESSES, listing, selection)
 
 
 def _top_at(scope: Scope, selection: RowSelection, at_ms: int, by: str, limit: int) -> int:
@@ -155,26 +180,25 @@ def _top_at(scope: Scope, selection: RowSelection, at_ms: int, by: str, limit: i
 
     if at_ms > time.time() * 1000 + MINUTE_MS:
         raise Fail(
-            WRONG_USE, f"--at {date(at_ms)}: that is in the future; use a time in the past, such as 40m"
+            USAGE_ERROR, f"--at {date(at_ms)}: that is in the future; use a time in the past, such as 40m"
         )
-    found = run_async(read_list(scope, USAGE, selection.hosts, at_ms=max(0, at_ms)))
-    ends = {row.at_ms for row in found.typed_rows()}
-    if at_ms % MINUTE_MS == 0:  # 03:12 means that whole minute, which lies across two of a host's own
-        first, found = (
-            found,
-            run_async(read_list(scope, USAGE, selection.hosts, at_ms=max(0, at_ms + MINUTE_MS - 1))),
-        )
-        ends |= {row.at_ms for row in found.typed_rows()}
-        found.rows = whole_minute([*first.rows, *found.rows], at_ms + MINUTE_MS)
-    _keep_largest(found, selection, by, limit)
-    found.notes = [note for note in found.notes if note.code != AWAY]
-    if (
-        found.rows
-        and not scope.json
-        and (len(ends) == 1 or len({row.node_id for row in found.typed_rows()}) == 1)
-    ):
-        print_notice(f"the {'minute' if len(ends) == 1 else 'two minutes'} before {date(max(ends))}")
-    return print_list(scope, PROCESSES, found, selection, empty=f"nothing was recorded at {date(at_ms)}")
+    listing = run_async(read_list(scope, USAGE, selection.hosts, at_ms=max(0, at_ms)))
+    end_times = {row.at_ms for row in listing.typed_rows()}
+    if at_ms % MINUTE_MS == 0:
+        # 03:12 means that whole minute. A host's recording intervals aren't aligned to the clock, so read two.
+        first = listing
+        listing = run_async(read_list(scope, USAGE, selection.hosts, at_ms=max(0, at_ms + MINUTE_MS - 1)))
+        end_times |= {row.at_ms for row in listing.typed_rows()}
+        listing.rows = whole_minute([*first.rows, *listing.rows], at_ms + MINUTE_MS)
+    _keep_largest(listing, selection, by, limit)
+    listing.notes = [note for note in listing.notes if note.code != AWAY]
+
+    if listing.rows and not scope.json:
+        if len(end_times) == 1:
+            print_notice(f"the minute before {date(max(end_times))}")
+        elif len({row.node_id for row in listing.typed_rows()}) == 1:
+            print_notice(f"the two minutes before {date(max(end_times))}")
+    return print_list(scope, PROCESSES, listing, selection, empty=f"nothing was recorded at {date(at_ms)}")
 
 
 def _keep_largest(listing: Listing[ListedProcess], selection: RowSelection, by: str, limit: int) -> None:
@@ -191,14 +215,17 @@ def _keep_largest(listing: Listing[ListedProcess], selection: RowSelection, by: 
 
 
 def whole_minute(rows: Sequence[Row], end_ms: int) -> list[Row]:
-    """Returns one row for each service in recorded minutes: its highest memory, and its CPU weighted by how much each of
-    them overlaps the minute before `end_ms`."""
+    """Merges per-minute usage samples into one row per service, for the minute that ends at `end_ms`.
+
+    Memory is the peak of the samples. CPU is their average, weighted by each sample's overlap with that minute.
+    """
     weights: dict[str | None, dict[int, int]] = {}
     services: dict[tuple[str | None, ...], dict[int, tuple[ListedUsage, Row]]] = {}
     for usage, row in zip(USAGE.typed_rows(rows), rows, strict=True):
         overlap_ms = max(1, MINUTE_MS - abs(usage.at_ms - end_ms))
         weights.setdefault(usage.node_id, {})[usage.at_ms] = overlap_ms
         services.setdefault((usage.node_id, usage.service, usage.command), {})[usage.at_ms] = (usage, row)
+
     merged: list[Row] = []
     for minutes in services.values():
         last, last_row = minutes[max(minutes)]
@@ -210,8 +237,8 @@ def whole_minute(rows: Sequence[Row], end_ms: int) -> list[Row]:
     return merged
 
 
-def _all_well(rows: Sequence[Row]) -> str:
-    """Returns how many services run on hosts where none is in trouble."""
+def _healthy_summary(rows: Sequence[Row]) -> str:
+    """Returns a sentence that counts the running services, for use when no service has failed."""
     from agent.core.lists.services import once_per_host
 
     rows = once_per_host(rows)
@@ -219,8 +246,9 @@ def _all_well(rows: Sequence[Row]) -> str:
     count = len(running)
     degraded = sum(service.health == "degraded" for service in running)
     if count and (degraded or count < len(rows)):
-        some = f", {degraded} of them degraded" if degraded else ""
-        return f"no service has failed: {count} running{some}; --all lists them, and those that are stopped"
+        degraded_text = f", {degraded} of them degraded" if degraded else ""
+        return f"no service has failed: {count} running{degraded_text}; --all lists them, and those that are stopped"
     if not count:
         return "no services are running"
-    return f"{f'all {count} services are running' if count > 1 else 'the only service is running'}; --all lists them"
+    summary = f"all {count} services are running" if count > 1 else "the only service is running"
+    return f"{summary}; --all lists them"

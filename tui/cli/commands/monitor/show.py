@@ -1,8 +1,9 @@
-"""Commands that only read: nodes, node, meshes, events, view."""
+"""The read-only commands `qd nodes`, `qd node`, `qd events` and `qd view`."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
@@ -33,6 +34,7 @@ from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from agent.core.api.events import Event
+    from agent.core.api.node_page import NodePage
     from agent.core.api.nodes import AwaySummary, ResolvedNode
     from agent.core.lists.nodes import ListedNode
     from agent.views.locator import Locator
@@ -40,16 +42,18 @@ if TYPE_CHECKING:
     from tui.client.client import Client
     from tui.ops.sender import TargetResolver
 
+logger = logging.getLogger(__name__)
+
 
 NAMES_SHOWN = 8
-PAGE_TRIES = 3
-"""A busy node may be late with its own page, and others know only a part of it."""
-NODE_PAGE: dict[str, object] = {
+PAGE_ATTEMPTS = 3
+"""Number of requests for a node's page. If a busy node responds late, another node returns an incomplete page."""
+NODE_PAGE_DEFAULTS: dict[str, object] = {
     "node": {},
     **dict.fromkeys(("daemons", "replicas", "peers", "avoid_list", "local_maintenance", "recently_emitted")),
     **dict.fromkeys(("recent_failures", "stats", "answered_by", "age_ms", "changes", "last_seen")),
 }
-"""Every key that `qd node` promises, with its value for an agent that doesn't send it."""
+"""The documented keys of `qd node --json`, with the values to use if an agent omits a key."""
 
 
 @click.command(cls=QdCommand)
@@ -68,11 +72,11 @@ def nodes(scope: Scope, selection: RowSelection) -> None:
     Example:
       qd nodes
     """
-    run_async(watch_nodes(scope, selection) if scope.options["watch"] else _nodes(scope, selection))
+    run_async(watch_nodes(scope, selection) if scope.options["watch"] else _print_nodes(scope, selection))
 
 
 @retry_on_lost_link
-async def _nodes(scope: Scope, selection: RowSelection) -> None:
+async def _print_nodes(scope: Scope, selection: RowSelection) -> None:
     from tui.cli.text_table import nodes_table
 
     async with await scope.attach() as client:
@@ -80,12 +84,8 @@ async def _nodes(scope: Scope, selection: RowSelection) -> None:
         rows = response["rows"]
         away = response.get("away")
         if not scope.json and not scope.options["all"]:
-            left = [decode_node(row) for row in rows if has_left(row) and is_host_row(row)]
+            away = _summarize_departed(rows)
             rows = [row for row in rows if not has_left(row)]
-            away = {
-                "count": len(left),
-                "named": [(row.name, row.since_ms) for row in left[:NAMES_SHOWN]],
-            }
         if not rows:
             await tell_hidden(client, scope.mesh)
         if not selection.print_if_none_match(scope, rows):
@@ -95,11 +95,17 @@ async def _nodes(scope: Scope, selection: RowSelection) -> None:
             else:
                 print_text(nodes_table(rows, client.own_id, scope.options["all"] or selection.is_filtered))
     if not scope.options["all"]:
-        tell_away(away)
+        _print_away_nodes(away)
 
 
-def tell_away(away: AwaySummary | None) -> None:
-    """Names the missing nodes on stderr, with the time since they went."""
+def _summarize_departed(rows: Iterable[Row]) -> AwaySummary:
+    """Returns the number of hosts that have left the mesh, and the first few names."""
+    departed = [decode_node(row) for row in rows if has_left(row) and is_host_row(row)]
+    return {"count": len(departed), "named": [(row.name, row.since_ms) for row in departed[:NAMES_SHOWN]]}
+
+
+def _print_away_nodes(away: AwaySummary | None) -> None:
+    """Prints the names of the offline nodes on stderr, with the time that each has been offline."""
     from agent.core.formatting import age, finite_number
 
     if not isinstance(away, dict) or not away.get("count"):
@@ -130,62 +136,71 @@ def node(scope: Scope, node_: str) -> None:
     Example:
       qd node web-1
     """
-    run_async(_node(scope, node_))
+    run_async(_print_node(scope, node_))
 
 
 @retry_on_lost_link
-async def _node(scope: Scope, text: str) -> None:
+async def _print_node(scope: Scope, text: str) -> None:
     from tui.cli.text_table import node_page
-    from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(
-        scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
-    ) as resolver:
-        wanted = scope.options["wait"]
-        if wanted is not None:
-            await _wait(scope, resolver, text, wanted)
-        try:
-            target = await resolver.near(await resolver.resolve(text))
-            for _ in range(PAGE_TRIES):
-                page = await target.client.node(target.id)
-                is_complete = page.get("told_by") in (None, target.name)
-                if is_complete or page["node"].get("state") in (None, "dead"):
-                    break
-        except Refused as error:
-            if error.code != "gone":
-                raise
-            try:  # its row is gone, and its last may still be held
-                page = await (await resolver.first()).last(text)
-            except Refused:
-                raise error from None
+    async with scope.resolver() as resolver:
+        state = scope.options["wait"]
+        if state is not None:
+            await _wait_for_state(scope, resolver, text, state)
+        page = await _read_page(resolver, text)
         if scope.json:
-            print_json({**NODE_PAGE, **page})
-        else:
-            from tui.model.page_data import with_lists
+            print_json({**NODE_PAGE_DEFAULTS, **page})
+            return
 
-            names = [name for name in WATCHED if LISTS[name].asks == "hosts"] + ["services", "checks"]
-            if is_terminal(sys.stdout):
-                names.append(FAILURES.name)
-            node = decode_node(page["node"])
-            found = await asyncio.gather(*(_rows_of(resolver, LISTS[name], node) for name in names))
-            lists = dict(zip(names, found, strict=True), patches=await _patches(resolver, node))
-            print_text(
-                node_page(
-                    with_lists(page, lists), with_agent=scope.options["all"] or not is_terminal(sys.stdout)
-                )
-            )
+        from tui.model.page_data import with_lists
+
+        lists = await _read_page_lists(resolver, decode_node(page["node"]))
+        with_agent = scope.options["all"] or not is_terminal(sys.stdout)
+        print_text(node_page(with_lists(page, lists), with_agent=with_agent))
 
 
-async def _patches(resolver: TargetResolver, row: ListedNode) -> list[Row]:
+async def _read_page(resolver: TargetResolver, text: str) -> NodePage:
+    """Returns the detail page of the node that `text` names, or the last stored page if the node is gone."""
+    try:
+        target = await resolver.near(await resolver.resolve(text))
+        for _ in range(PAGE_ATTEMPTS):
+            page = await target.client.node(target.id)
+            is_complete = page.get("told_by") in (None, target.name)
+            if is_complete or page["node"].get("state") in (None, "dead"):
+                break
+            logger.debug("the page of %s came from another node, and is incomplete", target.name)
+        return page
+    except Refused as error:
+        if error.code != "gone":
+            raise
+        logger.debug("the node is gone; requesting its last stored page")
+        try:
+            client = await resolver.first()
+            return await client.last(text)
+        except Refused:
+            raise error from None
+
+
+async def _read_page_lists(resolver: TargetResolver, node: ListedNode) -> dict[str, list[Row]]:
+    """Returns the node's rows of each list that its page shows, by the list's name."""
+    names = [name for name in WATCHED if LISTS[name].asks == "hosts"] + ["services", "checks"]
+    if is_terminal(sys.stdout):
+        names.append(FAILURES.name)
+    rows = await asyncio.gather(*(_read_node_list(resolver, LISTS[name], node) for name in names))
+    return dict(zip(names, rows, strict=True), patches=await _read_patches(resolver, node))
+
+
+async def _read_patches(resolver: TargetResolver, row: ListedNode) -> list[Row]:
     """Returns the row of `qd patches` for a node's page, if the node has read its packages."""
     if row.reboot_needed is not None:
         with optional_request():
-            return (await (await resolver.first()).fetch(PATCHES, Query(nodes=(row.id,), brief=True))).rows
+            client = await resolver.first()
+            return (await client.fetch(PATCHES, Query(nodes=(row.id,), brief=True))).rows
     return []
 
 
-async def _rows_of(resolver: TargetResolver, spec: ListSpec, node: ListedNode) -> list[Row]:
-    """Returns the rows of a list for a node's page; none if they can't be had."""
+async def _read_node_list(resolver: TargetResolver, spec: ListSpec, node: ListedNode) -> list[Row]:
+    """Returns the node's rows of one list, or no rows if the request fails."""
     with optional_request():
         target = await resolver.near(await resolver.resolve(node.id))
         query = Query(nodes=(target.id,))
@@ -197,20 +212,22 @@ async def _rows_of(resolver: TargetResolver, spec: ListSpec, node: ListedNode) -
     return []
 
 
-async def _wait(scope: Scope, resolver: TargetResolver, text: str, wanted: str) -> None:
-    """Waits for a state of a node that may be away. Raises if it isn't reached in time, or if no node has that name."""
+async def _wait_for_state(scope: Scope, resolver: TargetResolver, text: str, state: str) -> None:
+    """Waits until a node, which may be offline, has `state`. Raises Fail on timeout, and Refused for an unknown name."""
     from tui.ops.sender import wait_for_node
 
     timeout_s = scope.options["timeout"] / 1000
     try:
         target = await resolver.resolve(text)
-        client, name = target.client, target.name
+        client = target.client
+        name = target.name
     except Refused as error:
         if error.code != "gone":
             raise
-        client, name = await resolver.first(), text
-    if not await wait_for_node(client, name, wanted, timeout_s):
-        raise Fail(TIMED_OUT, f"{name}: not {wanted} within {timeout_s:g} s; allow more time with --timeout")
+        client = await resolver.first()
+        name = text
+    if not await wait_for_node(client, name, state, timeout_s):
+        raise Fail(TIMED_OUT, f"{name}: not {state} within {timeout_s:g} s; allow more time with --timeout")
 
 
 @click.command(cls=QdCommand)
@@ -231,29 +248,36 @@ def events(scope: Scope, selection: RowSelection) -> None:
       qd events --limit 50
     """
     limit = scope.options["limit"]
-    run_async(
-        follow_events(scope, selection, limit)
-        if scope.options["follow"]
-        else _events(scope, selection, limit)
-    )
+    if scope.options["follow"]:
+        run_async(follow_events(scope, selection, limit))
+    else:
+        run_async(_print_events(scope, selection, limit))
 
 
 @retry_on_lost_link
-async def _events(scope: Scope, selection: RowSelection, limit: int | None) -> None:
+async def _print_events(scope: Scope, selection: RowSelection, limit: int | None) -> None:
     from tui.cli.text_table import events_lines
 
     async with await scope.attach() as client:
         await known_meshes(client, scope.mesh)
-        kept = await (fleet_events(client) if scope.via is None else client.events(EVENTS_KEPT))
-    kept = [event for event in kept if is_meant(scope, event)]
-    if selection.print_if_none_match(scope, kept):
+        rows = await _read_events(scope, client)
+    rows = [event for event in rows if is_meant(scope, event)]
+    if selection.print_if_none_match(scope, rows):
         return
-    kept = selection.keep(kept)
-    kept = kept[len(kept) - limit :] if limit is not None and limit < len(kept) else kept
+    rows = selection.keep(rows)
+    if limit is not None and limit < len(rows):
+        rows = rows[len(rows) - limit :]
     if scope.json:
-        print_json(kept)
+        print_json(rows)
     else:
-        print_text(events_lines(kept))
+        print_text(events_lines(rows))
+
+
+async def _read_events(scope: Scope, client: Client) -> list[Event]:
+    """Returns the events of the whole fleet or, with --via, only the events stored on that node."""
+    if scope.via is None:
+        return await fleet_events(client)
+    return await client.events(EVENTS_KEPT)
 
 
 def _of_mesh(events: list[Event], mesh: str | None) -> list[Event]:
@@ -261,7 +285,7 @@ def _of_mesh(events: list[Event], mesh: str | None) -> list[Event]:
 
 
 class ViewCommand(QdCommand):
-    """Lists all views in its help. They are imported only when the help is shown."""
+    """A command whose help lists all views. The views are imported only when the help is shown."""
 
     def format_choices(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         from agent.views.registry import VIEWS
@@ -299,17 +323,17 @@ def view(scope: Scope, locator: tuple[str, ...]) -> None:
     run_async(show_view(scope, " ".join(locator), _as_table))
 
 
-def _as_table(spec: AnyView, found: list[Row], locator: Locator, me: str) -> str:
+def _as_table(spec: AnyView, rows: list[Row], locator: Locator, own_id: str) -> str:
     from tui.cli.text_table import view_table
 
-    return view_table(spec.text_table(found, locator, me=me))
+    return view_table(spec.text_table(rows, locator, me=own_id))
 
 
 @retry_on_lost_link
 async def show_view(
-    scope: Scope, text: str, shown_as: Callable[[AnyView, list[Row], Locator, str], str]
+    scope: Scope, text: str, format_view: Callable[[AnyView, list[Row], Locator, str], str]
 ) -> None:
-    """Prints the view that a locator names, for people in the form of `shown_as`."""
+    """Prints the view that the locator `text` selects, as JSON or as the text that `format_view` returns."""
     from agent.views.host_terms import comma_warning
     from agent.views.logs import without_sources
     from agent.views.registry import VIEW_ALIASES, VIEWS, LocatorError, check_first_word, parse_typed
@@ -325,35 +349,43 @@ async def show_view(
             USAGE, f"view {text!r}: {error.text}, at character {error.pos + 1}; see `qd view --help`"
         ) from error
     spec = VIEWS[locator.view or "fleet"]
-    mesh, me = scope.mesh or locator.mesh, ""
-    # In JSON `daemons` has the rows of `qd daemons`, as scripts expect; by its other names the view has units, too.
-    if spec.name in LISTS and (spec.name != DAEMONS.name or (scope.json and text.split()[0] == DAEMONS.name)):
+
+    mesh = scope.mesh or locator.mesh
+    own_id = ""
+    is_plain_list = spec.name in LISTS
+    if spec.name == DAEMONS.name:
+        # Scripts expect the rows of `qd daemons` from `qd view daemons --json`. Otherwise the view includes units.
+        is_plain_list = scope.json and text.split()[0] == DAEMONS.name
+    if is_plain_list:
         with_history = spec.name == FAILURES.name and not is_for_script(scope)
         listing = await read_list(
             scope, LISTS[spec.name], **locator.query(mesh).params(), recovered=with_history
         )
     else:
         async with await scope.attach() as client:
-            listing, me = await _read_view(scope, client, locator, mesh), client.id
+            listing = await _read_view(scope, client, locator, mesh)
+            own_id = client.id
     say_missing(listing)
+
     if locator.view == "logs":
         locator = without_sources(locator)  # as a filter, a project's name wouldn't match its containers
     locator = await with_hosts(scope, locator, spec.schema)
     warning = comma_warning(locator)
     if warning:
         print_notice(f"view: {warning}")
-    found = listing.rows
-    shown = spec.select_documents(found, locator)
-    if not shown and (hint := suggest_correction(spec, found, locator)):
+    rows = listing.rows
+    matching = spec.select_documents(rows, locator)
+    hint = None if matching else suggest_correction(spec, rows, locator)
+    if hint:
         print_notice(f"view: {hint}")
     if scope.json:
-        print_json(shown)
+        print_json(matching)
     else:
-        print_text(shown_as(spec, found, locator, me))
+        print_text(format_view(spec, rows, locator, own_id))
 
 
 async def _read_view(scope: Scope, client: Client, locator: Locator, mesh: str | None) -> Listing:
-    """Returns the rows of a view that is not simply a list."""
+    """Returns the rows of a view that needs more than one plain list request, such as fleet, logs or audit."""
     from agent.views.audit import with_names
     from tui.cli.commands.monitor.audit import read_audit
     from tui.cli.lists import daemons_and_trouble
@@ -362,34 +394,33 @@ async def _read_view(scope: Scope, client: Client, locator: Locator, mesh: str |
     if locator.view in ("fleet", "map"):
         return _listing_of((await all_nodes(client, mesh, away=locator.view == "fleet"))["rows"])
     if locator.view == "logs":
-        return _listing_of(await _lines(client, locator))
+        return _listing_of(await _read_log_lines(client, locator))
     meshes = await known_meshes(client, mesh)
     match locator.view:
         case "meshes":
             return _listing_of(meshes)
         case "events":
-            kept = await (fleet_events(client) if scope.via is None else client.events(EVENTS_KEPT))
-            return _listing_of(_of_mesh(kept, mesh))
+            return _listing_of(_of_mesh(await _read_events(scope, client), mesh))
         case "daemons":
-            # A person's filter searches all services, as in the console. Scripts keep the rows of 0.6.0.
+            # On a terminal, a filter searches all services, as in the console. Scripts keep the rows of 0.6.0.
             is_search = bool(locator.terms or locator.sort) and not is_for_script(scope)
-            found = await daemons_and_trouble(client, mesh, every=is_search or selects_containers(locator))
+            listing = await daemons_and_trouble(client, mesh, every=is_search or selects_containers(locator))
         case "audit":
-            records, found = await read_audit(scope, client, mesh)
+            records, listing = await read_audit(scope, client, mesh)
             names = {row.id: row.name for row in await client.nodes()}
-            found.rows = [dict(record) for record in with_names(records, names)]
+            listing.rows = [dict(record) for record in with_names(records, names)]
         case other:
             raise LookupError(f"no source for the view {other}")
-    if not found.rows:
+    if not listing.rows:
         await tell_hidden(client, mesh)
-    return found
+    return listing
 
 
 def _listing_of(rows: Iterable[Mapping[str, object]]) -> Listing:
     return Listing([dict(row) for row in rows])
 
 
-async def _lines(client: Client, locator: Locator) -> list[Row]:
+async def _read_log_lines(client: Client, locator: Locator) -> list[Row]:
     """Returns the last lines of every log that the locator's `from:` names, each with its source."""
     from agent.views.logs import selected_sources
     from tui.ops.containers import find_project

@@ -1,8 +1,9 @@
-"""`qd status`: the console's list of trouble, read once."""
+"""`qd status`: prints the current problems of the fleet, as the console's overview shows them."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 import time
 from collections.abc import Iterator
@@ -45,18 +46,22 @@ from tui.ops.scope import Scope
 if TYPE_CHECKING:
     from agent.core.api.watch import WatchFrame
     from tui.client.client import Client
+    from tui.client.multi_mesh import MultiMeshClient
+
+logger = logging.getLogger(__name__)
+
 
 LINES_MAX = 12
 
 
 class Status(NamedTuple):
     fleet: Fleet
-    troubles: list[ProblemLine]
+    problems: list[ProblemLine]
     unwatched: list[Row]
 
 
 class Entry(msgspec.Struct):
-    """One trouble of one thing, as `--json` prints it."""
+    """One problem of one host, service or check in the output of `qd status --json`."""
 
     node: str | None
     mesh: str | None
@@ -74,54 +79,73 @@ def status(scope: Scope) -> int:
     Example:
       qd status
     """
-    fleet, troubles, unwatched = run_async(read_status(scope))
-    wrong = [trouble for trouble in troubles if not trouble.is_note]
-    notes = [trouble for trouble in troubles if trouble.is_note]
+    fleet, problems, unwatched = run_async(read_status(scope))
+    faults = [problem for problem in problems if not problem.is_note]
+    notes = [problem for problem in problems if problem.is_note]
     if scope.json:
-        listed = {"trouble": list(_entries(wrong)), "notes": list(_entries(notes)), "unwatched": unwatched}
-        print_json({"well": not wrong, "hosts": count_hosts(fleet), **msgspec.to_builtins(listed)})
+        sections = {"trouble": list(_entries(faults)), "notes": list(_entries(notes)), "unwatched": unwatched}
+        print_json({"well": not faults, "hosts": count_hosts(fleet), **msgspec.to_builtins(sections)})
     else:
-        has_several = len(fleet.meshes()) > 1 or len(scope.home.meshes()) > 1
-        describe = _sentence_with_mesh if has_several else sentence
-        noted = [*map(describe, notes), *gap_notes(fleet, name_meshes=has_several)]
-        lines = [*map(describe, wrong), *(f"note: {note}" for note in noted)]
+        has_several_meshes = len(fleet.meshes()) > 1 or len(scope.home.meshes()) > 1
+        describe = _sentence_with_mesh if has_several_meshes else sentence
+        note_texts = [*map(describe, notes), *gap_notes(fleet, name_meshes=has_several_meshes)]
+        lines = [*map(describe, faults), *(f"note: {note}" for note in note_texts)]
         if len(lines) > LINES_MAX:
             lines[LINES_MAX - 1 :] = [f"and {len(lines) - LINES_MAX + 1} more; `qd status --json` lists all"]
-        print_text("\n  ".join([verdict(fleet, troubles), *lines]))
-    return FAILED if wrong else OK
+        print_text("\n  ".join([verdict(fleet, problems), *lines]))
+    return FAILED if faults else OK
 
 
 @retry_on_lost_link
 async def read_status(scope: Scope) -> Status:
-    """Returns the fleet and its troubles."""
+    """Returns the current state of the fleet, its problems and its monitoring gaps."""
     fleet = Fleet()
     try:
         client = await scope.attach_across(quiet=True)
     except Unreachable as error:
+        logger.debug("no agent responds: %s", type(error).__name__)
         fleet.fold(_outage_frame(scope, error), 0.0)
         return Status(fleet, fleet_problems(fleet, [], time.time() * 1000), [])
     async with client:
-        if scope.mesh is not None:
-            await known_meshes(client, scope.mesh)
-        frame = await client.snapshot(scope.mesh)
-        frame["meshes"] = [row for row in frame["meshes"] if scope.mesh in (None, row.get("mesh"))]
-        fleet.fold(frame, 0.0)
-        running = {row.mesh for row in fleet.rows.values() if row.is_host and row.present}
-        meshes = await asyncio.gather(*(_read_mesh(scope, client, fleet, mesh) for mesh in sorted(running)))
-        is_hidden = scope.mesh in client.connections.errors and not running
-        if is_hidden and not any(row.expired for row in fleet.directory.rows.values()):
-            raise client.connections.errors[str(scope.mesh)]  # nothing is known, so it isn't healthy
+        meshes = await _read_fleet(scope, client, fleet)
+
     for_scripts = scope.json or not is_terminal(sys.stdout)
-    troubles = fleet_problems(fleet, meshes, time.time() * 1000, for_scripts=for_scripts)
-    if alone := out_of_reach(fleet):
-        troubles = [alone, *(each for each in troubles if each.view == "fleet" and scope.json)]
-    unwatched = (row for mesh in meshes for row in mesh.lists.get(UNWATCHED.name, Listing()).rows)
-    return Status(fleet, troubles, list(map(UNWATCHED.complete, unwatched)))
+    problems = fleet_problems(fleet, meshes, time.time() * 1000, for_scripts=for_scripts)
+    isolation = out_of_reach(fleet)
+    if isolation:
+        # This machine is cut off from the hosts, so that one line replaces the others. JSON still lists each host.
+        host_problems = [problem for problem in problems if problem.view == "fleet"] if scope.json else []
+        problems = [isolation, *host_problems]
+
+    unwatched: list[Row] = []
+    for mesh in meshes:
+        unwatched.extend(map(UNWATCHED.complete, mesh.lists.get(UNWATCHED.name, Listing()).rows))
+    return Status(fleet, problems, unwatched)
+
+
+async def _read_fleet(scope: Scope, client: MultiMeshClient, fleet: Fleet) -> list[MeshLists]:
+    """Loads the current nodes and meshes into `fleet`, and returns the lists of each mesh that has a running host."""
+    if scope.mesh is not None:
+        await known_meshes(client, scope.mesh)
+    frame = await client.snapshot(scope.mesh)
+    frame["meshes"] = [row for row in frame["meshes"] if scope.mesh in (None, row.get("mesh"))]
+    fleet.fold(frame, 0.0)
+
+    running = {row.mesh for row in fleet.rows.values() if row.is_host and row.present}
+    meshes = await asyncio.gather(*(_read_mesh(scope, client, fleet, mesh) for mesh in sorted(running)))
+    is_hidden = scope.mesh in client.connections.errors and not running
+    if is_hidden and not any(row.expired for row in fleet.directory.rows.values()):
+        # Without any data about the selected mesh, an empty problem list would wrongly mean healthy.
+        raise client.connections.errors[str(scope.mesh)]
+    return meshes
 
 
 def _outage_frame(scope: Scope, error: Unreachable) -> WatchFrame:
-    """Returns a frame in which the meshes of this command are unreachable. On a machine with a single mesh, and with
-    `--via`, it raises `error`: scripts expect exit status 3 there."""
+    """Returns a fleet snapshot that shows the selected meshes as unreachable.
+
+    Raises `error` instead with `--via` or on a machine with a single mesh, where scripts expect exit status 3, and if
+    no deployed mesh is unreachable.
+    """
     from tui.client.attach_meshes import NoMeshAnswers
     from tui.client.mesh_dialer import MeshDialer
     from tui.client.mesh_failure import describe_failure
@@ -148,19 +172,19 @@ def _outage_frame(scope: Scope, error: Unreachable) -> WatchFrame:
 
 
 async def _read_mesh(scope: Scope, attached: Client, fleet: Fleet, mesh: str) -> MeshLists:
-    """Returns the lists of one mesh, from one of its own nodes if possible: other meshes may get less of them."""
-    found = MeshLists({}, [])
+    """Returns the status lists of one mesh. Prefers a node of that mesh, because other meshes may read only some."""
+    result = MeshLists({}, [])
 
     async def read(spec: ListSpec, client: Client) -> None:
         try:
             if spec is DAEMONS:
-                found.lists[spec.name] = await daemons_and_trouble(client, mesh, usage=False)
+                result.lists[spec.name] = await daemons_and_trouble(client, mesh, usage=False)
             else:
-                found.lists[spec.name] = await client.fetch(spec, Query(mesh=mesh))
+                result.lists[spec.name] = await client.fetch(spec, Query(mesh=mesh))
         except LinkClosed:
             raise
         except QuarterdeckError as error:
-            found.note_unknown(spec.name, mesh, error)
+            result.note_unknown(spec.name, mesh, error)
 
     specs = list(STATUS_LISTS)
     client = attached
@@ -169,52 +193,55 @@ async def _read_mesh(scope: Scope, attached: Client, fleet: Fleet, mesh: str) ->
         if mesh not in fleet.alert_gaps:
             fleet.alert_gaps[mesh] = AlertGap.read((await first_frame(client)).get(GAP))
     except QuarterdeckError as error:
+        logger.debug("mesh %s: reading only the lists that it shares, after %s", mesh, type(error).__name__)
         specs = [spec for spec in specs if spec.other_meshes == "observe"]
-        found.unknown.append(notice(NOTED, "", f"checks and jobs of mesh {mesh} are unknown: {error}", mesh))
+        result.unknown.append(notice(NOTED, "", f"checks and jobs of mesh {mesh} are unknown: {error}", mesh))
     await asyncio.gather(*(read(spec, client) for spec in specs))
-    found.unknown.extend(_older_view(client, fleet))
-    if scope.mesh is not None and ALERTS.name in found.lists:
+    result.unknown.extend(_outdated_agent_notes(client, fleet))
+    if scope.mesh is not None and ALERTS.name in result.lists:
         from agent.spec.builtin_alerts import MESH_DOWN
 
-        alerts = found.lists[ALERTS.name].of_type(ALERTS.row)
+        alerts = result.lists[ALERTS.name].of_type(ALERTS.row)
         # `mesh down` is about another mesh.
         filter_rows(alerts, lambda alert: not (alert.builtin and alert.name == MESH_DOWN.name))
-        found.lists[ALERTS.name] = alerts
-    return found
+        result.lists[ALERTS.name] = alerts
+    return result
 
 
-def _older_view(client: Client, fleet: Fleet) -> list[ProblemLine]:
-    """Returns a note if the agent that answers is older than a host of its mesh, whose spec it may be unable to read."""
+def _outdated_agent_notes(client: Client, fleet: Fleet) -> list[ProblemLine]:
+    """Returns a note if the responding agent is older than another host of its mesh, and so may omit newer checks."""
     hosts = (row for row in fleet.rows.values() if row.is_host and row.present and row.mesh == client.mesh)
     newer = sorted(row.name for row in hosts if level_of(row.data) > level_of(client.hello))
     if not newer:
         return []
-    why = f"reported by {client.name}, which is older than {newer[0]}; use --via {newer[0]}"
-    return [ProblemLine(NOTED, "", ("newer checks",), "may be missing", reason=why, is_blind_spot=True)]
+    reason = f"reported by {client.name}, which is older than {newer[0]}; use --via {newer[0]}"
+    return [ProblemLine(NOTED, "", ("newer checks",), "may be missing", reason=reason, is_blind_spot=True)]
 
 
-def sentence(trouble: ProblemLine) -> str:
-    return plain_sentence(trouble) + "; nothing is sent" * trouble.is_unsent
+def sentence(problem: ProblemLine) -> str:
+    """Returns the problem's line of `qd status`, with a remark if no notification is sent for the problem."""
+    text = plain_sentence(problem)
+    return f"{text}; nothing is sent" if problem.is_unsent else text
 
 
-def _sentence_with_mesh(trouble: ProblemLine) -> str:
-    """Returns the sentence with the mesh that it is about: two meshes may use the same names."""
-    meshes = sorted({case.mesh for case in trouble.cases} - {""})
-    if len(meshes) != 1 or trouble.view == "meshes":
-        return sentence(trouble)
-    return f"{with_mesh_option(sentence(trouble), meshes[0])} (mesh {meshes[0]})"
+def _sentence_with_mesh(problem: ProblemLine) -> str:
+    """Returns the problem's line with the name of its mesh, because two meshes may use the same host names."""
+    meshes = sorted({case.mesh for case in problem.cases} - {""})
+    if len(meshes) != 1 or problem.view == "meshes":
+        return sentence(problem)
+    return f"{with_mesh_option(sentence(problem), meshes[0])} (mesh {meshes[0]})"
 
 
-def _entries(troubles: list[ProblemLine]) -> Iterator[Entry]:
-    for trouble in troubles:
-        if not trouble.cases:
-            yield Entry(
-                None, None, ", ".join(trouble.names) or trouble.brief or trouble.what, sentence(trouble)
-            )
-        for case in trouble.cases:
-            alone = replace(trouble, names=(case.title,), reason=case.reason, cases=(case,))
-            if not trouble.names:  # a notice has the whole sentence in each case
-                alone = replace(trouble, what=case.reason)
-            text = sentence(trouble if len(trouble.cases) == 1 else alone)
+def _entries(problems: list[ProblemLine]) -> Iterator[Entry]:
+    """Yields one JSON entry for each case of each problem."""
+    for problem in problems:
+        if not problem.cases:
+            subject = ", ".join(problem.names) or problem.brief or problem.what
+            yield Entry(None, None, subject, sentence(problem))
+        for case in problem.cases:
+            single_case = replace(problem, names=(case.title,), reason=case.reason, cases=(case,))
+            if not problem.names:  # a notice has the whole sentence in each case
+                single_case = replace(problem, what=case.reason)
+            text = sentence(problem if len(problem.cases) == 1 else single_case)
             since_ms = None if case.since_ms is None else round(case.since_ms)
             yield Entry(case.node or None, case.mesh or None, case.subject, text, since_ms)

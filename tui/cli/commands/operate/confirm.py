@@ -1,10 +1,10 @@
-"""`qd confirm`, and the option --confirm of the commands whose changes hosts undo by themselves."""
+"""`qd confirm`, and the --confirm option, which makes hosts roll a change back unless it is confirmed in time."""
 
 from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -28,17 +28,19 @@ from tui.prompts import ask_yes
 
 if TYPE_CHECKING:
     from agent.core.api.audit import AuditRecord
+    from tui.client.client import Client
     from tui.ops.condition import Condition
     from tui.ops.sender import Target
 
 F = TypeVar("F", bound=Callable[..., Any])
-KEYS = ("id", "op", "node", "mesh", "what", "by", "left_ms", "result", "reason", "code")
-LATELY_MS = 30 * 60_000
+JSON_KEYS = ("id", "op", "node", "mesh", "what", "by", "left_ms", "result", "reason", "code")
+RECENT_ROLLBACK_MS = 30 * 60_000
+ROLLBACKS_SHOWN = 5
 QUOTED = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*\"""", re.DOTALL)
 SHELL_OPERATOR = re.compile(r"&&|[;|<>]+")
 
 
-def _within_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
+def _parse_confirm_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
     from agent.core.ops.exec_args import CONFIRM_MIN_MS
 
     if value is None:
@@ -52,38 +54,46 @@ def _within_ms(ctx: click.Context, param: click.Parameter, value: str | None) ->
     return within_ms
 
 
-def confirm_option(about: str) -> Callable[[F], F]:
-    """Returns the option --confirm, in milliseconds; None if it is not given."""
-    return click.option("--confirm", callback=_within_ms, envvar="QD_CONFIRM", metavar="DURATION", help=about)
+def confirm_option(help_text: str) -> Callable[[F], F]:
+    """Returns a decorator that adds --confirm. The option's value is in milliseconds, or None if it is omitted."""
+    return click.option(
+        "--confirm", callback=_parse_confirm_ms, envvar="QD_CONFIRM", metavar="DURATION", help=help_text
+    )
 
 
 def command_words(ctx: click.Context, param: click.Parameter, value: str | None) -> list[str] | None:
-    """Splits the command of an option as a shell does."""
+    """Splits an option's command line into argv. Warns of shell operators, because the command runs without a shell."""
+    if value is None:
+        return None
     try:
-        words = None if value is None else shlex.split(value)
+        argv = shlex.split(value)
     except ValueError as error:
         raise Fail(USAGE, f"--{param.name} {value}: {str(error).lower()}; check the quotes") from error
-    if words == []:
+    if not argv:
         raise Fail(USAGE, f"--{param.name}: no command given")
-    if value is not None and (found := SHELL_OPERATOR.search(QUOTED.sub("", value))):
+    operator = SHELL_OPERATOR.search(QUOTED.sub("", value))
+    if operator:
         print_notice(
-            f"--{param.name}: runs without a shell, so `{found[0]}` is only an argument; write \"sh -c '…'\" for that"
+            f"--{param.name}: runs without a shell, so `{operator[0]}` is only an argument; write \"sh -c '…'\" for that"
         )
-    return words
+    return argv
 
 
 def warn_of_old_hosts(condition: Condition | None, targets: Sequence[Target]) -> None:
-    """Names the hosts on which `qd confirm` can't tell whether a change has locked them."""
-    rows = (target.row for target in targets if condition is not None and target.row is not None)
-    if old := [
+    """Warns of hosts that are too old for `qd confirm` to test that they still accept new connections."""
+    if condition is None:
+        return
+    rows = [target.row for target in targets if target.row is not None]
+    old = [
         row.name for row in rows if supports(row.data, UNDOING) and not supports(row.data, NEW_CONNECTIONS)
-    ]:
+    ]
+    if old:
         print_notice(f"{some_names(old)}: older version, so test a new login manually before you confirm")
 
 
-def say_unconfirmed(condition: Condition | None, done: bool) -> None:
-    """Says what has to be done so that a change stays."""
-    if condition is not None and done:
+def say_unconfirmed(condition: Condition | None, is_pending: bool) -> None:
+    """Prints the `qd confirm` command that prevents the rollback, if a change with --confirm is pending."""
+    if condition is not None and is_pending:
         within = duration_text(condition["within_ms"])
         print_notice(
             f"to keep this, run `qd confirm {condition['id']}` within {within}; otherwise it will be rolled back"
@@ -119,119 +129,141 @@ async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
     from tui.ops.confirm import confirm_changes, signed_by
 
     async with await attach_to_meshes(scope) as client:
-        found = await client.fetch(UNCONFIRMED)
-        meshes = {change.mesh for change in found.typed_rows() if not ids or change.id in ids}
-        if meshes and found.more_by_mesh:
-            # Silent hosts of a mesh in which nothing waits are no reason to fail.
-            found = Listing.join(*[await client.fetch(UNCONFIRMED, Query(mesh=mesh)) for mesh in meshes])
-        meshes = meshes or {client.mesh}
-        waiting = found.rows
-        missing = found.missing
-        # A host that was away before a change was made doesn't have it.
-        ages = [change.age_ms or 0 for change in found.typed_rows() if not ids or change.id in ids]
-        missing.silent |= {
-            row.name
-            for row in await list_all_nodes(client)
-            if row.mesh in meshes
-            and row.state in ("dead", "leaving")
-            and row.kind != "console"
-            and (row.since_ms or 0) < max(ages, default=DEADLINE_MAX_MS)
-        }
-        for line in missing.without(missing.old).lines():  # first: a change that is not found may wait there
-            print_notice(f"{line}; pending changes there will be rolled back")
-        for note in found.notes:
-            if note.node not in missing.silent:
-                print_notice(f"{note.node}: {note.text}")
-        if missing.old:
-            print_notice(too_old(*missing.old, to="roll back a change automatically"))
+        listing = await _read_pending(client, ids)
+        _print_gaps(listing)  # Print these first, because an unknown id may be pending on one of those hosts.
+        pending = listing.rows
         if scope.options["dry_run"]:
-            return _list(scope, waiting)
+            return _print_pending(scope, pending)
+
         signer = await scope.signer()
-        unreached = missing.without(missing.old).names
-        chosen = _chosen(waiting, ids, signed_by(waiting, signer))
-        if not chosen:
-            for line in _undone_lately((await client.audit())["rows"], wall_ms()):
+        unreachable = listing.missing.without(listing.missing.old).names
+        selected = _select_changes(pending, ids, signed_by(pending, signer))
+        if not selected:
+            for line in _recent_rollback_lines((await client.audit())["rows"], wall_ms()):
                 print_notice(line)
-        if chosen and must_confirm(scope.options["yes"], scope.json):
-            for line in _lines(chosen):
-                print_notice(line)
-            if not ask_yes("keep these changes?"):
-                raise Fail(
-                    FAILED,
-                    "confirm: nothing was confirmed; the changes will be rolled back at their deadline",
-                )
-        rows = await confirm_changes(client, chosen, signer, force=force, home=scope.home)
+        elif must_confirm(scope.options["yes"], scope.json):
+            _ask_to_keep(selected)
+        rows = await confirm_changes(client, selected, signer, force=force, home=scope.home)
+
     if scope.json:
-        print_json([{key: row.get(key) for key in KEYS} for row in rows])
+        print_json([{key: row.get(key) for key in JSON_KEYS} for row in rows])
     else:
-        _tell(rows)
-    if unreached:
-        text = f"confirm {some_names(unreached)}: nothing was confirmed there; run `qd confirm` again before the deadline"
+        _print_results(rows)
+    if unreachable:
+        text = f"confirm {some_names(unreachable)}: nothing was confirmed there; run `qd confirm` again before the deadline"
         print_notice(error_line(text, UNREACHABLE, "confirm"))
-    return max([*map(exit_status, rows), UNREACHABLE if unreached else OK])
+    return max([*map(exit_status, rows), UNREACHABLE if unreachable else OK])
 
 
-def _chosen(waiting: Sequence[Row], ids: Sequence[str], own: Sequence[Row]) -> list[Row]:
-    """Returns the changes to confirm. Refused `unknown` for an id that none has."""
-    changes = UNCONFIRMED.typed_rows(waiting)
-    known = {change.id for change in changes}
+async def _read_pending(client: Client, ids: Sequence[str]) -> Listing[ListedUnconfirmed]:
+    """Returns the unconfirmed changes. Offline hosts that may have a selected change count as not responding."""
+    listing = await client.fetch(UNCONFIRMED)
+    meshes = {change.mesh for change in listing.typed_rows() if not ids or change.id in ids}
+    if meshes and listing.more_by_mesh:
+        # Query only these meshes again, so that unresponsive hosts of other meshes don't fail the command.
+        listing = Listing.join(*[await client.fetch(UNCONFIRMED, Query(mesh=mesh)) for mesh in meshes])
+
+    # A host that went offline before a change was made can't have that change.
+    ages = [change.age_ms or 0 for change in listing.typed_rows() if not ids or change.id in ids]
+    oldest_age_ms = max(ages, default=DEADLINE_MAX_MS)
+    listing.missing.silent |= await _recently_offline_hosts(client, meshes or {client.mesh}, oldest_age_ms)
+    return listing
+
+
+async def _recently_offline_hosts(client: Client, meshes: Container[str | None], within_ms: int) -> set[str]:
+    """Returns the names of the hosts in `meshes` that went offline less than `within_ms` ago."""
+    names = set()
+    for row in await list_all_nodes(client):
+        is_offline_host = row.state in ("dead", "leaving") and row.kind != "console"
+        if row.mesh in meshes and is_offline_host and (row.since_ms or 0) < within_ms:
+            names.add(row.name)
+    return names
+
+
+def _print_gaps(listing: Listing[ListedUnconfirmed]) -> None:
+    """Warns of the hosts whose pending changes couldn't be listed."""
+    missing = listing.missing
+    for line in missing.without(missing.old).lines():
+        print_notice(f"{line}; pending changes there will be rolled back")
+    for note in listing.notes:
+        if note.node not in missing.silent:
+            print_notice(f"{note.node}: {note.text}")
+    if missing.old:
+        print_notice(too_old(*missing.old, to="roll back a change automatically"))
+
+
+def _ask_to_keep(changes: Sequence[Row]) -> None:
+    """Lists the changes and prompts the user. Raises Fail if the user declines."""
+    for line in _change_lines(changes):
+        print_notice(line)
+    if not ask_yes("keep these changes?"):
+        raise Fail(
+            FAILED, "confirm: nothing was confirmed; the changes will be rolled back at their deadline"
+        )
+
+
+def _select_changes(pending: Sequence[Row], ids: Sequence[str], own: Sequence[Row]) -> list[Row]:
+    """Returns the changes with these ids, or `own` without ids. Raises Refused (`unknown`) if an id isn't pending."""
+    changes = UNCONFIRMED.typed_rows(pending)
+    pending_ids = {change.id for change in changes}
     for text in ids:
-        if text not in known:
+        if text not in pending_ids:
             hint = "`qd confirm --dry-run` lists pending changes, and `qd audit` shows rollbacks"
             raise Refused("unknown", f"{text}: no such change is awaiting confirmation; {hint}")
-    named = [row for row, change in zip(waiting, changes, strict=True) if change.id in ids]
-    chosen = named if ids else list(own)
-    if not chosen:
-        others = ", ".join(sorted(known))
-        print_notice(
-            f"none of your changes is awaiting confirmation; changes by others: {others}"
-            if others
-            else "nothing is awaiting confirmation; `qd audit` shows what was rolled back"
-        )
-    return chosen
+    named = [row for row, change in zip(pending, changes, strict=True) if change.id in ids]
+    selected = named if ids else list(own)
+    if not selected:
+        others = ", ".join(sorted(pending_ids))
+        if others:
+            print_notice(f"none of your changes is awaiting confirmation; changes by others: {others}")
+        else:
+            print_notice("nothing is awaiting confirmation; `qd audit` shows what was rolled back")
+    return selected
 
 
-def _undone_lately(audit: Sequence[AuditRecord], now_ms: int) -> list[str]:
-    """Describes the last changes for which a confirmation comes too late."""
+def _recent_rollback_lines(audit: Sequence[AuditRecord], now_ms: int) -> list[str]:
+    """Returns a line for each of the latest rollbacks, to explain why nothing is left to confirm."""
     from agent.views.audit import AuditRow, with_names
 
-    recent = [row for row in audit if row["op"] == "undo" and now_ms - row["at_ms"] < LATELY_MS]
+    recent = [row for row in audit if row["op"] == "undo" and now_ms - row["at_ms"] < RECENT_ROLLBACK_MS]
     undos = [AuditRow(row, 0.0) for row in with_names(recent, {})]
     return [
         f"too late for {row.target}, {span_text(max(0, now_ms - (row.at_ms or 0)))} ago: {row.reason}"
-        for row in undos[-5:]
+        for row in undos[-ROLLBACKS_SHOWN:]
     ]
 
 
-def _list(scope: Scope, waiting: Sequence[Row]) -> int:
+def _print_pending(scope: Scope, pending: Sequence[Row]) -> int:
     if scope.json:
-        print_json([{key: row.get(key) for key in KEYS} for row in waiting])
+        print_json([{key: row.get(key) for key in JSON_KEYS} for row in pending])
     else:
-        print_text("\n".join(_lines(waiting)) or "nothing is awaiting confirmation")
+        print_text("\n".join(_change_lines(pending)) or "nothing is awaiting confirmation")
     return OK
 
 
-def _lines(rows: Sequence[Row]) -> list[str]:
-    """Describes each change on one line, with the nodes on which it waits."""
+def _change_lines(rows: Sequence[Row]) -> list[str]:
+    """Returns one line per pending change, with its nodes and the time until its rollback."""
     from agent.core.formatting import countdown
 
     groups: dict[tuple[str, str, str, str | None], list[ListedUnconfirmed]] = {}
     for change in UNCONFIRMED.typed_rows(rows):
         groups.setdefault((change.id, change.op, change.what or "", change.by), []).append(change)
     lines = []
-    for (change_id, op, what, by), changes in groups.items():
+    for (change_id, op, description, operator), changes in groups.items():
         nodes = ", ".join(sorted(str(change.node) for change in changes))
-        left = countdown(min(change.left_ms or 0 for change in changes))
-        lines.append(f"{change_id}  {op} {what or '(hidden)'}, on {nodes}, by {by}: {left} left")
+        time_left = countdown(min(change.left_ms or 0 for change in changes))
+        lines.append(
+            f"{change_id}  {op} {description or '(hidden)'}, on {nodes}, by {operator}: {time_left} left"
+        )
     return lines
 
 
-def _tell(rows: Sequence[Row]) -> None:
-    kept: dict[str, list[str]] = {}
+def _print_results(rows: Sequence[Row]) -> None:
+    nodes_by_change: dict[str, list[str]] = {}
     for row, change in zip(rows, UNCONFIRMED.typed_rows(rows), strict=True):
         if row["result"] == "done":
-            kept.setdefault(f"{change.op} {change.what or change.id}", []).append(str(change.node))
+            nodes_by_change.setdefault(f"{change.op} {change.what or change.id}", []).append(str(change.node))
         else:
             print_failure("confirm", str(change.node), row)
-    for what, nodes in kept.items():
-        print_text(f"{what}: kept on {', '.join(sorted(nodes))}")
+    for description, nodes in nodes_by_change.items():
+        print_text(f"{description}: kept on {', '.join(sorted(nodes))}")

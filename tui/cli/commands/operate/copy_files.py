@@ -1,8 +1,9 @@
-"""`qd copy`: copies files to many hosts, each completely or not at all."""
+"""`qd copy`: copies files to many hosts. Each file is written atomically."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import posixpath
 import re
 import shlex
@@ -51,8 +52,11 @@ if TYPE_CHECKING:
         """The end of the output of `--then`; None if that command didn't run."""
 
 
-AT_ONCE = 16
-KEYS = (
+logger = logging.getLogger(__name__)
+
+
+MAX_PARALLEL_HOSTS = 16
+JSON_KEYS = (
     "node",
     "file",
     "path",
@@ -68,18 +72,19 @@ KEYS = (
     "output",
 )
 OUTPUT_BYTES = 4096
-"""The end of what the command of `--then` prints is kept."""
-MODE = re.compile(r"0?[0-7]{3,4}")
+"""Number of bytes that are retained from the end of the `--then` command's output."""
+OUTPUT_LINES_SHOWN = 10
+MODE_PATTERN = re.compile(r"0?[0-7]{3,4}")
 READABLE_BY_OTHERS = 0o004
 
 
 @dataclass(frozen=True)
 class Destination:
-    """Where copied files go, and what the operator said about them."""
+    """The remote path of a copy, with the values of --mode, --owner and --then."""
 
     path: str
     is_folder: bool
-    """False if `path` is a directory or the new name of a file: the host decides, as for cp and scp."""
+    """True if `path` must be a directory. Otherwise the host checks if it is a directory or a file name, as cp does."""
     mode: int | None
     owner: str | None
     then: Sequence[str] = ()
@@ -88,28 +93,28 @@ class Destination:
         return f"{self.path.rstrip('/')}/{name}"
 
     def fields(self, name: str, challenge: Challenge) -> Fields:
-        """Returns the arguments of the op for one file and the version of its target."""
+        """Returns the `copy` op's arguments for the file `name`, in the form that the target's version supports."""
         if self.then and not supports(challenge, COPY_THEN):
             raise Refused("old_build", too_old("it", to="take --then"))
         owner = {} if self.owner is None else {"owner": self.owner}
         if not supports(challenge, KEEPING_COPIES):
             mode = NEW_FILE_MODE if self.mode is None else self.mode
             return {"path": self.path_in(name) if is_text(name) else self.path, "mode": mode, **owner}
-        named = owner if self.mode is None else {**owner, "mode": self.mode}
-        if not is_text(name):  # it can only arrive under a new name
-            return {"path": self.path, **named, "keep": True}
-        where = {"path": self.path_in(name)} if self.is_folder else {"path": self.path, "name": name}
-        return {**where, **named, "keep": True}
+        attributes = owner if self.mode is None else {**owner, "mode": self.mode}
+        if not is_text(name):  # An op can't carry a name that isn't UTF-8, so `path` must be the new name.
+            return {"path": self.path, **attributes, "keep": True}
+        location = {"path": self.path_in(name)} if self.is_folder else {"path": self.path, "name": name}
+        return {**location, **attributes, "keep": True}
 
 
-def octal(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
+def _parse_mode(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
     """Parses a file mode in octal digits, as chmod takes it."""
-    if value is not None and not MODE.fullmatch(value):
+    if value is not None and not MODE_PATTERN.fullmatch(value):
         raise Fail(USAGE, f"--mode {value}: not a file mode; write it in octal, such as 644")
     return None if value is None else int(value, 8)
 
 
-def user_name(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
+def _parse_owner(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
     """Accepts the name or number of a user, without a group."""
     if value is not None and (not value or ":" in value or not value.isprintable() or " " in value):
         raise Fail(USAGE, f"--owner {value}: not a user; use a name such as www-data, without a group")
@@ -121,7 +126,7 @@ def user_name(ctx: click.Context, param: click.Parameter, value: str | None) -> 
 @click.option(
     "--mode",
     default=None,
-    callback=octal,
+    callback=_parse_mode,
     envvar="QD_MODE",
     metavar="MODE",
     help="Mode of the copied files, in octal. Default: the mode of the replaced file, or 644 for a new file.",
@@ -129,7 +134,7 @@ def user_name(ctx: click.Context, param: click.Parameter, value: str | None) -> 
 @click.option(
     "--owner",
     default=None,
-    callback=user_name,
+    callback=_parse_owner,
     envvar="QD_OWNER",
     metavar="USER",
     help="Owner of the copied files. Default: the owner of the replaced file, or the agent's user for a new file.",
@@ -163,228 +168,295 @@ def copy(
     """
     from tui.ops.condition import new_condition
 
-    *sources, to = files
-    selector, mark, rest = to.rpartition(":/")
-    if not sources or not mark or not selector.strip():
-        raise Fail(USAGE, f"copy {to}: {_usage_hint(sources, to)}")
+    *sources, remote = files
+    selector, separator, rest = remote.rpartition(":/")
+    if not sources or not separator or not selector.strip():
+        raise Fail(USAGE, f"copy {remote}: {_usage_hint(sources, remote)}")
     path = f"/{posixpath.normpath(f'/{rest}').strip('/')}"
     is_folder = len(sources) > 1 or posixpath.basename(rest) in ("", ".", "..")
-    require_text([to])
+    require_text([remote])
     if is_folder:
         names = (Path(source).name for source in sources)
         require_text(
             names, f"give it another name there: `qd copy FILE {selector}:{posixpath.join(path, 'NAME')}`"
         )
-    to_there = Destination(path, is_folder, mode, owner, then or ())
+    destination = Destination(path, is_folder, mode, owner, then or ())
     condition = None if confirm is None else new_condition(confirm)
-    return run_async(_copy(scope, [Path(name) for name in sources], selector.split(), to_there, condition))
+    return run_async(_copy(scope, [Path(name) for name in sources], selector.split(), destination, condition))
 
 
-def _usage_hint(sources: Sequence[str], to: str) -> str:
-    """Returns why there is nothing to copy, or no place for it, and what to write."""
-    node, mark, path = sources[0].partition(":/") if sources else ("", "", "")
-    if mark and not Path(sources[0]).exists():
-        node = node if NODE_NAME.fullmatch(node.rpartition("@")[2]) else "NODE"  # `qd ssh` takes no filter
-        fetch = shlex.join(
-            ["qd", "ssh", node, "cat", shlex.quote(f"/{path}")]
-        )  # the host's shell reads it again
+def _usage_hint(sources: Sequence[str], remote: str) -> str:
+    """Returns an error message with the correct syntax, for arguments that don't match `FILE... NODE:/PATH`."""
+    node, separator, path = sources[0].partition(":/") if sources else ("", "", "")
+    if separator and not Path(sources[0]).exists():
+        # The source is remote, so the user wants to download a file.
+        if not NODE_NAME.fullmatch(node.rpartition("@")[2]):
+            node = "NODE"  # `qd ssh` takes no filter.
+        # The path is quoted twice, because the host's shell parses it again.
+        fetch = shlex.join(["qd", "ssh", node, "cat", shlex.quote(f"/{path}")])
         return f"files are copied to nodes only; to fetch one, use `{fetch} > FILE`"
-    node, mark, path = to.rpartition(":")
-    if sources and node.strip() and mark:
+    node, separator, path = remote.rpartition(":")
+    if sources and node.strip() and separator:
         is_home = not path or path.startswith(("~", "."))
         return f"not an absolute path; use {shlex.quote(node + ':/' + ('DIR/' if is_home else path))}"
     return "missing file or destination; use `qd copy FILE NODE:/DIR/`"
 
 
 async def _copy(
-    scope: Scope, files: Sequence[Path], words: Sequence[str], to: Destination, condition: Condition | None
+    scope: Scope,
+    files: Sequence[Path],
+    selectors: Sequence[str],
+    destination: Destination,
+    condition: Condition | None,
 ) -> int:
     from agent.programs.copies.upload import UploadSource
-    from tui.ops.ways_in import note_ways_in
 
-    offers = [UploadSource(path) for path in files]
-    copied: list[CopyResult] = []
+    uploads = [UploadSource(path) for path in files]
     try:
         async with scope.resolver() as resolver:
             selection = await select_targets(
-                resolver, "copy", words, scope.mesh, confirm_with=scope, effect=Effect.WRITE_FILES
+                resolver, "copy", selectors, scope.mesh, confirm_with=scope, effect=Effect.WRITE_FILES
             )
-            targets, missed = await near_targets(resolver, selection), selection.missed
+            targets = await near_targets(resolver, selection)
             signer = await scope.signer()
-            what = f"{', '.join(str(path) for path in files)} to {to.path}"
-            if to.then:
-                what += f", then {shlex.join(to.then)}"
-            await confirm_command(scope, resolver, "copy", what, selection)
+            summary = f"{', '.join(str(path) for path in files)} to {destination.path}"
+            if destination.then:
+                summary += f", then {shlex.join(destination.then)}"
+            await confirm_command(scope, resolver, "copy", summary, selection)
             warn_of_old_hosts(condition, targets)
-            say_unconfirmed(condition, bool(to.then))  # its command may take long, or cut the connection
-            noted = await asyncio.gather(
-                *(note_ways_in(scope.home, target) for target in targets if condition)
-            )
-            for offer in offers:
-                await asyncio.to_thread(offer.compute_hash)
-                incomplete = {row["id"] for row in copied if row["result"] != "done"}
-                more = [dict(noted[at] if noted else {}) for at in range(len(targets))]
-                for fields, target in zip(more, targets, strict=True) if to.then else ():
-                    fields |= {"then": to.then, "more": offer is not offers[-1] or target.id in incomplete}
-                copied += await _one_file(offer, to, more, targets, signer, condition)
+            # Print the reminder in advance if there is a --then command, which may be slow or cut the connection.
+            say_unconfirmed(condition, bool(destination.then))
+            results = await _copy_files(scope, uploads, destination, targets, signer, condition)
     finally:
-        for offer in offers:
-            offer.close()
+        for upload in uploads:
+            upload.close()
+
+    missed = selection.missed
     if scope.json:
         unresolved = [
             {"node": row["target"], "result": row["result"], "reason": row["reason"]} for _, _, row in missed
         ]
-        print_json([*map(_json_row, copied), *map(_json_row, unresolved)])
+        print_json([*map(_json_row, results), *map(_json_row, unresolved)])
     else:
-        _tell(copied)
-        _tell_then(copied, to.then)
-    warn(copied, to)
-    say_unconfirmed(condition, not to.then and any(row["confirm_id"] for row in copied))
-    return max(
-        [FAILED if row["status"] else exit_status(row) for row in copied]
-        + [status for _, status, _ in missed],
-        default=OK,
-    )
+        _print_results(results)
+        _print_then_results(results, destination.then)
+    warn(results, destination)
+    say_unconfirmed(condition, not destination.then and any(row["confirm_id"] for row in results))
+    statuses = [FAILED if row["status"] else exit_status(row) for row in results]
+    statuses += [status for _, status, _ in missed]
+    return max(statuses, default=OK)
 
 
-async def _one_file(
-    offer: UploadSource,
-    to: Destination,
-    more: Sequence[Fields],
+async def _copy_files(
+    scope: Scope,
+    uploads: Sequence[UploadSource],
+    destination: Destination,
     targets: Sequence[Target],
     signer: Signer,
     condition: Condition | None,
 ) -> list[CopyResult]:
-    """Copies one file to all targets at the same time. `more` has further arguments for each of them."""
-    from tui.cli.commands.storage.artifacts import Progress
-    from tui.ops.condition import with_condition
-    from tui.ops.exec_many import BEGINNING, exec_on, exec_on_all
+    """Copies the files one after the other, and returns a result for each file and target."""
+    from tui.ops.ways_in import note_ways_in
 
-    about = {"hash": offer.hash, "list": offer.list_digest, "size": offer.size}
-    for client in {id(target.client): target.client for target in targets}.values():
-        client.link.methods = {**client.link.methods, **offer.methods()}
-    hosts = f"{len(targets)} hosts" if len(targets) > 1 else "".join(t.name for t in targets)
-    bar = Progress(f"copying {offer.path.name} to {hosts}", offer.size * len(targets))
-    done = [0] * len(targets)
+    access_fields: Sequence[Fields] = [{} for _ in targets]
+    if condition:
+        access_fields = await asyncio.gather(*(note_ways_in(scope.home, target) for target in targets))
 
-    turns = asyncio.Semaphore(BEGINNING)
+    results: list[CopyResult] = []
+    for upload in uploads:
+        await asyncio.to_thread(upload.compute_hash)
+        extra_fields = [dict(fields) for fields in access_fields]
+        if destination.then:
+            failed_ids = {row["id"] for row in results if row["result"] != "done"}
+            for fields, target in zip(extra_fields, targets, strict=True):
+                fields["then"] = destination.then
+                # `more` holds the command back: it runs only after the last file, and only if no file failed.
+                fields["more"] = upload is not uploads[-1] or target.id in failed_ids
+        results += await _FileCopy(upload, destination, targets, extra_fields, signer, condition).run()
+    return results
 
-    ran: dict[int, tuple[ExecItem, str]] = {}
-    """The placed file and the command's output, for each host that went on to the command of `--then`."""
 
-    async def one(at: int) -> ExecResult:
-        sent: dict[str, object] = {}
-        placed: ExecItem = {}
+class _FileCopy:
+    """Copies one file to all targets in parallel. `extra_fields` has additional op arguments for each target."""
+
+    def __init__(
+        self,
+        upload: UploadSource,
+        destination: Destination,
+        targets: Sequence[Target],
+        extra_fields: Sequence[Fields],
+        signer: Signer,
+        condition: Condition | None,
+    ) -> None:
+        from tui.cli.commands.storage.artifacts import Progress
+        from tui.ops.exec_many import BEGINNING
+
+        self._upload = upload
+        self._destination = destination
+        self._targets = targets
+        self._extra_fields = extra_fields
+        self._signer = signer
+        self._condition = condition
+        self._start_slots = asyncio.Semaphore(BEGINNING)
+        hosts = f"{len(targets)} hosts" if len(targets) > 1 else "".join(target.name for target in targets)
+        self._progress = Progress(f"copying {upload.path.name} to {hosts}", upload.size * len(targets))
+        self._bytes_done = [0] * len(targets)
+        self._then_runs: dict[int, tuple[ExecItem, str]] = {}
+        """(details of the written file, command output) for each target that reached `--then`, by target index."""
+
+    async def run(self) -> list[CopyResult]:
+        """Copies the file, and returns the results in the order of the targets."""
+        from tui.ops.exec_many import exec_on_all
+
+        # The agents fetch the file's content by calling back over the same connections.
+        clients = {id(target.client): target.client for target in self._targets}
+        for client in clients.values():
+            client.link.methods = {**client.link.methods, **self._upload.methods()}
+        try:
+            outcomes = await exec_on_all(len(self._targets), self._copy_to, MAX_PARALLEL_HOSTS)
+        finally:
+            self._progress.end()
+        return [self._result(index, outcome) for index, outcome in enumerate(outcomes)]
+
+    async def _copy_to(self, index: int) -> ExecResult:
+        from tui.ops.condition import with_condition
+        from tui.ops.exec_many import exec_on
+
+        target = self._targets[index]
+        destination = self._destination
+        upload = self._upload
+        name = upload.path.name
+        content_fields = {"hash": upload.hash, "list": upload.list_digest, "size": upload.size}
+        sent_fields: dict[str, object] = {}
+        written_file: ExecItem = {}
         output = bytearray()
 
-        def fields(challenge: Challenge) -> Fields:
-            sent.update(to.fields(offer.path.name, challenge))
-            return {**sent, **about, **more[at]}
+        def build_fields(challenge: Challenge) -> Fields:
+            sent_fields.update(destination.fields(name, challenge))
+            return {**sent_fields, **content_fields, **self._extra_fields[index]}
 
-        def as_file(challenge: Challenge) -> Fields:
-            return sent | about
+        def retry_fields(challenge: Challenge) -> Fields:
+            return sent_fields | content_fields
 
-        async def heard(item: ExecItem) -> None:
+        async def on_item(item: ExecItem) -> None:
             if isinstance(item.get("done"), int):
-                done[at] = item["done"]
-                bar.at(sum(done))
+                self._bytes_done[index] = item["done"]
+                self._progress.at(sum(self._bytes_done))
             elif "path" in item:
-                placed.update(item)
+                written_file.update(item)
             output.extend(item.get("out") or item.get("err") or b"")
             del output[:-OUTPUT_BYTES]
 
-        outcome = await exec_on("copy", targets[at], signer, with_condition(fields, condition), heard, turns)
-        if outcome["code"] == "is_directory" and not is_text(offer.path.name):
-            outcome["reason"] = f"{host_text(offer.path.name)}: {NOT_TEXT}; give it another name in {to.path}"
-        is_old = "keep" not in sent
-        if is_old and outcome["code"] == "no_directory" and not to.is_folder:
-            sent["path"] = to.path
-            outcome = await exec_on("copy", targets[at], signer, as_file, heard, turns)
-        if placed:
-            ran[at] = (placed, host_text(bytes(output)))
+        fields = with_condition(build_fields, self._condition)
+        outcome = await exec_on("copy", target, self._signer, fields, on_item, self._start_slots)
+        if outcome["code"] == "is_directory" and not is_text(name):
+            outcome["reason"] = f"{host_text(name)}: {NOT_TEXT}; give it another name in {destination.path}"
+
+        # An old agent needs the file's full path, so the first attempt assumed that the destination is a directory.
+        is_old_agent = "keep" not in sent_fields
+        if is_old_agent and outcome["code"] == "no_directory" and not destination.is_folder:
+            logger.debug(
+                "%s: the destination is not a directory; retrying with it as the file name", target.name
+            )
+            sent_fields["path"] = destination.path
+            outcome = await exec_on("copy", target, self._signer, retry_fields, on_item, self._start_slots)
+
+        if written_file:
+            self._then_runs[index] = (written_file, host_text(bytes(output)))
             if outcome["result"] != "done":
                 outcome["reason"] = f"the file is in place; --then: {outcome['reason']}"
-        return {"path": str(sent.get("path", to.path)), "old_build": is_old and bool(sent), **outcome}
+        path = str(sent_fields.get("path", destination.path))
+        return {"path": path, "old_build": is_old_agent and bool(sent_fields), **outcome}
 
-    try:
-        ended = await exec_on_all(len(targets), one, AT_ONCE)
-    finally:
-        bar.end()
-    results = []
-    for at, (target, outcome) in enumerate(zip(targets, ended, strict=True)):
-        is_placed = outcome["result"] == "done" or at in ran
+    def _result(self, index: int, outcome: ExecResult) -> CopyResult:
+        target = self._targets[index]
+        is_written = outcome["result"] == "done" or index in self._then_runs
         result: CopyResult = {
             "node": target.name,
-            "file": str(offer.path),
+            "file": str(self._upload.path),
             "created": None,
             "open_to_all": None,
             "link_to": None,
             "link_kept": None,
-            "confirm_id": condition["id"] if condition and is_placed else None,
+            "confirm_id": self._condition["id"] if self._condition and is_written else None,
             "status": None,
             "output": None,
             "id": target.id,
             "mesh": target.mesh,
-            "hash": offer.hash,
-            "size": offer.size,
+            "hash": self._upload.hash,
+            "size": self._upload.size,
             **outcome,
         }
-        if at in ran:
-            placed_file, command_output = ran[at]
-            result = {**result, **placed_file, "output": command_output}
-        results.append(result)
-    return results
+        if index in self._then_runs:
+            written_file, output = self._then_runs[index]
+            result = {**result, **written_file, "output": output}
+        return result
 
 
 def _json_row(row: Mapping[str, object]) -> dict[str, object]:
     """Returns a row with all documented keys, which come first."""
-    return {**dict.fromkeys(KEYS), **row}
+    return {**dict.fromkeys(JSON_KEYS), **row}
 
 
-def _tell(rows: Sequence[CopyResult]) -> None:
+def _print_results(rows: Sequence[CopyResult]) -> None:
     """Prints a line for each copied file, and one for each host that failed."""
-    done = [row for row in rows if row["result"] == "done"]
-    for path, link_to, kept in dict.fromkeys((r["path"], r["link_to"], r["link_kept"]) for r in done):
-        names = [
-            r["node"] for r in done if (r["path"], r["link_to"], r["link_kept"]) == (path, link_to, kept)
-        ]
-        link = f"; it is a link to {link_to}, which was replaced" if kept else f"; it was a link to {link_to}"
-        print_text(f"{path}: copied to {', '.join(names)}{link if link_to else ''}")
+    nodes_by_file: dict[tuple[str, str | None, bool | None], list[str]] = {}
+    for row in rows:
+        if row["result"] == "done":
+            nodes_by_file.setdefault((row["path"], row["link_to"], row["link_kept"]), []).append(row["node"])
+    for (path, link_to, is_link_kept), names in nodes_by_file.items():
+        line = f"{path}: copied to {', '.join(names)}"
+        if link_to and is_link_kept:
+            line += f"; it is a link to {link_to}, which was replaced"
+        elif link_to:
+            line += f"; it was a link to {link_to}"
+        print_text(line)
+
     for row in rows:
         if row["result"] != "done":
-            print_notice(
-                error_line(
-                    f"copy {row['node']}: {row['reason']}", exit_status(row), "copy", row["code"] or ""
-                )
-            )
+            text = f"copy {row['node']}: {row['reason']}"
+            print_notice(error_line(text, exit_status(row), "copy", row["code"] or ""))
 
 
-def _tell_then(rows: Sequence[CopyResult], then: Sequence[str]) -> None:
-    """Prints where the command of `--then` succeeded, and its last lines where it failed."""
+def _print_then_results(rows: Sequence[CopyResult], then: Sequence[str]) -> None:
+    """Prints the hosts on which the `--then` command succeeded, failed (with its last output) or was skipped."""
     command = shlex.join(then)
-    if names := [row["node"] for row in rows if row["status"] == 0]:
-        print_text(f"{command}: done on {', '.join(names)}")
+    succeeded = [row["node"] for row in rows if row["status"] == 0]
+    if succeeded:
+        print_text(f"{command}: done on {', '.join(succeeded)}")
     for row in rows:
         if row["status"]:
-            head = (
+            print_notice(
                 f"copy {row['node']}: the file is in place, but `{command}` failed with exit {row['status']}"
             )
-            for line in (head, *(f"  {line}" for line in (row["output"] or "").splitlines()[-10:])):
-                print_notice(line)
-    lacking = {row["node"] for row in rows if row["result"] != "done" and row["output"] is None}
-    if then and (partly := sorted(lacking & {row["node"] for row in rows if row["result"] == "done"})):
-        print_notice(f"{command}: not run on {', '.join(partly)}, because a file is missing there")
+            for line in (row["output"] or "").splitlines()[-OUTPUT_LINES_SHOWN:]:
+                print_notice(f"  {line}")
+    skipped = _incomplete_hosts(rows)
+    if then and skipped:
+        print_notice(f"{command}: not run on {', '.join(skipped)}, because a file is missing there")
 
 
-def warn(rows: Sequence[CopyResult], to: Destination) -> None:
-    """Says where a file may be open to more people than the operator thinks."""
+def _incomplete_hosts(rows: Sequence[CopyResult]) -> list[str]:
+    """Returns the names of the hosts that received some of the files, but not all."""
+    failed = {row["node"] for row in rows if row["result"] != "done" and row["output"] is None}
+    succeeded = {row["node"] for row in rows if row["result"] == "done"}
+    return sorted(failed & succeeded)
+
+
+def warn(rows: Sequence[CopyResult], destination: Destination) -> None:
+    """Warns if a copied file may have wider permissions than the operator expects."""
     done = [row for row in rows if row["result"] == "done"]
-    if old := sorted({row["node"] for row in done if row["old_build"]}):
-        mode = NEW_FILE_MODE if to.mode is None else to.mode
-        owner = to.owner or "the user that the agent runs as"
+    old = sorted({row["node"] for row in done if row["old_build"]})
+    if old:
+        mode = NEW_FILE_MODE if destination.mode is None else destination.mode
+        owner = destination.owner or "the user that the agent runs as"
         print_notice(too_old(*old, to=f"keep mode and owner (now {mode:o}, {owner})"))
-    if to.mode is not None:
-        return
+    if destination.mode is None:
+        _warn_of_world_readable(done)
+
+
+def _warn_of_world_readable(done: Sequence[CopyResult]) -> None:
+    """Warns of each private local file whose new copy all users can read. An unknown state counts as readable."""
     for file in dict.fromkeys(row["file"] for row in done):
         new = [row for row in done if row["file"] == file and row["created"] is not False]
         names = [row["node"] for row in new if row["open_to_all"] is not False]

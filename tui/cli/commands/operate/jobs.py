@@ -1,4 +1,4 @@
-"""`qd jobs`: the jobs that a mesh carries on, and how to pause, resume and cancel one."""
+"""`qd jobs`: lists, pauses, resumes and cancels the rolling jobs of a mesh."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from tui.cli.preview import confirm_mesh_operation
 from tui.cli.row_selection import ListArguments, RowSelection
 from tui.cli.send_op import print_failure, send_op
 from tui.client.reconnect import retry_on_lost_link
+from tui.exit_codes import OK
 from tui.ops.scope import Scope, print_notice
 
 job_argument = click.argument("job", metavar="ID")
@@ -78,10 +79,12 @@ async def _show(scope: Scope, text: str) -> None:
     titles, *lines = hosts_lines(row)
     print_text(table(titles, lines))
     for host in job.hosts:
-        if host.get("failed") and (printed := output_lines(host)):
-            print_text("\n  ".join([f"\nlast lines on {clean(host['node'])}:", *printed]))
-    for line in summary(job, failures=False) if job.reason else ():
-        print_notice(line)
+        output = output_lines(host) if host.get("failed") else []
+        if output:
+            print_text("\n  ".join([f"\nlast lines on {clean(host['node'])}:", *output]))
+    if job.reason:
+        for line in summary(job, failures=False):
+            print_notice(line)
 
 
 @jobs.command("pause")
@@ -96,7 +99,7 @@ def pause(scope: Scope, job: str) -> int:
     Example:
       qd jobs pause 01K5RZ2M
     """
-    return run_async(_change(scope, "job_pause", job))
+    return run_async(_control_job(scope, "job_pause", job))
 
 
 @jobs.command("resume")
@@ -113,7 +116,7 @@ def resume(scope: Scope, job: str, retry: bool) -> int:
       qd jobs resume 01K5RZ2M
       qd jobs resume 01K5RZ2M --retry
     """
-    return run_async(_change(scope, "job_resume", job, retry))
+    return run_async(_control_job(scope, "job_resume", job, retry))
 
 
 @jobs.command("cancel")
@@ -129,10 +132,10 @@ def cancel(scope: Scope, job: str) -> int:
     Example:
       qd jobs cancel 01K5RZ2M
     """
-    return run_async(_change(scope, "job_cancel", job))
+    return run_async(_control_job(scope, "job_cancel", job))
 
 
-async def _change(scope: Scope, verb: str, text: str, retry: bool = False) -> int:
+async def _control_job(scope: Scope, verb: str, text: str, retry: bool = False) -> int:
     from agent.views.jobs import JobRow
     from tui.model.ops.job_plan import left_by_cancel
     from tui.ops.job_client import change_fields, find_job, list_jobs
@@ -143,21 +146,28 @@ async def _change(scope: Scope, verb: str, text: str, retry: bool = False) -> in
         row = find_job(text, await list_jobs(meshes))
         job = decode_row(ListedJob, row)
         client = await meshes.in_mesh(job.mesh or meshes.mesh)
-        word = verb.removeprefix("job_")
-        about = f"job {job.id}, {job.done} of {job.total} hosts done"
+        action = verb.removeprefix("job_")
+        description = f"job {job.id}, {job.done} of {job.total} hosts done"
         fields = change_fields(verb, row, retry=retry)
         if "retry" in fields and not supports(client.hello, SETTLING):
             raise Refused("old_build", too_old(client.name, to="take --retry"))
-        if verb == "job_resume" and (failed := [host["node"] for host in job.hosts if host["failed"]]):
-            about += f", {'starting with' if retry else 'without'} {some_names(failed)}"
+        if verb == "job_resume":
+            failed = [host["node"] for host in job.hosts if host["failed"]]
+            if failed:
+                description += f", {'starting with' if retry else 'without'} {some_names(failed)}"
+
         receiver = Target.agent(client, job.id)
         operation = JobControlOperation(verb, [JobRow(row, 0.0)], retry)
-        await confirm_mesh_operation(scope, operation, receiver, f"{word} job {job.id}?")
+        await confirm_mesh_operation(scope, operation, receiver, f"{action} job {job.id}?")
         (result,) = await send_op(scope, verb, [(receiver, fields)])
+
     if scope.json:
         print_json([{key: result.get(key) for key in ("target", "op_id", "op", "result", "reason", "code")}])
-    if not (status := print_failure(f"jobs {word}", job.id, result)):
-        print_notice(f"{word}: {about}")
-        for line in left_by_cancel(job) if verb == "job_cancel" else ():
+    status = print_failure(f"jobs {action}", job.id, result)
+    if status:
+        return status
+    print_notice(f"{action}: {description}")
+    if verb == "job_cancel":
+        for line in left_by_cancel(job):
             print_notice(line)
-    return status
+    return OK

@@ -1,9 +1,11 @@
-"""Commands that act on nodes, one for every op: confirm, sign, send, report."""
+"""Commands that change the state of nodes, such as `qd drain`, `qd cordon` and `qd update`."""
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import click
@@ -32,11 +34,14 @@ if TYPE_CHECKING:
     from tui.model.ops.blast_radius import Forecast
     from tui.ops.sender import Target, TargetResolver
 
+logger = logging.getLogger(__name__)
+
 
 ACTING = ("dry_run", "yes", "wait", "timeout")
+"""The shared options of all commands that act on nodes or services."""
 OF_A_DAEMON = ("running", "stopped")
 """States of a daemon that `--wait` accepts."""
-CHAIN_LENGTH = 128
+CHAIN_NAME_MAX_CHARS = 128
 """Longest name of a chain, in characters, that an op can carry."""
 nodes_argument = click.argument(
     "nodes", nargs=-1, required=True, metavar="NODE...", shell_complete=complete_node_names
@@ -95,22 +100,23 @@ def drain(
       qd drain web-1 --wait drained
     """
     return run_async(
-        act_on_nodes("drain", scope, _planned_args(scope, "drain", reason, lasting), nodes, order_ms)
+        act_on_nodes("drain", scope, _downtime_fields(scope, "drain", reason, lasting), nodes, order_ms)
     )
 
 
-def _planned_args(scope: Scope, verb: str, reason: str | None, lasting: str | None) -> Fields:
+def _downtime_fields(scope: Scope, verb: str, reason: str | None, duration: str | None) -> Fields:
     """Returns the arguments of an op that takes a node out of service."""
     from agent.core.quantities import duration_ms
 
     fields = reason_field(verb, reason)
-    if (deadline := scope.options.get("deadline")) is not None:
+    deadline = scope.options.get("deadline")
+    if deadline is not None:
         fields["deadline_ms"] = deadline
-    if lasting is not None:
+    if duration is not None:
         try:
-            fields["for_ms"] = max(1, duration_ms(lasting))
+            fields["for_ms"] = max(1, duration_ms(duration))
         except ValueError as error:
-            raise Fail(USAGE, f"{verb}: --for {lasting}: {error}") from error
+            raise Fail(USAGE, f"{verb}: --for {duration}: {error}") from error
     return fields
 
 
@@ -168,7 +174,7 @@ def cordon(
       qd cordon web-1 --reason "new disk"
     """
     return run_async(
-        act_on_nodes("cordon", scope, _planned_args(scope, "cordon", reason, lasting), nodes, order_ms)
+        act_on_nodes("cordon", scope, _downtime_fields(scope, "cordon", reason, lasting), nodes, order_ms)
     )
 
 
@@ -221,7 +227,7 @@ def maintenance(
     Example:
       qd maintenance enter web-1 --wait maintenance --timeout 10m
     """
-    args = _planned_args(scope, f"maintenance {way}", reason, lasting)
+    args = _downtime_fields(scope, f"maintenance {way}", reason, lasting)
     if way == "exit" and args:
         raise Fail(USAGE, "maintenance exit: takes no --deadline, --reason or --for; omit them")
     return run_async(act_on_nodes(f"maintenance_{way}", scope, args, nodes, order_ms))
@@ -274,9 +280,9 @@ def drop_replicas(scope: Scope, node: str, chains: tuple[str, ...]) -> int:
       qd drop-replicas web-1 notes
     """
     for chain in chains:
-        if not 0 < len(chain) <= CHAIN_LENGTH or not chain.isprintable():
-            why = f"a chain name must be 1 to {CHAIN_LENGTH} printable characters"
-            raise Fail(USAGE, f"drop-replicas {chain[:40]!r}: {why}; `qd node {node}` shows what it holds")
+        if not 0 < len(chain) <= CHAIN_NAME_MAX_CHARS or not chain.isprintable():
+            reason = f"a chain name must be 1 to {CHAIN_NAME_MAX_CHARS} printable characters"
+            raise Fail(USAGE, f"drop-replicas {chain[:40]!r}: {reason}; `qd node {node}` shows what it holds")
     return run_async(act_on_nodes("drop_replicas", scope, {"chains": list(dict.fromkeys(chains))}, [node]))
 
 
@@ -303,116 +309,182 @@ async def act_on_nodes(
     order_ms: int | None = None,
     on_done: Callable[[str], None] = lambda node: None,
 ) -> int:
-    """Sends an op to the selected nodes. With `order_ms` it is left for those that are away, for that time. `on_done` gets
-    the id of each node that has carried it out."""
-    from agent.core.ops.message import VERBS
-    from tui.ops.sender import wait_for
+    """Selects nodes, asks for confirmation, sends the op to each node and prints the results. Returns the exit status.
 
-    wanted: str | None = scope.options["wait"]
-    if wanted in OF_A_DAEMON:
+    With `order_ms` (--when-back), the op is queued for offline nodes and expires after that time.
+    `on_done` is called with the id of each node that completed the op.
+    """
+    from agent.core.ops.message import VERBS
+
+    _check_usage(scope, verb, nodes)
+    can_queue = order_ms is not None
+    hint = HINT if VERBS[verb].can_be_queued and not can_queue else ""
+    async with scope.resolver() as resolver:
+        selection, offline = await _select_nodes(scope, resolver, verb, nodes, hint, can_queue=can_queue)
+        targets = selection.targets
+        is_rolling = VERBS[verb].rolling and len(targets) > 1 and not scope.options["at_once"]
+
+        if offline:
+            _announce_queueing(scope, verb, offline)
+        if scope.options["dry_run"]:
+            forecast = await _forecast(resolver, verb, selection, fields, is_rolling)
+            return show_forecast(verb, scope, targets, selection.missed, forecast)
+        if targets and needs_confirmation(scope):
+            forecast = await _forecast(resolver, verb, selection, fields, is_rolling)
+            await confirm(scope, verb, targets, forecast)
+
+        if is_rolling:
+            results = await _send_rolling(verb, scope, resolver, targets, fields)
+            deadline_s = (
+                time.monotonic() + scope.timeout_s
+            )  # Each node had its own timeout, and so does --wait.
+        else:
+            deadline_s = time.monotonic() + scope.timeout_s
+            results = await send_op(scope, verb, [(target, fields) for target in targets])
+        sent, to_queue = _process_results(targets, results, hint, on_done, can_queue=can_queue)
+
+        results = [result for _, result in sent]
+        if order_ms is not None:
+            results += await leave_orders(scope, verb, [*offline, *to_queue], fields, order_ms)
+        wait_status = await _wait_for_state(scope, verb, sent, deadline_s)
+
+    already_printed = len(sent) if is_rolling else 0
+    return max(wait_status, report(scope, verb, results, selection.missed, printed=already_printed))
+
+
+def _check_usage(scope: Scope, verb: str, nodes: Sequence[str]) -> None:
+    state = scope.options["wait"]
+    if state in OF_A_DAEMON:
         raise Fail(
             USAGE,
-            f"{verb}: --wait {wanted}: this is a daemon state; use a node state, such as alive or drained",
+            f"{verb}: --wait {state}: this is a daemon state; use a node state, such as alive or drained",
         )
     if verb == "kill":
         require_names(verb, nodes)
 
-    async def reach(target: Target, left_s: float) -> str | None:
-        key, restarted = scope.operator_key, verb == "update"
-        return (
-            None if await wait_for(scope.home, target, str(wanted), left_s, key, restarted=restarted) else ""
-        )
 
-    async with scope.resolver() as resolver:
-        nodes, away = (nodes, []) if order_ms is None else await split_away(resolver, nodes)
-        hint = HINT if VERBS[verb].can_be_queued and order_ms is None else ""
-        selection, words = Selection([], []), verb.replace("_", " ")
-        if nodes:
-            selection = await select_targets(
-                resolver,
-                words,
-                nodes,
-                scope.mesh,
-                away_hint=hint,
-                confirm_with=scope,
-                can_queue=order_ms is not None,
-            )
-        targets = selection.targets
-        if order_ms is not None:
-            named_ids = {target.id for target in away}
-            away += [each for each in targets if each.state in GONE_STATES and each.id not in named_ids]
-            targets = [target for target in targets if target.state not in GONE_STATES]
-        in_turns = VERBS[verb].rolling and len(targets) > 1 and not scope.options["at_once"]
-        absent = ", ".join(target.name for target in away)
-        if scope.options["dry_run"]:
-            if away:
-                print_notice(f"{absent}: away; {words} would wait for the host")
-            forecast = await _forecast(resolver, verb, targets, fields, in_turns, selection)
-            return show_forecast(verb, scope, targets, selection.missed, forecast)
-        if away and needs_confirmation(scope):
-            later = f"{absent}: away; {words} will run when the host is back, before it starts its daemons"
-            require_yes(verb, "continue?", later)
-        if targets and needs_confirmation(scope):
-            forecast = await _forecast(resolver, verb, targets, fields, in_turns, selection)
-            await confirm(scope, verb, targets, forecast)
-        until = time.monotonic() + scope.timeout_s
-        if in_turns:
-            ended = await _one_by_one(verb, scope, resolver, targets, fields)
-            until = time.monotonic() + scope.timeout_s
-        else:
-            ended = await send_op(scope, verb, [(target, fields) for target in targets])
-        sent = []
-        for target, result in zip(targets, ended, strict=True):
-            if result["result"] == "unreachable" and order_ms is not None:
-                away.append(target)
-                continue
-            if result["result"] == "unreachable" and hint:
-                result["reason"] = "; ".join(filter(None, (result["reason"], hint)))
-            if result["result"] == "done":
-                on_done(target.id)
-            sent.append((target, result))
-        ordered = [] if order_ms is None else await leave_orders(scope, verb, away, fields, order_ms)
-        taken = [each for each in sent if each[1]["result"] in (*TAKEN, "unknown")]
-        waited = OK if wanted is None else await wait_after(scope, taken, until, reach)
-    results = [*(result for _, result in sent), *ordered]
-    return max(waited, report(scope, verb, results, selection.missed, printed=len(sent) * in_turns))
+async def _select_nodes(
+    scope: Scope, resolver: TargetResolver, verb: str, nodes: Sequence[str], hint: str, *, can_queue: bool
+) -> tuple[Selection, list[Target]]:
+    """Returns (selection, offline): the nodes that get the op now, and the nodes for which the op is queued."""
+    offline: list[Target] = []
+    if can_queue:
+        nodes, offline = await split_away(resolver, nodes)
+    if not nodes:
+        return Selection([], []), offline
+
+    command = verb.replace("_", " ")
+    selection = await select_targets(
+        resolver, command, nodes, scope.mesh, away_hint=hint, confirm_with=scope, can_queue=can_queue
+    )
+    if not can_queue:
+        return selection, offline
+
+    # A filter can match offline nodes too.
+    named_ids = {target.id for target in offline}
+    online = []
+    for target in selection.targets:
+        if target.state not in GONE_STATES:
+            online.append(target)
+        elif target.id not in named_ids:
+            offline.append(target)
+    return replace(selection, targets=online), offline
+
+
+def _announce_queueing(scope: Scope, verb: str, offline: Sequence[Target]) -> None:
+    """Asks the user to confirm that the op is queued for the offline nodes. A dry run only prints a notice."""
+    names = ", ".join(target.name for target in offline)
+    command = verb.replace("_", " ")
+    if scope.options["dry_run"]:
+        print_notice(f"{names}: away; {command} would wait for the host")
+    elif needs_confirmation(scope):
+        effect = f"{names}: away; {command} will run when the host is back, before it starts its daemons"
+        require_yes(verb, "continue?", effect)
+
+
+def _process_results(
+    targets: Sequence[Target],
+    results: Sequence[OpResult],
+    hint: str,
+    on_done: Callable[[str], None],
+    *,
+    can_queue: bool,
+) -> tuple[list[tuple[Target, OpResult]], list[Target]]:
+    """Calls `on_done` for each completed op, and adds `hint` to the error of each unreachable node.
+
+    Returns (sent, to_queue): the targets with their final results, and the unreachable targets if `can_queue` is set.
+    """
+    sent = []
+    to_queue = []
+    for target, result in zip(targets, results, strict=True):
+        is_unreachable = result["result"] == "unreachable"
+        if is_unreachable and can_queue:
+            logger.debug("%s is unreachable; queueing the op instead", target.name)
+            to_queue.append(target)
+            continue
+        if is_unreachable and hint:
+            result["reason"] = "; ".join(filter(None, (result["reason"], hint)))
+        if result["result"] == "done":
+            on_done(target.id)
+        sent.append((target, result))
+    return sent, to_queue
+
+
+async def _wait_for_state(
+    scope: Scope, verb: str, sent: Sequence[tuple[Target, OpResult]], deadline_s: float
+) -> int:
+    """Waits until each node that may have accepted the op has the state of --wait. Returns the exit status."""
+    from tui.ops.sender import wait_for
+
+    state = scope.options["wait"]
+    if state is None:
+        return OK
+
+    async def wait(target: Target, timeout_s: float) -> str | None:
+        is_reached = await wait_for(
+            scope.home, target, state, timeout_s, scope.operator_key, restarted=verb == "update"
+        )
+        return None if is_reached else ""  # An empty string is a timeout without details.
+
+    accepted = [(target, result) for target, result in sent if result["result"] in (*TAKEN, "unknown")]
+    return await wait_after(scope, accepted, deadline_s, wait)
 
 
 async def _forecast(
-    resolver: TargetResolver,
-    verb: str,
-    targets: Sequence[Target],
-    fields: Fields,
-    in_turns: bool,
-    selection: Selection,
+    resolver: TargetResolver, verb: str, selection: Selection, fields: Fields, is_rolling: bool
 ) -> Forecast:
     from tui.ops.prepare import NodeOperation
 
-    operation = NodeOperation(verb, [target.id for target in targets], fields, at_once=not in_turns)
+    targets = selection.targets
+    operation = NodeOperation(verb, [target.id for target in targets], fields, at_once=not is_rolling)
     return (await prepare_for(resolver, operation, targets, selection.host_filter)).forecast
 
 
-async def _one_by_one(
+async def _send_rolling(
     verb: str, scope: Scope, resolver: TargetResolver, targets: Sequence[Target], fields: Fields
 ) -> list[OpResult]:
-    """Acts on one node after the other, each when the last one is healthy again; the node that answers us goes last.
-    Reports each result as it comes and returns them in the order of `targets`."""
+    """Sends the op to one node at a time, and waits until each node is healthy again.
+
+    The node that this client is connected to goes last. Prints each result immediately, and returns the results in the
+    order of `targets`.
+    """
     from tui.ops.rolling import RollingOp
     from tui.ops.sender import OpSender
 
     signer = await scope.signer()
     results: dict[str, OpResult] = {}
 
-    async def page(target: Target) -> NodePage:
-        return await (await resolver.reach(target)).node(target.id)
+    async def read_page(target: Target) -> NodePage:
+        client = await resolver.reach(target)
+        return await client.node(target.id)
 
     async def act(target: Target, timeout_s: float) -> OpResult:
         return await OpSender(await resolver.reach(target), signer).act(verb, target.id, fields, timeout_s)
 
-    def ended(target: Target, result: OpResult) -> None:
+    def on_end(target: Target, result: OpResult) -> None:
         results[target.id] = target.named_in(result)
         print_result(scope, verb, results[target.id])
 
-    turns = RollingOp(verb, page=page, act=act, timeout_s=scope.timeout_s, on_end=ended)
-    await turns.take(sorted(targets, key=lambda target: target.is_agent))
+    rolling_op = RollingOp(verb, page=read_page, act=act, timeout_s=scope.timeout_s, on_end=on_end)
+    await rolling_op.take(sorted(targets, key=lambda target: target.is_agent))
     return [results[target.id] for target in targets]

@@ -1,4 +1,4 @@
-"""`qd orders`: commands that wait for hosts that are away."""
+"""`qd orders`: lists and withdraws the commands that are queued for offline hosts."""
 
 from __future__ import annotations
 
@@ -58,20 +58,22 @@ async def _withdraw(scope: Scope, ids: Sequence[str]) -> int:
     async with await attach_to_meshes(scope) as client:
         rows = (await client.fetch(ORDERS)).typed_rows()
         ops = []
-        for row in (_named(text, rows) for text in dict.fromkeys(ids)):
-            about = row.node if scope.json else f"{row.op.replace('_', ' ')} for {row.node}"
-            ops.append(
-                (Target.agent(await client.in_mesh(row.mesh or client.mesh), about), {"order": row.id})
-            )
+        for text in dict.fromkeys(ids):
+            order = _find_queued_order(text, rows)
+            label = order.node if scope.json else f"{order.op.replace('_', ' ')} for {order.node}"
+            mesh_client = await client.in_mesh(order.mesh or client.mesh)
+            ops.append((Target.agent(mesh_client, label), {"order": order.id}))
         return report(scope, "withdraw", await send_op(scope, WITHDRAW, ops))
 
 
-def _named(text: str, rows: Sequence[ListedOrder]) -> ListedOrder:
-    """Returns the waiting order with this id, or with this beginning or end of it. Refused `unknown`, `ambiguous`, or
-    `ended`."""
-    found = {row.id: row for row in rows}
-    waiting = ids_like(text, (key for key, row in found.items() if row.state == "waiting"))
-    row = found[find_id(text, waiting or found, "order", "qd orders")]
+def _find_queued_order(text: str, rows: Sequence[ListedOrder]) -> ListedOrder:
+    """Returns the queued order whose id equals, starts with or ends with `text`.
+
+    Raises Refused with the code `unknown`, `ambiguous`, or `ended` if the order is no longer queued.
+    """
+    by_id = {row.id: row for row in rows}
+    waiting = ids_like(text, (key for key, row in by_id.items() if row.state == "waiting"))
+    row = by_id[find_id(text, waiting or by_id, "order", "qd orders")]
     if row.state != "waiting":
         raise Refused("ended", f"{text}: can't be withdrawn, because it is {row.state}")
     return row

@@ -1,4 +1,4 @@
-"""`qd patches` and `qd patch`: which hosts need which upgrades, and the job that installs them."""
+"""`qd patches` and `qd patch`: list the pending package upgrades of hosts, and install them in a rolling job."""
 
 from __future__ import annotations
 
@@ -28,8 +28,9 @@ from tui.ops.scope import Scope, print_notice
 if TYPE_CHECKING:
     from tui.ops.sender import Target
 
-READING_S = 120.0
-"""Time that hosts get to read their packages."""
+SCAN_TIMEOUT_S = 120.0
+"""Maximum wait for hosts to finish scanning their packages."""
+POLL_INTERVAL_S = 0.5
 
 
 @click.command(cls=QdCommand)
@@ -50,9 +51,9 @@ def patches(scope: Scope, selection: RowSelection, refresh: bool) -> int:
     Example:
       qd patches --refresh
     """
-    found = run_async(read_patches(scope, selection.hosts, refresh=refresh))
-    status = print_list(scope, PATCHES, found, selection)
-    hosts = found.typed_rows()
+    listing = run_async(read_patches(scope, selection.hosts, refresh=refresh))
+    status = print_list(scope, PATCHES, listing, selection)
+    hosts = listing.typed_rows()
     if selection.hosts and len(hosts) == 1 and hosts[0].packages and not scope.json:
         from tui.cli.text_table import table
 
@@ -67,17 +68,23 @@ def patches(scope: Scope, selection: RowSelection, refresh: bool) -> int:
 async def read_patches(
     scope: Scope, nodes: Sequence[str], *, refresh: bool = False, forecast: bool = False
 ) -> Listing[ListedPatches]:
-    """Returns the rows of the selected hosts, once all have read their packages. `forecast` fills `restart_forecast`."""
-    found = await read_list(scope, PATCHES, nodes, refresh=refresh, all=forecast)
-    notes = found.notes if refresh else []
-    until = time.monotonic() + READING_S
-    while (busy := [str(row.node) for row in found.typed_rows() if row.busy]) and time.monotonic() < until:
-        await asyncio.sleep(0.5)
-        found = await read_list(scope, PATCHES, nodes, all=forecast)
+    """Returns the hosts' pending upgrades, after waiting for running package scans.
+
+    With `forecast`, each row also has `restart_forecast`, the services that an upgrade would restart.
+    """
+    listing = await read_list(scope, PATCHES, nodes, refresh=refresh, all=forecast)
+    notes = listing.notes if refresh else []
+    deadline_s = time.monotonic() + SCAN_TIMEOUT_S
+    while True:
+        busy = [str(row.node) for row in listing.typed_rows() if row.busy]
+        if not busy or time.monotonic() >= deadline_s:
+            break
+        await asyncio.sleep(POLL_INTERVAL_S)
+        listing = await read_list(scope, PATCHES, nodes, all=forecast)
     if busy:
         print_notice(f"{', '.join(busy)}: still reading; these rows may be out of date")
-    found.notes = list(dict.fromkeys([*notes, *found.notes]))
-    return found
+    listing.notes = list(dict.fromkeys([*notes, *listing.notes]))
+    return listing
 
 
 @click.command(cls=QdCommand)
@@ -125,18 +132,17 @@ def patch(
 
 
 async def _preview(scope: Scope, security: bool, reboot: str, plan: str, batches: list[list[Target]]) -> int:
-    """Prints the plan, and what each host would install by the lists that it has."""
+    """Prints the dry run of `qd patch`: the plan, and each host's upgrades according to its current package lists."""
     from tui.cli.text_table import list_table
 
-    numbers = {target.id: number for number, batch in enumerate(batches, 1) for target in batch}
-    found = await read_patches(scope, list(numbers), forecast=True)
-    sort_rows(found, lambda host: list(numbers).index(str(host.node_id)))
-    rows = [
-        row
-        | _option_overrides(host, security, reboot)
-        | {"batch": numbers[str(host.node_id)], "dry_run": True}
-        for row, host in zip(found.rows, found.typed_rows(), strict=True)
-    ]
+    batch_numbers = {target.id: number for number, batch in enumerate(batches, 1) for target in batch}
+    listing = await read_patches(scope, list(batch_numbers), forecast=True)
+    sort_rows(listing, lambda host: list(batch_numbers).index(str(host.node_id)))
+    rows = []
+    for row, host in zip(listing.rows, listing.typed_rows(), strict=True):
+        overrides = _option_overrides(host, security, reboot)
+        rows.append({**row, **overrides, "batch": batch_numbers[str(host.node_id)], "dry_run": True})
+
     if scope.json:
         print_json(rows)
     else:
@@ -151,11 +157,11 @@ async def _preview(scope: Scope, security: bool, reboot: str, plan: str, batches
                     "a host that needs a reboot after the upgrade reboots instead of restarting services"
                 )
         print_text("\n".join([*lines, "nothing was started; each host refreshes its package lists first"]))
-    return say_missing(found, by_name=True)
+    return say_missing(listing, by_name=True)
 
 
 def _option_overrides(host: ListedPatches, security: bool, reboot: str) -> Row:
-    """Returns the fields of a host's row that change because a job with these options does less."""
+    """Returns replacement fields for a host's row, without the work that --security and --reboot exclude."""
     overrides: Row = {}
     if security:
         packages = [package for package in host.packages if package.security]
@@ -173,7 +179,7 @@ def _option_overrides(host: ListedPatches, security: bool, reboot: str) -> Row:
 
 
 def _effects(host: ListedPatches) -> Iterator[str]:
-    """Yields what a host would do beside its upgrade, in full: the table may cut it off."""
+    """Yields a line for each side effect of a host's upgrade, because the table may truncate them."""
     if host.would_remove:
         yield f"a full upgrade would fail, because it would remove {', '.join(host.would_remove)}"
     if host.old_kernels:
@@ -184,8 +190,8 @@ def _effects(host: ListedPatches) -> Iterator[str]:
 
 
 def _restarts(host: ListedPatches) -> Iterator[str]:
-    """Yields a line with the units that a host would restart, and a line for each reason to spare units."""
-    if host.restart_forecast is None:  # an agent before 0.6.0, or a failed reading
+    """Yields a line with the units that a host would restart, and a line for each reason not to restart others."""
+    if host.restart_forecast is None:  # The agent is older than 0.6.0, or its scan failed.
         if host.would_restart:
             yield f"would restart {', '.join(host.would_restart)}"
         if host.pending != 0:

@@ -1,4 +1,4 @@
-"""`qd run --rolling` and `qd reboot`: hosts do their work one batch after the other, as a job that the mesh carries on."""
+"""`qd reboot`, and the code that starts and follows rolling jobs, which process hosts one batch at a time."""
 
 from __future__ import annotations
 
@@ -41,19 +41,32 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from agent.core.lists.jobs import JobHost, ListedJob
+    from tui.cli.targets import Selection
+    from tui.client.client import Client
+    from tui.keys.signers import Fields
     from tui.ops.job_client import JobFollower
-    from tui.ops.sender import Target
+    from tui.ops.sender import Target, TargetResolver
 
     Command = Callable[..., Any]
     Preview = Callable[[str, list[list[Target]]], Awaitable[int]]
 
-KEYS = (
-    *("node", "result", "status", "stdout", "stderr", "took_ms", "drained", "rebooted"),
-    *("reason", "code", "op_id", "confirm_id"),
+JSON_KEYS = (
+    "node",
+    "result",
+    "status",
+    "stdout",
+    "stderr",
+    "took_ms",
+    "drained",
+    "rebooted",
+    "reason",
+    "code",
+    "op_id",
+    "confirm_id",
 )
 
 
-def _settle_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
+def _parse_settle_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
     try:
         return None if value is None else duration_ms(value, SETTLE_MAX_MS)
     except ValueError as error:
@@ -62,7 +75,7 @@ def _settle_ms(ctx: click.Context, param: click.Parameter, value: str | None) ->
 
 settle_option = click.option(
     "--settle",
-    callback=_settle_ms,
+    callback=_parse_settle_ms,
     metavar="DURATION",
     help="How long each service started on a host must stay up before the next host starts. Default: 20s. "
     "With 0 services only have to run, and health checks, ports, checks and earlier hosts are skipped.",
@@ -113,16 +126,17 @@ def reboot(
 
 async def run_rolling(
     scope: Scope,
-    words: Sequence[str],
+    selectors: Sequence[str],
     fields: Mapping[str, object],
     options: Rolling,
     preview: Preview | None = None,
 ) -> int:
-    """Starts a job and follows it to its end. `fields`: the command, as for `run`, or `patch`. With `preview`
-    nothing is started: it gets the plan in words, and the hosts in their batches."""
-    from tui.ops.job_client import JobFollower
+    """Starts a rolling job, prints its progress until it ends, and returns the exit status.
+
+    `fields` has the job's work: the arguments of `run`, a `patch` entry, or nothing for a reboot. If `preview` is set,
+    no job starts, and `preview` is called with the plan's text and the batches of hosts.
+    """
     from tui.ops.prepare import JobOperation
-    from tui.ops.prepare.jobs import ONE_MESH
 
     if preview is None and scope.options.get("dry_run"):
         preview = partial(_print_plan, scope)
@@ -130,15 +144,10 @@ async def run_rolling(
     verb = operation.verb
     async with scope.resolver() as resolver:
         selection = await select_targets(
-            resolver, verb, words, scope.mesh, confirm_with=scope, effect=Effect.RUN_PROGRAMS
+            resolver, verb, selectors, scope.mesh, confirm_with=scope, effect=Effect.RUN_PROGRAMS
         )
-        targets = await near_targets(resolver, selection)
-        if selection.missed:
-            raise Fail(max(status for _, status, _ in selection.missed), f"{verb}: nothing was started")
+        targets = await _job_targets(resolver, verb, selection)
         client = targets[0].client
-        if any(target.mesh != client.mesh for target in targets):
-            raise Fail(USAGE, f"{verb}: {ONE_MESH}")
-        targets = await asyncio.gather(*map(_with_max_role, targets))
         selected_ids = [target.id for target in selection.targets]
         operation = replace(operation, node_ids=selected_ids, is_named=selection.host_filter is None)
         prepared = await prepare_for(resolver, operation, targets, selection.host_filter)
@@ -157,19 +166,36 @@ async def run_rolling(
         nodes = await client.nodes(client.mesh)
         wall_ms = (await client.challenge(client.id))["wall_ms"]
         job = job_fields(prepared.fields, options, prepared.batches, nodes, wall_ms)
-        (result,) = await send_op(scope, "job", [(targets[0].agent(client), job)])
-        if status := exit_status(result):
-            raise Fail(status, f"{verb}: {result['reason']}")
-        job_id = str(result["op_id"])
-        print_notice(f"job {job_id}: {counted(len(targets), 'host')}; it continues if you disconnect")
-        if job["others"] and result["recorded"] == "local":
-            print_notice(f"only {client.name} has the job so far: stay connected until the first host starts")
-        follower = JobFollower(job_id, client, lambda: resolver.reach(targets[0]))
-        try:
-            return await _follow(scope, follower, targets)
-        except asyncio.CancelledError:
-            print_notice(f"the job continues: `qd jobs` shows it, `qd jobs cancel {job_id}` cancels it")
-            raise
+        job_id = await _start_job(scope, verb, client, job, len(targets))
+        return await _follow_job(scope, resolver, client, job_id, targets)
+
+
+async def _job_targets(resolver: TargetResolver, verb: str, selection: Selection) -> list[Target]:
+    """Returns the hosts of a job. Raises Fail unless all names were resolved and all hosts are in the client's mesh."""
+    from tui.ops.prepare.jobs import ONE_MESH
+
+    targets = await near_targets(resolver, selection)
+    if selection.missed:
+        raise Fail(max(status for _, status, _ in selection.missed), f"{verb}: nothing was started")
+    mesh = targets[0].client.mesh
+    if any(target.mesh != mesh for target in targets):
+        raise Fail(USAGE, f"{verb}: {ONE_MESH}")
+    return await asyncio.gather(*map(_with_max_role, targets))
+
+
+async def _start_job(scope: Scope, verb: str, client: Client, job: Fields, host_count: int) -> str:
+    """Submits the job to the client's agent, and returns the job's id. Raises Fail if the job isn't accepted."""
+    from tui.ops.sender import Target
+
+    (result,) = await send_op(scope, "job", [(Target.agent(client), job)])
+    status = exit_status(result)
+    if status:
+        raise Fail(status, f"{verb}: {result['reason']}")
+    job_id = str(result["op_id"])
+    print_notice(f"job {job_id}: {counted(host_count, 'host')}; it continues if you disconnect")
+    if job["others"] and result["recorded"] == "local":
+        print_notice(f"only {client.name} has the job so far: stay connected until the first host starts")
+    return job_id
 
 
 async def _print_plan(scope: Scope, plan: str, batches: list[list[Target]]) -> int:
@@ -177,17 +203,21 @@ async def _print_plan(scope: Scope, plan: str, batches: list[list[Target]]) -> i
     if not scope.json:
         print_text(f"{plan}\nnothing was started")
         return OK
-    rows = [
-        {"node": target.name, "id": target.id, "mesh": target.mesh, "batch": number, "dry_run": True}
-        for number, batch in enumerate(batches, 1)
-        for target in batch
-    ]
+    rows = []
+    for number, batch in enumerate(batches, 1):
+        for target in batch:
+            rows.append(
+                {"node": target.name, "id": target.id, "mesh": target.mesh, "batch": number, "dry_run": True}
+            )
     print_json(rows)
     return OK
 
 
 async def _with_max_role(target: Target) -> Target:
-    """Returns the target with `max_role` in its row. An agent of 0.3.0 shows a limited host only as cordoned."""
+    """Returns the target with `max_role` in its row, requesting the value from the host if necessary.
+
+    Version 0.3.0 omits `max_role` from the row, and reports a host with a restricted role only as cordoned.
+    """
     row = target.row
     if row is None or row.max_role is not None or not row.cordoned or target.state in GONE_STATES:
         return target
@@ -195,58 +225,99 @@ async def _with_max_role(target: Target) -> Target:
     return replace(target, row=decode_node({**row.data, "max_role": challenge.get("max_role", ADMIN)}))
 
 
-async def _follow(scope: Scope, follower: JobFollower, targets: Sequence[Target]) -> int:
-    """Prints the progress and the output of each host until the end, then how to go on."""
-    from agent.core.lists.decode_row import decode_row
-    from agent.core.lists.jobs import ListedJob
-    from tui.model.ops.job_plan import host_text, state_text, summary
-    from tui.ops.exec_output import CollectedOutput, PrintedOutput
+async def _follow_job(
+    scope: Scope, resolver: TargetResolver, client: Client, job_id: str, targets: Sequence[Target]
+) -> int:
+    """Prints the job's progress and summary, and returns the exit status. Ctrl+C leaves the job running."""
+    from tui.model.ops.job_plan import summary
+    from tui.ops.job_client import JobFollower
 
-    kept = CollectedOutput(len(targets))
-    printed = PrintedOutput([target.name for target in targets], sys.stdout, use_colours())
-    places = {target.id: at for at, target in enumerate(targets)}
-    last_printed: dict[str, str] = {}
-    job: ListedJob | None = None
-    writing = None if scope.json else asyncio.create_task(printed.write())
+    follower = JobFollower(job_id, client, lambda: resolver.reach(targets[0]))
+    printer = _JobPrinter(follower, targets, as_json=scope.json)
     try:
-        async for row in follower.rows():
-            last_reason = job.reason if job else None
-            job = decode_row(ListedJob, row)
-            if job.state in ("running", "paused") and job.reason not in (None, last_reason):
-                print_notice(f"job {state_text(job)}")
-            for host in job.hosts:
-                node = host["node_id"]
-                text = host_text(host)
-                if host["stage"] is None or last_printed.get(node) == text:
-                    continue
-                last_printed[node] = text
-                print_notice(f"{host['node']}: {text}")
-                if host["stage"] in ("done", "failed"):
-                    for item in await follower.output(node) if host["status"] is not None else ():
-                        await (kept if scope.json else printed).hear(places[node], item)
-                    printed.ended(places[node], text, True)
-        if writing is not None:
-            for node in places.keys() - last_printed.keys():
-                printed.ended(places[node], "", True)
-            await writing
-    finally:
-        await cancel_tasks("printing the output", writing)
-    assert job is not None  # The follower ends only after the row of the finished job.
+        job = await printer.run()
+    except asyncio.CancelledError:
+        print_notice(f"the job continues: `qd jobs` shows it, `qd jobs cancel {job_id}` cancels it")
+        raise
+
     hosts = {host["node_id"]: host for host in job.hosts}
     for line in summary(job):
         print_notice(line)
     if scope.json:
-        kept.document([_result(target, job, hosts[target.id]) for target in targets], json_out())
-    return max(_status(hosts[target.id]) for target in targets)
+        printer.collected.document(
+            [_json_row(target, job, hosts[target.id]) for target in targets], json_out()
+        )
+    return max(_exit_status(hosts[target.id]) for target in targets)
 
 
-def _result(target: Target, job: ListedJob, host: JobHost) -> dict[str, object]:
-    """Returns the row of a host, as `qd run` has it."""
+class _JobPrinter:
+    """Prints each host's progress and output during a job. With `as_json`, stores the output in `collected` instead."""
+
+    def __init__(self, follower: JobFollower, targets: Sequence[Target], *, as_json: bool) -> None:
+        from tui.ops.exec_output import CollectedOutput, PrintedOutput
+
+        self.collected = CollectedOutput(len(targets))
+        self._printed = PrintedOutput([target.name for target in targets], sys.stdout, use_colours())
+        self._follower = follower
+        self._as_json = as_json
+        self._indexes = {target.id: index for index, target in enumerate(targets)}
+        self._last_texts: dict[str, str] = {}
+        """The last progress text that was printed for each host, by node id."""
+
+    async def run(self) -> ListedJob:
+        """Prints updates until the job ends, and returns the finished job."""
+        from agent.core.lists.decode_row import decode_row
+        from agent.core.lists.jobs import ListedJob
+        from tui.model.ops.job_plan import state_text
+
+        job: ListedJob | None = None
+        writer = None if self._as_json else asyncio.create_task(self._printed.write())
+        try:
+            async for row in self._follower.rows():
+                last_reason = job.reason if job else None
+                job = decode_row(ListedJob, row)
+                if job.state in ("running", "paused") and job.reason not in (None, last_reason):
+                    print_notice(f"job {state_text(job)}")
+                for host in job.hosts:
+                    await self._print_host(host)
+            if writer is not None:
+                # The writer waits for every host, including those that the job never started.
+                for node_id in self._indexes.keys() - self._last_texts.keys():
+                    self._printed.ended(self._indexes[node_id], "", True)
+                await writer
+        finally:
+            await cancel_tasks("printing the output", writer)
+        assert job is not None  # The follower ends only after the row of the finished job.
+        return job
+
+    async def _print_host(self, host: JobHost) -> None:
+        """Prints a host's progress if it has changed, and the host's output once the host has finished."""
+        from tui.model.ops.job_plan import host_text
+
+        node_id = host["node_id"]
+        text = host_text(host)
+        if host["stage"] is None or self._last_texts.get(node_id) == text:
+            return
+        self._last_texts[node_id] = text
+        print_notice(f"{host['node']}: {text}")
+        if host["stage"] not in ("done", "failed"):
+            return
+
+        index = self._indexes[node_id]
+        if host["status"] is not None:
+            output = self.collected if self._as_json else self._printed
+            for item in await self._follower.output(node_id):
+                await output.hear(index, item)
+        self._printed.ended(index, text, True)
+
+
+def _json_row(target: Target, job: ListedJob, host: JobHost) -> dict[str, object]:
+    """Returns a host's result in the format of `qd run --json`."""
     reason = host["reason"]
     if host["stage"] is None and not reason:
         reason = f"job {job.id} {job.state} before its turn"
     return {
-        **dict.fromkeys(KEYS),
+        **dict.fromkeys(JSON_KEYS),
         "node": target.name,
         "id": target.id,
         "mesh": target.mesh,
@@ -260,8 +331,7 @@ def _result(target: Target, job: ListedJob, host: JobHost) -> dict[str, object]:
     }
 
 
-def _status(host: JobHost) -> int:
-    """Returns the exit status for one host."""
+def _exit_status(host: JobHost) -> int:
     if host["result"] == "done":
         return OK if host["status"] in (0, None) else FAILED
     return {"timed_out": TIMED_OUT, "unreachable": UNREACHABLE}.get(str(host["result"]), FAILED)

@@ -34,33 +34,35 @@ if TYPE_CHECKING:
 
     RunOne = Callable[[Target, OnItem, asyncio.Semaphore], Awaitable[ExecResult]]
 
-AT_ONCE = 64
-WAIT_S = 600.0
-ENDED_WITH_HOST, TERMINATED = "interrupted", 128 + 15
-"""How a command ends that is still there when its host goes down: a code, or an exit status."""
-COMMAND = "tui.cli.commands.operate.run_program.command"
-KEYS = ("node", "result", "status", "stdout", "stderr", "took_ms", "confirm_id")
+DEFAULT_PARALLEL = 64
+WAIT_TIMEOUT_S = 600.0
+
+# A command that is still running when its host shuts down ends with this error code or this exit status.
+INTERRUPTED_CODE = "interrupted"
+SIGTERM_STATUS = 128 + 15
+
+ARGV_META_KEY = "tui.cli.commands.operate.run_program.command"
+JSON_KEYS = ("node", "result", "status", "stdout", "stderr", "took_ms", "confirm_id")
 
 
-class WithCommand(QdCommand):
-    """Takes everything behind `--` as a program with its arguments, even words that look like options."""
+class RunCommand(QdCommand):
+    """A command that parses all arguments after `--` as the remote argv, even if they look like options."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        cut = args.index("--") if "--" in args else len(args)
-        ctx.meta[COMMAND] = args[cut + 1 :]
-        return super().parse_args(ctx, args[:cut])
+        separator = args.index("--") if "--" in args else len(args)
+        ctx.meta[ARGV_META_KEY] = args[separator + 1 :]
+        return super().parse_args(ctx, args[:separator])
 
 
-def limit_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
-    """Parses a duration, if one is given."""
+def _parse_timeout_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
     try:
         return None if value is None else max(1, duration_ms(value))
     except ValueError as error:
         raise Fail(USAGE, f"--timeout {value}: {error}") from error
 
 
-def _condition(confirm: int | None, undo: list[str] | None) -> Condition | None:
-    """Returns the condition of a command that is undone unless it is confirmed."""
+def _rollback_condition(confirm: int | None, undo: list[str] | None) -> Condition | None:
+    """Returns the rollback id and time limit for --confirm, or None without it. Requires --undo with --confirm."""
     from tui.ops.condition import new_condition
 
     if confirm is None and undo is None:
@@ -72,14 +74,14 @@ def _condition(confirm: int | None, undo: list[str] | None) -> Condition | None:
     return new_condition(confirm)
 
 
-@click.command("run", cls=WithCommand)
+@click.command("run", cls=RunCommand)
 @click.argument(
     "selectors", nargs=-1, required=True, metavar="SELECTOR... -- CMD...", shell_complete=complete_node_names
 )
 @click.option(
     "--parallel",
     type=click.IntRange(1, 256),
-    default=AT_ONCE,
+    default=DEFAULT_PARALLEL,
     show_default=True,
     envvar="QD_PARALLEL",
     metavar="N",
@@ -87,7 +89,7 @@ def _condition(confirm: int | None, undo: list[str] | None) -> Condition | None:
 )
 @click.option(
     "--timeout",
-    callback=limit_ms,
+    callback=_parse_timeout_ms,
     envvar="QD_TIMEOUT",
     metavar="DURATION",
     help="Stop CMD on hosts where it takes longer. Default: no limit.",
@@ -150,39 +152,45 @@ def run_(
       qd run all -- uptime
       qd run --rolling --drain --reboot needed all -- apt-get -y upgrade
     """
-    command = click.get_current_context().meta[COMMAND]
-    if not command and not (rolling and reboot):
+    argv = click.get_current_context().meta[ARGV_META_KEY]
+    if not argv and not (rolling and reboot):
         raise Fail(USAGE, "run: no command given; use `qd run NODE -- CMD`")
-    require_text(command, "`qd ssh NODE CMD` takes any bytes, or use a pattern: -- sh -c 'ls caf*'")
-    fields: dict[str, object] = {"argv": command, **({} if timeout is None else {"timeout_ms": timeout})}
-    condition = _condition(confirm, undo)
+    require_text(argv, "`qd ssh NODE CMD` takes any bytes, or use a pattern: -- sh -c 'ls caf*'")
+    fields: dict[str, object] = {"argv": argv}
+    if timeout is not None:
+        fields["timeout_ms"] = timeout
+    condition = _rollback_condition(confirm, undo)
+
     if rolling:
-        if condition is not None:
-            raise Fail(
-                USAGE,
-                "run --rolling: --confirm can't be used with it, because the first hosts would undo CMD before the last "
-                "ones have run it; first try CMD on one host with --confirm, then run it on all with --rolling",
-            )
-        if scope.options["wait"] is not None:
-            raise Fail(USAGE, "run --rolling: already waits for each host; omit --wait")
-        return run_async(
-            run_rolling(
-                scope, selectors, fields, Rolling(batch or "1", apart, drain, reboot or "never", settle)
-            )
-        )
-    if batch or apart or drain or reboot or settle is not None:
+        _check_rolling_options(scope, condition)
+        options = Rolling(batch or "1", apart, drain, reboot or "never", settle)
+        return run_async(run_rolling(scope, selectors, fields, options))
+
+    if any((batch, apart, drain, reboot)) or settle is not None:
         raise Fail(USAGE, "run: --batch, --apart, --settle, --drain and --reboot require --rolling")
     if scope.options["dry_run"]:
         raise Fail(USAGE, "run: --dry-run requires --rolling; nothing was started")
     if undo is not None:
         fields["undo"] = undo
-    return run_async(_run(scope, selectors, command, fields, parallel, condition))
+    return run_async(_run(scope, selectors, argv, fields, parallel, condition))
+
+
+def _check_rolling_options(scope: Scope, condition: Condition | None) -> None:
+    """Raises a usage error if --rolling is combined with --confirm or --wait."""
+    if condition is not None:
+        raise Fail(
+            USAGE,
+            "run --rolling: --confirm can't be used with it, because the first hosts would undo CMD before the last "
+            "ones have run it; first try CMD on one host with --confirm, then run it on all with --rolling",
+        )
+    if scope.options["wait"] is not None:
+        raise Fail(USAGE, "run --rolling: already waits for each host; omit --wait")
 
 
 async def _run(
     scope: Scope,
-    words: Sequence[str],
-    command: Sequence[str],
+    selectors: Sequence[str],
+    argv: Sequence[str],
     fields: Mapping[str, object],
     parallel: int,
     condition: Condition | None,
@@ -193,84 +201,90 @@ async def _run(
 
     async with scope.resolver() as resolver:
         selection = await select_targets(
-            resolver, "run", words, scope.mesh, confirm_with=scope, effect=Effect.RUN_PROGRAMS
+            resolver, "run", selectors, scope.mesh, confirm_with=scope, effect=Effect.RUN_PROGRAMS
         )
-        targets, missed = await near_targets(resolver, selection), selection.missed
+        targets = await near_targets(resolver, selection)
+        missed = selection.missed
         signer = await scope.signer()
-        await confirm_command(scope, resolver, "run", shlex.join(command), selection)
-        under_way: set[str] = set()
+        await confirm_command(scope, resolver, "run", shlex.join(argv), selection)
+        running: set[str] = set()
         warn_of_old_hosts(condition, targets)
         say_unconfirmed(condition, True)
 
-        async def one(target: Target, on_item: OnItem, turns: asyncio.Semaphore) -> ExecResult:
+        async def run_one(target: Target, on_item: OnItem, start_slots: asyncio.Semaphore) -> ExecResult:
             ways_in = await note_ways_in(scope.home, target) if condition else {}
-            signed = with_condition({**fields, **ways_in}, condition)
-            under_way.add(target.name)
-            outcome = await exec_on("run", target, signer, signed, on_item, turns, resolver.reach)
-            under_way.remove(target.name)
-            began = outcome["op_id"] is not None and outcome["result"] != "refused"
-            return outcome | {"confirm_id": condition["id"] if condition and began else None}
+            op_fields = with_condition({**fields, **ways_in}, condition)
+            running.add(target.name)
+            outcome = await exec_on("run", target, signer, op_fields, on_item, start_slots, resolver.reach)
+            running.remove(target.name)
+            has_started = outcome["op_id"] is not None and outcome["result"] != "refused"
+            return outcome | {"confirm_id": condition["id"] if condition and has_started else None}
 
         try:
             if scope.json:
-                ended = await _print_json(one, targets, missed, parallel)
+                outcomes = await _print_json(run_one, targets, missed, parallel)
             else:
-                ended = await _print_output(one, targets, parallel)
+                outcomes = await _print_output(run_one, targets, parallel)
         except asyncio.CancelledError:
-            if under_way:
-                names = ", ".join(sorted(under_way))
+            if running:
+                names = ", ".join(sorted(running))
                 if condition is None:
                     print_notice(f"interrupted: stopped on {names}; the outcome there is unknown")
                 else:
                     print_notice(f"interrupted: the command continues on {names}")
                     say_unconfirmed(condition, True)
             raise
-        if (wanted := scope.options["wait"]) is not None:
-            await _wait(scope, wanted, targets, ended)
-    return max([_status(each) for each in ended] + [status for _, status, _ in missed], default=OK)
+
+        state = scope.options["wait"]
+        if state is not None:
+            await _wait_for_restart(scope, state, targets, outcomes)
+    return max([_exit_status(each) for each in outcomes] + [status for _, status, _ in missed], default=OK)
 
 
-async def _wait(scope: Scope, wanted: str, targets: Sequence[Target], ended: Sequence[ExecResult]) -> None:
-    """Waits for the nodes on which the command began, and stores the outcome as `wait` in each result."""
+async def _wait_for_restart(
+    scope: Scope, state: str, targets: Sequence[Target], outcomes: Sequence[ExecResult]
+) -> None:
+    """Waits until each node that didn't refuse the command has restarted and has `state`. Sets `wait` in its result."""
     from tui.ops.sender import wait_for
 
-    async def one(target: Target, outcome: ExecResult) -> None:
-        reached = await wait_for(scope.home, target, wanted, WAIT_S, scope.operator_key, restarted=True)
-        outcome["wait"] = {"state": wanted, "reached": reached}
-        text = f"{wanted} again" if reached else f"not {wanted} within {WAIT_S:g} s after a restart"
+    async def wait(target: Target, outcome: ExecResult) -> None:
+        reached = await wait_for(
+            scope.home, target, state, WAIT_TIMEOUT_S, scope.operator_key, restarted=True
+        )
+        outcome["wait"] = {"state": state, "reached": reached}
+        text = f"{state} again" if reached else f"not {state} within {WAIT_TIMEOUT_S:g} s after a restart"
         print_notice(f"{target.name}: {text}")
 
-    began = [
-        (t, outcome) for t, outcome in zip(targets, ended, strict=True) if outcome["result"] != "refused"
-    ]
-    await asyncio.gather(*(one(target, outcome) for target, outcome in began))
+    pairs = zip(targets, outcomes, strict=True)
+    await asyncio.gather(
+        *(wait(target, outcome) for target, outcome in pairs if outcome["result"] != "refused")
+    )
 
 
 async def _print_output(run_one: RunOne, targets: Sequence[Target], parallel: int) -> list[ExecResult]:
-    """Runs the program and prints its output as it comes, then a summary."""
+    """Runs the program on all targets, streams the output, and prints a summary."""
     from tui.model.ops.output_mux import summary
     from tui.ops.exec_many import BEGINNING, exec_on_all
     from tui.ops.exec_output import PrintedOutput
 
-    shown = PrintedOutput([target.name for target in targets], sys.stdout, use_colours())
+    output = PrintedOutput([target.name for target in targets], sys.stdout, use_colours())
+    start_slots = asyncio.Semaphore(BEGINNING)
 
-    turns = asyncio.Semaphore(BEGINNING)
+    async def run_at(index: int) -> ExecResult:
+        return await run_one(targets[index], lambda item: output.hear(index, item), start_slots)
 
-    async def one(at: int) -> ExecResult:
-        return await run_one(targets[at], lambda item: shown.hear(at, item), turns)
+    def on_end(index: int, outcome: ExecResult) -> None:
+        label, reason = _describe_outcome(outcome)
+        output.ended(index, label, outcome["result"] == "done" and outcome.get("status") == 0, reason)
 
-    def end(at: int, outcome: ExecResult) -> None:
-        word, reason = _outcome(outcome)
-        shown.ended(at, word, outcome["result"] == "done" and outcome.get("status") == 0, reason)
-
-    writing = asyncio.create_task(shown.write())
+    writer = asyncio.create_task(output.write())
     try:
-        ended = await exec_on_all(len(targets), one, parallel, end)
-        await writing
-        return ended
+        outcomes = await exec_on_all(len(targets), run_at, parallel, on_end)
+        await writer
+        return outcomes
     finally:
-        await cancel_tasks("printing the output", writing)
-        for line in summary(shown.voices):
+        await cancel_tasks("printing the output", writer)
+        for line in summary(output.voices):
             print_notice(line)
 
 
@@ -281,28 +295,27 @@ async def _print_json(
     from tui.ops.exec_many import BEGINNING, exec_on_all
     from tui.ops.exec_output import CollectedOutput
 
-    kept = CollectedOutput(len(targets))
+    output = CollectedOutput(len(targets))
+    start_slots = asyncio.Semaphore(BEGINNING)
 
-    turns = asyncio.Semaphore(BEGINNING)
+    async def run_at(index: int) -> ExecResult:
+        return await run_one(targets[index], lambda item: output.hear(index, item), start_slots)
 
-    async def one(at: int) -> ExecResult:
-        return await run_one(targets[at], lambda item: kept.hear(at, item), turns)
-
-    ended = await exec_on_all(len(targets), one, parallel)
+    outcomes = await exec_on_all(len(targets), run_at, parallel)
     rows = [
-        dict.fromkeys(KEYS) | {"node": target.name, "id": target.id, "mesh": target.mesh} | outcome
-        for target, outcome in zip(targets, ended, strict=True)
+        dict.fromkeys(JSON_KEYS) | {"node": target.name, "id": target.id, "mesh": target.mesh} | outcome
+        for target, outcome in zip(targets, outcomes, strict=True)
     ]
     rows += [
-        dict.fromkeys(KEYS) | {"node": row["target"], "result": row["result"], "reason": row["reason"]}
+        dict.fromkeys(JSON_KEYS) | {"node": row["target"], "result": row["result"], "reason": row["reason"]}
         for _, _, row in missed
     ]
-    kept.document(rows, json_out())
-    return ended
+    output.document(rows, json_out())
+    return outcomes
 
 
-def _outcome(outcome: ExecResult) -> tuple[str, str]:
-    """Returns how the program ended on one host, and the reason if it didn't run."""
+def _describe_outcome(outcome: ExecResult) -> tuple[str, str]:
+    """Returns (label, reason) for one host's result, such as ("exit 0", ""). Only errors have a reason."""
     if outcome["result"] == "done":
         return f"exit {outcome.get('status')}", ""
     if outcome["result"] == "timed_out":
@@ -311,11 +324,11 @@ def _outcome(outcome: ExecResult) -> tuple[str, str]:
     return str(outcome["result"]), f"{outcome['reason']}{code}"
 
 
-def _status(outcome: ExecResult) -> int:
-    """Returns the exit status for one host. A command that its host ended at a reboot has done what was waited for."""
+def _exit_status(outcome: ExecResult) -> int:
+    """Returns the exit status for one host. With --wait, a command that was killed by the reboot counts as a success."""
     if "wait" in outcome and not outcome["wait"]["reached"]:
         return TIMED_OUT
-    if "wait" in outcome and (outcome["code"] == ENDED_WITH_HOST or outcome.get("status") == TERMINATED):
+    if "wait" in outcome and (outcome["code"] == INTERRUPTED_CODE or outcome.get("status") == SIGTERM_STATUS):
         return OK
     if outcome["result"] == "done":
         return OK if outcome.get("status") == 0 else FAILED

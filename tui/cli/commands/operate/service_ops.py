@@ -1,10 +1,9 @@
-"""`qd start`, `qd stop`, `qd restart`: act on one daemon, unit or container of a node, by the same signed ops as other
-commands."""
+"""`qd start`, `qd stop` and `qd restart`: control daemons, systemd units, containers and Compose projects."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import logging
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -17,6 +16,7 @@ from agent.core.lists.decode_row import decode_row
 from agent.core.lists.listing import Query
 from agent.core.lists.services import SERVICES
 from agent.spec.selector import ALL_HOSTS
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused
 from tui.cli.commands.operate.node_ops import ACTING, OF_A_DAEMON
 from tui.cli.common import run_async, scoped
@@ -33,9 +33,12 @@ if TYPE_CHECKING:
     from tui.model.ops.blast_radius import Forecast
     from tui.ops.sender import Target, TargetResolver
 
-POLL_EVERY_S = 0.1
-STEADY_S = 1.5
-"""A daemon counts as running after this time: one that fails at once ran for a moment, too."""
+logger = logging.getLogger(__name__)
+
+
+POLL_INTERVAL_S = 0.1
+MIN_UPTIME_S = 1.5
+"""Uptime after which --wait counts a daemon as running, because a daemon that crashes at startup also runs briefly."""
 WAIT_HELP = "Wait until each is running or stopped; --timeout limits the wait."
 
 names_argument = click.argument(
@@ -55,7 +58,7 @@ def start(scope: Scope, names: tuple[str, ...]) -> int:
     Example:
       qd start web-1/nginx
     """
-    return run_async(_act("start", scope, names))
+    return run_async(_act_on_services("start", scope, names))
 
 
 @click.command(cls=QdCommand)
@@ -72,7 +75,7 @@ def stop(scope: Scope, names: tuple[str, ...]) -> int:
     Example:
       qd stop web-1/nginx
     """
-    return run_async(_act("stop", scope, names))
+    return run_async(_act_on_services("stop", scope, names))
 
 
 @click.command(cls=QdCommand)
@@ -87,10 +90,10 @@ def restart(scope: Scope, names: tuple[str, ...]) -> int:
     Example:
       qd restart web-1/nginx
     """
-    return run_async(_act("restart", scope, names))
+    return run_async(_act_on_services("restart", scope, names))
 
 
-class _Services:
+class _ServiceResolver:
     """Resolves `NODE/NAME` to services. A Compose project resolves to its containers."""
 
     def __init__(self, resolver: TargetResolver) -> None:
@@ -155,9 +158,12 @@ async def _expand_all_hosts(
 
 
 async def _send_stages(
-    scope: Scope, verb: str, stages: Sequence[Sequence[Target]], services: _Services
+    scope: Scope, verb: str, stages: Sequence[Sequence[Target]], services: _ServiceResolver
 ) -> list[OpResult]:
-    """Sends one stage after the other, and returns the results in the order of the targets."""
+    """Sends the ops stage by stage, and returns the results in the order of the targets.
+
+    If the verb needs running dependencies, a failure skips the later containers of the same Compose project.
+    """
     from tui.model.services.compose_projects import VERBS_NEEDING_DEPENDENCIES
 
     def project_of(target: Target) -> tuple[str, str | None]:
@@ -181,14 +187,14 @@ async def _send_stages(
     return results
 
 
-async def _act(verb: str, scope: Scope, names: Sequence[str]) -> int:
+async def _act_on_services(verb: str, scope: Scope, names: Sequence[str]) -> int:
     from tui.model.services.compose_projects import operation_stages
 
-    wanted: str | None = scope.options["wait"]
-    if wanted is not None and wanted not in OF_A_DAEMON:
-        raise Fail(USAGE, f"{verb}: --wait {wanted}: this is a node state; use {' or '.join(OF_A_DAEMON)}")
+    state: str | None = scope.options["wait"]
+    if state is not None and state not in OF_A_DAEMON:
+        raise Fail(USAGE, f"{verb}: --wait {state}: this is a node state; use {' or '.join(OF_A_DAEMON)}")
     async with scope.resolver() as resolver:
-        services = _Services(resolver)
+        services = _ServiceResolver(resolver)
         op_names = services.op_names
         names = await _expand_all_hosts(resolver, scope, verb, names)
         named, missed = await resolve_targets(resolver, verb, names, services.resolve)
@@ -196,29 +202,35 @@ async def _act(verb: str, scope: Scope, names: Sequence[str]) -> int:
             verb, services.expand(named), lambda target: services.start_orders.get(target.name)
         )
         targets = [target for stage in stages for target in stage]
+
         if scope.options["dry_run"]:
-            return show_forecast(
-                verb, scope, targets, missed, await _forecast(resolver, verb, targets, op_names)
-            )
+            forecast = await _forecast(resolver, verb, targets, op_names)
+            return show_forecast(verb, scope, targets, missed, forecast)
         if targets and needs_confirmation(scope):
             await confirm(scope, verb, targets, await _forecast(resolver, verb, targets, op_names))
-        until = time.monotonic() + scope.timeout_s * len(stages)
+
+        deadline_s = time.monotonic() + scope.timeout_s * len(stages)
         results = await _send_stages(scope, verb, stages, services)
         sent = list(zip(targets, results, strict=True))
         for target, result in sent:
             if result["code"] == "unknown":
                 error = Refused("unknown", str(result["reason"]))
-                result["reason"] = (
-                    await target.client.with_suggestion(error, op_names[target.name], target.id)
-                ).sentence
-        taken = [each for each in sent if wanted is not None and each[1]["result"] in TAKEN]
-        waited = await wait_after(
-            scope, taken, until, lambda target, left_s: _reach(target, op_names[target.name], wanted, left_s)
+                suggestion = await target.client.with_suggestion(error, op_names[target.name], target.id)
+                result["reason"] = suggestion.sentence
+
+        accepted = []
+        if state is not None:
+            accepted = [(target, result) for target, result in sent if result["result"] in TAKEN]
+        wait_status = await wait_after(
+            scope,
+            accepted,
+            deadline_s,
+            lambda target, timeout_s: _wait_for_state(target, op_names[target.name], state, timeout_s),
         )
-    return max(waited, report(scope, verb, results, missed))
+    return max(wait_status, report(scope, verb, results, missed))
 
 
-async def _daemon(target: Target, name: str) -> Mapping[str, object] | None:
+async def _read_service_row(target: Target, name: str) -> Mapping[str, object] | None:
     """Returns the row of the daemon, unit or container from its node; None if the node has none of that name."""
     from tui.model.ops.service_ref import find_service, is_daemon
 
@@ -232,7 +244,7 @@ async def _daemon(target: Target, name: str) -> Mapping[str, object] | None:
 async def _forecast(
     resolver: TargetResolver, verb: str, targets: Sequence[Target], op_names: Mapping[str, str]
 ) -> Forecast:
-    """Returns the forecast for each service, from what its node reports now."""
+    """Returns the predicted effects of the op, based on the current state of each service."""
     from tui.model.ops.service_ref import is_named
     from tui.ops.prepare import ServiceOperation, ServiceTarget
 
@@ -240,10 +252,10 @@ async def _forecast(
         name = op_names[target.name]
         node = target.name.partition("/")[0]
         try:
-            row = await _daemon(target, name)
-            if row is None:  # a node tells the full name of a unit only to those who may act on it
-                listed = await target.client.fetch(SERVICES, Query(nodes=(target.id,), all=True))
-                row = next((each for each in listed.rows if is_named(each, name)), None)
+            row = await _read_service_row(target, name)
+            if row is None:  # A node resolves a unit's short name only for operators who may act on the unit.
+                listing = await target.client.fetch(SERVICES, Query(nodes=(target.id,), all=True))
+                row = next((each for each in listing.rows if is_named(each, name)), None)
         except QuarterdeckError as error:
             return ServiceTarget(target.id, node, name, None, str(error))
         return ServiceTarget(target.id, node, name, row)
@@ -252,23 +264,23 @@ async def _forecast(
     return (await prepare_for(resolver, operation, targets)).forecast
 
 
-async def _reach(target: Target, name: str, wanted: str | None, left_s: float) -> str | None:
-    """Waits until the node reports the daemon as running or stopped. Returns None then, else the end of the error."""
-    since = time.monotonic()
-    until = since + left_s
-    steady_s = STEADY_S if wanted == "running" else 0.0
+async def _wait_for_state(target: Target, name: str, state: str | None, timeout_s: float) -> str | None:
+    """Polls until the service has `state`. Returns None on success, or details for the error message on timeout."""
+    stable_since_s = time.monotonic()
+    deadline_s = stable_since_s + timeout_s
+    min_stable_s = MIN_UPTIME_S if state == "running" else 0.0
     pid = None
     reason = None
-    while time.monotonic() < until:
-        with contextlib.suppress(QuarterdeckError):
-            row = await _daemon(target, name)
+    while time.monotonic() < deadline_s:
+        with log_and_ignore(logger, "polling the service's state", QuarterdeckError):
+            row = await _read_service_row(target, name)
             daemon = decode_row(ListedDaemon, row) if row else ListedDaemon(name=name, state="stopped")
             reason = daemon.reason
-            if daemon.state != wanted or daemon.pid != pid:
-                since = time.monotonic()
+            if daemon.state != state or daemon.pid != pid:
+                stable_since_s = time.monotonic()
                 pid = daemon.pid
-            if daemon.state == wanted and time.monotonic() - since >= steady_s:
+            if daemon.state == state and time.monotonic() - stable_since_s >= min_stable_s:
                 return None
-        await asyncio.sleep(POLL_EVERY_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
     detail = f" ({reason})" if reason else ""
     return f"{detail}; see `qd logs {target.name}`, or allow more time with --timeout"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import threading
 from typing import TYPE_CHECKING
@@ -14,7 +15,7 @@ from discovery.errors import LocalError, Refused, Unreachable
 from tui.cli.common import cancel_tasks, complete_node_names, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
-from tui.ops.scope import Scope, print_notice
+from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
     from discovery.links import Tunnel
@@ -22,40 +23,47 @@ if TYPE_CHECKING:
     from tui.client.host_shell import SshRoute
     from tui.ops.sender import TargetResolver
 
+logger = logging.getLogger(__name__)
+
+
 LINGER_S = 2.0
-"""After the input has ended, output is awaited for this long."""
-PIECE_BYTES = 64 * 2**10
-AHEAD = 4
-"""Chunks of input that are read before the first one is sent."""
+"""Time to wait for remaining output after standard input has ended."""
+CHUNK_BYTES = 64 * 2**10
+READ_AHEAD_CHUNKS = 4
+"""Maximum number of input chunks that wait to be sent."""
 
 
-class OptionsFirst(QdCommand):
-    """Takes options before the first word or right behind it. From the second word on everything belongs to the remote
-    command."""
+class SshCommand(QdCommand):
+    """A command that accepts options before and directly after NODE. All later arguments are the remote command."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.allow_interspersed_args = False
-        first = self._options(args)
-        behind = args[first + 1 :]
-        if "--" not in args[:first] and (count := self._options(behind)):
-            options = [word for word in behind[:count] if word != "--"]
-            args = [*args[:first], *options, "--", args[first], *behind[count:]]
+        node_index = self._count_option_args(args)
+        before = args[:node_index]
+        after = args[node_index + 1 :]
+        count = 0 if "--" in before else self._count_option_args(after)
+        if count:
+            # Move these options in front of NODE, where click stops parsing options.
+            options = [arg for arg in after[:count] if arg != "--"]
+            args = [*before, *options, "--", args[node_index], *after[count:]]
         return super().parse_args(ctx, args)
 
-    def _options(self, args: list[str]) -> int:
-        """Returns the number of words that the leading options take, with `--`."""
-        valued = {
-            name for p in self.params if isinstance(p, click.Option) and not p.is_flag for name in p.opts
-        }
-        at = 0
-        while at < len(args) and args[at].startswith("-"):
-            at += 2 if args[at] in valued else 1
-            if args[at - 1] == "--":
+    def _count_option_args(self, args: list[str]) -> int:
+        """Returns the number of leading arguments that are options, their values, or a final `--`."""
+        takes_value: set[str] = set()
+        for param in self.params:
+            if isinstance(param, click.Option) and not param.is_flag:
+                takes_value.update(param.opts)
+
+        index = 0
+        while index < len(args) and args[index].startswith("-"):
+            index += 2 if args[index] in takes_value else 1
+            if args[index - 1] == "--":
                 break
-        return min(at, len(args))
+        return min(index, len(args))
 
 
-@click.command(cls=OptionsFirst)
+@click.command(cls=SshCommand)
 @click.argument("node", metavar="[USER@]NODE[/CONTAINER]", shell_complete=complete_node_names)
 @click.argument("words", nargs=-1, metavar="[CMD]...", type=click.UNPROCESSED)
 @scoped("ssh_option")
@@ -93,31 +101,33 @@ def ssh(scope: Scope, node: str, words: tuple[str, ...]) -> int:
 
 
 async def _find_destination(scope: Scope, text: str, container: str) -> tuple[SshRoute, str, str | None]:
-    """Returns the ssh route to a node's host, and the full name and the engine of `container` if one is given."""
+    """Returns (ssh route to the host, container's full name, container engine). Without a container: (route, "", None)."""
     from tui.client.host_shell import find_route, route_of_deploy
     from tui.keys.known_hosts import KnownHosts
     from tui.ops.containers import find_container
-    from tui.ops.sender import TargetResolver
 
     try:
-        async with TargetResolver(
-            scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
-        ) as resolver:
-            client, row = await _row(resolver, text)
+        async with scope.resolver() as resolver:
+            client, row = await _find_node(resolver, text)
             route = await find_route(client, row, scope.home, scope.operator_key)
             engine = None
             if container:
                 container, engine = await find_container(client, row.id, row.name, container)
             return route, container, engine
     except Unreachable:
-        named = [h for h in KnownHosts(scope.home).all() if h.name == text and scope.mesh in (None, h.mesh)]
-        if len(named) != 1 or named[0].login is None:
+        hosts = [
+            host
+            for host in KnownHosts(scope.home).all()
+            if host.name == text and scope.mesh in (None, host.mesh)
+        ]
+        if len(hosts) != 1 or hosts[0].login is None:
             raise
-        return route_of_deploy(text, named[0].login), container, None
+        logger.debug("no agent responds; using the login that `qd deploy` saved")
+        return route_of_deploy(text, hosts[0].login), container, None
 
 
-async def _row(resolver: TargetResolver, text: str) -> tuple[Client, ListedNode]:
-    """Returns the row of the node, even of a missing one: its host may be up."""
+async def _find_node(resolver: TargetResolver, text: str) -> tuple[Client, ListedNode]:
+    """Returns (client, row) for the named node, even if its agent is offline, because sshd may still be running."""
     from tui.client.all_nodes import list_all_nodes
 
     try:
@@ -129,10 +139,10 @@ async def _row(resolver: TargetResolver, text: str) -> tuple[Client, ListedNode]
         if error.code != "gone":
             raise
         client = await resolver.first()
-        found = [row for row in await list_all_nodes(client) if text in (row.name, row.id, row.host)]
-        if len(found) != 1:
+        matches = [row for row in await list_all_nodes(client) if text in (row.name, row.id, row.host)]
+        if len(matches) != 1:
             raise
-        return client.for_mesh(found[0].mesh), found[0]
+        return client.for_mesh(matches[0].mesh), matches[0]
 
 
 @click.command(cls=QdCommand)
@@ -150,38 +160,35 @@ def connect(scope: Scope, node: str) -> None:
 
 async def _connect(scope: Scope, text: str) -> None:
     from tui.client.host_shell import stream_to
-    from tui.ops.sender import TargetResolver
 
-    async with TargetResolver(
-        scope.home, scope.via, scope.mesh, scope.operator_key, print_notice
-    ) as resolver:
+    async with scope.resolver() as resolver:
         target = await resolver.near(await resolver.resolve(text))
         tunnel = await stream_to(target.client, target.id)
         try:
-            await _carry(tunnel)
+            await _forward_stdio(tunnel)
         except Unreachable as error:
             raise Unreachable(
                 f"{target.name}: the connection was lost because a relaying agent stopped; connect again"
             ) from error
 
 
-async def _carry(tunnel: Tunnel) -> None:
+async def _forward_stdio(tunnel: Tunnel) -> None:
     """Copies standard input to the tunnel and the tunnel to standard output, until the other side ends."""
     loop = asyncio.get_running_loop()
-    typed: asyncio.Queue[bytes] = asyncio.Queue(AHEAD)
+    input_chunks: asyncio.Queue[bytes] = asyncio.Queue(READ_AHEAD_CHUNKS)
 
     def read() -> None:
-        """In a thread that nobody waits for: a read of standard input ends when it wants to."""
+        """Queues standard input until EOF. Runs in a daemon thread, because a blocking read can't be cancelled."""
         data = b"-"
         while data:
             try:
-                data = os.read(0, PIECE_BYTES)
+                data = os.read(0, CHUNK_BYTES)
             except OSError:
                 data = b""
-            asyncio.run_coroutine_threadsafe(typed.put(data), loop).result()
+            asyncio.run_coroutine_threadsafe(input_chunks.put(data), loop).result()
 
     async def send() -> None:
-        while data := await typed.get():
+        while data := await input_chunks.get():
             await tunnel.write(data)
 
     async def receive() -> None:
@@ -191,13 +198,14 @@ async def _carry(tunnel: Tunnel) -> None:
                 rest = rest[os.write(1, rest) :]
 
     threading.Thread(target=read, daemon=True).start()
-    sending, receiving = loop.create_task(send()), loop.create_task(receive())
+    send_task = loop.create_task(send())
+    receive_task = loop.create_task(receive())
     try:
-        await asyncio.wait({sending, receiving}, return_when=asyncio.FIRST_COMPLETED)
-        if not receiving.done():
-            await asyncio.wait({receiving}, timeout=LINGER_S)
-        if receiving.done():
-            receiving.result()
+        await asyncio.wait({send_task, receive_task}, return_when=asyncio.FIRST_COMPLETED)
+        if not receive_task.done():
+            await asyncio.wait({receive_task}, timeout=LINGER_S)
+        if receive_task.done():
+            receive_task.result()
     finally:
         tunnel.close()
-        await cancel_tasks("forwarding the connection", sending, receiving)
+        await cancel_tasks("forwarding the connection", send_task, receive_task)

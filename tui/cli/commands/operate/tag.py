@@ -1,4 +1,4 @@
-"""`qd tag`: changes the labels of nodes while they run."""
+"""`qd tag`: adds, changes and removes the tags of running nodes."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from tui.exit_codes import USAGE, Fail
 from tui.keys.known_hosts import KnownHosts
 from tui.ops.scope import Scope
 
-FILTER = "tag."
-"""Begins a filter such as tag.zone=a, which selects nodes. All other words with `=` are tags."""
+FILTER_PREFIX = "tag."
+"""Prefix of a filter such as tag.zone=a, which selects nodes. All other arguments with `=` are tags to set."""
 
 
 @click.command(cls=QdCommand)
@@ -38,22 +38,25 @@ def tag(scope: Scope, words: tuple[str, ...], untag: tuple[str, ...]) -> int:
     Example:
       qd tag web-1 web-2 rack=3 --untag old
     """
-    tags = [word for word in words if "=" in word and not word.startswith(FILTER)]
+    tags = [word for word in words if "=" in word and not word.startswith(FILTER_PREFIX)]
     nodes = [word for word in words if word not in tags]
     if not nodes or not (tags or untag):
         raise Fail(USAGE, "tag: specify at least one node, and a tag as KEY=VALUE or --untag KEY")
-    add, remove = typed_tags(tags, untag), list(dict.fromkeys(untag))
-    remember = partial(KnownHosts(scope.home).retag, add=add, remove=remove)
-    return run_async(act_on_nodes("tag", scope, {"add": add, "remove": remove}, nodes, on_done=remember))
+    add = typed_tags(tags, untag)
+    remove = list(dict.fromkeys(untag))
+    update_known_host = partial(KnownHosts(scope.home).retag, add=add, remove=remove)
+    return run_async(
+        act_on_nodes("tag", scope, {"add": add, "remove": remove}, nodes, on_done=update_known_host)
+    )
 
 
-def typed_tags(words: Sequence[str], untag: Sequence[str]) -> dict[str, str]:
-    """Returns the tags that were typed as KEY=VALUE, checked as the agent checks them. `untag`: the keys to remove."""
+def typed_tags(assignments: Sequence[str], untag: Sequence[str]) -> dict[str, str]:
+    """Parses KEY=VALUE arguments with the agent's rules. Raises Fail if an `untag` key has a value or is also set."""
     from agent.core.settings.config import resolve
     from agent.core.settings.options import AGENT_OPTIONS
 
     options = [option for option in AGENT_OPTIONS if option.name == "tag"]
-    tags = dict(resolve(options, {"tag": tuple(words)}, None, {})["tag"]) if words else {}
+    tags = dict(resolve(options, {"tag": tuple(assignments)}, None, {})["tag"]) if assignments else {}
     for key in untag:
         if "=" in key:
             raise Fail(USAGE, f"--untag {key}: specify only the key: --untag {key.partition('=')[0]}")

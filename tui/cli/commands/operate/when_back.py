@@ -1,4 +1,4 @@
-"""The option --when-back: leaves a command for hosts that are away, which they carry out when they are back."""
+"""The --when-back option, which queues a command for offline hosts to run when they return."""
 
 from __future__ import annotations
 
@@ -27,61 +27,67 @@ DEFAULT_UNTIL = "7d"
 
 
 def when_back_options(command: Callable[..., Any]) -> Any:
-    """Adds --when-back and --until to a command on nodes. It gets the time for which it waits for hosts that are away as
-    `order_ms`; None without --when-back."""
+    """Adds --when-back and --until to a command.
 
-    def wrapped(*, when_back: bool, until: int | None, **given: Any) -> Any:
+    The command receives both as `order_ms`: the time until a queued op expires, or None without --when-back.
+    """
+
+    def wrapped(*, when_back: bool, until: int | None, **params: Any) -> Any:
         if until is not None and not when_back:
             raise Fail(USAGE, "--until requires --when-back")
-        order_ms = None if not when_back else duration_ms(DEFAULT_UNTIL) if until is None else until
-        return command(order_ms=order_ms, **given)
+        order_ms = None
+        if when_back:
+            order_ms = duration_ms(DEFAULT_UNTIL) if until is None else until
+        return command(order_ms=order_ms, **params)
 
     functools.update_wrapper(wrapped, command)
-    until = click.option(
+    until_option = click.option(
         "--until",
-        callback=_within_ms,
+        callback=_parse_until_ms,
         envvar="QD_UNTIL",
         metavar="DURATION",
         help=f"With --when-back: how long the command waits for a node. Default: {DEFAULT_UNTIL}.",
     )
-    back = click.option(
+    when_back_option = click.option(
         "--when-back",
         is_flag=True,
         envvar="QD_WHEN_BACK",
         help="If a node is away, queue the command to run when the node returns, before it starts daemons. `qd orders` "
         "lists queued commands.",
     )
-    return back(until(wrapped))
+    return when_back_option(until_option(wrapped))
 
 
-def _within_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
+def _parse_until_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
     try:
         return None if value is None else max(1, duration_ms(value))
     except ValueError as error:
         raise Fail(USAGE, f"--until {value}: {error}") from error
 
 
-async def split_away(resolver: TargetResolver, words: Sequence[str]) -> tuple[list[str], list[Target]]:
-    """Returns the words that name no node that is away, and the nodes that are."""
+async def split_away(resolver: TargetResolver, selectors: Sequence[str]) -> tuple[list[str], list[Target]]:
+    """Returns (remaining, offline): the selectors that don't name an offline node, and the named offline nodes."""
     from tui.ops.sender import unlisted_target
 
-    present, away = [], {}
+    remaining = []
+    offline = {}
     await resolver.first()
-    for word in words:
+    for selector in selectors:
+        if selects_group(selector):
+            remaining.append(selector)
+            continue
         try:
-            if selects_group(word):
-                raise Refused("filter", word)
-            client, node = await resolver.missing(word)
-            away[node["id"]] = unlisted_target(node, client)
-        except Refused:
-            present.append(word)
-    return present, list(away.values())
+            client, node = await resolver.missing(selector)
+            offline[node["id"]] = unlisted_target(node, client)
+        except Refused:  # The node is online or unknown, which the normal selection handles.
+            remaining.append(selector)
+    return remaining, list(offline.values())
 
 
 async def leave_orders(
     scope: Scope, verb: str, away: Sequence[Target], fields: Fields, within_ms: int
 ) -> list[OpResult]:
-    """Leaves the command for each of these nodes. Returns a result for each, as of any other command."""
+    """Queues the op for each offline node, and returns one result per node. A queued op has the state `waiting`."""
     order = {"op": verb, "args": fields, "within_ms": within_ms}
     ops = [(node.agent(node.client), {"node": node.id, "name": node.name, **order}) for node in away]
     results = await send_op(scope, "order", ops)
