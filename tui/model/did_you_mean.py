@@ -16,34 +16,34 @@ SIMILARITY_MIN = 0.7
 """Accepts two swapped letters in a word of four, but not `dead` for `degraded`."""
 
 
-def suggest(word: str, known: Iterable[str]) -> str | None:
-    """Returns the known word that is most similar; None if no word is similar enough, or if the word itself
-    is known."""
-    words = {each.lower(): each for each in known if each}
-    if not word or word.lower() in words:
+def suggest(word: str, choices: Iterable[str]) -> str | None:
+    """Returns the choice that is most similar to `word`; None if none is similar enough, or if `word` is a choice."""
+    by_lower_case = {each.lower(): each for each in choices if each}
+    if not word or word.lower() in by_lower_case:
         return None
-    near = get_close_matches(word.lower(), words, 1, SIMILARITY_MIN)
-    return words[near[0]] if near else None
+    similar = get_close_matches(word.lower(), by_lower_case, 1, SIMILARITY_MIN)
+    return by_lower_case[similar[0]] if similar else None
 
 
 def suggest_node(word: str, rows: Iterable[ListedNode]) -> str:
-    """Returns what helps if no node has the name `word`, such as `did you mean web-1?`. Empty if nothing is known."""
-    plain = word.rpartition("@")[2]
+    """Returns a hint for an unknown node name, such as `did you mean web-1?`; empty if there is no useful hint."""
+    host_part = word.rpartition("@")[2]
     names: dict[str, str] = {}
     for row in rows:
         name = row.name
         addr = (row.addr or "").rpartition(":")[0].strip("[]")
         names |= {key.lower(): name for key in (row.host, addr, name) if key}
-    if found := names.get(plain.lower()):
-        return f"did you mean {found}?"
+    exact_match = names.get(host_part.lower())
+    if exact_match:
+        return f"did you mean {exact_match}?"
     if "," in word:
         return "separate names with spaces"
     if word.lower() in ("*", "all"):
         return "`all` selects every host, but only in commands that take several"
     if "*" in word:
         return f"a filter selects several nodes, such as node:{max(word.split('*'), key=len)}"
-    near = suggest(plain, names)
-    return f"did you mean {names[near]}?" if near else ""
+    similar = suggest(host_part, names)
+    return f"did you mean {names[similar]}?" if similar else ""
 
 
 def suggest_correction(
@@ -52,26 +52,30 @@ def suggest_correction(
     """Returns a suggestion for a locator that finds nothing: its first unknown word, and the nearest known one."""
     table = spec.new_table()
     items = spec.select_rows(documents, Locator(spec.name))
-    for at, term in enumerate(locator.terms):
+    for index, term in enumerate(locator.terms):
         if term.negated or term.kind not in ("word", "match", "tag"):
             continue
-        known = _known(table, items, term)
-        if term.kind == "word" and at == 0:
-            known |= {*VIEWS}
+        choices = _matchable_values(table, items, term)
+        if term.kind == "word" and index == 0:
+            choices |= {*VIEWS}
         for word in split_values(term.value):
-            if not any(word.lower() in each.lower() for each in known) and (near := suggest(word, known)):
-                return f"nothing matches {word!r}; did you mean {near}?"
+            if any(word.lower() in choice.lower() for choice in choices):
+                continue
+            similar = suggest(word, choices)
+            if similar:
+                return f"nothing matches {word!r}; did you mean {similar}?"
     return None
 
 
-def _known(table: Table[Any], items: list[Any], term: Term) -> set[str]:
-    """Returns the values that the items have where the term searches."""
+def _matchable_values(table: Table[Any], items: list[Any], term: Term) -> set[str]:
+    """Returns the values that a filter term could match in these items."""
     if term.kind == "word":
         return {word for item in items for word in table.search(item).split()}
     if term.kind == "tag":
-        return {value for item in items if (value := table.tags(item).get(term.column)) is not None}
+        tag_values = (table.tags(item).get(term.column) for item in items)
+        return {value for value in tag_values if value is not None}
     if term.column not in table.schema:
-        return set()  # the kind of the rows' hosts
+        return set()  # The term filters by the kind of host, which isn't a column.
     states = set(STATES) if term.column == "state" else set()
-    get = table.schema[term.column].value
-    return states | {str(found) for item in items if (found := get(item, 0.0)) is not None}
+    values = (table.schema[term.column].value(item, 0.0) for item in items)
+    return states | {str(value) for value in values if value is not None}

@@ -22,7 +22,7 @@ GAP = "   "
 
 @dataclass(frozen=True)
 class Header:
-    """What the header shows in addition to the fleet."""
+    """The session state that the header shows next to the fleet's counts."""
 
     tabs: Sequence[str]
     current: str

@@ -19,30 +19,31 @@ LATE_S = 0.3
 takes."""
 
 ESC = b"\x1b"
-PASTE_BEGINS, PASTE_ENDS = b"\x1b[200~", b"\x1b[201~"
+PASTE_BEGINS = b"\x1b[200~"
+PASTE_ENDS = b"\x1b[201~"
 
 _TEXT = rb"[^\x00-\x1f]*"
-_ANSWERS = rb"P(?:[>!]\||[01][$+]r)" + _TEXT, rb"_G" + _TEXT
-"""Terminal answers (DCS, APC) about version, settings and pictures, requested by an earlier program."""
-_WHOLE = re.compile(
+_RESPONSES = rb"P(?:[>!]\||[01][$+]r)" + _TEXT, rb"_G" + _TEXT
+"""Terminal responses (DCS, APC) to an earlier program's queries about version, settings and graphics."""
+_COMPLETE_SEQUENCE = re.compile(
     rb"\x1b(?:\[(?:M...|\[[A-E]|[0-?]+[ -/]*M|[0-?]*[ -/]*[@-LN-Z\\-~])"  # CSI; X10's mouse; Linux's F1 to F5
     rb"|O[0-9;]*[@-~]"
     rb"|\][0-9]+;" + _TEXT + rb"(?:\x07|\x1b\\)"
-    rb"|(?:" + rb"|".join(_ANSWERS) + rb")\x1b\\)",
+    rb"|(?:" + rb"|".join(_RESPONSES) + rb")\x1b\\)",
     re.DOTALL,
 )
-_BEGUN = re.compile(
+_SEQUENCE_PREFIX = re.compile(
     rb"\x1b(?:\[(?:M.{0,2}|\[|[0-?]*[ -/]*)"
     rb"|O[0-9;]*"
     rb"|\](?:[0-9]+(?:;" + _TEXT + rb"\x1b?)?)?"
     rb"|P(?:[>!]|[01][$+]?)?|_"
-    rb"|(?:" + rb"|".join(_ANSWERS) + rb")\x1b?)?",
+    rb"|(?:" + rb"|".join(_RESPONSES) + rb")\x1b?)?",
     re.DOTALL,
 )
-_TYPED = re.compile(rb"\x1b(?:[\[O\]P_][0-9]*|\[\[)?")
-"""Bytes that a person may have typed as well: Esc, the key `[`, and a view's number."""
+_TYPABLE_PREFIX = re.compile(rb"\x1b(?:[\[O\]P_][0-9]*|\[\[)?")
+"""Sequence prefixes that the user could also have typed, such as Esc, then `[`, then a view's number."""
 
-_SENT = re.compile(rb"\x1b(?:\[(?:[A-DFHIO-SZa-d]|\[[A-E]|[0-9]+[A-HP-Ru~])|O.)")
+_COMMON_SEQUENCE = re.compile(rb"\x1b(?:\[(?:[A-DFHIO-SZa-d]|\[[A-E]|[0-9]+[A-HP-Ru~])|O.)")
 """Short sequences that terminals send. Only these may end with a letter after their `[` was delivered as a key."""
 
 
@@ -54,9 +55,9 @@ class Piece(NamedTuple):
 
 
 class KeyStream:
-    """Takes bytes in any pieces, and returns keys and sequences as soon as they are certain.
+    """An incremental parser that returns keys and escape sequences as soon as they are unambiguous.
 
-    If no further bytes come by `due_s`, `tick` returns the waiting ones. `encoding`: the terminal's.
+    Call `tick` at the time `due_s` to get the bytes that are still buffered. `encoding` is the terminal's encoding.
     """
 
     def __init__(self, encoding: str = "utf-8") -> None:
@@ -70,68 +71,75 @@ class KeyStream:
         self._decode = getincrementaldecoder(encoding)("replace").decode
 
     def feed(self, data: bytes, now: float) -> list[Piece]:
-        """Returns all that these bytes complete."""
-        found: list[Piece] = []
-        for at in range(len(data)):
-            self._take(data[at : at + 1], found)
-        wait = self._wait()
-        self.due_s = None if wait is None else now + wait
-        return found
+        """Parses more input, and returns the keys, sequences and pastes that are now complete."""
+        pieces: list[Piece] = []
+        for index in range(len(data)):
+            self._parse_byte(data[index : index + 1], pieces)
+        timeout_s = self._timeout_s()
+        self.due_s = None if timeout_s is None else now + timeout_s
+        return pieces
 
     def tick(self, now: float) -> list[Piece]:
         """Returns bytes that have waited long enough, as keys."""
         if self.due_s is None or now < self.due_s:
             return []
         self.due_s = None
-        found = self._typed(self._pending[self._emitted :])
+        pieces = self._decode_keys(self._pending[self._emitted :])
         self._emitted = len(self._pending)
-        return found
+        return pieces
 
-    def _take(self, byte: bytes, found: list[Piece]) -> None:
+    def _parse_byte(self, byte: bytes, pieces: list[Piece]) -> None:
         if self._paste is not None:
             self._paste += byte
             if self._paste.endswith(PASTE_ENDS):
                 text = bytes(self._paste.removesuffix(PASTE_ENDS)).decode(self._encoding, "replace")
-                found.append(Piece("pasted", text))
+                pieces.append(Piece("pasted", text))
                 self._paste = None
             return
         if not self._pending:
             if byte == ESC:
-                self._hold(byte)
+                self._reset_buffer(byte)
             else:
-                found += self._typed(byte)
+                pieces += self._decode_keys(byte)
             return
-        grown = self._pending + byte
-        if _WHOLE.fullmatch(grown) and (
-            self._emitted < 2 or _TYPED.fullmatch(self._pending) is None or _SENT.fullmatch(grown)
-        ):
-            self._hold(b"")
-            if grown == PASTE_BEGINS:
+        candidate = self._pending + byte
+        if self._is_complete_sequence(candidate):
+            self._reset_buffer(b"")
+            if candidate == PASTE_BEGINS:
                 self._paste = bytearray()
             else:
-                found.append(Piece("sequence", grown.decode("latin-1")))
-        elif _BEGUN.fullmatch(grown):
-            self._pending = grown
+                pieces.append(Piece("sequence", candidate.decode("latin-1")))
+        elif _SEQUENCE_PREFIX.fullmatch(candidate):
+            self._pending = candidate
         else:
-            held, given = self._pending, self._emitted
-            self._hold(b"")
-            if _TYPED.fullmatch(held):
-                found += self._typed(held[given:])
-            elif held.endswith(ESC):
-                self._hold(ESC)
-            self._take(byte, found)
+            # The buffered bytes aren't a sequence after all. Emit any typed keys, and parse this byte afresh.
+            buffered = self._pending
+            emitted_count = self._emitted
+            self._reset_buffer(b"")
+            if _TYPABLE_PREFIX.fullmatch(buffered):
+                pieces += self._decode_keys(buffered[emitted_count:])
+            elif buffered.endswith(ESC):
+                self._reset_buffer(ESC)
+            self._parse_byte(byte, pieces)
 
-    def _hold(self, held: bytes) -> None:
-        self._pending, self._emitted = held, 0
+    def _is_complete_sequence(self, data: bytes) -> bool:
+        if not _COMPLETE_SEQUENCE.fullmatch(data):
+            return False
+        # Once Esc and the next byte were emitted as keys, the user may be typing. Accept only common sequences then.
+        may_be_typing = self._emitted >= 2 and _TYPABLE_PREFIX.fullmatch(self._pending) is not None
+        return not may_be_typing or _COMMON_SEQUENCE.fullmatch(data) is not None
 
-    def _wait(self) -> float | None:
-        """Returns the seconds for which the pending bytes wait for more; None if they wait for ever, or if
-        there are none."""
-        if self._emitted == len(self._pending) or not _TYPED.fullmatch(self._pending):
+    def _reset_buffer(self, buffered: bytes) -> None:
+        self._pending = buffered
+        self._emitted = 0
+
+    def _timeout_s(self) -> float | None:
+        """Returns how long to wait before emitting the buffered bytes as keys; None if no timeout applies."""
+        if self._emitted == len(self._pending) or not _TYPABLE_PREFIX.fullmatch(self._pending):
             return None
         if self._pending == ESC:
             return ESCAPE_S
         return None if self._pending[1:2] in (b"[", b"O") and not self._emitted else LATE_S
 
-    def _typed(self, data: bytes) -> list[Piece]:
+    def _decode_keys(self, data: bytes) -> list[Piece]:
         return [Piece("typed", character) for character in self._decode(data)]

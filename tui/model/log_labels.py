@@ -31,13 +31,13 @@ def describe_logs(names: Sequence[str]) -> str:
 def source_column(column: Column[LogLine], sources: Callable[[], Sequence[LogSource]]) -> Column[LogLine]:
     """Returns the FROM column with a colour for each log, and without the kind of a service."""
 
-    def shortened(line: LogLine) -> str:
+    def source_label(line: LogLine) -> str:
         return "/".join(filter(None, (line.source.node, _without_kind(line.source.daemon))))
 
     def cell(line: LogLine, context: CellContext, cells: int) -> Line:
         followed = sources()
         index = followed.index(line.source) if line.source in followed else 0
-        text = shortened(line)
+        text = source_label(line)
         if width(text) > cells:
             text = elide(text.removeprefix(f"{line.source.mesh}."), cells, context.glyphs.ellipsis)
         return [(text, SOURCE_ROLES[index % len(SOURCE_ROLES)])]
@@ -45,7 +45,7 @@ def source_column(column: Column[LogLine], sources: Callable[[], Sequence[LogSou
     return replace(
         column,
         cell=cell,
-        ideal=lambda line, context: width(shortened(line)),
+        ideal=lambda line, context: width(source_label(line)),
         widths=(14, 20, 40),
         grows=(1, 4),
     )
@@ -62,7 +62,7 @@ def lines_shown(total: int, shown: int, has_older: bool, numbers: tuple[int, int
 
 
 def no_log_selected(key_of: Callable[[str], str]) -> list[Line]:
-    """Returns the keys that open a log."""
+    """Returns the placeholder for an empty Logs view, which explains how to open a log."""
     return [
         [("no log selected", "text")],
         [(key_of("log"), "key"), (" in Services or Fleet opens the log of the selected row", "soft")],
@@ -76,7 +76,7 @@ def no_log_selected(key_of: Callable[[str], str]) -> list[Line]:
 
 
 def no_line_matches(locator: Locator, older_key: str) -> list[Line]:
-    """Returns the keys that help when the filter hides all lines. `older_key` is empty if no older lines exist."""
+    """Returns the placeholder for a filter that hides all lines. `older_key` is empty if no older lines exist."""
     lines: list[Line] = [
         [("no line matches ", "text"), (locator.filter_text(), "name")],
         [("Esc", "key"), (" clears the filter", "soft")],

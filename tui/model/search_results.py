@@ -21,7 +21,7 @@ class SearchResults:
         """Number of responses that are still to come; None before the first."""
 
     def add(self, part: SearchResponse) -> None:
-        """Adds a part."""
+        """Merges a partial response into the results."""
         rows = [*self.rows, *part["rows"]]
         self.rows = newest_hits(rows)
         self.missing = Unanswered.read(self.missing.fields(), part)

@@ -19,14 +19,17 @@ _AGO = re.compile(r"(\d{1,9}) ?(s|m(?!o)|h|d)[a-z]*", re.ASCII)
 
 
 def parse_time_ms(text: str, now_ms: float) -> float | None:
-    """Returns Unix milliseconds of the latest such time up to `now_ms`, by this host's clock; None if `text`
-    is no time."""
+    """Parses a local time or a duration into Unix milliseconds; None if `text` is invalid.
+
+    A time without a date or year means its latest occurrence up to `now_ms`.
+    """
     text = text.strip()
     if text == "now":
         return now_ms
     span = text.removeprefix("-").removesuffix("ago").strip()
-    if words := _AGO.fullmatch(span):
-        span = "".join(words.groups()) if not span.endswith("ms") else span
+    match = _AGO.fullmatch(span)
+    if match and not span.endswith("ms"):
+        span = "".join(match.groups())
     with contextlib.suppress(ValueError):
         ago = duration_ms(span, None)
         return now_ms - ago if 0 < ago < now_ms else None
@@ -36,19 +39,25 @@ def parse_time_ms(text: str, now_ms: float) -> float | None:
     with contextlib.suppress(ValueError, OverflowError):
         if len(text) >= len("2026-01-31"):
             return datetime.fromisoformat(text).timestamp() * 1000
-    if not (found := _TIME.fullmatch(text)):
+    return _parse_clock_time_ms(text, now_ms)
+
+
+def _parse_clock_time_ms(text: str, now_ms: float) -> float | None:
+    """Parses `HH:MM[:SS]` with an optional date in front into Unix milliseconds; None if `text` is invalid."""
+    match = _TIME.fullmatch(text)
+    if not match:
         return None
-    year, month, day, hour, minute, second = (int(part) if part else None for part in found.groups())
+    year, month, day, hour, minute, second = (int(part) if part else None for part in match.groups())
     now = datetime.fromtimestamp(now_ms / 1000)
     try:
-        at = now.replace(hour=hour or 0, minute=minute or 0, second=second or 0, microsecond=0)
+        moment = now.replace(hour=hour or 0, minute=minute or 0, second=second or 0, microsecond=0)
         if month is not None and day is not None:
-            at = at.replace(year=year or now.year, month=month, day=day)
-            if year is None and at > now:
-                at = at.replace(year=now.year - 1)
-        elif at > now:
-            at -= timedelta(days=1)
-        return at.timestamp() * 1000
+            moment = moment.replace(year=year or now.year, month=month, day=day)
+            if year is None and moment > now:
+                moment = moment.replace(year=now.year - 1)
+        elif moment > now:
+            moment -= timedelta(days=1)
+        return moment.timestamp() * 1000
     except (ValueError, OverflowError, OSError):
         return None
 

@@ -23,8 +23,10 @@ def alert_fields(alert: AlertRow, now: float, mesh_option: str = "") -> list[tup
     """Returns the labelled values of an alert. `mesh_option` is appended to the suggested command."""
     is_muted = alert.state in ("acked", "silenced")
     # The age is that of the alert, not of its acknowledgement.
-    lasting = "firing" if is_muted else alert.state
-    state: Line = [(f"{lasting} for {formatting.age(alert.age_ms(now))}", STATES.roles.get(lasting, "text"))]
+    shown_state = "firing" if is_muted else alert.state
+    state: Line = [
+        (f"{shown_state} for {formatting.age(alert.age_ms(now))}", STATES.roles.get(shown_state, "text"))
+    ]
     muted = ""
     if alert.operator:
         muted_ms = (alert.fields.operator_ms or 0.0) + (now - alert.received) * 1000
@@ -54,7 +56,7 @@ def _delivery_text(alert: AlertRow) -> str:
 def alert_page(
     alert: AlertRow, now: float, cells: int, mesh_option: str = "", *, is_explained: bool = True
 ) -> list[Line]:
-    """Returns the page of an alert. `is_explained` is False for a row of the list, which never has decisions."""
+    """Returns the page of an alert. Pass `is_explained=False` if the row lacks the timeline and per-contact decisions."""
     decisions = alert.fields.decisions
     rule = f"{alert.name} ({alert.fields.severity})" if alert.fields.severity else alert.name
     fields = [("Rule", rule), *alert_fields(alert, now, mesh_option)]

@@ -30,7 +30,7 @@ class Gap(msgspec.Struct):
 
 
 class UptimeReport(msgspec.Struct, frozen=True):
-    """The key `period` of `qd check --since`. Both dates are included."""
+    """A check's uptime from `since` through `until`. `qd check --since` outputs it under the JSON key `period`."""
 
     since: date
     until: date

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class HistoryMetric(NamedTuple):
-    """`key` is `disk` or the key of one of `HOST_METRICS`."""
+    """A metric that is charted from stored history. `key` is `disk` or the key of one of `HOST_METRICS`."""
 
     key: str
     title: str
@@ -26,7 +26,7 @@ FULLEST_DISK = HistoryMetric("disk", "Fullest disk", "disk")
 DISK_READS = HistoryMetric("read_bytes_s", "Reads", "disk")
 DISK_WRITES = HistoryMetric("write_bytes_s", "Writes", "disk")
 TEMPERATURE = HistoryMetric("temperature", "CPU temperature", "cpu")
-FIGURE_BY_KEY = {figure.key: figure for figure in HOST_METRICS}
+FIGURE_BY_KEY = {host_metric.key: host_metric for host_metric in HOST_METRICS}
 
 
 def value_text(metric: HistoryMetric, value: float) -> str:
@@ -38,8 +38,10 @@ def value_text(metric: HistoryMetric, value: float) -> str:
 def _values(history: LoadSeries, key: str) -> list[float | None]:
     if key == FULLEST_DISK.key:
         return read_shares(history.get("disk"))
-    figure = FIGURE_BY_KEY[key]
-    return [None if value is None else value / figure.scale for value in read_figure(history, figure)]
+    host_metric = FIGURE_BY_KEY[key]
+    return [
+        None if value is None else value / host_metric.scale for value in read_figure(history, host_metric)
+    ]
 
 
 def history_chart(

@@ -16,7 +16,7 @@ from tui.model.charts.metric_series import METRICS, Sample, Series, merge, resam
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
 DEFAULT_SPAN_MS = HOUR_MS
-"""Only this span shrinks to the data that exists. The longer ones are the user's choice."""
+"""The default time range. It shrinks to fit a shorter history, unlike the ranges that the user selects."""
 STEPS = 240
 MIN_SPAN_MS = 6_000
 MIN_NETWORK_TOP = 1024
@@ -48,7 +48,7 @@ class HostCharts:
 
 
 def current_values(row: NodeRow, *, is_live: bool) -> HostCharts:
-    """Returns only the titles. Values that aren't current are omitted."""
+    """Returns chart panels with the host's current values but no plots. They are empty unless `is_live` is set."""
     if not is_live:
         return HostCharts()
     received = row.figure("net_in_bytes_s")
@@ -80,31 +80,22 @@ def host_charts(
     """Returns charts that end at the newest sample. Unless that sample is current, the axis has clock times."""
     titles = current_values(row, is_live=is_live)
     series = {metric: merge(stored.get(metric, ()), live.get(metric, ())) for metric in METRICS}
-    known = [samples for samples in series.values() if samples]
-    if not known:
+    non_empty = [samples for samples in series.values() if samples]
+    if not non_empty:
         return titles
-    newest = max(samples[-1] for samples in known)
+    newest = max(samples[-1] for samples in non_empty)
     to_ms = newest.at_ms
     if span_ms == DEFAULT_SPAN_MS:
-        first_ms = min(samples[0].at_ms for samples in known)
+        first_ms = min(samples[0].at_ms for samples in non_empty)
         span_ms = min(DEFAULT_SPAN_MS, fitted_span_ms(to_ms - first_ms))
     from_ms = to_ms - span_ms
     ends_now = is_live and wall_ms - to_ms <= newest.max_gap_ms
     labels = relative_labels(span_ms) if ends_now else clock_labels(from_ms, to_ms, wall_ms)
 
-    def share_chart(samples: Sequence[Sample], role: str) -> Chart | None:
-        if not samples:
-            return None
-        chart = Chart(resample(samples, from_ms, to_ms, STEPS), role, time_labels=labels)
-        if span_ms <= DEFAULT_SPAN_MS:
-            return chart
-        peaks = [sample._replace(value=max(sample.value, sample.peak)) for sample in samples]
-        return replace(chart, peaks=resample(peaks, from_ms, to_ms, STEPS))
-
-    cpu = replace(titles.cpu, chart=share_chart(series["cpu"], "cpu"))
+    cpu = replace(titles.cpu, chart=_share_chart(series["cpu"], "cpu", to_ms, span_ms, labels))
     if cpu.chart is not None:
         cpu = replace(cpu, note=f"peak {formatting.share(_highest(cpu.chart.peaks or cpu.chart.values))}")
-    memory = replace(titles.memory, chart=share_chart(series["mem"], "mem"))
+    memory = replace(titles.memory, chart=_share_chart(series["mem"], "mem", to_ms, span_ms, labels))
     received = resample(series["net_in_bytes_s"], from_ms, to_ms, STEPS)
     sent = resample(series["net_out_bytes_s"], from_ms, to_ms, STEPS)
     network = replace(titles.network, chart=_network_chart(received, sent, labels))
@@ -112,6 +103,20 @@ def host_charts(
         cpu = _with_last_value(cpu, series["cpu"])
         memory = _with_last_value(memory, series["mem"])
     return HostCharts(cpu, memory, network, from_ms, to_ms)
+
+
+def _share_chart(
+    samples: Sequence[Sample], role: str, to_ms: float, span_ms: int, labels: Sequence[str]
+) -> Chart | None:
+    """Returns a chart from 0 to 100%, or None without samples. Ranges longer than the default also show peaks."""
+    if not samples:
+        return None
+    from_ms = to_ms - span_ms
+    chart = Chart(resample(samples, from_ms, to_ms, STEPS), role, time_labels=labels)
+    if span_ms <= DEFAULT_SPAN_MS:
+        return chart
+    peaks = [sample._replace(value=max(sample.value, sample.peak)) for sample in samples]
+    return replace(chart, peaks=resample(peaks, from_ms, to_ms, STEPS))
 
 
 def _with_last_value(metric: MetricChart, samples: Sequence[Sample]) -> MetricChart:

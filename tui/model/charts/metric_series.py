@@ -27,7 +27,7 @@ LIVE_HOSTS_MAX = 32
 
 
 class Sample(NamedTuple):
-    """A share of 1, or bytes per second, at a Unix time."""
+    """One measurement at a Unix time. `value` is a fraction from 0 to 1, or a rate in bytes per second."""
 
     at_ms: float
     value: float
@@ -94,8 +94,8 @@ def _append(samples: deque[Sample], sample: Sample) -> None:
 def _earlier_cpu(row: NodeRow, at_ms: float, max_gap_ms: float) -> Iterable[Sample]:
     """Yields the CPU history that an agent sends with a node's first row, without the current value."""
     earlier = list_of(row.data.get("history"))[:-1]
-    for index, given in enumerate(earlier):
-        permille = finite_number(given)
+    for index, raw in enumerate(earlier):
+        permille = finite_number(raw)
         if permille is not None:
             yield Sample(at_ms - (len(earlier) - index) * LIVE_INTERVAL_MS, permille / 1000, max_gap_ms)
 
@@ -104,15 +104,13 @@ def stored_series(history: LoadSeries) -> Series:
     """Decodes an agent's stored history. Invalid values become gaps."""
     from_ms = finite_number(history.get("from_ms")) or 0.0
     to_ms = finite_number(history.get("to_ms")) or 0.0
-    figures = history.get("figures")
-    if not isinstance(figures, Mapping):
-        figures = {}
+    metrics = history.get("figures")
+    if not isinstance(metrics, Mapping):
+        metrics = {}
 
-    def decode(given: object, scale: int, given_peaks: object = None) -> list[Sample]:
-        values = [finite_number(value) for value in list_of(given)]
-        peaks = {
-            index: (finite_number(peak) or 0.0) / scale for index, peak in enumerate(list_of(given_peaks))
-        }
+    def decode(raw: object, scale: int, raw_peaks: object = None) -> list[Sample]:
+        values = [finite_number(value) for value in list_of(raw)]
+        peaks = {index: (finite_number(peak) or 0.0) / scale for index, peak in enumerate(list_of(raw_peaks))}
         step_ms = (to_ms - from_ms) / max(1, len(values))
         max_gap_ms = 1.5 * max(step_ms, STORED_INTERVAL_MS)
         return [
@@ -124,13 +122,13 @@ def stored_series(history: LoadSeries) -> Series:
     return {
         "cpu": decode(history.get("cpu"), 1000, history.get("cpu_most")),
         "mem": decode(history.get("mem"), 1000, history.get("mem_most")),
-        "net_in_bytes_s": decode(figures.get("net_in_bytes_s"), 1),
-        "net_out_bytes_s": decode(figures.get("net_out_bytes_s"), 1),
+        "net_in_bytes_s": decode(metrics.get("net_in_bytes_s"), 1),
+        "net_out_bytes_s": decode(metrics.get("net_out_bytes_s"), 1),
     }
 
 
 def merge(stored: Sequence[Sample], live: Sequence[Sample]) -> list[Sample]:
-    """Returns the live samples, and the stored ones from the times that those don't cover."""
+    """Combines two series, using stored samples only for the times that have no live samples."""
     live = list(live)
     uncovered = [sample for sample in stored if value_at(live, sample.at_ms) is None]
     if live:

@@ -51,22 +51,32 @@ def service_charts(
     # Beside many hourly means, a spike of a few seconds would only flatten the scale.
     drawn_live = live if span_ms <= SERVICE_STEP_MS or not any(stored) else ()
 
-    def series(value_of: Callable[[ServiceHour], float]) -> list[float | None]:
-        samples = [Sample(sample.at_ms, value_of(sample.usage), LIVE_GAP_MS) for sample in drawn_live]
-        values = resample(samples, from_ms, to_ms, STEPS)
-        for step, hour in enumerate(stored):
-            if values[step] is None and hour is not None:
-                values[step] = value_of(hour)
-        return values
-
     def metric_chart(metric: ServiceMetric, role: str) -> MetricChart:
-        chart = Chart(series(metric.mean), role, time_labels=labels, peaks=series(metric.peak))
-        scaled = _scaled(chart, metric, live[-1].usage if is_running else None)
+        means = _series(metric.mean, drawn_live, stored, from_ms, to_ms)
+        peaks = _series(metric.peak, drawn_live, stored, from_ms, to_ms)
+        chart = Chart(means, role, time_labels=labels, peaks=peaks)
+        scaled = _with_scale(chart, metric, live[-1].usage if is_running else None)
         if any(stored):  # without this note, steady growth looks like a plateau and a jump
             return replace(scaled, note=f"hourly mean · {scaled.note}")
         return scaled
 
     return HostCharts(metric_chart(CPU, "cpu"), metric_chart(MEMORY, "mem"), from_ms=from_ms, to_ms=to_ms)
+
+
+def _series(
+    value_of: Callable[[ServiceHour], float],
+    live: Sequence[LiveUsage],
+    stored: Sequence[ServiceHour | None],
+    from_ms: float,
+    to_ms: float,
+) -> list[float | None]:
+    """Returns a value for each step of a chart. Steps without a live sample use the stored hourly value."""
+    samples = [Sample(sample.at_ms, value_of(sample.usage), LIVE_GAP_MS) for sample in live]
+    values = resample(samples, from_ms, to_ms, STEPS)
+    for step, hour in enumerate(stored):
+        if values[step] is None and hour is not None:
+            values[step] = value_of(hour)
+    return values
 
 
 def _hour_at(history: ServiceHistory | None, at_ms: float) -> ServiceHour | None:
@@ -78,7 +88,7 @@ def _hour_at(history: ServiceHistory | None, at_ms: float) -> ServiceHour | None
     return history.hours[index] if 0 <= index < len(history.hours) else None
 
 
-def _scaled(chart: Chart, metric: ServiceMetric, current: ServiceHour | None) -> MetricChart:
+def _with_scale(chart: Chart, metric: ServiceMetric, current: ServiceHour | None) -> MetricChart:
     """Adds the scale, the current or last value, and the peak."""
     means = [value for value in chart.values if value is not None]
     if not means:

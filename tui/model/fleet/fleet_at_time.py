@@ -1,14 +1,15 @@
-"""Rebuilds the fleet at an earlier time: states from the kept events, loads from the chains.
+"""Reconstructs and formats the state of the fleet at an earlier time, from stored events.
 
-Events count in the order in which one node learnt of them, not by their clocks. Before its first event a node
-has the state from which that event says it came. A present state that began before the chosen time, and after
-the last event, counts too. Otherwise the state is unknown.
+Events are replayed in the order in which one node received them, not by their timestamps. Before its first event, a
+node has the previous state that this event names. A node's current state is used if it began after the node's last
+event and before the selected time. Otherwise the state is unknown.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from agent.core import formatting
 from agent.core.safe_text import elide, pad, width, wrap
@@ -23,15 +24,14 @@ STATE_EVENTS = frozenset(
 )
 """Kinds of events that change the state of nodes."""
 GONE_STATES = frozenset({"dead", "leaving"})
-"""States without a load: earlier records say nothing about them."""
+"""States in which no load is shown, because the node's last record predates that state."""
 SLACK_MS = 1_000
-"""Milliseconds by which a state must have begun earlier to count, because ages are rounded and arrive late."""
+"""Tolerance for comparing the start of a state with other times, because ages are rounded and arrive late."""
 
 
 @dataclass(frozen=True)
 class PastNode:
-    """Describes a node at that time. `state` is empty if no kept event has it; `state_age_ms` is None if its
-    start isn't kept."""
+    """A node at an earlier time. `state` is empty and `state_age_ms` is None if the stored events don't show them."""
 
     id: str
     name: str
@@ -42,13 +42,19 @@ class PastNode:
 
 @dataclass(frozen=True)
 class LiveNode:
-    """Describes a node as it is now. `began_ms`: start of its state, by the clock of the agent that sent the
-    events."""
+    """A node's current state. `began_ms` is when that state began, by the clock of the agent that sent the events."""
 
     name: str
     mesh: str
     state: str
     began_ms: float | None
+
+
+class _State(NamedTuple):
+    """A node's state and the Unix time at which it began. The defaults mean unknown."""
+
+    name: str = ""
+    began_ms: float | None = None
 
 
 def changes_fleet(event: EventRow) -> bool:
@@ -61,129 +67,171 @@ def changes_fleet(event: EventRow) -> bool:
 def fleet_at(
     events: Sequence[EventRow], key: int, live: Mapping[str, LiveNode] = {}
 ) -> tuple[list[PastNode], float | None]:
-    """Returns the nodes right after the event numbered `key`, trouble first, and the event's time.
+    """Returns (nodes, Unix time) right after the event with the given key. Nodes with problems come first.
 
-    `live`: nodes in view now, by id. One without any event was there already.
+    `live` has the current nodes by id. A current node without any event is assumed to have existed at that time.
     """
-    names = {node: (now.name, now.mesh) for node, now in live.items()}
-    at: dict[str, tuple[str, float | None]] = {}
-    gone: set[str] = set()
-    moment: float | None = None
-    later: list[EventRow] = []
-    passed = False
+    end = next((index + 1 for index, event in enumerate(events) if event.key == key), len(events))
+    moment_ms = events[end - 1].at_ms if events else None
+    identities = {node_id: (node.name, node.mesh) for node_id, node in live.items()}
+    states, absent = _replay(events[:end], identities)
+
+    for event in events[end:]:
+        _record_identity(event, identities)
+        _infer_from_later_event(event, states, absent)
+    for node_id, node in live.items():
+        if node_id not in absent:
+            states[node_id] = _reconcile_with_live(states.get(node_id, _State()), node, moment_ms)
+
+    nodes = []
+    for node_id, state in states.items():
+        age_ms = None
+        if state.began_ms is not None and moment_ms is not None:
+            age_ms = max(0.0, moment_ms - state.began_ms)
+        nodes.append(PastNode(node_id, *identities[node_id], state.name, age_ms))
+    nodes.sort(key=lambda node: (RANK.get(node.state, len(RANK)), node.name, node.id))
+    return nodes, moment_ms
+
+
+def _record_identity(event: EventRow, identities: dict[str, tuple[str, str]]) -> None:
+    """Stores (name, mesh) of the event's node under its id."""
+    if event.node_id:
+        identities[event.node_id] = (event.node or event.node_id, event.mesh)
+
+
+def _replay(
+    events: Iterable[EventRow], identities: dict[str, tuple[str, str]]
+) -> tuple[dict[str, _State], set[str]]:
+    """Returns (states by node id, ids of evicted nodes) after the events. Also updates `identities`."""
+    states: dict[str, _State] = {}
+    evicted: set[str] = set()
     for event in events:
-        if event.node_id:
-            names[event.node_id] = (event.node or event.node_id, event.mesh)
-        if passed:
-            later.append(event)
-            continue
-        passed = event.key == key
-        moment = event.at_ms
+        _record_identity(event, identities)
         if event.kind == "mesh.expired":
-            at |= {node: ("", None) for node in at if names[node][1] == event.mesh}
+            for node_id in states:
+                _, mesh = identities[node_id]
+                if mesh == event.mesh:
+                    states[node_id] = _State()
         elif event.kind == "node.evicted" and event.node_id:
-            at.pop(event.node_id, None)
-            gone.add(event.node_id)
+            states.pop(event.node_id, None)
+            evicted.add(event.node_id)
         elif event.node_id and event.to_state:
-            at[event.node_id] = (event.to_state, event.at_ms)
-            gone.discard(event.node_id)
-    for event in later:
-        node = event.node_id
-        if node and node not in at and node not in gone:
-            if event.text("reason") == THERE_BEFORE:
-                at[node] = (event.to_state, None)
-            elif event.kind == "node.joined" or event.kind == "node.ready":
-                gone.add(node)
-            elif event.to_state or event.kind == "node.evicted":
-                came = event.text("from")
-                at[node] = (came if came in RANK else "", None)
-    for node, now in live.items():
-        if node in gone:
-            continue
-        state, since = at.setdefault(node, ("", None))
-        if now.began_ms is None or moment is None or now.began_ms + SLACK_MS > moment:
-            continue
-        if not state or (since is not None and since + SLACK_MS <= now.began_ms):
-            at[node] = (
-                now.state,
-                now.began_ms,
-            )  # no event has this change, because the agent restarted meanwhile
-    found = [
-        PastNode(
-            node,
-            *names[node],
-            state,
-            None if since is None or moment is None else max(0.0, moment - since),
-        )
-        for node, (state, since) in at.items()
-    ]
-    return sorted(found, key=lambda then: (RANK.get(then.state, len(RANK)), then.name, then.id)), moment
+            states[event.node_id] = _State(event.to_state, event.at_ms)
+            evicted.discard(event.node_id)
+    return states, evicted
 
 
-def state_counts(found: Iterable[PastNode], glyphs: Glyphs = UNICODE) -> Line:
+def _infer_from_later_event(event: EventRow, states: dict[str, _State], absent: set[str]) -> None:
+    """Adds a node to `states` or `absent`, based on its first event after the selected time."""
+    node_id = event.node_id
+    if not node_id or node_id in states or node_id in absent:
+        return
+    if event.text("reason") == THERE_BEFORE:
+        # The agent discovered a node that was already a member.
+        states[node_id] = _State(event.to_state)
+    elif event.kind in ("node.joined", "node.ready"):
+        absent.add(node_id)
+    elif event.to_state or event.kind == "node.evicted":
+        previous_state = event.text("from")
+        states[node_id] = _State(previous_state if previous_state in RANK else "")
+
+
+def _reconcile_with_live(replayed: _State, node: LiveNode, moment_ms: float | None) -> _State:
+    """Returns the node's current state if that already applied at `moment_ms`, and otherwise the replayed state."""
+    if node.began_ms is None or moment_ms is None or node.began_ms + SLACK_MS > moment_ms:
+        return replayed
+    # A state change has no event if the recording agent restarted at that time.
+    is_outdated = replayed.began_ms is not None and replayed.began_ms + SLACK_MS <= node.began_ms
+    if is_outdated or not replayed.name:
+        return _State(node.state, node.began_ms)
+    return replayed
+
+
+def state_counts(nodes: Iterable[PastNode], glyphs: Glyphs = UNICODE) -> Line:
     """Returns `●5 ◐1 –2`, healthy nodes first, unknown ones last."""
-    held = [then.state for then in found]
-    out: Line = []
+    states = [node.state for node in nodes]
+    line: Line = []
     for state in (*reversed(STATES), ""):
-        if count := held.count(state):
-            out += [
+        count = states.count(state)
+        if count:
+            line += [
                 (f"{glyphs.state(state) if state else formatting.UNKNOWN}{count}", state or "soft"),
                 (" ", "text"),
             ]
-    return out[:-1]
+    return line[:-1]
 
 
 def past_lines(
-    found: Sequence[PastNode], moment: float | None, teller: str, cells: int, room: int, glyphs: Glyphs = UNICODE,
-    loads: Mapping[str, PastLoad] = {}, standing: str = "",
+    nodes: Sequence[PastNode], moment: float | None, source: str, cells: int, room: int, glyphs: Glyphs = UNICODE,
+    loads: Mapping[str, PastLoad] = {}, load_status: str = "",
 ) -> list[Line]:  # fmt: skip
-    """Returns the fleet at that time in at most `room` lines: the source, the counts, and a line for each
-    node.
+    """Formats the fleet at an earlier time in at most `room` lines: a caption, the state counts, and the nodes.
 
-    `loads`: recorded loads by node id. `standing`: a text about them.
+    `source` names the node that stored the events. `loads` has the recorded loads by node id, and `load_status` says
+    whether they could be fetched.
     """
-    caption = f" as of {formatting.date(moment, year=False)}, from events stored by {teller}"
+    caption = f" as of {formatting.date(moment, year=False)}, from events stored by {source}"
     lines: list[Line] = [[(elide(caption, cells - 1, glyphs.ellipsis), "title")]]
-    counts = state_counts(found, glyphs)
+    counts = state_counts(nodes, glyphs)
     left: Line = [(" ", "text"), *counts]
     lines.append(
-        [*left, (f"  {elide(standing, max(0, cells - line_width(left) - 3), glyphs.ellipsis)}", "soft")]
+        [*left, (f"  {elide(load_status, max(0, cells - line_width(left) - 3), glyphs.ellipsis)}", "soft")]
     )
-    widest = max((width(then.name) for then in found), default=0)
+    widest = max((width(node.name) for node in nodes), default=0)
     columns = _columns(cells, widest)
-    name_cells = min(widest, max(12, cells - FIXED_CELLS - sum(2 + wide for _, wide in columns)))
+    name_cells = min(
+        widest, max(12, cells - FIXED_CELLS - sum(2 + column_cells for _, column_cells in columns))
+    )
     if room > 5:
         head = f"   {pad('NODE', name_cells)}  {pad('STATE', 9)}  {'FOR':>4}"
-        lines.append([(head + "".join(f"  {title:>{wide}}" for title, wide in columns), "head")])
-    most = max(0, room - len(lines) - (len(found) > room - len(lines)))
-    for then in found[:most]:
-        sign = glyphs.state(then.state) if then.state else formatting.UNKNOWN
-        load = loads.get(then.id) if then.state not in GONE_STATES else None
-        figures = _figures(load)
         lines.append(
-            [
-                (f" {sign} ", then.state or "soft"),
-                (pad(elide(then.name, name_cells, glyphs.ellipsis), name_cells), "name"),
-                (f"  {pad(then.state or formatting.UNKNOWN, 9)}", then.state or "soft"),
-                (f"  {formatting.age(then.state_age_ms):>4}", "text"),
-                *((f"  {figures[title]:>{wide}}", "text" if load else "soft") for title, wide in columns),
-            ]
+            [(head + "".join(f"  {title:>{column_cells}}" for title, column_cells in columns), "head")]
         )
-    if len(found) > most:
-        lines.append([(f"   and {len(found) - most} more", "soft")])
-    elif copied := replica_note(found, loads):
-        lines += [[(f" {part}", "soft")] for part in wrap(copied, cells - 2)][: room - len(lines)]
+
+    max_rows = max(0, room - len(lines))
+    if len(nodes) > max_rows:
+        max_rows = max(0, max_rows - 1)  # One line is needed for `and N more`.
+    lines += [_node_line(node, loads, name_cells, columns, glyphs) for node in nodes[:max_rows]]
+    if len(nodes) > max_rows:
+        return [*lines, [(f"   and {len(nodes) - max_rows} more", "soft")]]
+
+    note = replica_note(nodes, loads)
+    if note:
+        lines += [[(f" {part}", "soft")] for part in wrap(note, cells - 2)][: room - len(lines)]
     return lines
 
 
-def replica_note(found: Iterable[PastNode], loads: Mapping[str, PastLoad]) -> str:
+def _node_line(
+    node: PastNode,
+    loads: Mapping[str, PastLoad],
+    name_cells: int,
+    columns: Sequence[tuple[str, int]],
+    glyphs: Glyphs,
+) -> Line:
+    symbol = glyphs.state(node.state) if node.state else formatting.UNKNOWN
+    role = node.state or "soft"
+    load = None if node.state in GONE_STATES else loads.get(node.id)
+    texts = _load_texts(load)
+    return [
+        (f" {symbol} ", role),
+        (pad(elide(node.name, name_cells, glyphs.ellipsis), name_cells), "name"),
+        (f"  {pad(node.state or formatting.UNKNOWN, 9)}", role),
+        (f"  {formatting.age(node.state_age_ms):>4}", "text"),
+        *(
+            (f"  {texts[title]:>{column_cells}}", "text" if load else "soft")
+            for title, column_cells in columns
+        ),
+    ]
+
+
+def replica_note(nodes: Iterable[PastNode], loads: Mapping[str, PastLoad]) -> str:
     """Returns a note about loads that were read from another node's replica; empty if all come from the nodes
     themselves."""
-    recorded = [
-        (then.name, load.holder)
-        for then in found
-        if then.state not in GONE_STATES and (load := loads.get(then.id)) and load.holder
-    ]
+    recorded = []
+    for node in nodes:
+        load = loads.get(node.id)
+        if load and load.holder and node.state not in GONE_STATES:
+            recorded.append((node.name, load.holder))
     if not recorded:
         return ""
     holders = ", ".join(sorted({holder for _, holder in recorded}))
@@ -192,7 +240,7 @@ def replica_note(found: Iterable[PastNode], loads: Mapping[str, PastLoad]) -> st
 
 
 LOAD_COLUMNS = (("CPU", 4), ("MEM", 4), ("DISK", 4), ("DAEMONS", 7), ("AGE", 4))
-"""Columns of a load, with running/total daemons, and the time from the record to the chosen moment."""
+"""(title, width) of each load column. DAEMONS is running/total, and AGE is the record's age at the selected time."""
 DROPPED_FIRST = ("DAEMONS", "DISK")
 """Columns to drop, in this order, before names are cut."""
 FIXED_CELLS = 20
@@ -200,14 +248,14 @@ FIXED_CELLS = 20
 
 
 def _columns(cells: int, name_cells: int) -> list[tuple[str, int]]:
-    left = list(LOAD_COLUMNS)
+    columns = list(LOAD_COLUMNS)
     for title in DROPPED_FIRST:
-        if FIXED_CELLS + name_cells + sum(2 + wide for _, wide in left) > cells:
-            left = [column for column in left if column[0] != title]
-    return left
+        if FIXED_CELLS + name_cells + sum(2 + column_cells for _, column_cells in columns) > cells:
+            columns = [column for column in columns if column[0] != title]
+    return columns
 
 
-def _figures(load: PastLoad | None) -> dict[str, str]:
+def _load_texts(load: PastLoad | None) -> dict[str, str]:
     if load is None:
         return {title: formatting.UNKNOWN for title, _ in LOAD_COLUMNS}
     shares = {"CPU": load.cpu, "MEM": load.mem, "DISK": load.disk}

@@ -36,7 +36,7 @@ CONTENTS = (
     "but other secrets may remain: review it before you share it. Contact files are never read."
 )
 COMMAND_EVENTS = ("control.received", "control.sent")
-"""Kinds of events that the audit has, too."""
+"""Kinds of events that duplicate records of the audit log."""
 
 
 class ServiceLog(msgspec.Struct, frozen=True):
@@ -55,32 +55,32 @@ class ServiceLog(msgspec.Struct, frozen=True):
 
 
 class Incident(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that was collected, as the answering node sent it. Times are Unix milliseconds by that node's clock."""
+    """The data in an incident file, as the connected node sent it. Times are Unix milliseconds by that node's clock."""
 
     from_ms: int
     to_ms: int
-    """Time at which it was collected."""
+    """The time at which the data was collected."""
     frame: WatchFrame
     """Nodes and meshes at that time, as the first frame of `watch`."""
     events: list[Event] = []
     changes: list[Row] = []
     commands: list[AuditRecord] = []
-    """Rows of the audit."""
+    """Records of the audit log."""
     logs: list[ServiceLog] = []
     loads: list[PastRow] = []
-    """Loads by node, as `past` answers."""
+    """The recorded loads of each node, as the method `past` returns them."""
     pages: dict[str, NodePage] = {}
     """The page of each node, by id."""
     answers: dict[str, list[Row]] = {}
-    """Rows of each list but `changes`, by its name."""
+    """The rows of each list except `changes`, by list name. The field's name is part of the file format."""
     gaps: dict[str, ListResponse] = {}
-    """Nodes and rows that are missing in each list, by its name, as in the answer of an agent."""
+    """The parts of each list's response that describe missing nodes and rows, by list name."""
     missing: list[str] = []
     """Sentences about what could not be collected."""
 
     @property
     def host_changes(self) -> list[ListedChange]:
-        """Returns the changes that are not among the signed commands, too."""
+        """The changes on hosts, except for those that duplicate a signed command."""
         return [
             change for change in CHANGES.typed_rows(self.changes) if change.kind not in ("command", "copy")
         ]
@@ -100,25 +100,25 @@ class Record(TypedDict):
     text: str
 
 
-def reported_logs(pages: Mapping[str, NodePage], known: Collection[tuple[str, str]]) -> list[ServiceLog]:
-    """Returns the log lines in the last reports of dead nodes, without those of services whose log is `known`."""
-    found: dict[tuple[str, str], ServiceLog] = {}
+def reported_logs(pages: Mapping[str, NodePage], collected: Collection[tuple[str, str]]) -> list[ServiceLog]:
+    """Extracts service logs from the last reports of dead nodes. Skips the (node id, service) pairs in `collected`."""
+    logs: dict[tuple[str, str], ServiceLog] = {}
     for node_id, page in pages.items():
-        last = page.get("last_seen")
-        if not isinstance(last, Mapping):
+        last_report = page.get("last_seen")
+        if not isinstance(last_report, Mapping):
             continue
         row = decode_node(page.get("node") or {})
         node = row.name
         mesh = row.mesh
-        for line in mappings(last.get("lines")):
+        for line in mappings(last_report.get("lines")):
             name = _log_name(clean(line.get("source")))
-            if (node_id, name) in known:
+            if (node_id, name) in collected:
                 continue
-            log = found.setdefault((node_id, name), ServiceLog(node_id, node, mesh, name, []))
+            log = logs.setdefault((node_id, name), ServiceLog(node_id, node, mesh, name, []))
             text = mask(Source.INCIDENT_FILE, clean(line.get("text")))
             level = "error" if name == "kernel" else level_of(text)
             log.lines.append({"at_ms": line.get("at_ms"), "line": text, "level": level})
-    return list(found.values())
+    return list(logs.values())
 
 
 def _log_name(source: str) -> str:
@@ -128,16 +128,16 @@ def _log_name(source: str) -> str:
 
 
 def records(incident: Incident) -> list[Record]:
-    """Returns everything that has a time, oldest first."""
+    """Returns the incident's timeline of events, changes, commands, log lines and loads, oldest first."""
     return sorted(_records(incident), key=lambda record: record["at_ms"])
 
 
 def _records(incident: Incident) -> Iterator[Record]:
-    known = _op_ids(incident.commands)
-    for count, event in enumerate(incident.events):
-        if event.get("kind") not in COMMAND_EVENTS or clean(event.get("op_id")) not in known:
+    audited_op_ids = _op_ids(incident.commands)
+    for index, event in enumerate(incident.events):
+        if event.get("kind") not in COMMAND_EVENTS or clean(event.get("op_id")) not in audited_op_ids:
             yield from _record(
-                event.get("at_ms"), event.get("node"), "event", EventRow(event, count).sentence
+                event.get("at_ms"), event.get("node"), "event", EventRow(event, index).sentence
             )
     for change in _dated_changes(incident):
         yield from _record(change.at_ms, change.node, "change", change_text(change))
@@ -166,7 +166,7 @@ def _log_text(log: ServiceLog, line: SentLine) -> str:
 
 
 def change_text(change: ListedChange) -> str:
-    """Describes a change."""
+    """Returns a change's own description, or else one built from its kind, subject, and old and new values."""
     text = clean(change.text)
     if text:
         return text
@@ -183,7 +183,7 @@ def command_text(command: AuditRecord) -> str:
 
 
 def load_text(sample: list[Any]) -> str:
-    """Returns a recorded load in words."""
+    """Formats a load sample, as in `cpu 97%, memory 40%, disk 12%`."""
     parts = [
         f"{label} {formatting.load_share(label, value / 1000)}"
         for label, value in zip(("cpu", "memory", "disk"), sample[1:4], strict=False)
@@ -194,17 +194,17 @@ def load_text(sample: list[Any]) -> str:
 
 def samples_of(row: PastRow) -> list[list[Any]]:
     """Returns the recorded loads of a node, `[at_ms, cpu, mem, disk, running, total]`, oldest first. Loads are permille."""
-    given = row.get("samples")
-    found = (
-        [list(sample) for sample in given if isinstance(sample, list | tuple)]
-        if isinstance(given, list)
-        else []
-    )
-    return [
-        sample
-        for sample in found
-        if len(sample) >= 4 and type(sample[0]) is int and all(map(_is_load, sample[1:4]))
-    ]
+    samples = row.get("samples")
+    if not isinstance(samples, list):
+        return []
+    return [list(sample) for sample in samples if _is_valid_sample(sample)]
+
+
+def _is_valid_sample(sample: object) -> bool:
+    if not isinstance(sample, list | tuple) or len(sample) < 4:
+        return False
+    at_ms, *loads = sample[:4]
+    return type(at_ms) is int and all(map(_is_load, loads))
 
 
 def _is_load(value: object) -> bool:
@@ -216,7 +216,7 @@ def _op_ids(rows: Iterable[Event | AuditRecord]) -> set[str]:
 
 
 def console_events(incident: Incident) -> list[Event]:
-    """Returns the events for the console, with changes and errors in logs among them."""
+    """Returns the incident's events for the console, plus synthetic events for changes, commands and logged errors."""
     ids = {row.name: row.id for row in incident.nodes}
 
     def new_event(at_ms: int, kind: str, node: str | None, mesh: str | None, text: str) -> Event:
@@ -226,9 +226,9 @@ def console_events(incident: Incident) -> list[Event]:
     events = [event for event in incident.events if isinstance(event.get("at_ms"), int)]
     for change in _dated_changes(incident):
         events.append(new_event(change.at_ms, "change", change.node, change.mesh, change_text(change)))
-    known = _op_ids(incident.events)
+    event_op_ids = _op_ids(incident.events)
     for command in incident.commands:  # a dead node can't send its own events
-        if clean(command.get("op_id")) in known or not isinstance(command.get("at_ms"), int):
+        if clean(command.get("op_id")) in event_op_ids or not isinstance(command.get("at_ms"), int):
             continue
         reason = clean(command.get("reason"))
         event = new_event(
@@ -250,23 +250,23 @@ def console_events(incident: Incident) -> list[Event]:
 
 
 def summary(incident: Incident) -> list[str]:
-    """Returns what is in the file, in lines for the person who passes it on."""
+    """Summarises the file's contents, and warns the user to review it before sharing it."""
     span = f"{formatting.date(incident.from_ms)} to {formatting.clock(incident.to_ms)}"
     meshes = sorted({row.mesh for row in incident.nodes} - {""})
-    lines = [f"{span}: {_count(incident.nodes, 'node')} of {', '.join(meshes) or 'no mesh'}"]
+    lines = [f"{span}: {_count(len(incident.nodes), 'node')} of {', '.join(meshes) or 'no mesh'}"]
     log_lines = sum(len(log.lines) for log in incident.logs)
     loads = sum(len(samples_of(row)) for row in incident.loads)
     counts = (
-        _count(incident.events, "event"),
-        _count(incident.host_changes, "change"),
-        _count(incident.commands, "command"),
-        f"{log_lines:,} log line{'s' * (log_lines != 1)} of {_count(incident.logs, 'service')}",
-        f"{loads:,} load value{'s' * (loads != 1)}",
+        _count(len(incident.events), "event"),
+        _count(len(incident.host_changes), "change"),
+        _count(len(incident.commands), "command"),
+        f"{_count(log_lines, 'log line')} of {_count(len(incident.logs), 'service')}",
+        _count(loads, "load value"),
     )
     lines.append(", ".join(counts))
     return [*lines, CONTENTS, *incident.missing]
 
 
-def _count(items: Iterable[object], noun: str) -> str:
-    count = len(list(items))
-    return f"{count:,} {noun}{'s' * (count != 1)}"
+def _count(count: int, noun: str) -> str:
+    """Formats a count with thousands separators, as in `1,200 events`."""
+    return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"

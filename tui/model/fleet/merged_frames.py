@@ -1,10 +1,11 @@
 """Merges the `watch` streams of several meshes into one. Pure.
 
-The hosts of a mesh that stops answering stay in the stream, with an unknown state.
+The hosts of a mesh that stops responding stay in the stream, with an unknown state.
 """
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
@@ -18,10 +19,13 @@ from agent.core.api.watch import AckedAlert, ActiveSilence, WatchFrame
 from agent.core.lists.nodes import is_host_row
 from tui.model.fleet.merged_rows import MeshFailure, is_own_event, merge_mesh_rows
 
+logger = logging.getLogger(__name__)
+
+
 MESHES_INTERVAL_S = 1.0
-"""Each mesh reports on all others. Their rows are merged at this interval, unless the primary mesh sends new ones."""
+"""Interval at which the lists of meshes are merged. A new list from the primary mesh is merged immediately."""
 AGING_MIN_S = 0.5
-"""A younger row is passed on without being copied."""
+"""Minimum age of a stored row at which its durations are adjusted. A younger row is forwarded without a copy."""
 Entry = TypeVar("Entry", AckedAlert, ActiveSilence)
 
 
@@ -43,11 +47,11 @@ class _Stream:
 
     def row(self, node: str, now: float) -> Row | None:
         row = self.rows.get(node)
-        return None if row is None else _aged(row, now - self.row_times[node])
+        return None if row is None else _advance_times(row, now - self.row_times[node])
 
 
 class FrameMerger:
-    """`add`, `fail` and `remove` record changes. `take` returns them as one frame."""
+    """Merges the watch frames of several meshes. `add`, `fail` and `remove` record changes, and `take` returns them."""
 
     def __init__(self) -> None:
         self._streams: dict[str, _Stream] = {}
@@ -79,6 +83,7 @@ class FrameMerger:
         """Records a frame from an agent of `mesh`."""
         if mesh not in self._streams:
             self.remove(mesh)
+            logger.debug("receiving frames from mesh %s", mesh)
             self._streams[mesh] = _Stream(frame)
         stream = self._streams[mesh]
         events = frame.get("events") or []
@@ -115,21 +120,24 @@ class FrameMerger:
                 self._changed[node] = owner
 
     def fail(self, mesh: str, failure: MeshFailure, now: float) -> None:
-        """Records that `mesh` gives no data. Its last rows are preferred to those in `failure`."""
-        before = self._failures.get(mesh)
+        """Marks a mesh as unavailable. Its hosts keep their last received rows, or else get the rows in `failure`."""
+        previous = self._failures.get(mesh)
         stream = self._streams.get(mesh)
         if stream is not None:
             silent_ms = round((now - stream.received_at) * 1000)
             hosts = [row for row in stream.rows.values() if row.get("mesh") == mesh and is_host_row(row)]
             hosts = [{**row, "since_ms": silent_ms, "last_seen_ms": silent_ms} for row in hosts]
             failure = replace(failure, hosts=hosts or failure.hosts)
-        elif before is not None and before.hosts:
+        elif previous is not None and previous.hosts:
             failure = replace(
-                failure, hosts=[_aged(row, now - self._failed_at[mesh]) for row in before.hosts]
+                failure, hosts=[_advance_times(row, now - self._failed_at[mesh]) for row in previous.hosts]
             )
-        if before is not None and before.access == failure.access:
+        if previous is not None and previous.access == failure.access:
             return
         self.remove(mesh)
+        logger.debug(
+            "mesh %s is %s; %s hosts have an unknown state", mesh, failure.access, len(failure.hosts)
+        )
         self._failures[mesh] = failure
         self._failed_at[mesh] = now
         for row in failure.host_rows():
@@ -137,7 +145,7 @@ class FrameMerger:
             self._changed[str(row["id"])] = mesh
 
     def remove(self, mesh: str) -> None:
-        """Drops all that came from `mesh`. What other meshes report about its nodes is sent again."""
+        """Drops all data received from `mesh`. The next frame has other meshes' rows for its nodes, if there are any."""
         self._meshes_due_at = 0.0
         self._failed_at.pop(mesh, None)
         failure = self._failures.pop(mesh, None)
@@ -160,16 +168,14 @@ class FrameMerger:
         }
         for node in rows:
             del self._changed[node]
-        is_receiving = any(stream.summary.get("more") for stream in streams.values())
-        is_connecting = any(failure.access == "connecting" for failure in self._failures.values())
         frame: WatchFrame = {
             "full": self._is_first,
-            "more": is_connecting or is_receiving or self.has_changed_rows,
+            "more": self._expects_more_rows(streams),
             "rows": [row for row in rows.values() if row is not None],
             "gone": [node for node, row in rows.items() if row is None],
             "events": _take_events(streams),
             "counters": _sum_counters(streams),
-            "counted_by": _counting_agents(streams),
+            "counted_by": _agents_by_counter(streams),
             "unheard_ms": _unheard_ms(streams),
             "at_ms": primary.summary.get("at_ms", 0) + round((now - primary.received_at) * 1000),
         }
@@ -183,11 +189,17 @@ class FrameMerger:
         self._is_first = False
         return frame
 
+    def _expects_more_rows(self, streams: dict[str, _Stream]) -> bool:
+        is_receiving = any(stream.summary.get("more") for stream in streams.values())
+        is_connecting = any(failure.access == "connecting" for failure in self._failures.values())
+        return is_connecting or is_receiving or self.has_changed_rows
+
     def _resend_primary_node(self, primary: _Stream) -> None:
         """Sends the row of the connected node again after a failover, so that the session can label it."""
         me = primary.summary.get("me")
         if not me or me["id"] == self._primary_id:
             return
+        logger.debug("the primary node is now %s", me["id"])
         self._primary_id = me["id"]
         if me["id"] in primary.rows:
             self._changed[me["id"]] = me["mesh"]
@@ -199,7 +211,7 @@ class FrameMerger:
             if node in stream.rows and not self._is_premature(stream.rows[node]):
                 return stream.row(node, now)
         lost = self._lost_rows.get(node)
-        return None if lost is None else _aged(lost, now - self._failed_at.get(mesh, now))
+        return None if lost is None else _advance_times(lost, now - self._failed_at.get(mesh, now))
 
     def _mesh_rows(self, streams: dict[str, _Stream]) -> list[MeshInfo]:
         reports = {mesh: stream.summary.get("meshes") or () for mesh, stream in streams.items()}
@@ -208,14 +220,16 @@ class FrameMerger:
         return merge_mesh_rows(shown, self._failures)
 
     def _is_premature(self, row: MeshInfo | Row) -> bool:
-        """Returns True if another mesh reports the loss of a mesh to which this machine is still connecting. Only the
-        link between those two meshes may be cut."""
+        """Returns True if a row reports a mesh as lost while this client is still connecting to that mesh.
+
+        The mesh may be healthy, with only its link to the reporting mesh down.
+        """
         failure = self._failures.get(str(row.get("mesh")))
         return bool(row.get("expired")) and failure is not None and failure.access == "connecting"
 
 
-def _aged(row: Row, passed_s: float) -> Row:
-    """Returns a stored row as of now. The receiver counts its ages and deadlines from the moment at which it arrives."""
+def _advance_times(row: Row, passed_s: float) -> Row:
+    """Returns a row with its ages and deadlines advanced by `passed_s`, because they are relative to the row's arrival."""
     if passed_s < AGING_MIN_S:
         return row
     passed_ms = round(passed_s * 1000)
@@ -231,7 +245,8 @@ def _aged(row: Row, passed_s: float) -> Row:
     return aged
 
 
-def _counting_agents(streams: dict[str, _Stream]) -> dict[str, list[str]]:
+def _agents_by_counter(streams: dict[str, _Stream]) -> dict[str, list[str]]:
+    """Returns, for each counter, the names of the agents on which it isn't zero."""
     agents: dict[str, list[str]] = {}
     for mesh, stream in streams.items():
         agent = stream.summary.get("me")
@@ -263,12 +278,14 @@ def _add_alerts(frame: WatchFrame, streams: dict[str, _Stream]) -> None:
     """Adds the alerts, acknowledgements and silences of all meshes to a merged frame."""
     summaries = {mesh: stream.summary for mesh, stream in streams.items()}
     frame["alerts"] = sum(summary.get("alerts") or 0 for summary in summaries.values())
-    frame["acked"] = _labelled({mesh: summary.get("acked") for mesh, summary in summaries.items()})
-    frame["silences"] = _labelled({mesh: summary.get("silences") for mesh, summary in summaries.items()})
+    frame["acked"] = _label_with_mesh({mesh: summary.get("acked") for mesh, summary in summaries.items()})
+    frame["silences"] = _label_with_mesh(
+        {mesh: summary.get("silences") for mesh, summary in summaries.items()}
+    )
     frame["alert_gaps"] = {mesh: summary.get("alert_gap") for mesh, summary in summaries.items()}
 
 
-def _labelled(by_mesh: dict[str, list[Entry] | None]) -> list[Entry]:
+def _label_with_mesh(by_mesh: dict[str, list[Entry] | None]) -> list[Entry]:
     """Returns the entries of all meshes, each with its mesh if there are several."""
     labelled: list[Entry] = []
     for mesh, entries in by_mesh.items():

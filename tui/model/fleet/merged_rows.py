@@ -18,7 +18,7 @@ from discovery.lifecycle import State
 
 @dataclass(frozen=True)
 class MeshFailure:
-    """Says why this machine has no data from a mesh."""
+    """The reason why this client has no data from a mesh."""
 
     access: Literal["connecting", "unreachable", "refused"]
     reason: str
@@ -52,7 +52,7 @@ class MeshFailure:
 
 
 def merge_node_rows(reports: Mapping[str, Sequence[Row]], failures: Mapping[str, MeshFailure]) -> list[Row]:
-    """Returns each node once. `reports` has the rows from each mesh that answered."""
+    """Returns each node once. `reports` has the rows from each mesh that responded."""
     merged: dict[object, Row] = {}
     for source, rows in reports.items():
         for row in rows:
@@ -70,7 +70,7 @@ def merge_mesh_rows(
     """Returns each mesh once, in the order of the first report."""
     merged: dict[str, MeshInfo] = {}
     own_rows: dict[str, MeshInfo] = {}
-    lost_by: dict[str, set[str]] = {}  # for each mesh, those that once heard from it and no longer do
+    lost_by: dict[str, set[str]] = {}  # for each mesh, the meshes that have lost contact with it
     for source, rows in reports.items():
         for row in rows:
             mesh = str(row.get("mesh"))
@@ -92,7 +92,7 @@ def merge_mesh_rows(
 
 
 def _route_to(row: MeshInfo) -> str | None:
-    """Returns how an agent hears from another mesh.
+    """Returns the route over which an agent receives another mesh's summaries.
 
     Meshes that don't accept each other's logins, as after two deploys, still exchange summaries over the backbone.
     """
@@ -143,15 +143,17 @@ def _failed_mesh_row(mesh: str, failure: MeshFailure, from_directory: MeshInfo |
     row: MeshInfo = {**(from_directory or blank), "access": failure.access, "reason": failure.reason or None}
     had_hosts = bool(failure.hosts)
     if failure.access == "unreachable" and had_hosts and not row.get("expired"):
-        # The directory may still hear from the mesh, or from a console in it. Its hosts are unknown all the same.
+        # The directory may still get summaries of the mesh, perhaps from a console. Its hosts' states are still unknown.
         row |= {"expired": True, "nodes": counts, "hosts": counts}
         row |= {"age_ms": None, "expires_in_ms": None, "cpu": None, "mem": None}
     return row
 
 
 def is_own_event(event: Event, source: str, connected: Sequence[str]) -> bool:
-    """Returns True if an event from the mesh `source` is kept. `connected` are the meshes that report their own events,
-    the primary one first."""
+    """Returns True if the mesh `source` is the authority for an event, so that merged streams have no duplicates.
+
+    `connected` lists the meshes that report their own events, the primary one first.
+    """
     mesh = event.get("mesh")
     if mesh in (source, None):
         return True

@@ -1,11 +1,11 @@
-"""Holds the loads of the fleet at earlier times, as the nodes recorded them in their chains.
+"""Caches the load history that the nodes recorded, for showing the fleet at an earlier time.
 
-Loads are fetched for an hour at a time and kept, so that moving back and forth asks for nothing twice.
-Records from long before the chosen time are not shown.
+Loads are fetched in windows of one hour, so that moving back and forth in time doesn't repeat requests.
 """
 
 from __future__ import annotations
 
+import logging
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -19,9 +19,12 @@ from agent.views.polled_rows import ROWS_MAX, SILENT_MAX
 from discovery.bounded_dict import BoundedDict
 from discovery.wording import counted
 
+logger = logging.getLogger(__name__)
+
+
 WINDOW_MS = 3_600_000
 NEAR_MS = 180_000
-"""Greatest age of a record. Nodes record once a minute, and up to three minutes count."""
+"""Maximum age of a record at the selected time. Nodes record their load once a minute."""
 WINDOWS_KEPT = 8
 RETRY_MS = 10_000
 """Milliseconds after which a failed or incomplete request is repeated."""
@@ -32,10 +35,10 @@ _Sample = tuple[float, Sequence[int | None]]
 
 @dataclass(frozen=True)
 class PastLoad:
-    """Holds a recorded load: shares of the host from 0 to 1, None if unknown.
+    """A node's recorded load. `cpu`, `mem` and `disk` are fractions from 0 to 1, or None if unknown.
 
-    `age_ms`: time from the record to the chosen moment. `holder`: the node whose replica was read; empty for
-    the node's own answer.
+    `running` and `total` count daemons. `age_ms` is the record's age at the selected time. `holder` names the node
+    whose replica was read, and is empty if the node itself responded.
     """
 
     cpu: float | None
@@ -49,18 +52,27 @@ class PastLoad:
 
 @dataclass
 class _Window:
-    asked_ms: float = 0.0
-    """Time of the request by the answering agent's clock. The answer can't contain later records."""
-    answered: bool = False
+    requested_ms: float = 0.0
+    """Time of the request by the responding agent's clock. The response can't contain later records."""
+    has_response: bool = False
     error: str = ""
     silent: tuple[str, ...] = ()
     samples: dict[str, list[_Sample]] = field(default_factory=dict)
     holders: dict[str, str] = field(default_factory=dict)
 
+    def needs_request(self, moment_ms: float, now_ms: float) -> bool:
+        """Returns True if the window must be fetched again to show the loads at `moment_ms`."""
+        may_retry = now_ms - self.requested_ms >= RETRY_MS
+        if self.error or not self.has_response:
+            return may_retry
+        if self.requested_ms < moment_ms:
+            return True
+        return may_retry and bool(self.silent)
+
 
 @dataclass(frozen=True)
 class LoadQuery:
-    """Describes a request: its mesh, and its time range in Unix milliseconds by the answering agent's clock."""
+    """Describes a request: its mesh, and its time range in Unix milliseconds by the responding agent's clock."""
 
     from_ms: int
     to_ms: int
@@ -68,30 +80,24 @@ class LoadQuery:
 
 
 class PastLoads:
-    """Holds the windows that were fetched, the last used ones."""
+    """A cache of the most recently requested one-hour windows of load history."""
 
     def __init__(self) -> None:
         self._windows = BoundedDict[tuple[int, str | None], _Window](WINDOWS_KEPT)
 
     def next_query(self, moment_ms: float, mesh: str | None, now_ms: float) -> LoadQuery | None:
         """Returns the request for this time; None if the loads are known, or were requested just now."""
-        key = _key(moment_ms, mesh)
-        window = self._windows.get(key)
-        if window is not None:
-            fresh = now_ms - window.asked_ms < RETRY_MS
-            if window.error or not window.answered:
-                if fresh:
-                    return None
-            elif window.asked_ms >= moment_ms and (not window.silent or fresh):
-                return None
-        start = key[0] * WINDOW_MS
-        return LoadQuery(start - NEAR_MS, start + WINDOW_MS, mesh)
+        window = self._windows.get(_key(moment_ms, mesh))
+        if window is not None and not window.needs_request(moment_ms, now_ms):
+            return None
+        start_ms = int(moment_ms // WINDOW_MS) * WINDOW_MS
+        return LoadQuery(start_ms - NEAR_MS, start_ms + WINDOW_MS, mesh)
 
     def query_sent(self, query: LoadQuery, now_ms: float) -> None:
-        """Notes that a request was sent. Known loads stay until the answer."""
+        """Records that a request was sent. Cached loads stay available until the response arrives."""
         key = _key(query.to_ms - 1, query.mesh)
         window = self._windows.get(key) or _Window()
-        window.asked_ms = now_ms
+        window.requested_ms = now_ms
         self._windows[key] = window
 
     def fold(self, query: LoadQuery, response: PastFrame) -> None:
@@ -101,7 +107,7 @@ class PastLoads:
             return
         if not isinstance(response, Mapping):
             response = PastFrame(rows=[], answered_by="")
-        window.answered = True
+        window.has_response = True
         window.error = ""
         silent = Unanswered.read(response).names[:SILENT_MAX]
         window.silent = tuple(sorted({clean(name) for name in silent} - {""}))
@@ -115,31 +121,42 @@ class PastLoads:
             window.holders[node] = clean(row.get("from_replica") or "")
 
     def failed(self, query: LoadQuery, reason: str) -> None:
-        """Notes that a request failed."""
-        if (window := self._windows.get(_key(query.to_ms - 1, query.mesh))) is not None:
+        """Records the error of a failed request."""
+        logger.debug("the request for past loads of mesh %s failed", query.mesh)
+        window = self._windows.get(_key(query.to_ms - 1, query.mesh))
+        if window is not None:
             window.error = clean(reason) or "no response"
 
     def at(self, moment_ms: float, mesh: str | None) -> dict[str, PastLoad]:
         """Returns the last load recorded up to this time, by node id, if it is recent enough."""
         window = self._windows.get(_key(moment_ms, mesh))
-        found: dict[str, PastLoad] = {}
-        for node, node_samples in window.samples.items() if window is not None else ():
-            place = bisect_right(node_samples, moment_ms, key=lambda s: s[0]) - 1
-            if place >= 0 and moment_ms - node_samples[place][0] <= NEAR_MS:
-                at_ms, (cpu, mem, disk, running, total) = node_samples[place]
-                shares = (_share(cpu), _share(mem), _share(disk))
-                counts = (_count(running), _count(total))
-                found[node] = PastLoad(
-                    *shares, *counts, moment_ms - at_ms, window.holders[node] if window else ""
+        if window is None:
+            return {}
+        loads = {}
+        for node_id, samples in window.samples.items():
+            index = bisect_right(samples, moment_ms, key=lambda sample: sample[0]) - 1
+            if index < 0:
+                continue
+            at_ms, (cpu, mem, disk, running, total) = samples[index]
+            age_ms = moment_ms - at_ms
+            if age_ms <= NEAR_MS:
+                loads[node_id] = PastLoad(
+                    _share(cpu),
+                    _share(mem),
+                    _share(disk),
+                    _count(running),
+                    _count(total),
+                    age_ms,
+                    window.holders[node_id],
                 )
-        return found
+        return loads
 
     def status_text(self, moment_ms: float, mesh: str | None) -> str:
-        """Returns a text about the loads for this time."""
+        """Returns a caption that says whether the loads at this time are loading, available or missing."""
         window = self._windows.get(_key(moment_ms, mesh))
         if window is not None and window.error:
             return f"loads: {window.error}"
-        if window is None or not window.answered:
+        if window is None or not window.has_response:
             return "loads: loading…"
         caption = (
             "loads as recorded at that time" if self.at(moment_ms, mesh) else "no loads recorded at that time"

@@ -39,24 +39,27 @@ class ProblemItem:
     badge: str = ""
     """`new` or `2 new`."""
     brief: str = ""
-    """Its name in the last line of a full panel; by default host and title."""
+    """The item's short name in the panel's `N more:` line. Defaults to the host and title."""
     count: int = 1
-    """Number of problems that it stands for; 0 for a note, where nothing is broken."""
+    """Number of problems that the item represents; 0 for a note."""
     view: str = ""
-    """The view that shows more."""
+    """The view that shows the problem's details."""
     row_id: str = ""
-    """Its row in that view."""
+    """The id of the problem's row in `view`."""
     key: str = ""
-    """The key that opens that view."""
+    """The key that opens `view`."""
     key_label: str = ""
 
 
-def problem_items(troubles: Iterable[ProblemLine], looked_ms: float | None = None) -> list[ProblemItem]:
-    """Returns the entries for the problems of a fleet. `looked_ms`: time since the user last used the console.
+def problem_items(problems: Iterable[ProblemLine], idle_ms: float | None = None) -> list[ProblemItem]:
+    """Returns the entries for the problems of a fleet. `idle_ms` is the time since the user last used the console.
 
     Busy hosts are left out: they are no problem, and their rows say so."""
     return [
-        _item(part, looked_ms) for trouble in troubles if trouble.rank != BUSY for part in _split(trouble)
+        _item(part, idle_ms)
+        for problem in problems
+        if problem.rank != BUSY
+        for part in _split_by_host(problem)
     ]
 
 
@@ -65,53 +68,53 @@ def state_title(word: str) -> str:
     return "No response" if word == "dead" else word.capitalize()
 
 
-def _split(trouble: ProblemLine) -> list[ProblemLine]:
-    is_about_few_hosts = trouble.view == "fleet" and 1 < len(trouble.cases) <= SEPARATE_HOSTS_MAX
-    if not is_about_few_hosts or trouble.reason or trouble.is_note:
-        return [trouble]
+def _split_by_host(problem: ProblemLine) -> list[ProblemLine]:
+    is_about_few_hosts = problem.view == "fleet" and 1 < len(problem.cases) <= SEPARATE_HOSTS_MAX
+    if not is_about_few_hosts or problem.reason or problem.is_note:
+        return [problem]
     return [
-        replace(trouble, names=(name,), cases=(case,), reason=plain_reason(case.reason))
-        for name, case in zip(trouble.names, trouble.cases, strict=True)
+        replace(problem, names=(name,), cases=(case,), reason=plain_reason(case.reason))
+        for name, case in zip(problem.names, problem.cases, strict=True)
     ]
 
 
-def _item(trouble: ProblemLine, looked_ms: float | None) -> ProblemItem:
+def _item(problem: ProblemLine, idle_ms: float | None) -> ProblemItem:
     item = ProblemItem(
-        role=trouble.role,
+        role=problem.role,
         title="",
-        detail=trouble.reason,
-        retry=trouble.wait,
-        badge=_badge(trouble, looked_ms),
-        brief=trouble_words(trouble),
-        count=0 if trouble.is_note else max(1, len(trouble.cases)),
-        view=trouble.view,
-        row_id=next(iter(trouble.ids), ""),
+        detail=problem.reason,
+        retry=problem.wait,
+        badge=_badge(problem, idle_ms),
+        brief=trouble_words(problem),
+        count=0 if problem.is_note else max(1, len(problem.cases)),
+        view=problem.view,
+        row_id=next(iter(problem.ids), ""),
     )
-    if not trouble.names:
-        return replace(item, detail=trouble.what)
-    if len(trouble.names) > 1:
-        detail = "; ".join(filter(None, (name_list(trouble.names, NAMES_MAX), trouble.reason)))
+    if not problem.names:
+        return replace(item, detail=problem.what)
+    if len(problem.names) > 1:
+        detail = "; ".join(filter(None, (name_list(problem.names, NAMES_MAX), problem.reason)))
         return replace(item, title=item.brief, detail=detail)
 
-    item = replace(item, age_ms=min((ms for ms in trouble.since_ms if ms is not None), default=None))
-    if trouble.view == "fleet":
-        return replace(item, host=trouble.names[0], title=state_title(trouble.what))
-    hosts = sorted({case.node for case in trouble.cases} - {""})
-    if not hosts and trouble.view == "checks":
-        return replace(item, host=trouble.names[0], title=f"Check {trouble.what}")
+    item = replace(item, age_ms=min((ms for ms in problem.since_ms if ms is not None), default=None))
+    if problem.view == "fleet":
+        return replace(item, host=problem.names[0], title=state_title(problem.what))
+    hosts = sorted({case.node for case in problem.cases} - {""})
+    if not hosts and problem.view == "checks":
+        return replace(item, host=problem.names[0], title=f"Check {problem.what}")
     if not hosts:
         return replace(item, title=item.brief)
-    subject = trouble.cases[0].subject.removesuffix(".service")
-    title = trouble.what if subject in hosts else f"{subject} {trouble.what}".rstrip()
+    subject = problem.cases[0].subject.removesuffix(".service")
+    title = problem.what if subject in hosts else f"{subject} {problem.what}".rstrip()
     host = ", ".join(hosts) if len(hosts) <= 2 else f"{len(hosts)} hosts"
     return replace(item, host=host, title=title)
 
 
-def _badge(trouble: ProblemLine, looked_ms: float | None) -> str:
-    count = trouble.count_new(looked_ms)
+def _badge(problem: ProblemLine, idle_ms: float | None) -> str:
+    count = problem.count_new(idle_ms)
     if not count:
         return ""
-    return "new" if count == len(trouble.cases) else f"{count} new"
+    return "new" if count == len(problem.cases) else f"{count} new"
 
 
 def count_label(items: Sequence[ProblemItem]) -> Line:

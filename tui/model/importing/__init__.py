@@ -1,5 +1,5 @@
-"""Turns the monitors of Uptime Kuma, Gatus and Healthchecks into checks, for `qd import`. Pure.
+"""Converts the monitors of Uptime Kuma, Gatus and Healthchecks into checks, for `qd import`. Pure.
 
-`documents` parses a file and picks its reader. Each reader returns `monitor.Monitor`s, and `conversion` applies the rules
-that hold for all of them.
+`documents` parses a file and selects the reader for its tool. Each reader returns `Monitor` objects, which `conversion`
+turns into the text of a spec.
 """

@@ -1,9 +1,13 @@
-"""Turns monitors into the text of a spec, by the rules that hold for every tool: no password is printed, names are
-unique, and an entry that can't work as its original did is commented out."""
+"""Converts imported monitors into the text of a spec.
+
+The same rules apply to every tool: passwords are never printed, names are unique, and a check that can't work like its
+original monitor is commented out.
+"""
 
 from __future__ import annotations
 
 import hashlib
+import logging
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -22,20 +26,24 @@ from tui.model.importing.monitor import Monitor, Source
 from tui.model.importing.targets import MeshTargets, adapt_target
 from tui.model.spec.check_entries import Entry, Names, Value, entry_text, spec_text
 
-TITLE_MAX, NOTE_MAX = 150, 300
-BODIES = (
+logger = logging.getLogger(__name__)
+
+
+TITLE_MAX = 150
+NOTE_MAX = 300
+RESPONSE_BODY_NOTE = (
     "A check reads a page only for `contains` or `absent`, and then its first MiB. "
     "Without these, a page that stalls after its headers is up."
 )
 SECRET_STEM_MAX = 50
 NO_MESH = MeshTargets()
-_NUMBER = re.compile(r"(-\d+)+$")
+_NUMBER_SUFFIX = re.compile(r"(-\d+)+$")
 """The suffix that makes a name unique."""
 
 
 @dataclass(frozen=True)
 class Secret:
-    """A secret that an entry names."""
+    """A secret that an imported check refers to by name, such as a header value or a heartbeat token."""
 
     name: str
     meaning: str
@@ -58,7 +66,7 @@ class Conversion:
 
 @dataclass(frozen=True)
 class _Converted:
-    """The entry for a monitor, whose title has no password any more."""
+    """The check entry and secrets for one monitor. Passwords in `title` are masked."""
 
     title: str
     entry: Entry
@@ -66,7 +74,7 @@ class _Converted:
     imported_as: str = ""
     """The name of the active check that stands for this monitor, if there is one."""
 
-    def explained(self) -> Entry:
+    def entry_with_notes(self) -> Entry:
         needs = [f"secret {secret.name}: {secret.meaning}" for secret in self.secrets]
         return replace(self.entry, notes=[f"From: {self.title}", *self.entry.notes, *needs])
 
@@ -80,73 +88,97 @@ class _Converted:
 
 
 class _SecretNames:
-    """Names secrets. A name ends in a checksum of the URL or token that it is for. So a second import of a file gives the
-    same names, and a monitor of the same title in another file never gets this one's password."""
+    """Generates secret names that end in a checksum of the secret's URL or token.
+
+    Importing a file again therefore gives the same names, while monitors that only share a title never share a secret.
+    """
 
     def __init__(self) -> None:
         self._names = Names()
 
-    def new(self, wish: str, purpose: str) -> str:
+    def new(self, base_name: str, purpose: str) -> str:
         checksum = hashlib.sha256(purpose.encode(errors="replace")).hexdigest()[:5]
-        return self._names.new(f"{Names().new(wish)[:SECRET_STEM_MAX]} {checksum}")
+        return self._names.new(f"{Names().new(base_name)[:SECRET_STEM_MAX]} {checksum}")
 
 
-def convert(source: Source, in_force: Sequence[CheckSpec] = (), mesh: MeshTargets = NO_MESH) -> Conversion:
-    """Converts the monitors, and adds its findings to them. Raises LocalError if the checks don't fit into a spec."""
-    names = Names(check.name for check in in_force)
+def convert(
+    source: Source, active_checks: Sequence[CheckSpec] = (), mesh: MeshTargets = NO_MESH
+) -> Conversion:
+    """Converts monitors into check entries, skipping those that match an active check.
+
+    Appends to each monitor's notes and obstacles. Raises LocalError if the checks exceed the limits of a spec.
+    """
+    names = Names(check.name for check in active_checks)
     secret_names = _SecretNames()
-    converted = [_convert(monitor, names, secret_names, mesh) for monitor in source.monitors]
-    converted = list(_mark_imported(converted, in_force))
-    entries = [each.explained() for each in converted if not each.imported_as]
+    converted = [_convert_monitor(monitor, names, secret_names, mesh) for monitor in source.monitors]
+    converted = list(_mark_imported(converted, active_checks))
+    entries = [each.entry_with_notes() for each in converted if not each.imported_as]
     notes = list(source.notes)
     if any(str(entry.keys.get("url")).startswith("http") for entry in entries):
-        notes.append(BODIES)
-    skipped = [remark for each in converted if each.imported_as for remark in each.remarks()]
+        notes.append(RESPONSE_BODY_NOTE)
+
+    remarks: list[str] = []
+    skipped: list[str] = []
+    secrets: list[Secret] = []
+    for each in converted:
+        remarks += each.remarks()
+        secrets += each.secrets
+        if each.imported_as:
+            logger.debug("skipping a monitor that was already imported as check %s", each.imported_as)
+            skipped += each.remarks()
+
     text = spec_text([Entry("", {}, [*notes, *skipped]), *entries])
     if len(text.encode()) > SPEC_MAX_BYTES or len(entries) > ENTRIES_MAX:
-        most = f"{ENTRIES_MAX} checks and {SPEC_MAX_BYTES // 1024} KiB"
-        raise LocalError(f"its {len(entries)} monitors don't fit into a spec; the limit is {most}")
+        limit = f"{ENTRIES_MAX} checks and {SPEC_MAX_BYTES // 1024} KiB"
+        raise LocalError(f"its {len(entries)} monitors don't fit into a spec; the limit is {limit}")
     return Conversion(
         text,
-        remarks=[*(remark for each in converted for remark in each.remarks()), *notes],
-        secrets=[secret for each in converted for secret in each.secrets],
+        remarks=[*remarks, *notes],
+        secrets=secrets,
         carried=sum(not entry.off for entry in entries),
         present=len(converted) - len(entries),
     )
 
 
-def _convert(monitor: Monitor, names: Names, secret_names: _SecretNames, mesh: MeshTargets) -> _Converted:
+def _convert_monitor(
+    monitor: Monitor, names: Names, secret_names: _SecretNames, mesh: MeshTargets
+) -> _Converted:
     title = re.sub(r"\w+://\S+", lambda url: masked_url(url[0]), monitor.title[:TEXT_MAX])[:TITLE_MAX]
     keys = _masked_keys(monitor)
-    # A title in another script leaves no letter for a name, so the URL stands in.
-    wish = title if re.search("[A-Za-z0-9]", title) else str(keys.get("url", title)).split("://", 1)[-1]
-    name, secrets = names.new(wish), []
+    # A title in a non-Latin script has no characters that a name may contain, so the URL is used instead.
+    base_name = title if re.search("[A-Za-z0-9]", title) else str(keys.get("url", title)).split("://", 1)[-1]
+    name = names.new(base_name)
+    secrets = []
 
-    def secret(suffix: str, purpose: str, meaning: str, value: bytes | None) -> str:
-        secrets.append(Secret(secret_names.new(f"{wish} {suffix}", purpose), meaning, value))
+    def add_secret(suffix: str, purpose: str, meaning: str, value: bytes | None) -> str:
+        secrets.append(Secret(secret_names.new(f"{base_name} {suffix}", purpose), meaning, value))
         return secrets[-1].name
 
     if "heartbeat" in keys:
         token = (monitor.token or "").encode(errors="replace")
-        usable = token if TOKEN.fullmatch(token) else None
+        valid_token = token if TOKEN.fullmatch(token) else None
         meaning = "its token (10 to 64 letters, digits, - and _)"
-        keys["token"] = secret("ping", usable.decode() if usable else Names().new(wish), meaning, usable)
+        keys["token"] = add_secret(
+            "ping", valid_token.decode() if valid_token else Names().new(base_name), meaning, valid_token
+        )
     elif keys:
         url = str(keys["url"])
         adapt_target(monitor, keys, mesh)
-        if headers := monitor.secret_headers.items():
+        if monitor.secret_headers:
             keys["secrets"] = {
-                header: secret(header, f"{header} {url}", f"its header {header}", _sendable(value))
-                for header, value in headers
+                header: add_secret(
+                    header, f"{header} {url}", f"its header {header}", _valid_header_value(value)
+                )
+                for header, value in monitor.secret_headers.items()
             }
     entry = Entry(name, keys, [shorten(note[:TEXT_MAX], NOTE_MAX) for note in monitor.notes if keys])
-    reasons = dict.fromkeys(monitor.obstacles or _errors(entry))
+    reasons = dict.fromkeys(monitor.obstacles or _validation_errors(entry))
     off = "; ".join(shorten(reason[:TEXT_MAX], NOTE_MAX) for reason in reasons)
     return _Converted(title, replace(entry, off=off), secrets)
 
 
 def _masked_keys(monitor: Monitor) -> dict[str, Value]:
-    """Returns the keys that may be printed: `url` first, and `status`, the longest, last."""
+    """Returns the check's keys with credentials masked, `url` first and `status` last; empty if no check is possible."""
     if not monitor.keys.keys() & {"url", "heartbeat"}:
         return {}
     keys = dict(sorted(monitor.keys.items(), key=lambda pair: {"url": 0, "status": 2}.get(pair[0], 1)))
@@ -155,7 +187,10 @@ def _masked_keys(monitor: Monitor) -> dict[str, Value]:
             monitor.obstacles.append(f"its `{key}` is longer than 8 KiB")
             return {}
     for key, mask in (("url", masked_url), ("body", masked_text)):
-        if key in keys and (masked := mask(str(keys[key]))) != keys[key]:
+        if key not in keys:
+            continue
+        masked = mask(str(keys[key]))
+        if masked != keys[key]:
             keys[key] = masked
             monitor.obstacles.append(
                 f"its `{key}` seems to contain a password, key or token, which every node could read"
@@ -163,18 +198,20 @@ def _masked_keys(monitor: Monitor) -> dict[str, Value]:
     return keys
 
 
-def _sendable(value: str | None) -> bytes | None:
+def _valid_header_value(value: str | None) -> bytes | None:
     data = (value or "").encode(errors="replace")
     return data if 0 < len(data) <= VALUE_MAX_BYTES and is_header_value(data) else None
 
 
-def _mark_imported(converted: Sequence[_Converted], in_force: Sequence[CheckSpec]) -> Iterator[_Converted]:
+def _mark_imported(
+    converted: Sequence[_Converted], active_checks: Sequence[CheckSpec]
+) -> Iterator[_Converted]:
     """Marks the monitors for which an earlier import created a check. Each active check stands for one monitor."""
     unclaimed: dict[tuple[object, ...], list[CheckSpec]] = {}
-    for check in in_force:
+    for check in active_checks:
         unclaimed.setdefault(_request_of(check), []).append(check)
     for each in converted:
-        if each.entry.off or not in_force:
+        if each.entry.off or not active_checks:
             yield each
             continue
         wanted = read_spec(entry_text(each.entry)).check[0]
@@ -196,11 +233,11 @@ def _request_of(check: CheckSpec) -> tuple[object, ...]:
 def _is_same_monitor(existing: CheckSpec, wanted: CheckSpec) -> bool:
     """Compares two checks with the same request. `existing` may have been tuned or renamed since its import."""
     is_only_renamed = existing == msgspec.structs.replace(wanted, name=existing.name)
-    has_same_name = _NUMBER.sub("", existing.name) == _NUMBER.sub("", wanted.name)
+    has_same_name = _NUMBER_SUFFIX.sub("", existing.name) == _NUMBER_SUFFIX.sub("", wanted.name)
     return wanted.token is not None or is_only_renamed or has_same_name
 
 
-def _errors(entry: Entry) -> Iterator[str]:
+def _validation_errors(entry: Entry) -> Iterator[str]:
     """Yields the reason for which `qd apply` would refuse an entry."""
     try:
         read_spec(entry_text(entry))

@@ -1,4 +1,4 @@
-"""Parses the JSON or YAML of another tool within limits, and hands it to that tool's reader."""
+"""Parses another tool's JSON or YAML file, with limits on size and depth, and passes it to that tool's reader."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ JSON_MAX_BYTES = 16 << 20
 YAML_MAX_CHARS = 1 << 20
 DEPTH_MAX = 32
 VALUES_MAX = 200_000
-"""Values of a YAML file with all aliases written out. Their text has the limit of JSON."""
+"""Maximum number of values in a YAML file after its aliases are expanded."""
 
 
 class _TextLoader(yaml.SafeLoader):  # type: ignore[misc]  # PyYAML has no types
@@ -33,9 +33,12 @@ class _TextLoader(yaml.SafeLoader):  # type: ignore[misc]  # PyYAML has no types
 
 
 def read_document(text: str, environment: Mapping[str, str] | None = None) -> Source:
-    """Raises LocalError(`why; what to do`), which quotes nothing of the text: a wrong line may hold a password."""
+    """Detects the tool that a file belongs to, and returns its monitors.
+
+    Raises LocalError if the file is invalid. The message never quotes the file, because a line may contain a password.
+    """
     try:
-        match _json(text) if text.lstrip().startswith(("{", "[")) else _yaml(text):
+        match _parse_json(text) if text.lstrip().startswith(("{", "[")) else _parse_yaml(text):
             case {"monitorList": list(monitors)}:
                 return kuma.read_backup(monitors)
             case {"checks": list(checks)}:
@@ -53,48 +56,56 @@ def read_document(text: str, environment: Mapping[str, str] | None = None) -> So
     raise LocalError(f"the file has no monitors; {TAKES}")
 
 
-def _json(text: str) -> object:
+def _parse_json(text: str) -> object:
     try:
         return json.loads(text)
     except json.JSONDecodeError as error:
         raise ValueError(f"line {error.lineno} is not valid JSON") from error
 
 
-def _yaml(text: str) -> object:
+def _parse_yaml(text: str) -> object:
     if len(text) > YAML_MAX_CHARS:
         raise ValueError("the file is not JSON, and YAML is limited to 1 MiB")
     try:
         loader = _TextLoader(text)
-        if (root := loader.get_single_node()) is None:
+        root = loader.get_single_node()
+        if root is None:
             return None
         _check_nodes(root)
         return loader.construct_document(root)
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
-        raise ValueError(f"{f'line {mark.line + 1}' if mark else 'it'} is not valid YAML") from error
+        location = f"line {mark.line + 1}" if mark else "it"
+        raise ValueError(f"{location} is not valid YAML") from error
 
 
 def _check_nodes(root: yaml.Node) -> None:
-    """Raises ValueError past a limit, for a key that would replace an earlier one, and for a tag."""
-    waiting, values, chars = [(root, 1)], 0, 0
-    while waiting:
-        node, depth = waiting.pop()
+    """Raises ValueError if a YAML document is too large or too deep, or has a duplicate key or a tag."""
+    stack = [(root, 1)]
+    value_count = 0
+    char_count = 0
+    while stack:
+        node, depth = stack.pop()
         line = f"line {node.start_mark.line + 1}"
         if not node.tag.endswith((":str", ":seq", ":map", ":merge", ":null")):
             raise ValueError(f"{line} has a YAML tag")
         if isinstance(node, yaml.ScalarNode):
-            chars += len(node.value)
+            char_count += len(node.value)
             children = []
         elif isinstance(node, yaml.MappingNode):
             children = [child for pair in node.value for child in pair]
-            keys = [key.value for key, _ in node.value if isinstance(key.value, str) and key.value != "<<"]
-            if len(set(keys)) < len(keys):
+            if _has_duplicate_key(node):
                 raise ValueError(f"the mapping that starts at {line} has a duplicate key")
         else:
             children = node.value
-        values += len(children)
+        value_count += len(children)
         if depth > DEPTH_MAX:
             raise ValueError("the file is nested too deeply")
-        if values > VALUES_MAX or chars > JSON_MAX_BYTES:
+        if value_count > VALUES_MAX or char_count > JSON_MAX_BYTES:
             raise ValueError("the file is too large once its aliases are expanded")
-        waiting += [(child, depth + 1) for child in children]
+        stack += [(child, depth + 1) for child in children]
+
+
+def _has_duplicate_key(mapping: yaml.MappingNode) -> bool:
+    keys = [key.value for key, _ in mapping.value if isinstance(key.value, str) and key.value != "<<"]
+    return len(set(keys)) < len(keys)

@@ -35,9 +35,11 @@ COMPARISONS = {
     "<": operator.lt,
 }
 CERTIFICATE_ALERT_MS = 14 * UNIT_MS["d"]
-THRESHOLD = 3
+DEFAULT_TIMEOUT_MS = 10_000
+DEFAULT_INTERVAL_MS = 60_000
+DEFAULT_THRESHOLD = 3
 """Gatus' default for `failure-threshold`."""
-STAYS_BEHIND = (
+NOT_IMPORTED_NOTE = (
     "Gatus' alert providers, status page, labels and history aren't imported; "
     "add contacts with `qd contacts add`."
 )
@@ -101,15 +103,15 @@ class _Config(msgspec.Struct, rename="kebab"):
 
 
 @dataclass
-class _Demands:
-    """The limits that the conditions of an endpoint have set so far."""
+class _Requirements:
+    """The accepted statuses and the timeout of an endpoint. Each of its conditions may narrow them."""
 
     statuses: set[int]
     timeout_ms: int
 
 
 def read_config(document: Mapping[str, object], environment: Mapping[str, str]) -> Source:
-    """Raises ValueError if the top level is not as Gatus takes it."""
+    """Returns the monitors of a Gatus configuration. Raises ValueError if its top-level structure is invalid."""
     variables = Variables(environment)
     config = typed(variables.fill(document), _Config)
     monitors = [
@@ -117,7 +119,7 @@ def read_config(document: Mapping[str, object], environment: Mapping[str, str]) 
         *read_each(config.external_endpoints, _Endpoint, partial(_heartbeat, config)),
         *read_each(config.suites, _Endpoint, _suite),
     ]
-    notes = [STAYS_BEHIND]
+    notes = [NOT_IMPORTED_NOTE]
     if config.remote:
         notes.append("The endpoints of `remote` are in the files of those instances.")
     if variables.filled:
@@ -145,7 +147,8 @@ def _suite(suite: _Endpoint) -> Monitor:
 
 def _heartbeat(config: _Config, endpoint: _Endpoint) -> Monitor:
     monitor = _monitor(endpoint)
-    if not (period_ms := _duration_ms(endpoint.heartbeat.get("interval") or "0s")):
+    period_ms = _duration_ms(endpoint.heartbeat.get("interval") or "0s")
+    if not period_ms:
         monitor.obstacles.append("it has no `heartbeat.interval`, which a heartbeat check requires")
         return monitor
     monitor.keys |= {"heartbeat": duration_text(period_ms), "grace": duration_text(min(period_ms, 60_000))}
@@ -164,35 +167,21 @@ def _heartbeat(config: _Config, endpoint: _Endpoint) -> Monitor:
 def _probe(config: _Config, endpoint: _Endpoint) -> Monitor:
     monitor = _monitor(endpoint)
     client = typed(endpoint.client, _Client)
-    url = _expanded(monitor, endpoint.url.strip(), "URL")
+    url = _require_literal(monitor, endpoint.url.strip(), "URL")
     scheme, _, address = ("dns", "", url) if endpoint.dns else url.partition("://")
-    if scheme in ("http", "https", "tcp", "tls"):
-        monitor.keys["url"] = url.replace(" ", "%20")
-    elif scheme == "icmp":
-        monitor.keys["url"] = f"ping://{place(address)}"
-    elif scheme != "dns":
-        monitor.obstacles.append(f"there is no check for {scheme}://" if address else "it has no usable URL")
+    if not _read_url(monitor, url, scheme, address):
         return monitor
-    demands = _Demands(set(ALL_STATUSES), _duration_ms(client.timeout) or 10_000)
+    requirements = _Requirements(set(ALL_STATUSES), _duration_ms(client.timeout) or DEFAULT_TIMEOUT_MS)
     for condition in endpoint.conditions:
-        if not _read_condition(monitor, demands, scheme, _expanded(monitor, condition, "condition")):
+        if not _read_condition(
+            monitor, requirements, scheme, _require_literal(monitor, condition, "condition")
+        ):
             monitor.weaker(f"test `{masked_text(condition)}`")
     if endpoint.dns:
         server = place(address.removesuffix(":53") if address.count(":") == 1 else address)
         monitor.set_lookup(server, endpoint.dns.query_name.removesuffix("."), endpoint.dns.query_type)
-    if _is_on(client.insecure) and scheme in ("http", "https", "tls"):
-        monitor.keys["verify"] = False
-    if scheme in ("http", "https"):
-        _read_request(monitor, endpoint)
-        monitor.set_answers(demands.statuses, 0 if _is_on(client.ignore_redirect) else REDIRECTS_MAX)
-    elif endpoint.body:
-        monitor.weaker(f"send a body over {scheme}")
-    for key, value in endpoint.client.items():
-        if value and key not in _Client.__struct_encode_fields__:
-            monitor.weaker(f"use `client.{key}`")
-    if client.network != "ip":
-        monitor.weaker(f"be restricted to {client.network}")
-    monitor.set_times(_duration_ms(endpoint.interval) or 60_000, demands.timeout_ms)
+    _read_client_options(monitor, endpoint, client, scheme, requirements.statuses)
+    monitor.set_times(_duration_ms(endpoint.interval) or DEFAULT_INTERVAL_MS, requirements.timeout_ms)
     threshold = _lowest_threshold(config, endpoint)
     if threshold is not None:
         monitor.set_failures(threshold)
@@ -200,30 +189,63 @@ def _probe(config: _Config, endpoint: _Endpoint) -> Monitor:
     return monitor
 
 
+def _read_url(monitor: Monitor, url: str, scheme: str, address: str) -> bool:
+    """Sets the check's URL, and returns False if the scheme isn't supported. The URL of a DNS check is set later."""
+    if scheme in ("http", "https", "tcp", "tls"):
+        monitor.keys["url"] = url.replace(" ", "%20")
+    elif scheme == "icmp":
+        monitor.keys["url"] = f"ping://{place(address)}"
+    elif scheme != "dns":
+        monitor.obstacles.append(f"there is no check for {scheme}://" if address else "it has no usable URL")
+        return False
+    return True
+
+
+def _read_client_options(
+    monitor: Monitor, endpoint: _Endpoint, client: _Client, scheme: str, statuses: set[int]
+) -> None:
+    """Imports the TLS and HTTP settings, and records the client options that checks don't support."""
+    if _is_on(client.insecure) and scheme in ("http", "https", "tls"):
+        monitor.keys["verify"] = False
+    if scheme in ("http", "https"):
+        _read_request(monitor, endpoint)
+        monitor.set_answers(statuses, 0 if _is_on(client.ignore_redirect) else REDIRECTS_MAX)
+    elif endpoint.body:
+        monitor.weaker(f"send a body over {scheme}")
+
+    for key, value in endpoint.client.items():
+        if value and key not in _Client.__struct_encode_fields__:
+            monitor.weaker(f"use `client.{key}`")
+    if client.network != "ip":
+        monitor.weaker(f"be restricted to {client.network}")
+
+
 def _read_request(monitor: Monitor, endpoint: _Endpoint) -> None:
-    body = _expanded(monitor, endpoint.body, "body")
-    if placeholder := re.search(r"\[(ENDPOINT_(NAME|GROUP|URL)|RANDOM_STRING_\d+)\]", body):
+    body = _require_literal(monitor, endpoint.body, "body")
+    placeholder = re.search(r"\[(ENDPOINT_(NAME|GROUP|URL)|RANDOM_STRING_\d+)\]", body)
+    if placeholder:
         monitor.weaker(f"fill in {placeholder[0]}")
     headers = {name: _literal(value or "") for name, value in endpoint.headers.items()}
     if _is_on(endpoint.graphql):
-        body, headers = json.dumps({"query": body}), {"Content-Type": "application/json", **headers}
+        body = json.dumps({"query": body})
+        headers = {"Content-Type": "application/json", **headers}
     monitor.set_request(endpoint.method, body, headers)
 
 
-def _read_condition(monitor: Monitor, demands: _Demands, scheme: str, condition: str) -> bool:
-    """Returns True if the check now tests this condition, too."""
-    sign = next((sign for sign in COMPARISONS if f" {sign} " in condition), "==")
-    left, _, right = (part.strip() for part in condition.partition(f" {sign} "))
+def _read_condition(monitor: Monitor, requirements: _Requirements, scheme: str, condition: str) -> bool:
+    """Translates one Gatus condition into settings of the check. Returns False if a check can't test it."""
+    comparison = next((comparison for comparison in COMPARISONS if f" {comparison} " in condition), "==")
+    left, _, right = (part.strip() for part in condition.partition(f" {comparison} "))
     uses_http = scheme in ("http", "https")
-    match left.upper(), sign:
+    match left.upper(), comparison:
         case "[CONNECTED]", "==" | "!=":
-            return right == ("true" if sign == "==" else "false")
+            return right == ("true" if comparison == "==" else "false")
         case "[DNS_RCODE]", "==":
             return right == "NOERROR"
-        case "[STATUS]", _ if uses_http and (statuses := _statuses(sign, right)):
-            demands.statuses &= statuses
+        case "[STATUS]", _ if uses_http and (statuses := _statuses(comparison, right)):
+            requirements.statuses &= statuses
         case "[RESPONSE_TIME]", "<" | "<=" if limit_ms := _limit_ms(right):
-            demands.timeout_ms = min(demands.timeout_ms, limit_ms)
+            requirements.timeout_ms = min(requirements.timeout_ms, limit_ms)
             monitor.notes.append(f"`{condition}` is now an upper limit for the `timeout` of each probe")
         case "[CERTIFICATE_EXPIRATION]", ">" | ">=" if 0 < _limit_ms(right) <= CERTIFICATE_ALERT_MS:
             monitor.notes.append(f"in place of `{condition}`, the alert `certificate expires` fires")
@@ -235,22 +257,22 @@ def _read_condition(monitor: Monitor, demands: _Demands, scheme: str, condition:
         case "[BODY]", "==" if scheme == "dns" and re.fullmatch(r"[0-9a-fA-F.:]+", right):
             return monitor.keys.setdefault("contains", right) == right
         case "[BODY]", "==" | "!=" if uses_http and (text := re.fullmatch(r"pat\(\*([^*?\[\\]+)\*\)", right)):
-            return monitor.keys.setdefault("contains" if sign == "==" else "absent", text[1]) == text[1]
+            return monitor.keys.setdefault("contains" if comparison == "==" else "absent", text[1]) == text[1]
         case _:
             return False
     return True
 
 
-def _statuses(sign: str, value: str) -> set[int]:
+def _statuses(comparison: str, value: str) -> set[int]:
     """Returns the statuses that pass a comparison; none if it can't be read."""
     if re.fullmatch(r"[0-9]{1,4}", value):
-        return {status for status in ALL_STATUSES if COMPARISONS[sign](status, int(value))}
-    found = re.fullmatch(r"any\(([0-9, ]+)\)|pat\(([0-9*?]{1,4})\)", value)
-    if not found or sign not in ("==", "!="):
+        return {status for status in ALL_STATUSES if COMPARISONS[comparison](status, int(value))}
+    match = re.fullmatch(r"any\(([0-9, ]+)\)|pat\(([0-9*?]{1,4})\)", value)
+    if not match or comparison not in ("==", "!="):
         return set()
-    patterns = set((found[1] or found[2]).replace(" ", "").split(","))
-    named = {status for status in ALL_STATUSES if any(fnmatchcase(str(status), each) for each in patterns)}
-    return named if sign == "==" else set(ALL_STATUSES) - named
+    patterns = set((match[1] or match[2]).replace(" ", "").split(","))
+    matching = {status for status in ALL_STATUSES if any(fnmatchcase(str(status), each) for each in patterns)}
+    return matching if comparison == "==" else set(ALL_STATUSES) - matching
 
 
 def _lowest_threshold(config: _Config, endpoint: _Endpoint) -> int | None:
@@ -262,8 +284,8 @@ def _lowest_threshold(config: _Config, endpoint: _Endpoint) -> int | None:
 def _threshold(config: _Config, alert: _Alert) -> int:
     match config.alerting.get(alert.type):
         case {"default-alert": dict(default)} if not alert.failure_threshold:
-            return typed(default, _Alert).failure_threshold or THRESHOLD
-    return alert.failure_threshold or THRESHOLD
+            return typed(default, _Alert).failure_threshold or DEFAULT_THRESHOLD
+    return alert.failure_threshold or DEFAULT_THRESHOLD
 
 
 def _read_windows(monitor: Monitor, config: _Config, endpoint: _Endpoint) -> None:
@@ -275,26 +297,30 @@ def _read_windows(monitor: Monitor, config: _Config, endpoint: _Endpoint) -> Non
 
 
 def _literal(text: str) -> str | None:
-    """Returns a text as Gatus reads it; None if it has a variable of Gatus' environment."""
+    """Returns the text with `$$` unescaped; None if it still contains an environment variable."""
     return None if unfilled_names(text) else text.replace("$$", "$")
 
 
-def _expanded(monitor: Monitor, text: str, what: str) -> str:
-    if (literal := _literal(text)) is None:
-        monitor.obstacles.append(_missing_variable(text, what))
-    return text if literal is None else literal
+def _require_literal(monitor: Monitor, text: str, field_name: str) -> str:
+    """Returns the text with `$$` unescaped. If it still contains a variable, records that as an obstacle."""
+    literal = _literal(text)
+    if literal is None:
+        monitor.obstacles.append(_missing_variable(text, field_name))
+        return text
+    return literal
 
 
-def _missing_variable(text: str, what: str) -> str:
+def _missing_variable(text: str, field_name: str) -> str:
     name = masked_text(unfilled_names(text)[0])
     if not name.isupper():
         name = "$…"  # this may be a part of a password that has a dollar sign
-    return f"its {what} has a variable, {name}, that is unset or a credential; provide values with --env-file"
+    return f"its {field_name} has a variable, {name}, that is unset or a credential; provide values with --env-file"
 
 
 def _is_on(flag: Flag) -> bool:
     """Reads a boolean in all spellings of YAML."""
-    if (word := str(flag).lower()) not in ("true", "yes", "y", "on", "false", "no", "n", "off"):
+    word = str(flag).lower()
+    if word not in ("true", "yes", "y", "on", "false", "no", "n", "off"):
         raise ValueError("one of its boolean options is neither true nor false")
     return word in ("true", "yes", "y", "on")
 

@@ -1,4 +1,4 @@
-"""Reads the answer of Healthchecks' `/api/v3/checks/`. Its fields are those of `Check.to_dict` in `hc/api/models.py`."""
+"""Reads the response of Healthchecks' `/api/v3/checks/`. Its fields are those of `Check.to_dict` in `hc/api/models.py`."""
 
 from __future__ import annotations
 
@@ -44,15 +44,7 @@ def read_checks(checks: Sequence[object]) -> Source:
 
 def _monitor(check: _Check) -> Monitor:
     monitor = Monitor(check.name or check.slug or "unnamed")
-    if check.schedule:
-        monitor.keys |= {"heartbeat": check.schedule, "timezone": check.tz}
-        if len(check.schedule.split()) != 5 or ":" in check.schedule:
-            monitor.obstacles.append("its schedule is an OnCalendar expression; use crontab syntax")
-    elif check.timeout is not None:
-        monitor.keys["heartbeat"] = duration_text(check.timeout * 1000)
-    else:
-        raise ValueError("it has neither `timeout` nor `schedule`")
-    monitor.keys["grace"] = duration_text(check.grace * 1000)
+    _read_schedule(monitor, check)
     in_url = re.search(r"/([0-9a-f-]{36})$", check.ping_url)  # older versions have no `uuid`
     monitor.token = check.uuid or (in_url[1] if in_url else None)
     if check.status == "paused":
@@ -66,3 +58,16 @@ def _monitor(check: _Check) -> Monitor:
     if check.methods == "POST":
         monitor.notes.append("Healthchecks accepts only POST for it; here GET and HEAD count, too")
     return monitor
+
+
+def _read_schedule(monitor: Monitor, check: _Check) -> None:
+    if check.schedule:
+        monitor.keys |= {"heartbeat": check.schedule, "timezone": check.tz}
+        is_cron = len(check.schedule.split()) == 5 and ":" not in check.schedule
+        if not is_cron:
+            monitor.obstacles.append("its schedule is an OnCalendar expression; use crontab syntax")
+    elif check.timeout is not None:
+        monitor.keys["heartbeat"] = duration_text(check.timeout * 1000)
+    else:
+        raise ValueError("it has neither `timeout` nor `schedule`")
+    monitor.keys["grace"] = duration_text(check.grace * 1000)

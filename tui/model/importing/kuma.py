@@ -26,18 +26,18 @@ Seconds = Annotated[float, Meta(ge=-1, le=1e10)]
 Count = Annotated[int, Meta(ge=0, le=1_000_000)]
 
 HTTP_TYPES = ("http", "keyword", "json-query", "real-browser")
-_WATCHED = (
+_SERVICE_ADVICE = (
     "on a host with an agent fires `service failed` when it crashes, but not when it is stopped or paused; "
     "for that, check its port: `qd suggest` prints the entry"
 )
-NO_CHECK = {
+UNSUPPORTED_TYPE_REASONS = {
     **dict.fromkeys(
         ("postgres", "mysql", "sqlserver", "mongodb", "redis", "mqtt", "smtp"),
         "its protocol isn't supported; a tcp://HOST:PORT check can test the port",
     ),
     "group": "it is a group; its monitors become separate checks",
-    "docker": f"a container {_WATCHED}",
-    "system-service": f"a service {_WATCHED}",
+    "docker": f"a container {_SERVICE_ADVICE}",
+    "system-service": f"a service {_SERVICE_ADVICE}",
 }
 CONTENT_TYPES = {
     "json": "application/json",
@@ -47,10 +47,11 @@ CONTENT_TYPES = {
 ACCEPT = "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8"
 """The header that Kuma sends like a browser, without its types for images and signed exchanges."""
 _JSON_PART = re.compile(r'"[:,]|[:,]"')
+DEFAULT_PING_BYTES = 56
 GRACE_MIN_S = 60
-LATER_MAX_S = 300
-"""Time by which retries may make a check ring later than Kuma did."""
-STAYS_BEHIND = (
+EXTRA_DELAY_MAX_S = 300
+"""Maximum time by which an imported check's retries may delay its alert, compared with Kuma."""
+NOT_IMPORTED_NOTE = (
     "Kuma's notifications, status pages, tags, descriptions and history aren't imported; "
     "add contacts with `qd contacts add`. Certificates alert two weeks before they expire."
 )
@@ -94,7 +95,7 @@ class _Row(msgspec.Struct, rename=lambda name: name.replace("_", "")):
     domain_expiry_notification: bool = False
     smtp_security: str = ""
     expected_tls_alert: str = "none"
-    packet_size: int = 56
+    packet_size: int = DEFAULT_PING_BYTES
     dns_resolve_type: str = "A"
     dns_resolve_server: str = ""
     conditions: str | list[object] = "[]"
@@ -117,7 +118,7 @@ class _Window(msgspec.Struct):
 
 @dataclass(frozen=True)
 class Database:
-    """The rows of a `kuma.db` that bear on checks."""
+    """The rows of a `kuma.db` that the import needs."""
 
     monitors: Sequence[Row]
     windows: Sequence[Row]
@@ -128,12 +129,13 @@ class Database:
 
 def read_backup(monitors: Sequence[object]) -> Source:
     """Reads the `monitorList` of a JSON backup."""
-    lacks = "A backup has no maintenance windows; kuma.db has them."
-    return Source(_monitors(monitors, [], "UTC"), [STAYS_BEHIND, lacks])
+    backup_note = "A backup has no maintenance windows; kuma.db has them."
+    return Source(_monitors(monitors, [], "UTC"), [NOT_IMPORTED_NOTE, backup_note])
 
 
 def read_database(database: Database) -> Source:
-    windows, notes = [], [STAYS_BEHIND]
+    windows = []
+    notes = [NOT_IMPORTED_NOTE]
     for row in database.windows:
         try:
             windows.append(typed(row, _Window))
@@ -142,17 +144,18 @@ def read_database(database: Database) -> Source:
     return Source(_monitors(database.monitors, windows, database.timezone), list(dict.fromkeys(notes)))
 
 
-def _monitors(written: Sequence[object], windows: Sequence[_Window], timezone: str) -> list[Monitor]:
-    rows = [_with_plain_keys(row) if isinstance(row, dict) else row for row in written]
+def _monitors(raw_rows: Sequence[object], windows: Sequence[_Window], timezone: str) -> list[Monitor]:
+    rows = [_normalize_keys(row) if isinstance(row, dict) else row for row in raw_rows]
     groups = {}
     for row in rows:
         with suppress(ValueError):  # `read_each` reports it
-            if (group := typed(row, _Row)).type == "group":
+            group = typed(row, _Row)
+            if group.type == "group":
                 groups[group.id] = group
     return read_each(rows, _Row, partial(_monitor, groups, windows, timezone))
 
 
-def _with_plain_keys(row: Row) -> Row:
+def _normalize_keys(row: Row) -> Row:
     # Before Kuma had `auth_method`, every login was a basic one.
     return {"authmethod": "basic"} | {str(key).lower().replace("_", ""): value for key, value in row.items()}
 
@@ -231,12 +234,14 @@ def _read_probe(monitor: Monitor, row: _Row) -> None:
         _read_port(monitor, row)
     elif row.type == "ping":
         monitor.keys["url"] = f"ping://{place(row.hostname)}"
-        if row.packet_size != 56:
+        if row.packet_size != DEFAULT_PING_BYTES:
             monitor.notes.append(f"its packet size of {row.packet_size} bytes is not imported")
     elif row.type == "dns":
         _read_dns(monitor, row)
     else:
-        monitor.obstacles.append(NO_CHECK.get(row.type, f"there is no check of the type {row.type}"))
+        monitor.obstacles.append(
+            UNSUPPORTED_TYPE_REASONS.get(row.type, f"there is no check of the type {row.type}")
+        )
         return
     monitor.set_times(round(row.interval * 1000), timeout_ms)
     _read_retries(monitor, row)
@@ -245,10 +250,14 @@ def _read_probe(monitor: Monitor, row: _Row) -> None:
 
 
 def _read_retries(monitor: Monitor, row: _Row) -> None:
-    """A check retries at its usual interval. Where Kuma was much faster, it gets fewer retries."""
-    retries, retry_s = row.max_retries, row.retry_interval or row.interval
+    """Sets the number of failures before an alert.
+
+    A check retries only at its normal interval. If Kuma retried much faster, the check gets fewer retries.
+    """
+    retries = row.max_retries
+    retry_s = row.retry_interval or row.interval
     if retries and retry_s != row.interval and row.interval > 0:
-        retries = min(retries, int((retries * retry_s + LATER_MAX_S) // row.interval))
+        retries = min(retries, int((retries * retry_s + EXTRA_DELAY_MAX_S) // row.interval))
         monitor.notes.append(
             f"a check retries only at its interval: it alerts {retries * row.interval:g} s after the first failure, "
             f"Kuma after {row.max_retries * retry_s:g} s"
@@ -258,8 +267,10 @@ def _read_retries(monitor: Monitor, row: _Row) -> None:
 
 def _read_keyword(monitor: Monitor, row: _Row) -> None:
     monitor.keys["absent" if row.invert_keyword else "contains"] = row.keyword
-    if _JSON_PART.search(row.keyword):  # a blank in the answer makes `absent` pass, and `contains` fail
-        (monitor.obstacles if row.invert_keyword else monitor.notes).append(
+    if _JSON_PART.search(row.keyword):
+        # Whitespace in the response makes `contains` fail visibly, but makes `absent` pass unnoticed.
+        remarks = monitor.obstacles if row.invert_keyword else monitor.notes
+        remarks.append(
             "Kuma strips whitespace from JSON before it searches; write the keyword as the site sends it"
         )
 
@@ -279,13 +290,7 @@ def _read_http(monitor: Monitor, row: _Row) -> None:
     if row.cache_bust:
         monitor.weaker("add a cache-busting parameter")
     body = row.body if row.body.strip() else ""
-    headers = {"Content-Type": CONTENT_TYPES.get(row.http_body_encoding, "text/plain")} if body else {}
-    headers["Accept"] = ACCEPT
-    headers |= _login(monitor, row)
-    for name, value in _json(
-        row.headers.strip() or "{}", dict[str, str | int | float | bool], "headers"
-    ).items():
-        headers[name] = value if isinstance(value, str) else json.dumps(value)
+    headers = _request_headers(monitor, row, body)
     monitor.set_request(row.method, body, headers)
     monitor.set_answers(_statuses(row), row.max_redirects)
     # Node.js takes the TLS server name from the Host header.
@@ -294,7 +299,20 @@ def _read_http(monitor: Monitor, row: _Row) -> None:
         monitor.keys["tls_name"] = host_header.partition(":")[0]
 
 
-def _login(monitor: Monitor, row: _Row) -> dict[str, str]:
+def _request_headers(monitor: Monitor, row: _Row, body: str) -> dict[str, str]:
+    """Returns the headers that Kuma sends. The monitor's custom headers override Kuma's defaults."""
+    headers = {"Content-Type": CONTENT_TYPES.get(row.http_body_encoding, "text/plain")} if body else {}
+    headers["Accept"] = ACCEPT
+    headers |= _authorization_header(monitor, row)
+    custom_headers = _parse_json_field(
+        row.headers.strip() or "{}", dict[str, str | int | float | bool], "headers"
+    )
+    for name, value in custom_headers.items():
+        headers[name] = value if isinstance(value, str) else json.dumps(value)
+    return headers
+
+
+def _authorization_header(monitor: Monitor, row: _Row) -> dict[str, str]:
     """Returns the header with which Kuma logs in, if there is one."""
     login = f"{row.basic_auth_user}:{row.basic_auth_pass}".encode(errors="replace")
     if row.auth_method == "bearer":
@@ -309,12 +327,16 @@ def _login(monitor: Monitor, row: _Row) -> dict[str, str]:
 
 
 def _statuses(row: _Row) -> set[int]:
-    ranges = row.accepted_statuscodes or _json(row.accepted_statuscodes_json, list[str | int], "statuses")
+    ranges = row.accepted_statuscodes or _parse_json_field(
+        row.accepted_statuscodes_json, list[str | int], "statuses"
+    )
     statuses: set[int] = set()
     for text in set(ranges):
-        if not (found := re.fullmatch(r"([1-5]\d\d)(?:-(\d{3}))?", str(text))):
+        match = re.fullmatch(r"([1-5]\d\d)(?:-(\d{3}))?", str(text))
+        if not match:
             raise ValueError("one of its accepted statuses is not an HTTP status")
-        statuses.update(range(int(found[1]), min(int(found[2] or found[1]), 599) + 1))
+        first, last = match.groups()
+        statuses.update(range(int(first), min(int(last or first), 599) + 1))
     return statuses
 
 
@@ -328,11 +350,10 @@ def _read_port(monitor: Monitor, row: _Row) -> None:
 
 
 def _read_dns(monitor: Monitor, row: _Row) -> None:
-    match (
-        _json(row.conditions, list[object], "conditions")
-        if isinstance(row.conditions, str)
-        else row.conditions
-    ):
+    conditions = row.conditions
+    if isinstance(conditions, str):
+        conditions = _parse_json_field(conditions, list[object], "conditions")
+    match conditions:
         case []:
             pass
         case [{"variable": "record", "operator": "equals", "value": str(address)}]:
@@ -346,9 +367,9 @@ def _read_dns(monitor: Monitor, row: _Row) -> None:
     monitor.set_lookup(place(server, port), row.hostname.strip(), row.dns_resolve_type)
 
 
-def _json(text: str, form: type[T], what: str) -> T:
+def _parse_json_field(text: str, expected_type: type[T], field_name: str) -> T:
     """Parses a field that holds JSON."""
     try:
-        return msgspec.json.decode(text, type=form)
+        return msgspec.json.decode(text, type=expected_type)
     except (msgspec.DecodeError, RecursionError, UnicodeError) as error:
-        raise ValueError(f"its {what} are not in Kuma's JSON format") from error
+        raise ValueError(f"its {field_name} are not in Kuma's JSON format") from error

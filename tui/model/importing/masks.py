@@ -7,7 +7,7 @@ import re
 from tui.model.secrets import HIDDEN, RANDOM_CHARS, is_secret, remover
 
 TEXT_MAX = 8192
-"""Characters that are searched, which no valid URL or body exceeds. The rest of a text is cut off."""
+"""Maximum length of a text to be masked. No valid URL or body is longer, so the excess is cut off."""
 _NAMED = re.compile(  # name=value, "name": "value", <name>value
     r"""(?<![\w-])([\w-]{1,64})(?=(?:\]|%5D|\\?["'])?\s{0,9}[=:>]=?\s{0,9}"""
     r"""(?:\\?"((?:[^"\\]|\\.)*)"|'([^']*)'|([^\s,&<{}"']+)))"""
@@ -19,21 +19,25 @@ _remove_known_forms = remover(())
 
 
 def masked_text(text: str) -> str:
-    """Returns a text without values whose name or look is that of a secret."""
+    """Masks the values in a text that have a name such as `password`, or that look like random tokens."""
     text = text[:TEXT_MAX]
-    spans = [found.span() for found in _TOKEN.finditer(text)]
-    spans += [found.span() for found in _WORD.finditer(text) if _is_random(found[0])]
-    for found in _NAMED.finditer(text):
-        name, value = found[1], found[group := found.lastindex or 0]
-        is_one = _KEY_NAME.search(name) or is_secret(name, value if value.isalnum() else "")
-        if is_one and value not in ("", "true", "false", "null"):
-            spans.append(found.span(group))
-    parts, done = [], 0
+    spans = [match.span() for match in _TOKEN.finditer(text)]
+    spans += [match.span() for match in _WORD.finditer(text) if _is_random(match[0])]
+    for match in _NAMED.finditer(text):
+        name = match[1]
+        group = match.lastindex or 0  # Each style of quoting captures the value in a different group.
+        value = match[group]
+        is_credential = _KEY_NAME.search(name) or is_secret(name, value if value.isalnum() else "")
+        if is_credential and value not in ("", "true", "false", "null"):
+            spans.append(match.span(group))
+
+    parts = []
+    position = 0
     for start, end in sorted(spans):
-        if start >= done:
-            parts += [text[done:start], HIDDEN]
-        done = max(done, end)
-    return str(_remove_known_forms("".join(parts) + text[done:]))
+        if start >= position:
+            parts += [text[position:start], HIDDEN]
+        position = max(position, end)
+    return str(_remove_known_forms("".join(parts) + text[position:]))
 
 
 def _is_random(word: str) -> bool:
@@ -44,7 +48,7 @@ def _is_random(word: str) -> bool:
 
 def masked_url(url: str) -> str:
     """Returns a URL without its login, and without secrets in its path and query."""
-    # A password may hold any character, but the `@` of http://host:80/@me begins no host.
+    # A password may hold any character, but the `@` of http://host:80/@me is part of the path.
     url = re.sub(r"^(\w+://)?(?:[^/?#]*|[^/?#:\[]*:(?!//|\d*[/?#]).*)@", rf"\1{HIDDEN}@", url[:TEXT_MAX])
     origin, rest = re.split(r"(?<![:/])(?=[/?#])|\Z", url, maxsplit=1)
     if origin.startswith("dns://"):

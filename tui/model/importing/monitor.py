@@ -1,7 +1,8 @@
-"""A monitor of another tool on its way to a check, and the steps that all readers share."""
+"""The tool-independent form of an imported monitor, and the helpers that all readers share."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
@@ -17,6 +18,9 @@ from agent.spec.schedule import check_schedule, check_timezone
 from discovery.errors import LocalError
 from tui.model.spec.check_entries import Value
 
+logger = logging.getLogger(__name__)
+
+
 T = TypeVar("T")
 
 READABLE_HEADERS = ("accept", "content-type", "host", "user-agent")
@@ -25,7 +29,10 @@ ALL_STATUSES = range(200, 600)
 
 @dataclass
 class Monitor:
-    """The check that is closest to a monitor, and how the two differ. Its texts may still hold passwords."""
+    """An imported monitor: the keys of the closest equivalent check, and the ways in which that check differs.
+
+    Its strings aren't masked yet, and may contain passwords.
+    """
 
     title: str
     keys: dict[str, Value] = field(default_factory=dict)
@@ -35,14 +42,16 @@ class Monitor:
     token: str | None = None
     """The token with which a heartbeat's job reports, if the file has it."""
     notes: list[str] = field(default_factory=list)
-    """Differences with which the check can run."""
+    """Differences from the original monitor that don't prevent the check from running."""
     obstacles: list[str] = field(default_factory=list)
-    """Reasons why it is commented out."""
+    """Reasons why the check must be commented out."""
 
-    def weaker(self, lacking: str) -> None:
-        self.obstacles.append(f"a check can't {lacking}")
+    def weaker(self, feature: str) -> None:
+        """Records that the monitor needs a feature that checks lack, such as `use a proxy`."""
+        self.obstacles.append(f"a check can't {feature}")
 
     def set_times(self, every_ms: int, timeout_ms: int | None = None) -> None:
+        """Sets the probe interval and the timeout, unless they equal the defaults."""
         if every_ms < EVERY_MIN_MS:
             every_ms = EVERY_MIN_MS
             self.notes.append(f"it is probed less often than before, every {duration_text(every_ms)}")
@@ -58,17 +67,19 @@ class Monitor:
             self.keys["failures"] = failures
 
     def set_request(self, method: str, body: str, headers: Mapping[str, str | None]) -> None:
-        """Sets what is sent. Of two spellings of a header, the later one counts."""
-        if (method := method.upper()) != "GET" or body:
+        """Sets the HTTP method, body and headers. If two header names differ only in case, the later one wins."""
+        method = method.upper()
+        if method != "GET" or body:
             self.keys["method"] = method
         if method in ("POST", "PUT"):
-            self.keys["count"] = 1  # it may change something, so no more hosts send it than before
+            self.keys["count"] = 1  # The request may have side effects, so only one host sends it.
         elif method not in ("GET", "HEAD"):
             self.weaker(f"send {method}")
         if body:
             self.keys["body"] = body
         readable = {}
-        for name, value in {name.lower(): (name, value) for name, value in headers.items()}.values():
+        unique_headers = {name.lower(): (name, value) for name, value in headers.items()}
+        for name, value in unique_headers.values():
             if name.lower() in READABLE_HEADERS and value is not None:
                 readable[name] = value
             elif name.lower() in READABLE_HEADERS:
@@ -81,7 +92,7 @@ class Monitor:
             self.keys["headers"] = readable
 
     def set_answers(self, statuses: Collection[int], redirects: int) -> None:
-        """Sets which answers are good."""
+        """Sets the accepted HTTP statuses and the number of redirects to follow."""
         if redirects > REDIRECTS_MAX:
             self.notes.append(f"it follows {REDIRECTS_MAX} redirects, not {redirects}")
         if redirects != REDIRECTS:
@@ -90,13 +101,13 @@ class Monitor:
             self.keys["status"] = _as_ranges(statuses)
 
     def set_lookup(self, server: str, name: str, record: str) -> None:
-        """Sets the URL of a DNS check. Call it after `contains` is set, which can tell the two kinds of address apart."""
+        """Sets the URL of a DNS check. Set `contains` first: an AAAA query is only supported with an expected address."""
         self.keys["url"] = f"dns://{server}/{name}" if server else f"dns://{name}"
         if record != "A" and not (record == "AAAA" and "contains" in self.keys):
             self.weaker(f"query {record} records, only resolve a name to any address")
 
     def add_pause(self, schedule: str, for_ms: int, timezone: str) -> None:
-        """Carries over a window of maintenance. Without its window a check only rings more often, so it can run."""
+        """Imports a maintenance window. An invalid one only adds a note, because the check works without it."""
         try:
             check_schedule(schedule)
             check_timezone(timezone)
@@ -111,7 +122,7 @@ class Monitor:
 
 @dataclass(frozen=True)
 class Source:
-    """All that one file holds."""
+    """The monitors of one imported file."""
 
     monitors: Sequence[Monitor]
     notes: Sequence[str]
@@ -126,34 +137,40 @@ def _as_ranges(statuses: Collection[int]) -> list[int | str]:
             runs[-1].append(status)
         else:
             runs.append([status])
-    written: list[int | str] = []
+    ranges: list[int | str] = []
     for run in runs:
-        written += [f"{run[0]}-{run[-1]}"] if len(run) > 3 else run
-    return written
+        ranges += [f"{run[0]}-{run[-1]}"] if len(run) > 3 else run
+    return ranges
 
 
-def read_each(rows: Sequence[object], form: type[T], read: Callable[[T], Monitor]) -> list[Monitor]:
-    """Returns a monitor for each row. A row that doesn't fit `form`, or for which `read` raises ValueError, is left out
-    with the reason."""
+def read_each(rows: Sequence[object], row_type: type[T], read: Callable[[T], Monitor]) -> list[Monitor]:
+    """Converts each row to `row_type`, and calls `read` to build its monitor.
+
+    If either step raises ValueError, the row's monitor has only a title and the error as an obstacle.
+    """
     if len(rows) > ENTRIES_MAX:
         raise LocalError(f"it has more than {ENTRIES_MAX} monitors; a spec can't hold more checks than that")
     monitors = []
     for number, row in enumerate(rows, 1):
         try:
-            monitors.append(read(typed(row, form)))
+            monitors.append(read(typed(row, row_type)))
         except ValueError as error:
+            logger.debug("leaving out monitor %s, which is invalid", number)
             name = row.get("name") if isinstance(row, dict) else None
             title = name if isinstance(name, str) and name else f"monitor {number}"
             monitors.append(Monitor(title, obstacles=[f"it can't be read: {error}"]))
     return monitors
 
 
-def typed(row: object, form: type[T]) -> T:
-    """Converts a row, in which null and an empty text stand for the default. The ValueError quotes no value."""
+def typed(row: object, row_type: type[T]) -> T:
+    """Converts a row to `row_type`, using the defaults for null and empty strings.
+
+    Raises ValueError if the row is invalid. The message quotes none of its values.
+    """
     if isinstance(row, dict):
         row = {key: value for key, value in row.items() if value not in (None, "")}
     try:
-        return msgspec.convert(row, form, strict=False)
+        return msgspec.convert(row, row_type, strict=False)
     except msgspec.ValidationError as error:
         raise ValueError(str(error).replace("`$.", "`")) from error
 

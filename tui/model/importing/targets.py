@@ -16,7 +16,7 @@ from tui.model.spec.check_entries import Value
 
 MYSQL_PORT = 3306
 DOCKER_NETWORK = ipaddress.ip_network("172.17.0.0/16")
-INNER_DOMAINS = (".localhost", ".docker.internal", ".containers.internal", ".svc", ".cluster.local")
+LOCAL_DOMAINS = (".localhost", ".docker.internal", ".containers.internal", ".svc", ".cluster.local")
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ def adapt_target(monitor: Monitor, keys: dict[str, Value], mesh: MeshTargets) ->
     except LocalError:
         return  # validating the entry reports this
     host = endpoint.connect_host
-    if host and _is_inner(host.removesuffix(".")):
+    if host and _is_local_only(host.removesuffix(".")):
         _translate(monitor, keys, endpoint, host.lower(), mesh)
     if endpoint.scheme == "tcp" and endpoint.port == MYSQL_PORT and "on" not in keys:
         monitor.notes.append(
@@ -48,12 +48,12 @@ def _translate(
     monitor: Monitor, keys: dict[str, Value], endpoint: Endpoint, host: str, mesh: MeshTargets
 ) -> None:
     containers = [row for row in mesh.containers if host in (row.name.lower(), row.compose_service)]
-    meanings = [f"{row.node}/{row.name}" for row in containers]
+    candidates = [f"{row.node}/{row.name}" for row in containers]
     is_mesh_host = host in mesh.addresses and host != "localhost"
     if is_mesh_host:
-        meanings.append(f"the host {host}")
-    if len(meanings) > 1:
-        monitor.obstacles.append(f"{host} may mean {some_names(meanings)}; specify the address")
+        candidates.append(f"the host {host}")
+    if len(candidates) > 1:
+        monitor.obstacles.append(f"{host} may mean {some_names(candidates)}; specify the address")
     elif is_mesh_host:
         _point_at(keys, endpoint, place(mesh.addresses[host], urlsplit(str(keys["url"])).port))
         monitor.notes.append(f"the host {host} is checked at its current address, {mesh.addresses[host]}")
@@ -93,10 +93,10 @@ def _point_at(keys: dict[str, Value], original: Endpoint, address: str) -> None:
         keys["headers"] = {**headers, "Host": original.host_header}
 
 
-def _is_inner(host: str) -> bool:
-    """Returns True for the machine itself, and for what only containers can reach or resolve."""
+def _is_local_only(host: str) -> bool:
+    """Returns True for a loopback address, and for a name or address that may only work inside a container network."""
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
-        return "." not in host or host.endswith(INNER_DOMAINS)
+        return "." not in host or host.endswith(LOCAL_DOMAINS)
     return address.is_loopback or address.is_unspecified or address in DOCKER_NETWORK

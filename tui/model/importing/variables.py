@@ -89,13 +89,14 @@ class Variables:
 
 def _is_credential(name: str, value: str) -> bool:
     if name.upper().endswith(("HOST", "DOMAIN", "_PORT")) and re.fullmatch(r"[\w.-]+", value):
-        return False  # AUTH_HOST is none
+        return False  # A variable such as AUTH_HOST isn't a credential.
     # A host name with a digit would look like a random key.
     is_host_name = re.fullmatch(r"(?:[a-z0-9-]+\.)+[a-z]{2,12}", value) is not None
     return is_secret(name, "" if is_host_name else value)
 
 
 def _becomes_secret(path: tuple[str, ...]) -> bool:
+    """Returns True if the value at this path of the configuration is stored as a secret, and not in the spec."""
     match path:
         case ("endpoints", "headers", header):
             return header.lower() not in READABLE_HEADERS

@@ -19,34 +19,36 @@ NAMES_MAX = 6
 
 
 def unreached_peers(rows: Mapping[str, NodeRow], pages: Pages) -> dict[str, list[str]]:
-    """Returns the names of living peers that a node says it can't reach, by node id."""
-    living = {(row.mesh, row.name): row for row in rows.values() if row.present}
-    found: dict[str, list[str]] = {}
+    """Returns, by node id, the names of the live peers that the node reports as unreachable."""
+    live_nodes = {(row.mesh, row.name): row for row in rows.values() if row.present}
+    peers_by_node: dict[str, list[str]] = {}
     for node, page in pages.items():
         row = rows.get(node)
         if row is None or not row.present or clean(page.get("told_by")) != row.name:
             continue
-        silent = {
+        unreachable = {
             clean(peer.get("peer"))
             for peer in mappings(page.get("peers"))
             if peer.get("health") == "unreachable"
         }
-        names = sorted(name for name in silent if (row.mesh, name) in living and name != row.name)
+        names = sorted(name for name in unreachable if (row.mesh, name) in live_nodes and name != row.name)
         if names:
-            found[node] = names
-    return found
+            peers_by_node[node] = names
+    return peers_by_node
 
 
-def cut_off_nodes(rows: Mapping[str, NodeRow], missed: Mapping[str, Sequence[str]]) -> dict[str, list[str]]:
-    """Returns the peers in both directions: those that a node can't reach, and those that can't reach it."""
+def cut_off_nodes(
+    rows: Mapping[str, NodeRow], unreached: Mapping[str, Sequence[str]]
+) -> dict[str, list[str]]:
+    """Returns, by node id, the names of the peers that the node can't reach or that can't reach the node."""
     ids = {(row.mesh, row.name): node for node, row in rows.items()}
-    found: dict[str, set[str]] = {}
-    for node, names in missed.items():
+    peers_by_node: dict[str, set[str]] = {}
+    for node, names in unreached.items():
         row = rows[node]
         for name in names:
-            found.setdefault(node, set()).add(name)
-            found.setdefault(ids[row.mesh, name], set()).add(row.name)
-    return {node: sorted(names) for node, names in found.items()}
+            peers_by_node.setdefault(node, set()).add(name)
+            peers_by_node.setdefault(ids[row.mesh, name], set()).add(row.name)
+    return {node: sorted(names) for node, names in peers_by_node.items()}
 
 
 def dependent_texts(
@@ -60,15 +62,14 @@ def dependent_texts(
     holdings: Iterable[ChainRow] = (),
     after: Mapping[str, Collection[str]] = {},
 ) -> list[str]:
-    """Returns a sentence for each thing that would be missing without this node.
+    """Describes what the fleet would lose without this node: its lease, its role, its daemons and its replicas.
 
-    These are its lease, the last node of a kind, daemons that run nowhere else, and chains that lack
-    replicas. `after`: daemons that each daemon waits for.
+    `me` is the id of the connected node. `after` maps each daemon to the daemons that it depends on.
     """
-    here = {
+    local_daemons = {
         daemon.name: daemon for daemon in daemons if daemon.node_id == row.id and daemon.state == "running"
     }
-    running = {row.id: sorted(name for name, daemon in here.items() if daemon.kind == "daemon")}
+    running = {row.id: sorted(name for name, daemon in local_daemons.items() if daemon.kind == "daemon")}
     effects = forecast(
         rows,
         [row.id],
@@ -81,19 +82,23 @@ def dependent_texts(
     )
     sentences = [*effects.warnings, *(effects.side_effects if row.present else ())]
     for name in running[row.id]:
-        others = sorted(
-            daemon.node
-            for daemon in daemons
-            if daemon.name == name and daemon.node_id != row.id and daemon.state == "running"
+        dependents = sorted(
+            other for other, needs in after.items() if name in needs and other in local_daemons
         )
-        waiting = sorted(other for other, needs in after.items() if name in needs and other in here)
-        where = f"also on {_name_list(others)}" if others else "runs on no other node"
-        sentence = f"{name}: {where}"
-        if waiting:
-            verb = "waits" if len(waiting) == 1 else "wait"
-            sentence += f"; {_name_list(waiting)} here {verb} for it"
-        sentences.append(sentence)
+        sentences.append(_daemon_sentence(name, row.id, daemons, dependents))
     return sentences
+
+
+def _daemon_sentence(name: str, node_id: str, daemons: Sequence[DaemonRow], dependents: Sequence[str]) -> str:
+    """Describes where else a daemon runs, and which daemons on its node depend on it."""
+    instances = [daemon for daemon in daemons if daemon.name == name and daemon.state == "running"]
+    other_nodes = sorted(daemon.node for daemon in instances if daemon.node_id != node_id)
+    placement = f"also on {_name_list(other_nodes)}" if other_nodes else "runs on no other node"
+    sentence = f"{name}: {placement}"
+    if dependents:
+        verb = "waits" if len(dependents) == 1 else "wait"
+        sentence += f"; {_name_list(dependents)} here {verb} for it"
+    return sentence
 
 
 def _name_list(names: Sequence[str]) -> str:

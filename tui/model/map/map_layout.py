@@ -37,7 +37,7 @@ class CardSize(Enum):
 
 
 SIZE_LIMITS = ((48, 48), (0, 96), (12, 12), (0, 12))
-"""The most nodes that a mesh may have for full cards, and for small ones. The first pair that fits the screen is used."""
+"""Pairs of a mesh's maximum node count for (full cards, small cards). The first pair that fits the screen is used."""
 
 
 @dataclass(frozen=True)

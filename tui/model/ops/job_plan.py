@@ -1,4 +1,4 @@
-"""Plan of a job: which hosts work at the same time, and in which order. Pure."""
+"""Builds the arguments of a rolling job, and describes its plan, progress and result. Pure."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ from agent.core.safe_text import clean
 from discovery.wording import counted
 
 ENDED = ("done", "failed", "cancelled")
-"""States of a job that begins no further host by itself."""
+"""Job states in which no further host starts unless an operator resumes the job."""
 
+SHOWN_BATCHES_MAX = 8
 JOB_MS = 3 * 24 * 3_600_000
-"""Time after its start in which a job begins hosts."""
+"""Time limit of a job. No host starts later than this after the job was submitted."""
 
 
 class Rolling(msgspec.Struct, frozen=True):
@@ -38,19 +39,22 @@ def job_fields(
     nodes: Iterable[ListedNode],
     wall_ms: float,
 ) -> dict[str, object]:
-    """Returns the arguments of the op that starts a job. `fields`: its command, or `patch`. `nodes`: those of its mesh."""
+    """Returns the arguments of the op that starts a job.
+
+    `fields` has the job's command or its patch options. `nodes` are all nodes of the job's mesh.
+    """
     hosts = {host for batch in batches for host in batch}
     return {
         **fields,
         "batches": batches,
-        "others": [row.id for row in nodes if _counts(row) and row.id not in hosts],
+        "others": [row.id for row in nodes if _is_permanent_member(row) and row.id not in hosts],
         "drain": options.drain,
         "reboot": options.reboot,
         "until_ms": int(wall_ms) + JOB_MS,
     }
 
 
-def _counts(row: ListedNode) -> bool:
+def _is_permanent_member(row: ListedNode) -> bool:
     """Returns True for a running node that is expected to stay: no console, and no workstation."""
     return row.state not in ("dead", "leaving", None) and row.kind != "console" and not row.workstation
 
@@ -58,7 +62,7 @@ def _counts(row: ListedNode) -> bool:
 def plan_text(
     fields: Mapping[str, Any], options: Rolling, batches: Sequence[Sequence[str]], names: Mapping[str, str]
 ) -> str:
-    """Describes a job for the person who confirms it."""
+    """Describes a job's steps and the order of its hosts, for the confirmation prompt."""
     steps = ["drain"] if options.drain else []
     if "patch" in fields:
         steps = ["download", *steps, "install security fixes" if fields["patch"]["security"] else "upgrade"]
@@ -66,33 +70,41 @@ def plan_text(
         steps.append(shlex.join(fields["argv"]))
     if options.reboot != "never":
         steps.append("reboot" if options.reboot == "always" else "reboot if the system needs it")
-    order = ", then ".join(" and ".join(names[host] for host in batch) for batch in batches[:8])
-    more = f", and {len(batches) - 8} more" if len(batches) > 8 else ""
+    order = ", then ".join(
+        " and ".join(names[host] for host in batch) for batch in batches[:SHOWN_BATCHES_MAX]
+    )
+    hidden_count = len(batches) - SHOWN_BATCHES_MAX
+    more = f", and {hidden_count} more" if hidden_count > 0 else ""
     return f"each: {', '.join(steps)}; in this order: {order}{more}"
 
 
 def has_ended(job: ListedJob) -> bool:
-    """Returns True if no host of the job is at work, and none will begin."""
+    """Returns True if the job is running on no host, and won't start on another."""
     return job.state in ENDED and not any(map(is_busy, job.hosts))
 
 
 def host_text(host: JobHost) -> str:
-    """Describes what a host does or how it ended."""
+    """Describes the current stage or the result of a job on one host."""
     stage = clean(host.get("stage"))
     reason = clean(host.get("reason"))
     text = stage_text(host)
     facts = [reason] if reason else []
-    if stage == "done" and host.get("rebooted"):
-        facts.insert(0, "rebooted")
-    if stage == "done" and (upgraded := finite_number(host.get("upgraded"))):
-        facts.insert(0, counted(round(upgraded), "package"))
-    if stage == "done" and (took_ms := finite_number(host.get("took_ms"))) is not None:
-        facts.append(f"{took_ms / 1000:.0f} s")
-    return f"{text}: {', '.join(facts)}" if facts and stage == "failed" else ", ".join([text, *facts])
+    if stage == "failed" and reason:
+        return f"{text}: {reason}"
+    if stage == "done":
+        if host.get("rebooted"):
+            facts.insert(0, "rebooted")
+        upgraded = finite_number(host.get("upgraded"))
+        if upgraded:
+            facts.insert(0, counted(round(upgraded), "package"))
+        took_ms = finite_number(host.get("took_ms"))
+        if took_ms is not None:
+            facts.append(f"{took_ms / 1000:.0f} s")
+    return ", ".join([text, *facts])
 
 
 def state_text(job: ListedJob) -> str:
-    """Returns the state of a job, with the reason if there is one. That of an operator names the state itself."""
+    """Returns a job's state and reason. If an operator paused or cancelled the job, the reason includes the state."""
     state = clean(job.state)
     reason = clean(job.reason)
     if not reason:
@@ -102,24 +114,30 @@ def state_text(job: ListedJob) -> str:
 
 
 def summary(job: ListedJob, *, failures: bool = True) -> list[str]:
-    """Returns lines that say how a job ended, with `failures` why each host failed, and how to go on from there."""
-    hosts = job.hosts
-    job_id = clean(job.id)
-    done = _names(host for host in hosts if host.get("stage") == "done")
-    failed = [host for host in hosts if host.get("stage") == "failed"]
-    left = _names(host for host in hosts if host.get("stage") is None)
+    """Describes a job's result and the commands that resume it. `failures` adds a line for each failed host."""
+    done = _names(_hosts_in_stage(job, "done"))
+    failed = _hosts_in_stage(job, "failed")
+    not_started = _names(_hosts_in_stage(job, None))
     state = clean(job.state)
-    lines = [f"job {job_id} {state if failed and state != 'done' else state_text(job)}"]
-    lines += [f"  {clean(host.get('node'))} {host_text(host)}" for host in failed if failures]
-    if done and (failed or left):
+    headline = state if failed and state != "done" else state_text(job)
+
+    job_id = clean(job.id)
+    lines = [f"job {job_id} {headline}"]
+    if failures:
+        lines += [f"  {clean(host.get('node'))} {host_text(host)}" for host in failed]
+    if done and (failed or not_started):
         lines.append(f"  done: {done}")
-    if left:
-        lines.append(f"  not started: {left}")
+    if not_started:
+        lines.append(f"  not started: {not_started}")
     if failed and state != "cancelled":
         lines.append(f"  `qd jobs resume {job_id} --retry` tries {_names(failed)} again")
-    if left and state == "failed" and failed:
-        lines.append(f"  `qd jobs resume {job_id}` continues without {_names(failed)}")
+        if not_started and state == "failed":
+            lines.append(f"  `qd jobs resume {job_id}` continues without {_names(failed)}")
     return lines
+
+
+def _hosts_in_stage(job: ListedJob, stage: str | None) -> list[JobHost]:
+    return [host for host in job.hosts if host.get("stage") == stage]
 
 
 def _names(hosts: Iterable[JobHost]) -> str:
@@ -127,7 +145,7 @@ def _names(hosts: Iterable[JobHost]) -> str:
 
 
 def left_by_cancel(job: ListedJob, mesh_option: str = "") -> list[str]:
-    """Says what the cancellation of a failed job doesn't repair."""
+    """Returns warnings about the effects of a failed job that cancelling it doesn't undo."""
     lines = [
         f"{host['node']} is not resumed automatically; once it is healthy: `qd resume {host['node']}{mesh_option}`"
         for host in job.hosts

@@ -1,7 +1,11 @@
-"""Lists the ops of this session from the key press to their result, for the tray and the list of ops."""
+"""Tracks the ops that a console session sends, and formats them for the list of ops and for the tray.
+
+The tray is the console's status area for running and recently finished ops.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -16,15 +20,18 @@ from agent.views.fleet import Fleet
 from agent.views.node_row import NodeRow
 from agent.views.spans import Line
 
+logger = logging.getLogger(__name__)
+
+
 RESULTS = ("done", "accepted", "failed", "refused", "unreachable", "unknown")
 """All possible results. Agents report `failed` as a refusal with that code."""
+_DEFAULT_REASONS = {"unreachable": "the command was not delivered", "refused": "no reason given"}
 OP_COLUMNS = ("at_ms", "op", "target", "result", "state", "reason", "took_ms", "op_id")
 """Keys of an op that is saved to a file."""
 SINGLE_OPS_MAX = 3
 """Number of ops that the tray lists without a summary."""
 SHOWN_MS = 15_000
-"""Milliseconds for which a successful op stays in the tray. Others stay until the user opens the list of ops, or until
-what they were for is so."""
+"""Time for which a successful op stays in the tray. A failed op stays until it is viewed or its goal is reached."""
 COLLAPSED_AFTER_MS = 30_000
 """Age from which a failed op takes only one line of the tray."""
 
@@ -38,7 +45,7 @@ FULFILLED: dict[str, Callable[[NodeRow], bool]] = {
     "kill": lambda row: not row.present,
     "start": lambda row: row.present,
 }
-"""Verb → returns True if a node is as the op wanted it, whoever did that."""
+"""For each verb, a predicate that tests whether a node is in the state that the op should have produced."""
 
 
 class _Outcome(msgspec.Struct, frozen=True):
@@ -55,10 +62,11 @@ class _Outcome(msgspec.Struct, frozen=True):
 
 @dataclass
 class OpEntry:
-    """Holds one op on one target."""
+    """The progress and result of one op on one target."""
 
     verb: str
     key: str
+    """The keyboard key that triggers the op."""
     target: str
     name: str
     started: float
@@ -71,6 +79,7 @@ class OpEntry:
     took_ms: float | None = None
     ended: float | None = None
     seen: bool = False
+    """True if the op failed but no longer needs to appear in the tray."""
 
     @property
     def is_open(self) -> bool:
@@ -81,11 +90,12 @@ class OpEntry:
         return self.result in ("done", "accepted")
 
     def finish(self, result: Mapping[str, object], now: float) -> None:
-        """Takes the result. An unexpected one counts as `unknown`, never as a success."""
+        """Records the op's result. An unrecognised result counts as `unknown`, never as a success."""
         outcome = typed_row(_Outcome, result)
         self.result = outcome.result if outcome.result in RESULTS else "unknown"
         if self.result == "refused" and outcome.code == "failed":
             self.result = "failed"
+        logger.debug("op %s on %s finished: %s", self.verb, self.target, self.result)
         self.state = outcome.state
         self.reason = outcome.reason
         self.route = outcome.route
@@ -100,20 +110,19 @@ class OpEntry:
             return f"{self.stage}, {formatting.elapsed((now - self.started) * 1000)}", "text"
         if self.succeeded:
             verb = VERBS.get(self.verb)
-            # The state would be that of the node that answered, not of the mesh.
+            # The state would be that of the responding node, not of the mesh.
             state = "" if verb is not None and verb.mesh_wide else self.state
             parts = [self.result, state, formatting.elapsed(self.took_ms)]
-            return ", ".join(part for part in parts if part) + (
-                f": {self.reason}" if self.reason else ""
-            ), "ok"
-        explanation = self.reason or {
-            "unreachable": "the command was not delivered",
-            "refused": "no reason given",
-        }.get(self.result, "")
+            text = ", ".join(filter(None, parts))
+            if self.reason:
+                text += f": {self.reason}"
+            return text, "ok"
+
+        explanation = self.reason or _DEFAULT_REASONS.get(self.result, "")
         if self.result == "unknown":
-            explanation = "no response; the command may have arrived" + (
-                f" ({self.reason})" if self.reason else ""
-            )
+            explanation = "no response; the command may have arrived"
+            if self.reason:
+                explanation += f" ({self.reason})"
         return f"{self.result}: {explanation}", "error"
 
 
@@ -134,47 +143,48 @@ class SentOps:
         return bool(failed)
 
     def settle(self, fleet: Fleet, now: float, wall_ms: float) -> None:
-        """Marks failed ops as seen once what they were for is so: the same op was done later, the node is in the wanted
-        state, or a newer spec is in force in that mesh."""
+        """Removes failed ops from the tray once their goal has been reached.
+
+        That is the case if a retry succeeded, the node is in the intended state, or a newer spec is active in the mesh.
+        """
         succeeded: set[tuple[str, str]] = set()
         for entry in reversed(self.entries):
             if entry.succeeded:
                 succeeded.add((entry.verb, entry.name))
             elif entry.ended is not None and not entry.seen:
-                old_ms = (now - entry.ended) * 1000
-                again = (entry.verb, entry.name) in succeeded
-                entry.seen = again or (old_ms > SHOWN_MS and _is_fulfilled(entry, fleet, wall_ms - old_ms))
+                age_ms = (now - entry.ended) * 1000
+                retry_succeeded = (entry.verb, entry.name) in succeeded
+                entry.seen = retry_succeeded or (
+                    age_ms > SHOWN_MS and _is_fulfilled(entry, fleet, wall_ms - age_ms)
+                )
 
     def tray_entries(self, now: float) -> list[OpEntry]:
-        """Returns the ops for the tray: running, just done, or failed and not yet looked at."""
-        found = []
+        """Returns the ops that are running, have just succeeded, or have failed and haven't been viewed."""
+        entries = []
         for entry in self.entries:
-            fresh = entry.ended is not None and (now - entry.ended) * 1000 < SHOWN_MS
-            if entry.is_open or (fresh if entry.succeeded else not entry.seen):
-                found.append(entry)
-        return found
+            is_recent = entry.ended is not None and (now - entry.ended) * 1000 < SHOWN_MS
+            if entry.is_open or (is_recent if entry.succeeded else not entry.seen):
+                entries.append(entry)
+        return entries
 
-    def tray_lines(self, now: float, cells: int, most: int) -> list[Line]:
-        """Returns the tray in at most `most` lines. Reasons are shown in full as far as there is room, and a
-        line says how to read the rest."""
+    def tray_lines(self, now: float, cells: int, max_lines: int) -> list[Line]:
+        """Returns the tray's lines. If the ops don't all fit, returns a summary and the most important ones."""
         entries = self.tray_entries(now)
-        if not entries or most < 1:
+        if not entries or max_lines < 1:
             return []
-        blocks = [self._tray_block(entry, now, cells) for entry in entries[:SINGLE_OPS_MAX]]
-        if len(entries) > SINGLE_OPS_MAX or sum(map(len, blocks)) > most:
-            ended = Counter(entry.result for entry in entries if entry.result)
-            summary = ", ".join(f"{ended[word]} {word}" for word in RESULTS if ended[word])
-            head = f" commands  {sum(ended.values())} of {len(entries)} finished" + (
-                f": {summary}" if summary else ""
-            )
-            lines: list[Line] = [[(head, "text"), ("   o ", "key"), ("shows all", "soft")]]
-            order = sorted(entries, key=lambda entry: 2 if entry.succeeded else 1 if entry.is_open else 0)
-            for entry in order[: 2 * most]:
-                block = self._tray_block(entry, now, cells)
-                if len(lines) + len(block) <= most:
-                    lines += block
+        lines: list[Line] = []
+        for entry in entries[:SINGLE_OPS_MAX]:
+            lines += self._tray_block(entry, now, cells)
+        if len(entries) <= SINGLE_OPS_MAX and len(lines) <= max_lines:
             return lines
-        return [line for block in blocks for line in block]
+
+        lines = [_summary_line(entries)]
+        failed_first = sorted(entries, key=lambda entry: (entry.succeeded, entry.is_open))
+        for entry in failed_first[: 2 * max_lines]:
+            block = self._tray_block(entry, now, cells)
+            if len(lines) + len(block) <= max_lines:
+                lines += block
+        return lines
 
     def _tray_block(self, entry: OpEntry, now: float, cells: int) -> list[Line]:
         age_ms = 0.0 if entry.ended is None else (now - entry.ended) * 1000
@@ -215,8 +225,17 @@ class SentOps:
         return lines
 
 
+def _summary_line(entries: list[OpEntry]) -> Line:
+    counts = Counter(entry.result for entry in entries if entry.result)
+    text = f" commands  {counts.total()} of {len(entries)} finished"
+    results = ", ".join(f"{counts[result]} {result}" for result in RESULTS if counts[result])
+    if results:
+        text += f": {results}"
+    return [(text, "text"), ("   o ", "key"), ("shows all", "soft")]
+
+
 def _is_fulfilled(entry: OpEntry, fleet: Fleet, since_ms: float) -> bool:
-    """Returns True if what a failed op was for has come about after `since_ms`, or all the same."""
+    """Returns True if a failed op's goal has been reached anyway. Only specs applied after `since_ms` count."""
     if entry.verb == "apply":
         return any(
             event.kind == "spec.applied" and entry.name == f"mesh {event.mesh}" and event.at_ms > since_ms

@@ -1,7 +1,7 @@
-"""Shows the output of several hosts one after the other, and summarises how they differ. Pure.
+"""Interleaves the output of several hosts in readable blocks, and summarises how the outputs differ. Pure.
 
-The output of one host is shown as it arrives, while that of the others waits. The next host follows when this
-one has ended, has been silent while others wait, or has had its time.
+One host's output is shown as it arrives, while the others are buffered. If other output is waiting, the display
+switches when the current host finishes, has been silent for SILENT_S, or has been shown for TURN_S.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import re
 import unicodedata
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from itertools import zip_longest
 
 from agent.process.host_text import HOST_ERRORS
 from discovery.wording import some_names
@@ -19,6 +20,7 @@ from discovery.wording import some_names
 SILENT_S = 0.5
 TURN_S = 3.0
 SAMPLE_CHARS = 400
+DIFFERENCE_CHARS = 80
 NAMES_MAX = 12
 ESCAPE_SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\^_])")
 """Sequences that a terminal would execute."""
@@ -26,12 +28,12 @@ DROPPED_CATEGORIES = frozenset({"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"})
 
 
 def printable(text: str) -> str:
-    """Returns the text in lines, without anything that could control a terminal or turn the reading direction."""
+    """Removes escape sequences, control characters and bidirectional overrides. Keeps line breaks and tabs."""
     text = ESCAPE_SEQUENCE.sub("", text).replace("\r\n", "\n").replace("\r", "\n")
-    steers = [
+    unsafe_chars = [
         char for char in set(text) if char not in "\n\t" and unicodedata.category(char) in DROPPED_CATEGORIES
     ]
-    return text.translate(dict.fromkeys(map(ord, steers))) if steers else text
+    return text.translate(dict.fromkeys(map(ord, unsafe_chars))) if unsafe_chars else text
 
 
 class HostOutput:
@@ -50,14 +52,14 @@ class HostOutput:
         """Explains the outcome. It is shown once, and not in the summary."""
         self.succeeded = False
         self.sample = ""
-        """Start of its output."""
-        self._sum = hashlib.sha256()
+        """The first SAMPLE_CHARS characters of stdout."""
+        self._stdout_hash = hashlib.sha256()
         self._decoders = {name: codecs.getincrementaldecoder("utf-8")(HOST_ERRORS) for name in ("out", "err")}
 
     def feed(self, stream: str, data: bytes, now: float, last: bool = False) -> None:
-        """Takes new output. `last`: no more will come."""
+        """Buffers a chunk of output. `last` is True for the stream's final chunk."""
         if stream == "out":
-            self._sum.update(data)
+            self._stdout_hash.update(data)
         text = printable(self._decoders[stream].decode(data, last))
         if text:
             self.pending.append((stream, text))
@@ -69,18 +71,23 @@ class HostOutput:
     def end(self, outcome: str, ok: bool, now: float, reason: str = "") -> None:
         for stream in self._decoders:
             self.feed(stream, b"", now, last=True)
-        self.outcome, self.succeeded, self.reason = outcome, ok, reason
+        self.outcome = outcome
+        self.succeeded = ok
+        self.reason = reason
         self.pending_since = now if self.pending_since is None else self.pending_since
 
     def take(self) -> list[tuple[str, str]]:
         """Returns the pending output and removes it."""
-        taken, self.pending, self.size, self.pending_since = self.pending, [], 0, None
-        return taken
+        output = self.pending
+        self.pending = []
+        self.size = 0
+        self.pending_since = None
+        return output
 
     @property
     def digest(self) -> bytes:
-        """Equal for hosts with equal output."""
-        return self._sum.digest()
+        """The hash of the host's stdout, for comparing it with other hosts."""
+        return self._stdout_hash.digest()
 
 
 class OutputMux:
@@ -90,58 +97,69 @@ class OutputMux:
         self.shown: HostOutput | None = None
         self._shown_since = self._wrote_at = 0.0
 
-    def choose(self, voices: Iterable[HostOutput], now: float) -> HostOutput | None:
-        """Returns the host to show now; None if no host has output. Call this again on news, or after SILENT_S."""
-        holder = self.shown
-        others = [voice for voice in voices if voice is not holder and voice.pending_since is not None]
-        if holder is not None and holder.outcome is None:
-            if holder.pending_since is not None:
+    def choose(self, hosts: Iterable[HostOutput], now: float) -> HostOutput | None:
+        """Returns the host to show now; None if no host has output. Call it again on new output, or after SILENT_S."""
+        current = self.shown
+        others = [host for host in hosts if host is not current and host.pending_since is not None]
+        if current is not None and current.outcome is None:
+            if current.pending_since is not None:
                 self._wrote_at = now
-            if not others or (now - self._wrote_at < SILENT_S and now - self._shown_since < TURN_S):
-                return holder
-        elif holder is not None and holder.pending_since is not None:
-            return holder
-        following = min(others, key=lambda voice: (voice.outcome is None, voice.pending_since), default=None)
-        if following is not None:
-            self.shown, self._shown_since, self._wrote_at = following, now, now
-        return following
+            keeps_turn = now - self._wrote_at < SILENT_S and now - self._shown_since < TURN_S
+            if keeps_turn or not others:
+                return current
+        elif current is not None and current.pending_since is not None:
+            return current
+        next_host = min(others, key=lambda host: (host.outcome is None, host.pending_since), default=None)
+        if next_host is not None:
+            self.shown = next_host
+            self._shown_since = now
+            self._wrote_at = now
+        return next_host
 
 
-def summary(voices: Sequence[HostOutput]) -> list[str]:
-    """Returns a few lines about several hosts: those whose output differs from most, and those that ended
-    differently."""
-    if len(voices) < 2:
+def summary(hosts: Sequence[HostOutput]) -> list[str]:
+    """Summarises a run on several hosts: the most common outcome, and the hosts with another outcome or output."""
+    if len(hosts) < 2:
         return []
-    ends: dict[str, list[HostOutput]] = {}
-    for voice in voices:
-        ends.setdefault(voice.outcome or "interrupted and stopped", []).append(voice)
-    (usual, most), *others = sorted(ends.items(), key=lambda end: (-len(end[1]), not end[1][0].succeeded))
-    of = f" of {len(voices)}" if others else ""
-    named = f" ({some_names([voice.name for voice in most], NAMES_MAX)})" if others and most[0].reason else ""
-    lines = [*_others(most), f"{len(most)}{of} hosts: {usual}{named}"]
-    return lines + [f"{some_names([voice.name for voice in them], NAMES_MAX)}: {end}" for end, them in others]
+    by_outcome: dict[str, list[HostOutput]] = {}
+    for host in hosts:
+        by_outcome.setdefault(host.outcome or "interrupted and stopped", []).append(host)
+
+    def rank(outcome: str) -> tuple[int, bool]:
+        group = by_outcome[outcome]
+        return -len(group), not group[0].succeeded
+
+    def names(outcome: str) -> str:
+        return some_names([host.name for host in by_outcome[outcome]], NAMES_MAX)
+
+    common_outcome, *other_outcomes = sorted(by_outcome, key=rank)
+    largest_group = by_outcome[common_outcome]
+    total = f" of {len(hosts)}" if other_outcomes else ""
+    headline = f"{len(largest_group)}{total} hosts: {common_outcome}"
+    if other_outcomes and largest_group[0].reason:
+        headline += f" ({names(common_outcome)})"
+    exceptions = [f"{names(outcome)}: {outcome}" for outcome in other_outcomes]
+    return [*_output_differences(largest_group), headline, *exceptions]
 
 
-def _others(voices: Sequence[HostOutput]) -> list[str]:
-    """Returns, for hosts that ended alike, those whose output differs from most, with the first different line."""
-    kinds = Counter(voice.digest for voice in voices)
-    usual, count = kinds.most_common(1)[0]
-    if count < 2 or 2 * count < len(voices) or count == len(voices):
+def _output_differences(hosts: Sequence[HostOutput]) -> list[str]:
+    """Lists the hosts whose output differs from the majority's, each with its first differing line."""
+    digests = Counter(host.digest for host in hosts)
+    common_digest, count = digests.most_common(1)[0]
+    if count < 2 or 2 * count < len(hosts) or count == len(hosts):
         return []
-    rest = next(voice for voice in voices if voice.digest == usual)
+    typical_host = next(host for host in hosts if host.digest == common_digest)
     lines = [f"{count} hosts had the same output, others differ:"]
-    for voice in voices:
-        if voice.digest != usual:
-            theirs, ours = _first_difference(voice.sample, rest.sample)
-            lines.append(f"  {voice.name}: {theirs or 'nothing'} (the rest: {ours or 'nothing'})")
+    for host in hosts:
+        if host.digest != common_digest:
+            own_line, common_line = _first_difference(host.sample, typical_host.sample)
+            lines.append(f"  {host.name}: {own_line or 'nothing'} (the rest: {common_line or 'nothing'})")
     return lines
 
 
 def _first_difference(one: str, other: str) -> tuple[str, str]:
     """Returns the first line in which two texts differ, from each text."""
-    ours, theirs = one.splitlines(), other.splitlines()
-    for at in range(max(len(ours), len(theirs))):
-        pair = (ours[at] if at < len(ours) else ""), (theirs[at] if at < len(theirs) else "")
-        if pair[0] != pair[1]:
-            return pair[0].strip()[:80], pair[1].strip()[:80]
+    for line, other_line in zip_longest(one.splitlines(), other.splitlines(), fillvalue=""):
+        if line != other_line:
+            return line.strip()[:DIFFERENCE_CHARS], other_line.strip()[:DIFFERENCE_CHARS]
     return "more of the same", "less"

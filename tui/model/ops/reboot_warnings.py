@@ -1,4 +1,4 @@
-"""Describes what the health gate of a job doesn't wait for after a reboot. Pure."""
+"""Warns about services and guests whose recovery a job doesn't verify after it reboots a host. Pure."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""Checks during a rolling op whether a node is as healthy as before its turn. Pure.
+"""Checks whether a node has recovered from a rolling op, so that a faulty update stops at the first node. Pure.
 
-It is if its state is as good as before, and if the node itself reports that each of its daemons runs again.
-So a faulty update stops at the first node.
+A node has recovered if its state is as good as before, and if it reports that all its daemons are running again.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ NAMES_MAX = 4
 
 @dataclass(frozen=True)
 class NodeHealthBefore:
-    """Describes a node before its turn."""
+    """A node's health before a rolling op, as the baseline for its recovery."""
 
     name: str
     state: str = ""
@@ -46,7 +45,7 @@ def health_before(name: str, page: NodePage) -> NodeHealthBefore:
 
 
 def health_problem(verb: str, before: NodeHealthBefore, page: NodePage, sent_ms: float) -> str | None:
-    """Returns what isn't well yet, `sent_ms` after the node took the op; None if all is."""
+    """Returns the reason why the node hasn't recovered yet, or None. `sent_ms` is the time since it accepted the op."""
     node = _node(page)
     state = node.state or "unreachable"
     if verb == "update" and before.incarnation is not None and node.incarnation in (None, before.incarnation):
@@ -58,31 +57,35 @@ def health_problem(verb: str, before: NodeHealthBefore, page: NodePage, sent_ms:
             return f"is degraded: {node.reason or ''}"
     elif state != "alive" and not (state == before.state == "draining"):
         return f"is {state}"
-    return _idle(verb, before, page, sent_ms, node.since_ms or 0.0)
+    return _daemon_problem(verb, before, page, sent_ms, node.since_ms or 0.0)
 
 
-def _idle(verb: str, before: NodeHealthBefore, page: NodePage, sent_ms: float, since_ms: float) -> str | None:
-    """Returns the daemons that don't run again yet."""
-    now = _daemons(page)
+def _daemon_problem(
+    verb: str, before: NodeHealthBefore, page: NodePage, sent_ms: float, since_ms: float
+) -> str | None:
+    """Describes the daemons that ran before the op and aren't running again yet; None if there are none."""
+    daemons_now = _daemons(page)
     missing = []
     for name, pid in before.daemon_pids.items():
-        daemon = now.get(name)
+        daemon = daemons_now.get(name)
         if daemon is None or daemon.intent == "none":
             if since_ms < MOVED_MS and verb == "update":
                 missing.append(f"{name} (not started yet)")
             continue
         state = clean(daemon.state).replace("_", " ")
         if state != "running":
-            why = clean(daemon.held_back) or clean(daemon.reason)
-            missing.append(f"{name} ({state}{': ' if why else ''}{why})")
+            reason = clean(daemon.held_back) or clean(daemon.reason)
+            missing.append(f"{name} ({state}{': ' if reason else ''}{reason})")
         elif verb == "restart_daemons" and daemon.pid == pid and (daemon.age_ms or 0) >= sent_ms:
             missing.append(f"{name} (not restarted yet)")
     return f"is not running {some_names(missing, NAMES_MAX)}" if missing else None
 
 
 def rolling_text(verb: str, names: Sequence[str], answering: str = "") -> str:
-    """Returns the order and the stop rule of an op on several nodes, for the user to confirm; empty if all
-    get it at once."""
+    """Describes the order of a rolling op and when it stops, for the confirmation prompt; empty for other ops.
+
+    `answering` is the name of the node that the client is connected to.
+    """
     if not VERBS[verb].rolling or len(names) < 2:
         return ""
     last = f", {answering} last, because it relays the commands" if answering in names else ""

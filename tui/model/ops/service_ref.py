@@ -29,7 +29,7 @@ class ServiceRef(NamedTuple):
 
 
 def parse_service_ref(text: str) -> ServiceRef:
-    """Parses a reference. Refused `unknown` for another form."""
+    """Parses `NODE/NAME` or `NODE/KIND:NAME`. Raises Refused with the code `unknown` for any other text."""
     node, _, name = text.partition("/")
     kind, colon, rest = name.partition(":")
     if not node or not name or (colon and (kind not in (*KINDS, "project") or not rest)):
@@ -38,7 +38,7 @@ def parse_service_ref(text: str) -> ServiceRef:
 
 
 def is_daemon(name: str) -> bool:
-    """Returns True if a name, as ops use it, is a daemon's."""
+    """Returns True if a service name refers to a daemon, which means that it has no `unit:` or `container:` prefix."""
     return name.partition(":")[0] not in ("unit", "container")
 
 
@@ -61,24 +61,28 @@ def has_kind(word: str) -> bool:
 
 
 def is_named(row: Mapping[str, object], word: str) -> bool:
-    """Returns True if `word` is a name of this service: with or without `.service`, an alias, the daemon that adopts it, or
-    for an instance the name of its template."""
+    """Returns True if `word` refers to the service in `row`.
+
+    Accepts the name with or without `.service`, an alias, the name of the adopting daemon, and a unit's template name.
+    """
     service = decode_row(ListedService, row)
-    kind, name = word.split(":", 1) if has_kind(word) else (None, word)
-    if kind not in (None, service.kind):
-        return False
+    name = word
+    if has_kind(word):
+        kind, _, name = word.partition(":")
+        if kind != service.kind:
+            return False
     name = name.removesuffix(".service")
-    own = [service.name, service.wanted_as, *(service.aliases or ())]
-    known = {each.removesuffix(".service") for each in own if each}
-    return name in known or name in {each.partition("@")[0] for each in known if service.kind == "unit"}
+    names = [service.name, service.wanted_as, *(service.aliases or ())]
+    stems = {each.removesuffix(".service") for each in names if each}
+    return name in stems or name in {each.partition("@")[0] for each in stems if service.kind == "unit"}
 
 
 def service_effect(verb: str, row: Mapping[str, object] | None) -> str:
-    """Returns the effect of an op on a service in this state; None as row: its node lists no such service."""
+    """Describes the effect of an op on a service. `row` is None if the node doesn't list the service."""
     if row is None:
         return "not found on its node"
     service = decode_row(ListedService, row)
-    effect = _own_effect(verb, service)
+    effect = _direct_effect(verb, service)
     dependents = service.dependents
     if verb == "start" or not dependents:
         return effect
@@ -86,7 +90,7 @@ def service_effect(verb: str, row: Mapping[str, object] | None) -> str:
     return f"{effect}; {names} will lose its network or PID namespace until restarted"
 
 
-def _own_effect(verb: str, service: ListedService) -> str:
+def _direct_effect(verb: str, service: ListedService) -> str:
     state = clean(service.state)
     if not state:
         return "its current state is unknown"
@@ -98,8 +102,8 @@ def _own_effect(verb: str, service: ListedService) -> str:
         ) + "; stays stopped until you start it"
     if state in RUNNING_STATES:
         return "is already running" if verb == "start" else "restarts"
-    waits = state in ("backing_off", "crash_looping")
-    return "starts at once; its crash count is reset" if waits else "starts"
+    is_backing_off = state in ("backing_off", "crash_looping")
+    return "starts at once; its crash count is reset" if is_backing_off else "starts"
 
 
 def _managed_effect(verb: str, service: ListedService) -> str:
@@ -131,7 +135,7 @@ def forecast_services(
 ) -> Forecast:
     """Returns the forecast for an op on several services, from (`NODE/NAME`, effect) pairs."""
     count = len(effects)
-    what = "daemon" if all(is_daemon(name.partition("/")[2]) for name, _ in effects) else "service"
-    title = VERBS[verb].title.format(n=counted(count, what))
+    noun = "daemon" if all(is_daemon(name.partition("/")[2]) for name, _ in effects) else "service"
+    title = VERBS[verb].title.format(n=counted(count, noun))
     summary = effect_counts(effect for _, effect in effects) if count > 1 else ""
     return Forecast(title, tuple(effects), (), False, data_age_ms, count, summary=summary)

@@ -28,7 +28,7 @@ def state_counts(services: Iterable[DaemonRow], glyphs: Glyphs) -> Line:
 
 def state_label(service: DaemonRow, glyphs: Glyphs) -> Line:
     """Returns a state with its symbol, such as `● running, healthy`."""
-    return [*daemon_lead(service, glyphs), (" " + _listed(service.word, service.health), service.role)]
+    return [*daemon_lead(service, glyphs), (" " + _join_phrases(service.word, service.health), service.role)]
 
 
 def service_details(service: DaemonRow, now: float, glyphs: Glyphs, cells: int) -> list[Line]:
@@ -48,9 +48,9 @@ def service_details(service: DaemonRow, now: float, glyphs: Glyphs, cells: int) 
         ("Retry", service.restart_text(now)),
         ("Held back", service.held_back),
         ("Status", service.status),
-        ("Errors", _listed(service.errors_text(), service.last_error) if fields.errors_per_min else ""),
-        ("Host", _listed(service.node, f"pid {fields.pid}" if fields.pid else "")),
-        ("Service", _listed(kind, fields.engine, "starts at boot" if fields.enabled else "")),
+        ("Errors", _join_phrases(service.errors_text(), service.last_error) if fields.errors_per_min else ""),
+        ("Host", _join_phrases(service.node, f"pid {fields.pid}" if fields.pid else "")),
+        ("Service", _join_phrases(kind, fields.engine, "starts at boot" if fields.enabled else "")),
         ("Project", fields.project or ""),
         ("Image", fields.image or ""),
         ("Ports", ports_text(service)),
@@ -77,5 +77,5 @@ def _project_details(project: ProjectRow, glyphs: Glyphs, cells: int) -> list[Li
     return labelled_lines(entries, cells)
 
 
-def _listed(*parts: str | None) -> str:
+def _join_phrases(*parts: str | None) -> str:
     return ", ".join(filter(None, parts))

@@ -35,7 +35,7 @@ class ServiceTable(Table[DaemonRow]):
         super().__init__(self._build_columns(), _search_text, VIEW.tags, VIEW.order)
 
     def set_narrow(self, is_narrow: bool) -> None:
-        """A narrow table explains a problem on a second line, because its STATUS column would cut off the cause."""
+        """Sets whether problems are explained on a second line, because a narrow STATUS column would cut them off."""
         self._is_narrow = is_narrow
         self.height = VIEW.height if is_narrow else lambda service: 1
         self.heights_changed()
@@ -116,11 +116,14 @@ class ServiceTable(Table[DaemonRow]):
             replace(columns.pop("name"), cell=self._name_cell, ideal=self._name_width),
             columns.pop("node"),
             columns.pop("mesh"),
-            replace(_optional("kind", (9,), 7, lambda row: row.kind, columns.pop("kind").about), kind="word"),
+            replace(
+                _optional_column("kind", (9,), 7, lambda row: row.kind, columns.pop("kind").about),
+                kind="word",
+            ),
         ]
         trailing = [
-            _optional("ports", (5, 16), 4, ports_text, "the ports that it publishes"),
-            _optional(
+            _optional_column("ports", (5, 16), 4, ports_text, "the ports that it publishes"),
+            _optional_column(
                 "image", (11, 24, 48), 4, lambda row: row.fields.image or "", columns.pop("image").about
             ),
             replace(
@@ -141,7 +144,7 @@ class ServiceTable(Table[DaemonRow]):
         return [*leading, *columns.values(), *trailing]
 
 
-def _optional(
+def _optional_column(
     key: str, widths: tuple[int, ...], priority: int, text_of: Callable[[DaemonRow], str], about: str
 ) -> Column[DaemonRow]:
     """Returns a column that stays blank for the rows that it doesn't apply to."""

@@ -24,10 +24,10 @@ _ESCAPES = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
 
 @dataclass(frozen=True)
 class Entry:
-    """One `[[check]]`. Its texts may come from anywhere."""
+    """One `[[check]]` entry to be written. Its strings are untrusted, and are escaped on output."""
 
     name: str
-    """A name from `Names`."""
+    """A valid and unique check name."""
     keys: Mapping[str, Value]
     """The other keys, in their order. Without any, only the comments are written."""
     notes: Sequence[str] = ()
@@ -37,17 +37,18 @@ class Entry:
 
 
 class Names:
-    """Gives out valid names that differ from each other, and from those that are taken already."""
+    """Generates valid names that are unique among each other and among the names in `taken`."""
 
     def __init__(self, taken: Iterable[str] = ()) -> None:
         self._taken = set(taken)
 
-    def new(self, wish: str) -> str:
+    def new(self, title: str) -> str:
         """Returns `my-shop` for `My Shop`, and `my-shop-2` the next time."""
-        letters = unicodedata.normalize("NFKD", wish[: 4 * NAME_MAX].casefold())
+        letters = unicodedata.normalize("NFKD", title[: 4 * NAME_MAX].casefold())
         plain = "".join(char for char in letters if not unicodedata.combining(char))
         stem = "-".join(re.findall(r"[a-z0-9._]+", plain)).strip("._-") or "check"
-        name, number = stem[:NAME_MAX], 1
+        name = stem[:NAME_MAX]
+        number = 1
         while name in self._taken:
             number += 1
             name = f"{stem[: NAME_MAX - len(str(number)) - 1]}-{number}"
@@ -79,25 +80,26 @@ def entry_text(entry: Entry) -> str:
 
 
 def key_lines(table: Mapping[str, Value]) -> list[str]:
+    """Returns a TOML line `key = value` for each item."""
     return [
-        f"{key if re.fullmatch(r'[A-Za-z0-9_-]+', key) else _value(key)} = {_value(value)}"
+        f"{key if re.fullmatch(r'[A-Za-z0-9_-]+', key) else _toml_value(key)} = {_toml_value(value)}"
         for key, value in table.items()
     ]
 
 
-def _value(value: Value) -> str:
+def _toml_value(value: Value) -> str:
     if isinstance(value, str):
-        return f'"{"".join(map(_escaped, value))}"'
+        return f'"{"".join(map(_escape_char, value))}"'
     if isinstance(value, int):
         return str(value).lower()  # also true and false
     if isinstance(value, Mapping):
         return f"{{ {', '.join(key_lines(value))} }}"
-    return f"[{', '.join(map(_value, value))}]"
+    return f"[{', '.join(map(_toml_value, value))}]"
 
 
-def _escaped(char: str) -> str:
-    """Escapes what TOML forbids in a string, and what a terminal would hide or obey."""
+def _escape_char(char: str) -> str:
+    """Escapes a character if TOML forbids it in a string, or if it isn't printable."""
     if char in _ESCAPES or char.isprintable():
         return _ESCAPES.get(char, char)
-    code = 0xFFFD if unicodedata.category(char) == "Cs" else ord(char)  # TOML can't hold half a character
+    code = 0xFFFD if unicodedata.category(char) == "Cs" else ord(char)  # TOML can't hold a lone surrogate
     return f"\\u{code:04X}" if code <= 0xFFFF else f"\\U{code:08X}"

@@ -1,4 +1,4 @@
-"""Shows what a new spec changes before it is sent: stops first, then actions, then the text."""
+"""Formats the preview of a new spec: the daemons that stop, the planned actions, and the diff of the text."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SIGN_ROLES = {"+": "ok", "-": "dead", "~": "degraded", "@": "text", "!": "hot", 
 
 @dataclass(frozen=True)
 class StoppedDaemons:
-    """Counts running daemons that the new spec stops or restarts, on each node."""
+    """The number of running daemons that a new spec stops or restarts, summed over all nodes."""
 
     stops: int
     restarts: int
@@ -38,12 +38,13 @@ class StoppedDaemons:
 
     @property
     def text(self) -> str:
-        """Text for people; empty if nothing stops."""
-        return " and ".join(
-            f"{counted(count, 'daemon')} {verb}{'s' * (count == 1)}"
-            for count, verb in ((self.stops, "stop"), (self.restarts, "restart"))
-            if count
-        )
+        """A phrase such as `2 daemons stop and 1 daemon restarts`; empty if no daemon is affected."""
+        phrases = []
+        for count, verb in ((self.stops, "stop"), (self.restarts, "restart")):
+            if count:
+                ending = "s" if count == 1 else ""
+                phrases.append(f"{counted(count, 'daemon')} {verb}{ending}")
+        return " and ".join(phrases)
 
 
 def text_lines(text: str) -> list[str]:
@@ -53,9 +54,9 @@ def text_lines(text: str) -> list[str]:
 
 def changed_lines(old: str, new: str) -> list[Line]:
     """Returns the changed lines of a spec, with a few lines around them."""
-    found = unified_diff(text_lines(old) if old else [], text_lines(new), n=CONTEXT_LINES, lineterm="")
+    diff = unified_diff(text_lines(old) if old else [], text_lines(new), n=CONTEXT_LINES, lineterm="")
     lines: list[Line] = []
-    for line in list(found)[2:]:
+    for line in list(diff)[2:]:  # The first two lines are file headers.
         if line.startswith("@@"):
             if lines:
                 lines.append([("  …", "soft")])
@@ -65,12 +66,12 @@ def changed_lines(old: str, new: str) -> list[Line]:
 
 
 def forecast_lines(sentences: Sequence[str], cells: int) -> list[Line]:
-    """Returns the lines of `SpecDiff.lines`, warnings first, each wrapped behind its sign."""
-    out: list[Line] = []
+    """Colours and wraps the sentences of `SpecDiff.lines`, with warnings first."""
+    lines: list[Line] = []
     for line in sorted(map(clean, sentences), key=lambda line: not line.startswith("!")):
         indent = len(line) - len(line.lstrip()) + 2
         first, *rest = wrap(line, cells - indent)
         role = SIGN_ROLES.get(line[:1], "text")
-        out.append([(" " * (indent - 2) + first, role)])
-        out += [[(" " * indent + part, role)] for part in rest]
-    return out
+        lines.append([(" " * (indent - 2) + first, role)])
+        lines += [[(" " * indent + part, role)] for part in rest]
+    return lines

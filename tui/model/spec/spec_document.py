@@ -46,7 +46,7 @@ class SpecDocument:
         self._sections = _split(text)
 
     def text(self) -> str:
-        text = self._joined()
+        text = self._raw_text()
         if not parse_toml(text):
             text += EMPTY_SPEC
         return text.replace("\n", self._newline)
@@ -55,13 +55,13 @@ class SpecDocument:
         """Adds an entry at the end of the file, or of the table's inline array."""
         root = self._sections[0]
         root.body = root.body.replace(EMPTY_SPEC, "")
-        with _edited(root) as document:
+        with _edit_section(root) as document:
             name = _spelling(table, document)
             if document.get(name):
                 document[name].append(tomlkit.value(f"{{ {', '.join(key_lines(keys))} }}"))
                 return
         _delete_key(root, table)  # TOML forbids `[[check]]` after `check = []`
-        text = self._joined()
+        text = self._raw_text()
         header = f"[[{_spelling(table, (section.table for section in self._sections))}]]"
         lines = [*(f"# {comment}" for comment in comments), header, *key_lines(keys)]
         if text and not text.endswith("\n\n"):
@@ -72,7 +72,7 @@ class SpecDocument:
         """Deletes an entry. The comments above and below stay, as they may describe other entries too."""
         sections = self._entry_sections(table, index)
         if not sections:
-            with _edited(self._sections[0]) as document:
+            with _edit_section(self._sections[0]) as document:
                 del document[_spelling(table, document)][index]
             return
         for position in reversed(sections):
@@ -109,10 +109,10 @@ class SpecDocument:
     def _entry(self, table: str, index: int) -> Iterator[Any]:
         sections = self._entry_sections(table, index)
         if sections:
-            with _edited(self._sections[sections[0]]) as document:
+            with _edit_section(self._sections[sections[0]]) as document:
                 yield document[_spelling(table, document)][0]
         else:
-            with _edited(self._sections[0]) as document:
+            with _edit_section(self._sections[0]) as document:
                 yield document[_spelling(table, document)][index]
 
     def _entry_sections(self, table: str, index: int) -> list[int]:
@@ -126,12 +126,12 @@ class SpecDocument:
             entries[-1].append(position)
         return entries[index] if entries else []
 
-    def _joined(self) -> str:
+    def _raw_text(self) -> str:
         return "".join(section.body + section.trailer for section in self._sections)
 
 
 @contextmanager
-def _edited(section: _Section) -> Iterator[Any]:
+def _edit_section(section: _Section) -> Iterator[Any]:
     document = tomlkit.parse(section.body)
     yield document
     section.body = document.as_string()
@@ -139,7 +139,7 @@ def _edited(section: _Section) -> Iterator[Any]:
 
 def _delete_key(root: _Section, key: str) -> None:
     """Deletes a top-level key, if present, and keeps its comment."""
-    with _edited(root) as document:
+    with _edit_section(root) as document:
         name = _spelling(key, document)
         if name not in document:
             return
@@ -154,7 +154,7 @@ def _spelling(key: str, written: Iterable[str]) -> str:
     return next((name for name in written if name.lower() == key), key)
 
 
-def _parsed(text: str) -> dict[str, Any] | None:
+def _try_parse(text: str) -> dict[str, Any] | None:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError:
@@ -165,10 +165,10 @@ def _split(text: str) -> list[_Section]:
     sections: list[_Section] = []
     start = 0
     for end in (*(match.start() for match in _POSSIBLE_HEADER.finditer(text)), len(text)):
-        content = _parsed(text[start:end])
+        content = _try_parse(text[start:end])
         if content is None:
             continue  # the bracket is inside a multi-line string or array
-        section = _without_trailer(text[start:end])
+        section = _split_trailer(text[start:end])
         if sections:
             [(section.table, value)] = content.items()
             section.starts_entry = isinstance(value, list)
@@ -177,13 +177,13 @@ def _split(text: str) -> list[_Section]:
     return sections
 
 
-def _without_trailer(text: str) -> _Section:
+def _split_trailer(text: str) -> _Section:
     """Separates the trailing comments and blank lines from the keys."""
     lines = [f"{line}\n" for line in text.split("\n")[:-1]]
     end = len(lines)
     while end and lines[end - 1].strip()[:1] in ("", "#"):
         end -= 1
     # The last lines of a multi-line string can look like comments.
-    while _parsed("".join(lines[:end])) is None:
+    while _try_parse("".join(lines[:end])) is None:
         end += 1
     return _Section("".join(lines[:end]), "".join(lines[end:]))

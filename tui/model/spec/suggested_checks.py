@@ -10,8 +10,10 @@ from tui.model.spec.check_entries import Entry, Names, Value
 
 
 def suggested_entries(rows: Sequence[Suggestion], taken: Collection[str]) -> list[Entry]:
-    """Returns an entry for each row, by host and service. Its name is `HOST-SERVICE` or `HOST-SITE`, with the port
-    added if there are several."""
+    """Returns a check entry for each suggestion, sorted by host and service.
+
+    An entry is named `HOST-SERVICE` or `HOST-SITE`. The port is appended if that name isn't unique.
+    """
     names = Names(taken)
     uses = Counter([*taken, *map(_preferred_name, rows)])
     entries = []
@@ -33,7 +35,7 @@ def _keys(row: Suggestion) -> dict[str, Value]:
     if row.status is not None:
         keys["status"] = [row.status]
     if row.url.startswith("https:"):
-        keys["verify"] = False  # as in the host's trial, since the certificate may be self-signed
+        keys["verify"] = False  # as in the host's test probe, since the certificate may be self-signed
         if row.server_name:
             keys["tls_name"] = row.server_name
     return keys

@@ -97,7 +97,8 @@ def test_expired_mesh_leaves_its_nodes_unknown() -> None:
 def test_past_fleet_names_its_source_and_counts_the_rest() -> None:
     found, moment = fleet_at(TOLD, 2)
     lines = [
-        line_text(line) for line in past_lines(found, moment, "a.gateway.1", 66, 4, standing="loads: loading")
+        line_text(line)
+        for line in past_lines(found, moment, "a.gateway.1", 66, 4, load_status="loads: loading")
     ]
     assert "from events stored by a.gateway.1" in lines[0] and lines[1].endswith("loads: loading")
     assert lines[-1].strip() == "and 2 more" and len(lines) == 4
