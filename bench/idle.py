@@ -11,14 +11,14 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from agent.node.calm import CALM_AFTER_S
+from agent.node.idle_mode import IDLE_AFTER_S
 from bench.figures import Figure
 from bench.fleet import Hangar
 
 BAR_CPU = 0.7
 BAR_PRIVATE = 52.0
 WINDOW_S = 60.0
-REST_S = CALM_AFTER_S + 45
+REST_S = IDLE_AFTER_S + 45
 """Time after the start until broadcasts of the joins have ended, the connections stand, and the mesh is calm."""
 
 

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from agent.node.calm import CALM_AFTER_S
+from agent.node.idle_mode import IDLE_AFTER_S
 from bench.figures import Figure
 from bench.fleet import Fleet, Hangar
 from bench.serf import Serfs
@@ -61,7 +61,7 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
 def _wait_for_calm(fleet: Fleet, serfs: Serfs) -> None:
     """Ends at a random moment of the probes' cycles."""
     fleet.settled(LIMIT_S)
-    serfs.read(CALM_AFTER_S + random.uniform(10, 16))
+    serfs.read(IDLE_AFTER_S + random.uniform(10, 16))
 
 
 def _unplug(fleet: Fleet, serfs: Serfs, name: str, host: Host) -> tuple[float, float]:

@@ -1,1 +1,1 @@
-"""One running node: its parts, made and started in order, and the methods that it serves."""
+"""Creates, connects, starts and stops the components of a running node."""

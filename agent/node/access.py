@@ -1,4 +1,4 @@
-"""The parts of a node that admit new hosts and remove access. They depend on the admin chain."""
+"""Creates the components that admit new hosts and revoke access. They depend on the admin chain."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ from agent.programs.node_chains import NodeChains
 
 
 class Access(msgspec.Struct, frozen=True):
+    """A node's components for invitations, locking out hosts, and removing operator keys copied by older versions."""
+
     invitations: Invitations
     lock_outs: LockOutGuard
     copied_lines: CopiedLineCleanup

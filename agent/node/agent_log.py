@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 class AgentLog(logging.Handler):
     """Writes each record as a line of the kind `log.LEVEL`, which stays on this host. Any thread may log.
 
-    `report_bug(part, error)` is called on the event loop for each exception that is logged at the level ERROR."""
+    `report_bug(component, error)` is called on the event loop for each exception that is logged at the level ERROR."""
 
     def __init__(
         self,
@@ -37,8 +37,8 @@ class AgentLog(logging.Handler):
         self._report_bug = report_bug
         self._now_s = now_s
         self._loop = asyncio.get_running_loop()
-        self._logged: dict[tuple[int, str, str | None], tuple[float, int]] = {}
-        """By level, part and location: the time of the last stack trace, and the number of exceptions since."""
+        self._last_traces: dict[tuple[int, str, str | None], tuple[float, int]] = {}
+        """Maps (level, component, location) to the time of the last stack trace and the number of exceptions since."""
 
     def install(self, level_name: str) -> None:
         """Makes this handler receive the process's log records and the uncaught exceptions of its threads."""
@@ -54,9 +54,8 @@ class AgentLog(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         try:
             self._handle_record(record)
-        except (
-            Exception
-        ) as error:  # logging must never break the caller, who may be handling an error already
+        except Exception as error:
+            # Logging must never break the caller, which may already be handling an error.
             reason = f"the record of line {record.lineno} can't be formatted: {type(error).__name__}"
             self._events.log("log.error", logger=record.name, reason=reason)
 
@@ -65,18 +64,18 @@ class AgentLog(logging.Handler):
         if error is None:
             self._write(record)
             return
-        part = getattr(record, "part", record.name)
-        key = (record.levelno, part, location_of(error))
-        logged_s, repeats = self._logged.get(key, (float("-inf"), 0))
+        component = getattr(record, "part", record.name)
+        key = (record.levelno, component, location_of(error))
+        logged_s, repeats = self._last_traces.get(key, (float("-inf"), 0))
         if self._now_s() - logged_s < REPEAT_S:
-            self._logged[key] = (logged_s, repeats + 1)
+            self._last_traces[key] = (logged_s, repeats + 1)
             return
-        self._logged[key] = (self._now_s(), 0)
+        self._last_traces[key] = (self._now_s(), 0)
         self._write(record, repeats=repeats or None, stack=stack_trace(error))
         is_expected = isinstance(error, (*PEER_ERRORS, asyncio.CancelledError))
         if record.levelno >= logging.ERROR and not is_expected:
             with contextlib.suppress(RuntimeError):  # a thread can outlive the event loop
-                self._loop.call_soon_threadsafe(self._report_bug, part, error)
+                self._loop.call_soon_threadsafe(self._report_bug, component, error)
 
     def _write(self, record: logging.LogRecord, **fields: object) -> None:
         message = printable(mask_message(message_of(record)))

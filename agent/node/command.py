@@ -1,11 +1,10 @@
-"""Command `qd-agent` (= `qd agent`): runs a node in the foreground, with its log on stderr.
+"""The command `qd-agent` (also `qd agent`), which runs a node in the foreground and logs to stderr.
 
-This never imports the console, and nothing that loads slowly before the options are checked.
+This module never imports the console, and delays slow imports until the options have been validated.
 """
 
 from __future__ import annotations
 
-import contextlib
 import faulthandler
 import gc
 import importlib
@@ -26,6 +25,7 @@ from agent.process.host_text import error_text
 from agent.process.linux import require_linux
 from agent.process.masking import mask_message
 from agent.process.startup_interrupt import GC_THRESHOLDS
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError
 
 logger = logging.getLogger(__name__)
@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 USAGE_ERROR = 2
 FAILED = 1
 INTERRUPTED = 130
-DESCRIPTORS = 8192
+OPEN_FILES_LIMIT = 8192
 STDERR_FD = 2
 LATE_LIBRARIES = (
     "zeroconf.asyncio",
@@ -50,7 +50,7 @@ HELP = """Run a node of a mesh in the foreground, with its log on stderr.
 Example:
   qd agent --mesh lab --kind gateway
 """
-"""No docstring, because the archive of modules on a deployed host has none."""
+"""The command's help text. It can't be a docstring, because deployed hosts run code with the docstrings stripped."""
 
 
 @click.command("agent", help=HELP, context_settings={"help_option_names": ["-h", "--help"]})
@@ -88,8 +88,11 @@ def start(flags: Mapping[str, Any], *, self_check: bool = False, on_command_line
 
 
 def _undo_overdue(home: Home) -> None:
-    """Undoes unconfirmed changes after a start that failed. systemd repeats the start, so this comes at their deadline."""
-    with contextlib.suppress(OSError):
+    """Rolls back unconfirmed changes that are past their deadline, after the agent has failed to start.
+
+    systemd keeps restarting the agent, so this runs again soon after each deadline.
+    """
+    with log_and_ignore(logger, "rolling back overdue changes", OSError):
         for folder in {change.parent for change in home.state.glob("*/*/unconfirmed/*")}:
             import asyncio
 
@@ -99,7 +102,7 @@ def _undo_overdue(home: Home) -> None:
 
 
 def run(settings: Settings, home: Home) -> int:
-    """Runs a node to its end; returns the exit status. Raises LocalError if the node can't start."""
+    """Runs a node until it stops, and returns the exit status. Raises LocalError if the node can't start."""
     pid1.fork_init()
     # systemd's watchdog ends a hung agent with SIGABRT. The stack trace shows where the agent hung.
     faulthandler.enable(STDERR_FD)
@@ -131,7 +134,7 @@ def run(settings: Settings, home: Home) -> int:
 
 
 def _replace_machine(function: str, settings: Settings, home: Home) -> Settings:
-    """Calls the function that installs another `Machine`, and returns the settings for that machine."""
+    """Calls `function` ("module:name") to install the simulated `Machine` of `qd demo`, and returns adjusted settings."""
     import pkgutil
 
     try:
@@ -159,14 +162,16 @@ def _raise_descriptor_limit() -> None:
     import resource
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = min(DESCRIPTORS, hard) if hard != resource.RLIM_INFINITY else DESCRIPTORS
+    wanted = min(OPEN_FILES_LIMIT, hard) if hard != resource.RLIM_INFINITY else OPEN_FILES_LIMIT
     if soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def check_self(settings: Settings, home: Home) -> int:
-    """Checks that the code on disk starts with these settings: imports everything, and reads keys and state. Writes the
-    archive of modules for that start."""
+    """Verifies that the installed code can start with these settings, prints its build id, and returns 0.
+
+    Imports all modules, reads the mesh keys, and writes the module archive for the next start.
+    """
     from agent.mesh.admission.keyring import KeyFile
     from agent.node.node import Node
     from agent.process import build_id
@@ -180,8 +185,10 @@ def check_self(settings: Settings, home: Home) -> int:
 
 
 def write_code_archive() -> None:
-    """Writes the archive of modules ahead of a start. Else each agent that starts without one compiles it, and keeps
-    5 MB more for life."""
+    """Writes the archive of compiled modules in advance.
+
+    An agent that starts without the archive has to compile it, and then uses 5 MB more memory until it exits.
+    """
     from agent.process import build_id
 
     build_id.running_build()

@@ -21,18 +21,18 @@ from agent.programs.loop import LoopClosed, QueueFull
 from agent.programs.reconciler.inputs import LocalFailure
 
 REPEAT_S = 30.0
-"""After an error is logged, further errors of that part and location are only counted for this time."""
+"""Time after a logged error during which errors from the same component and source line are only counted."""
 SERIES_MIN = 3
-"""Number of consecutive failures from which `qd unwatched` lists a part."""
-WORKS_AFTER_S = 150.0
-"""Time without a failure after which a part counts as recovered."""
-WAITING_MAX = 64
+"""Number of consecutive failures after which `qd unwatched` lists a component."""
+RECOVERED_AFTER_S = 150.0
+"""Time without a failure after which a component counts as recovered."""
+PENDING_MAX = 64
 
 logger = logging.getLogger(__name__)
 
 
 class _Series(NamedTuple):
-    """Consecutive failures of one part. The series ends unless the part fails again by `until_s`."""
+    """Consecutive failures of one component. The series ends unless the component fails again by `until_s`."""
 
     since_s: float
     until_s: float
@@ -41,45 +41,50 @@ class _Series(NamedTuple):
 
 
 class ComponentFailures:
-    """Exception handler of the event loop, from its creation on. `agent.process.tasks` and `AgentLog` report here."""
+    """Reports unexpected exceptions of background tasks and callbacks, and those that `AgentLog` passes on.
+
+    The constructor installs the instance as the event loop's exception handler.
+    """
 
     def __init__(self, events: EventLog, is_stopping: Callable[[], bool]) -> None:
         self._events = events
         self._is_stopping = is_stopping
         self._engine: Engine | None = None
-        self._waiting: deque[LocalFailure] = deque(maxlen=WAITING_MAX)
+        self._pending: deque[LocalFailure] = deque(maxlen=PENDING_MAX)
         """Failures that the engine has not recorded yet."""
-        self._reported: dict[tuple[str, str | None], tuple[float, int]] = {}
-        """By part and location: the time of the last report, and the number of errors since."""
+        self._last_reports: dict[tuple[str, str | None], tuple[float, int]] = {}
+        """Maps (component, location) to the time of the last report and the number of errors since."""
         self._series: dict[str, _Series] = {}
         self._loop = asyncio.get_running_loop()
         self._loop.set_exception_handler(self._handle)
 
     def begin(self, engine: Engine) -> None:
-        """Has this engine record the failures, also the earlier ones."""
+        """Starts recording failures in the engine, including those that occurred before this call."""
         self._engine = engine
-        self._record()
+        self._record_pending()
 
     def unread(self) -> list[UnreadSource]:
-        """Returns an entry for `qd unwatched` if background parts keep failing."""
+        """Returns an entry for `qd unwatched` if background components keep failing."""
         now = time.monotonic()
         failing = {
-            part: each
-            for part, each in self._series.items()
-            if each.failures >= SERIES_MIN and now < each.until_s
+            component: series
+            for component, series in self._series.items()
+            if series.failures >= SERIES_MIN and now < series.until_s
         }
         if not failing:
             return []
-        reason = "; ".join(f"its part {part} keeps failing: {each.cause}" for part, each in failing.items())
-        since_s = min(each.since_s for each in failing.values())
+        reason = "; ".join(
+            f"its part {component} keeps failing: {series.cause}" for component, series in failing.items()
+        )
+        since_s = min(series.since_s for series in failing.values())
         return [UnreadSource(AGENT_SOURCE, reason, round((now - since_s) * 1000))]
 
-    def report_logged(self, part: str, error: BaseException) -> None:
+    def report_logged(self, component: str, error: BaseException) -> None:
         """Adds the event and the failure row for an exception whose stack trace is in the log already.
 
         The error never counts toward the alert `not watched`: a failing request doesn't stop the monitoring."""
-        if not self._is_stopping():  # during shutdown, requests run into parts that are closed
-            self._report(part, _first_leaf(error), pause_s=None, repeats=0)
+        if not self._is_stopping():  # during shutdown, requests run into closed components
+            self._report(component, _first_leaf(error), pause_s=None, repeats=0)
 
     def _handle(self, loop: asyncio.AbstractEventLoop, details: dict[str, Any]) -> None:
         error = details.get("exception")
@@ -90,48 +95,48 @@ class ComponentFailures:
             logger.debug("a task that is no longer awaited ended with %s", type(error).__name__)
             return
         error = _first_leaf(error)
-        part = details.get("part") or AGENT_SOURCE
+        component = details.get("part") or AGENT_SOURCE
         pause_s = details.get("pause_s")
         now = time.monotonic()
-        self._extend_series(part, error, pause_s or 0.0, now)
+        self._extend_series(component, error, pause_s or 0.0, now)
 
-        key = (part, location_of(error))
-        reported_s, repeats = self._reported.get(key, (float("-inf"), 0))
+        key = (component, location_of(error))
+        reported_s, repeats = self._last_reports.get(key, (float("-inf"), 0))
         # Restarts need no rate limit, because their pause grows.
         if pause_s is None and now - reported_s < REPEAT_S:
-            self._reported[key] = (reported_s, repeats + 1)
+            self._last_reports[key] = (reported_s, repeats + 1)
             return
-        self._reported[key] = (now, 0)
-        self._events.log("log.error", logger=__name__, reason=f"{part} failed", stack=stack_trace(error))
-        self._report(part, error, pause_s, repeats)
+        self._last_reports[key] = (now, 0)
+        self._events.log("log.error", logger=__name__, reason=f"{component} failed", stack=stack_trace(error))
+        self._report(component, error, pause_s, repeats)
 
-    def _extend_series(self, part: str, error: BaseException, pause_s: float, now: float) -> None:
-        until_s = now + pause_s + WORKS_AFTER_S
-        last = self._series.get(part)
+    def _extend_series(self, component: str, error: BaseException, pause_s: float, now: float) -> None:
+        until_s = now + pause_s + RECOVERED_AFTER_S
+        last = self._series.get(component)
         if last is not None and now < last.until_s:
-            self._series[part] = _Series(last.since_s, until_s, last.failures + 1, cause_text(error))
+            self._series[component] = _Series(last.since_s, until_s, last.failures + 1, cause_text(error))
         else:
-            self._series[part] = _Series(now, until_s, 1, cause_text(error))
+            self._series[component] = _Series(now, until_s, 1, cause_text(error))
 
-    def _report(self, part: str, error: BaseException, pause_s: float | None, repeats: int) -> None:
+    def _report(self, component: str, error: BaseException, pause_s: float | None, repeats: int) -> None:
         cause = cause_text(error)
         location = location_of(error)
         retry_ms = None if pause_s is None else round(pause_s * 1000)
         self._events.emit(
             "node.defect",
-            reason=f"{part}: {cause}",
-            part=part,
+            reason=f"{component}: {cause}",
+            part=component,
             place=location,
             retry_ms=retry_ms,
             repeats=repeats or None,
         )
-        self._waiting.append(LocalFailure(AGENT_SOURCE, part, with_location(cause, location), retry_ms))
-        self._loop.call_soon(self._record)  # the error may have come from a callback of the engine
+        self._pending.append(LocalFailure(AGENT_SOURCE, component, with_location(cause, location), retry_ms))
+        self._loop.call_soon(self._record_pending)  # the error may have come from a callback of the engine
 
-    def _record(self) -> None:
-        while self._engine is not None and self._waiting:
-            with contextlib.suppress(LoopClosed, QueueFull):
-                self._engine.publish_nowait(self._waiting.popleft())
+    def _record_pending(self) -> None:
+        while self._engine is not None and self._pending:
+            with contextlib.suppress(LoopClosed, QueueFull):  # the failure is already in the log
+                self._engine.publish_nowait(self._pending.popleft())
 
 
 def _first_leaf(error: BaseException) -> BaseException:

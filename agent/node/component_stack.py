@@ -1,4 +1,4 @@
-"""Closing of a node's parts, the last opened first."""
+"""Closes a node's components in the reverse order of their creation."""
 
 from __future__ import annotations
 
@@ -15,35 +15,37 @@ logger = logging.getLogger(__name__)
 
 
 class Component(Protocol):
-    """Part of a node that has to be closed; `close` may be a coroutine function."""
+    """An object that must be closed when the node stops. `close` may be a coroutine function."""
 
     def close(self) -> Any: ...
 
 
 class ComponentStack(AsyncExitStack):
-    """Exit stack that reports the error of a part that fails to close, and goes on with the others."""
+    """An exit stack that reports a component's failure to close, and still closes the remaining components."""
 
     def __init__(self) -> None:
         super().__init__()
         self._events: EventLog | None = None
 
-    def add(self, part: Component) -> None:
-        """Closes this part when the stack ends, before the parts added earlier."""
-        self.push_async_callback(self._close, part)
+    def add(self, component: Component) -> None:
+        """Registers a component to be closed on exit, before all components that were added earlier."""
+        self.push_async_callback(self._close, component)
 
     def add_log(self, events: EventLog, writer: LineWriter) -> None:
-        """Closes the writer like any part. Until then errors are events of this log; after that they go to stderr."""
+        """Registers the log writer to be closed. Errors are emitted to `events` until then, and printed to stderr
+        afterwards.
+        """
         self.add(writer)
         self._events = events
         self.callback(setattr, self, "_events", None)
 
-    async def _close(self, part: Component) -> None:
+    async def _close(self, component: Component) -> None:
         try:
-            closing = part.close()
+            closing = component.close()
             if inspect.isawaitable(closing):
                 await closing
         except Exception as error:
-            name = type(part).__name__
+            name = type(component).__name__
             reason = cause_text(error)
             if self._events is not None:
                 logger.warning("closing %s failed", name, exc_info=True)

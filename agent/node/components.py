@@ -1,4 +1,4 @@
-"""Parts of a node, by the stage of its start that made them."""
+"""Creates all components of a node, grouped by startup stage."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from discovery.nat import is_across_nat
 
 
 class Api(msgspec.Struct, frozen=True):
-    """SSH server of one node with its methods."""
+    """A node's SSH server, its login checks, and the RPC methods that it serves."""
 
     rows: MemberRows
     code: CodeWatch
@@ -31,10 +31,12 @@ class Api(msgspec.Struct, frozen=True):
     methods: NodeMethods
 
 
-def make_api(base: NodeResources, gossip: Gossip, network: Network, workload: Workload) -> Api:
-    """Returns the server of a node. It listens from `Listener.serve` on."""
-    context, swim = base.context, gossip.swim
-    connections, federation = network.connections, network.federation
+def make_api(resources: NodeResources, gossip: Gossip, network: Network, workload: Workload) -> Api:
+    """Creates the node's SSH server and RPC methods. No connection is accepted until `Listener.serve` is called."""
+    context = resources.context
+    swim = gossip.swim
+    connections = network.connections
+    federation = network.federation
 
     def find_node(node: int) -> Member | None:
         return swim.members.get(node) or federation.find(node)
@@ -60,12 +62,12 @@ def make_api(base: NodeResources, gossip: Gossip, network: Network, workload: Wo
         ssh_join=network.ssh_join,
     )
     listener = Listener(
-        base.tcp,
+        resources.tcp,
         host_key=context.identity,
         authorise=link_auth.authorise,
-        on_link=link_auth.opened,
-        on_refused=link_auth.refused,
-        receive=link_auth.receive,
+        on_link=link_auth.on_link,
+        on_refused=link_auth.on_refused,
+        receive=link_auth.start_ssh_session,
         stretched=connections.stretched,
     )
     relay = Relay(
@@ -77,26 +79,33 @@ def make_api(base: NodeResources, gossip: Gossip, network: Network, workload: Wo
         open_link=connections.open_link,
         accept_socket=listener.accept_socket,
     )
-    counters = RejectCounters(base, gossip, network, workload, listener, relay, link_auth)
+    counters = RejectCounters(resources, gossip, network, workload, listener, relay, link_auth)
     methods = NodeMethods(
-        base, gossip, network, workload, member_rows=rows, code_watch=code, relay=relay, counters=counters
+        resources,
+        gossip,
+        network,
+        workload,
+        member_rows=rows,
+        code_watch=code,
+        relay=relay,
+        counters=counters,
     )
     return Api(rows, code, link_auth, listener, relay, methods)
 
 
-class Parts(msgspec.Struct, frozen=True):
-    """All parts of one node."""
+class Components(msgspec.Struct, frozen=True):
+    """All components of one node, grouped by startup stage."""
 
-    base: NodeResources
+    resources: NodeResources
     gossip: Gossip
     network: Network
     workload: Workload
     api: Api
 
 
-def make_parts(base: NodeResources, stack: ComponentStack) -> Parts:
-    """Returns all parts on this base, connected with each other. None of them sends or runs anything yet."""
-    gossip = make_gossip(base, stack)
-    network = make_network(base, gossip, stack)
-    workload = make_workload(base, gossip, network, stack)
-    return Parts(base, gossip, network, workload, make_api(base, gossip, network, workload))
+def make_components(resources: NodeResources, stack: ComponentStack) -> Components:
+    """Creates and connects all components of a node, without starting them."""
+    gossip = make_gossip(resources, stack)
+    network = make_network(resources, gossip, stack)
+    workload = make_workload(resources, gossip, network, stack)
+    return Components(resources, gossip, network, workload, make_api(resources, gossip, network, workload))

@@ -1,4 +1,4 @@
-"""Set-up of the data service in a node: its view of the members, its rules for puts."""
+"""Connects the data service, which replicates artifacts, to the node's membership and authorization rules."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def make_data_service(
     router: Router,
     ops: OpProcessor,
 ) -> DataService:
-    """Returns the `DataService` of a node, not started yet: the engine has to run first."""
+    """Creates the node's `DataService` without starting it, because the engine must run first."""
 
     def live_member(node: int) -> Member:
         member = swim.members.get(node)
@@ -58,12 +58,13 @@ def make_data_service(
     async def probe(node: int) -> None:
         await router.call(live_member(node), HELLO, Empty(), RECOVERY_TIMEOUT_S)
 
-    def observe(member: Member) -> HolderCandidate:
-        mine, state = member is swim.local, engine.loop.state
+    def to_candidate(member: Member) -> HolderCandidate:
+        is_self = member is swim.local
+        state = engine.loop.state
         return placement_candidate(
             member,
-            not mine and member.id in state.avoid,
-            draining=mine and state.draining,
+            not is_self and member.id in state.avoid,
+            draining=is_self and state.draining,
             disk_budget=context.settings.disk_budget,
         )
 
@@ -72,7 +73,7 @@ def make_data_service(
         mesh=context.mesh,
         own_holdings=OwnHoldings(swim.local.record.incarnation),
         holdings=Holdings(context.id),
-        members=lambda: PlacementCandidates(swim.local, swim.members, observe),
+        members=lambda: PlacementCandidates(swim.local, swim.members, to_candidate),
         link_to=link_to,
         probe=probe,
         send_event=engine.publish_nowait,
@@ -86,14 +87,16 @@ def make_data_service(
 
 
 class RecordFlags:
-    """Flags about holdings in the member records of one mesh: the `HoldingsFlags` of its nodes."""
+    """Implements `HoldingsFlags` with the member records' `holds` flag, which is set on nodes that store replicas."""
 
     def __init__(self, swim: Swim) -> None:
         self._swim = swim
         self.changed: set[int] | None = swim.watch_changes()
 
     def departed(self) -> list[int]:
-        return [node for node, stone in self._swim.tombstones.items() if stone.evidence is Evidence.LEFT]
+        return [
+            node for node, tombstone in self._swim.tombstones.items() if tombstone.evidence is Evidence.LEFT
+        ]
 
     def get(self, node: int) -> bool | None:
         member = self._swim.members.get(node)
@@ -105,7 +108,7 @@ class RecordFlags:
 
 
 class NodePutPolicy:
-    """Judgement of puts by the operators of this node and its mesh: the `PutPolicy` of a node."""
+    """Implements `PutPolicy`: authorizes artifact uploads (`qd put`) against the operator keys, and records them."""
 
     def __init__(
         self, context: NodeContext, engine: Engine, authority: Authority, processor: OpProcessor
@@ -124,9 +127,12 @@ class NodePutPolicy:
         )
 
     def authorize(self, message: bytes, signature: str, peer_addr: str | None) -> AuthorizedPut:
-        """Returns an accepted put. A refused one is recorded like any refused op."""
+        """Verifies a signed upload request and returns it decoded. Raises Refused, and records that, if it isn't
+        allowed.
+        """
         try:
             authorized = self._authorize(message, signature, peer_addr)
+            # Replicas go to other hosts, so the signer must be an operator of the whole mesh.
             if authorized.put.args.replicas > 1:
                 signer = sshsig.verify(message, signature, NAMESPACE)
                 self._authority.require_roster_role(
@@ -143,18 +149,18 @@ class NodePutPolicy:
             raise Refused("role", f"{operator.comment} may not put: has role {operator.role}")
 
     def record(self, entry: ArtifactEntry, authorized: AuthorizedPut) -> None:
-        """Records an accepted put with its signed message."""
-        about = {"op_id": entry.op_id, "op": "put", "target": entry.name, "operator": authorized.by}
-        signed = {
+        """Writes an accepted upload and its signed message to the journal, and emits `artifact.put`."""
+        op_fields = {"op_id": entry.op_id, "op": "put", "target": entry.name, "operator": authorized.by}
+        signed_fields = {
             "hash": entry.hash,
             "size": entry.size,
             "message": entry.message,
             "signature": entry.signature,
         }
         at_ms = wall_ms()
-        self._context.journal.append("control.op", about | signed, at_ms=at_ms)
+        self._context.journal.append("control.op", op_fields | signed_fields, at_ms=at_ms)
         self._context.journal.append(
-            "control.result", about | {"result": "done", "reason": None}, at_ms=at_ms
+            "control.result", op_fields | {"result": "done", "reason": None}, at_ms=at_ms
         )
         self._context.events.emit(
             "artifact.put", op_id=entry.op_id, by=authorized.by, artifact=entry.name, size=entry.size

@@ -1,4 +1,4 @@
-"""Gossip stage of a start: this node's member record and its membership in the mesh."""
+"""Startup stage that creates the node's member record and its gossip components."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from discovery.udp_mux import UdpMux
 
 
 class Gossip(msgspec.Struct, frozen=True):
-    """Membership of one node. It neither sends nor receives before `pool.start()`."""
+    """A node's membership components. No packet is sent or received before `pool.start()`."""
 
     swim: Swim
     port: UdpMux
@@ -39,15 +39,16 @@ class Gossip(msgspec.Struct, frozen=True):
     names: NodeNames
 
 
-def make_gossip(base: NodeResources, stack: ComponentStack) -> Gossip:
-    """Returns the gossip of a node, sealed with the keys of its mesh. Its effects are news of the topics."""
-    context, topics = base.context, base.context.topics
+def make_gossip(resources: NodeResources, stack: ComponentStack) -> Gossip:
+    """Creates the gossip components, which encrypt with the mesh keys and publish to the topic `gossip_effect`."""
+    context = resources.context
+    topics = resources.context.topics
     settings = context.settings
 
     presets = {"lan": SwimConfig.lan, "wan": SwimConfig.wan, "local": SwimConfig.local}
     fixed_s = settings.suspicion_ms / 1000 if settings.suspicion_ms else None
     swim = Swim(
-        record=_first_record(context),
+        record=_initial_record(context),
         sign=context.identity.sign,
         verify=verify,
         config=presets[settings.profile](suspicion_fixed_s=fixed_s),
@@ -55,9 +56,10 @@ def make_gossip(base: NodeResources, stack: ComponentStack) -> Gossip:
         now=time.monotonic(),
         shared_key=SharedKeys(context.identity.key).key_for,
     )
-    keyring, pool_name = base.kept_keys.ring.keyring(), f"mesh/{context.mesh}"
+    keyring = resources.kept_keys.ring.keyring()
+    pool_name = f"mesh/{context.mesh}"
     source_for = None if context.bind_scope is None else context.bind_scope.source_for
-    port = UdpMux(base.udp, on_incompatible=topics.incompatible_peer.publish, source_for=source_for)
+    port = UdpMux(resources.udp, on_incompatible=topics.incompatible_peer.publish, source_for=source_for)
     stack.add(port)
     pool = GossipPool(
         swim,
@@ -71,14 +73,15 @@ def make_gossip(base: NodeResources, stack: ComponentStack) -> Gossip:
     return Gossip(swim, port, pool, NodeNames(context, swim))
 
 
-def _first_record(context: NodeContext) -> Record:
-    """Returns the member record with which this node joins, with what operators had set before its start."""
-    settings, journal = context.settings, context.journal
-    before = read_operator_state(journal)
+def _initial_record(context: NodeContext) -> Record:
+    """Returns the member record with which this node joins, including any stored cordon or maintenance state."""
+    settings = context.settings
+    journal = context.journal
+    operator_state = read_operator_state(journal)
     millicores, memory_mib = machine().capacity() or capacity()
-    cordoned = before.cordoned or journal.get(OVERRIDE) is not None
-    limit = MAX_ROLES[::-1].index(settings.max_role)
-    runs_no_programs = limit > 0 or bool(settings.restriction)
+    cordoned = operator_state.cordoned or journal.get(OVERRIDE) is not None
+    role_limit = MAX_ROLES[::-1].index(settings.max_role)  # 0 for the highest role
+    runs_no_programs = role_limit > 0 or bool(settings.restriction)
     return Record(
         pub=context.identity.pub,
         mesh=context.mesh,
@@ -90,7 +93,7 @@ def _first_record(context: NodeContext) -> Record:
         addrs=own_addrs(context.bind_scope, settings.bind, context.local_addr[1], settings.advertise),
         build=context.build,
         host=addresses.host_fingerprint(),
-        maintenance=before.maintenance.value,
+        maintenance=operator_state.maintenance.value,
         cordoned=cordoned or settings.workstation or runs_no_programs,
         tags=settings.tag,
         millicores=millicores,
@@ -98,7 +101,7 @@ def _first_record(context: NodeContext) -> Record:
         back_within_s=allowed_absence_s(settings),
         workstation=settings.workstation,
         level=LEVEL,
-        limit=limit,
+        limit=role_limit,
         limited_and_cordoned=cordoned and runs_no_programs,
         restriction=settings.restriction,
     )

@@ -1,8 +1,9 @@
-"""Decides who may log in to this node, by the key of the new connection, and reports refused logins."""
+"""Authorizes SSH logins to this node by their public key, and reports refused logins."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections import Counter, deque
 from collections.abc import Callable
@@ -32,18 +33,20 @@ from discovery.swim import Swim
 if TYPE_CHECKING:
     from agent.exec.ssh_console.ssh_console import SshConsole
 
-LOGINS_LOGGED_A_MINUTE = 30
+logger = logging.getLogger(__name__)
+
+REPORTS_PER_MINUTE = 30
 REPEATS_COUNTED_FOR_S = 3_600.0
-"""Time in which further refusals like a reported one are only counted. Their number is one event at its end."""
+"""Period during which repeats of a reported refusal are only counted. One event then reports the count."""
 INTRODUCED_WITHIN_S = 10.0
-"""Time in which gossip reports a member that has logged in before."""
+"""Time allowed for gossip to announce an unknown node or mesh, before its refused login is reported."""
 UNKNOWN_NODES_MAX = 1_000
-JUDGED_EVERY_S = 0.5
-"""Interval at which logins whose right can be revoked are checked again."""
+REAUTHORIZE_EVERY_S = 0.5
+"""Interval at which open links are authorized again, so that a revoked key loses its access."""
 
 
 class LinkAuth:
-    """Answers the listener's questions: may this key log in, which connections to keep. Counts refused logins."""
+    """The SSH listener's callbacks: authorizes logins, closes links whose key was revoked, and reports refusals."""
 
     def __init__(
         self,
@@ -63,26 +66,28 @@ class LinkAuth:
         self._authority = authority
         self._invitations = invitations
         self._ssh_join = ssh_join
-        self._refused: deque[float] = deque()
+        self._report_times: deque[float] = deque()
         self._repeats: dict[tuple[str, str, str | None], int] = {}
         """Refusals since the last event, by code, host and key."""
         self._unknown_nodes: dict[str, int] = {}
         """Ids of nodes that logged in before gossip had reported them, by the fingerprint of their key."""
         self._unlisted_meshes = BoundedDict[str, bytes](UNKNOWN_NODES_MAX)
-        """Keys of meshes that asked for the rows of this one without being authorized, by fingerprint."""
+        """Public keys of unauthorized meshes that tried to log in, by fingerprint."""
         self.routine_refusals: Counter[str] = Counter()
         """Refusals of known nodes and meshes, by code. They are part of normal operation, and no cause for a warning."""
         self._tasks = Tasks("links", PEER_ERRORS)
         self.own_calls = 0
         """Connections that logged in with this node's own key: from itself, or from a copy of its disk."""
-        self._visitors: SshConsole | None = None
+        self._ssh_console: SshConsole | None = None
         self._client_key_version: object = ()
         self._client_key: bytes | None = None
         self._client_pub()
 
     def _client_pub(self) -> bytes | None:
-        """Returns the key with which commands of this home log in, if the home has one. A replaced key stops working at
-        once."""
+        """Returns the public key with which local `qd` commands log in, or None if it can't be read.
+
+        The file is read again whenever it changes, so a replaced key stops working immediately.
+        """
         path = self._context.home.client_key_file
         version = file_version(path)
         if version != self._client_key_version:
@@ -95,155 +100,190 @@ class LinkAuth:
         return self._client_key
 
     def authorise(self, key_line: str, username: str, peer: Addr) -> Login | None:
-        """A member, the home's own client, an operator, a newcomer with an invitation, a listed mesh, or a member of
-        the backbone; None for everybody else. Refused for an operator's key that may not be used now."""
+        """Returns the login for a public key, or None if the key isn't accepted.
+
+        `username` selects the kind of login: an operator, a mesh or backbone member, a local `qd` command, a joining
+        host, or another mesh. Raises Refused for a known operator key that may not be used now.
+        """
         pub = openssh_pub(key_line)
-        print_ = fingerprint(openssh_blob(key_line))
+        key_fingerprint = fingerprint(openssh_blob(key_line))
         if username in ("op", VISITOR):
-            try:
-                operator = self._authority.judge(key_line, peer[0], wall_ms())
-            except Refused as error:
-                if error.code == "unknown_key":
-                    return None
-                raise
-            role = cast("Role", operator.role)
-            needs = operator.verify_required, operator.touch_required
-            return Login("op", None, pub, print_, role, key_line, *needs, operator.without)
+            return self._operator_login(key_line, pub, key_fingerprint, peer)
         if pub is None:
             return None
         if username == "member":
-            self.own_calls += pub == self._context.identity.pub
-            return self._member("member", self._swim.members.get(node_id(pub)), pub, key_line)
+            if pub == self._context.identity.pub:
+                self.own_calls += 1
+            return self._member_login("member", self._swim.members.get(node_id(pub)), pub, key_line)
         if username == "backbone":
-            return self._member("backbone", self._federation.backbone.member(node_id(pub)), pub, key_line)
+            return self._member_login(
+                "backbone", self._federation.backbone.member(node_id(pub)), pub, key_line
+            )
         if username == "home" and pub == self._client_pub():
-            return Login("home", None, pub, print_, None, key_line)
+            return Login("home", None, pub, key_fingerprint, None, key_line)
         if username == "join" and self._invitations.admits_key(pub, peer):
-            return Login("join", None, pub, print_, None, key_line)
+            return Login("join", None, pub, key_fingerprint, None, key_line)
         if username == "knock" and self._ssh_join.accepts_key(pub):
-            return Login("knock", None, pub, print_, None, key_line)
+            return Login("knock", None, pub, key_fingerprint, None, key_line)
         if username == "mesh":
-            listed = self._federation.authorized_meshes.role_of(key_line, pub, peer[0], wall_ms())
-            if listed is None:
-                self._unlisted_meshes[print_] = pub
+            role = self._federation.authorized_meshes.role_of(key_line, pub, peer[0], wall_ms())
+            if role is None:
+                self._unlisted_meshes[key_fingerprint] = pub
                 return None
-            return Login("mesh", None, pub, print_, listed, key_line)
+            return Login("mesh", None, pub, key_fingerprint, role, key_line)
         return None
 
-    def _member(self, kind: LoginKind, member: Member | None, pub: bytes, key_line: str) -> Login | None:
-        print_ = fingerprint(openssh_blob(key_line))
+    def _operator_login(
+        self, key_line: str, pub: bytes | None, key_fingerprint: str, peer: Addr
+    ) -> Login | None:
+        try:
+            operator = self._authority.judge(key_line, peer[0], wall_ms())
+        except Refused as error:
+            if error.code == "unknown_key":
+                return None
+            raise
+        role = cast("Role", operator.role)
+        return Login(
+            "op",
+            None,
+            pub,
+            key_fingerprint,
+            role,
+            key_line,
+            operator.verify_required,
+            operator.touch_required,
+            operator.without,
+        )
+
+    def _member_login(
+        self, kind: LoginKind, member: Member | None, pub: bytes, key_line: str
+    ) -> Login | None:
+        key_fingerprint = fingerprint(openssh_blob(key_line))
         if member is None or member.record.pub != pub:
             if len(self._unknown_nodes) >= UNKNOWN_NODES_MAX:
                 self._unknown_nodes.clear()
-            self._unknown_nodes[print_] = node_id(pub)
+            self._unknown_nodes[key_fingerprint] = node_id(pub)
             return None
-        return Login(kind, member.id, pub, print_, None, key_line)
+        return Login(kind, member.id, pub, key_fingerprint, None, key_line)
 
-    def opened(self, link: Link) -> None:
-        """Keeps the links of members, which serve both ways; whose right can be taken is looked after."""
+    def on_link(self, link: Link) -> None:
+        """Handles a new link: adds a member's link to the pool for outgoing calls, and monitors revocable logins."""
         if link.login.kind == "member":
             self._connections.add_link(link)
         elif link.login.kind == "backbone":
             self._federation.backbone.add_link(link)
         elif link.login.kind in ("op", "mesh", "home"):
-            watch = asyncio.get_running_loop().create_task(self._watch(link))
+            watch = asyncio.get_running_loop().create_task(self._close_when_revoked(link))
 
             def unwatch() -> None:
                 watch.cancel()
 
             link.on_close(unwatch)
 
-    def receive(self, visit: StockSession) -> VisitHandler:
-        """Serves an operator who comes with a stock ssh; what that takes is loaded for the first one. Refused `role` for a
-        key that may only append."""
-        if not role_suffices(visit.login.role, "observe"):
-            raise Refused("role", f"this needs role observe, and the key has {visit.login.role}")
-        if self._visitors is None:
+    def start_ssh_session(self, session: StockSession) -> VisitHandler:
+        """Starts a session for an operator who connects with a standard `ssh` client.
+
+        The session code is imported on first use. Raises Refused `role` for a key that may only append.
+        """
+        if not role_suffices(session.login.role, "observe"):
+            raise Refused("role", f"this needs role observe, and the key has {session.login.role}")
+        if self._ssh_console is None:
             from agent.exec.ssh_console.ssh_console import SshConsole
 
-            self._visitors = SshConsole(self._context, self._taken)
-        return self._visitors.start_session(visit)
+            self._ssh_console = SshConsole(self._context, self._reauthorize)
+        return self._ssh_console.start_session(session)
 
     async def close(self) -> None:
-        """Ends the sessions of stock ssh clients."""
+        """Stops the background tasks, and ends the sessions of standard `ssh` clients."""
         await self._tasks.close()
-        if self._visitors is not None:
-            await self._visitors.close()
+        if self._ssh_console is not None:
+            await self._ssh_console.close()
 
-    async def _watch(self, link: Link) -> None:
-        """Ends the link of an operator, or of another mesh, as soon as it would be let in no longer, or otherwise."""
+    async def _close_when_revoked(self, link: Link) -> None:
+        """Closes the link as soon as its key is no longer accepted or its role changes."""
         while True:
-            await asyncio.sleep(JUDGED_EVERY_S)
-            if (why := self._taken(link)) is not None:
-                link.close_refused(why)
+            await asyncio.sleep(REAUTHORIZE_EVERY_S)
+            refusal = self._reauthorize(link)
+            if refusal is not None:
+                logger.debug("closing a link of the kind %s: %s", link.login.kind, refusal.code)
+                link.close_refused(refusal)
                 return
 
-    def _taken(self, who: Link | StockSession) -> Refused | None:
-        """Why the right of a login is no longer what it was; None while it is."""
-        login = who.login
+    def _reauthorize(self, connection: Link | StockSession) -> Refused | None:
+        """Authorizes an open connection again. Returns the reason to close it, or None if its access is unchanged."""
+        login = connection.login
         try:
-            now = self.authorise(login.key_line, login.kind, who.addr)
+            current = self.authorise(login.key_line, login.kind, connection.addr)
         except Refused as error:
             return error
-        if now is None:
+        if current is None:
             return Refused("unknown_key", "this key is no longer listed")
-        return (
-            None if now.role == login.role else Refused("role", f"its role is now {now.role}; log in again")
-        )
+        if current.role != login.role:
+            return Refused("role", f"its role is now {current.role}; log in again")
+        return None
 
-    def refused(self, code: str, addr: Addr, print_: str | None) -> None:
-        """Reports a connection that became no link. All are counted elsewhere."""
-        node = self._unknown_nodes.get(print_ or "")
-        mesh_key = self._unlisted_meshes.get(print_ or "")
+    def on_refused(self, code: str, addr: Addr, key_fingerprint: str | None) -> None:
+        """Reports a refused connection, unless the refusal is routine. The listener itself counts all refusals."""
+        node = self._unknown_nodes.get(key_fingerprint or "")
+        mesh_key = self._unlisted_meshes.get(key_fingerprint or "")
         if node is not None:
-            is_known = partial(self._knows_node, node)
+            is_known = partial(self._is_known_node, node)
         elif code == "closed_early":
             return
         elif mesh_key is not None:
-            # Every mesh on the backbone asks for the rows, and makes do with the counts if it is refused.
+            # Every mesh on the backbone requests the node rows, and falls back to the summary if it is refused.
             is_known = partial(self._federation.knows_mesh_key, mesh_key)
         else:
-            self._report(code, addr, print_)
+            self._report(code, addr, key_fingerprint)
             return
+        logger.debug("login from %s refused (%s): waiting for gossip to identify the peer", addr[0], code)
         self.routine_refusals[code] += 1
-        self._tasks.spawn(self._report_stranger(is_known, code, addr, print_))
+        self._tasks.spawn(self._report_if_unknown(is_known, code, addr, key_fingerprint))
 
-    def _knows_node(self, node: int) -> bool:
+    def _is_known_node(self, node: int) -> bool:
         return node == self._context.id or self._federation.knows(node)
 
-    async def _report_stranger(
-        self, is_known: Callable[[], bool], code: str, addr: Addr, print_: str | None
+    async def _report_if_unknown(
+        self, is_known: Callable[[], bool], code: str, addr: Addr, key_fingerprint: str | None
     ) -> None:
-        """Reports a refused node or mesh, unless gossip soon introduces it. After a start the other nodes log in before
-        this one knows them, and it may call itself at an earlier address."""
+        """Reports a refused node or mesh if it is still unknown after INTRODUCED_WITHIN_S.
+
+        Such refusals are normal after a start: members log in before their records arrive by gossip, and this node may
+        connect to itself at a former address.
+        """
         await asyncio.sleep(INTRODUCED_WITHIN_S)
         if not is_known():
             self.routine_refusals[code] -= 1
-            self._report(code, addr, print_)
+            self._report(code, addr, key_fingerprint)
 
-    def _report(self, code: str, addr: Addr, print_: str | None) -> None:
-        """Reports a refused connection, at most LOGINS_LOGGED_A_MINUTE times; counts it if it repeats a reported one."""
-        same = (code, addr[0], print_)
-        if same in self._repeats:
-            self._repeats[same] += 1
+    def _report(self, code: str, addr: Addr, key_fingerprint: str | None) -> None:
+        """Emits `login.refused`, at most REPORTS_PER_MINUTE times a minute. Repeats of a reported refusal are only
+        counted.
+        """
+        refusal_key = (code, addr[0], key_fingerprint)
+        if refusal_key in self._repeats:
+            self._repeats[refusal_key] += 1
             return
         now = time.monotonic()
-        while self._refused and self._refused[0] < now - 60:
-            self._refused.popleft()
-        if len(self._refused) < LOGINS_LOGGED_A_MINUTE:
-            self._refused.append(now)
-            self._context.events.emit("login.refused", reason=code, addr=addr_text(addr), key=print_)
-            self._repeats[same] = 0
-            self._tasks.spawn(self._report_repeats(code, addr, print_))
+        while self._report_times and self._report_times[0] < now - 60:
+            self._report_times.popleft()
+        if len(self._report_times) < REPORTS_PER_MINUTE:
+            self._report_times.append(now)
+            self._context.events.emit("login.refused", reason=code, addr=addr_text(addr), key=key_fingerprint)
+            self._repeats[refusal_key] = 0
+            self._tasks.spawn(self._report_repeats(code, addr, key_fingerprint))
 
-    async def _report_repeats(self, code: str, addr: Addr, print_: str | None) -> None:
-        """Reports the number of repeated refusals after each period, until one has none."""
-        same = (code, addr[0], print_)
+    async def _report_repeats(self, code: str, addr: Addr, key_fingerprint: str | None) -> None:
+        """Emits the number of repeats of a refusal every REPEATS_COUNTED_FOR_S, and stops after a period without
+        repeats.
+        """
+        refusal_key = (code, addr[0], key_fingerprint)
         while True:
             await asyncio.sleep(REPEATS_COUNTED_FOR_S)
-            if not (count := self._repeats.pop(same)):
+            count = self._repeats.pop(refusal_key)
+            if not count:
                 return
-            self._repeats[same] = 0
+            self._repeats[refusal_key] = 0
             self._context.events.emit(
-                "login.refused", reason=code, addr=addr_text(addr), key=print_, count=count
+                "login.refused", reason=code, addr=addr_text(addr), key=key_fingerprint, count=count
             )

@@ -1,4 +1,4 @@
-"""Events about other members: each effect of gossip is told once, to the event log and to the parts that subscribed."""
+"""Turns the outputs (effects) of the gossip protocol into log entries and notifications for other components."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from discovery.nat import is_across_nat
 from discovery.swim.effects import Changed, Effect, Evicted, Joined, LeaveDone, PushPull, Sentinels, Synced
 
 INCOMPATIBLE_EVERY_S = 60.0
-INCOMPATIBLE_KEPT = 1024
+INCOMPATIBLE_ADDRS_MAX = 1024
 
 
 class MemberEvents:
-    """Turns the effects of gossip into events of this node, and into news for its other parts."""
+    """Emits the events about members that join, change or leave, and publishes the corresponding topics."""
 
     def __init__(
         self,
         context: NodeContext,
         pool: GossipPool,
-        life: Shutdown,
+        shutdown: Shutdown,
         connections: ConnectionPool,
         peer_cache: PeerCache,
         member_rows: MemberRows,
@@ -41,56 +41,27 @@ class MemberEvents:
         self._topics = context.topics
         self._pool = pool
         self._swim = pool.swim
-        self._life = life
+        self._shutdown = shutdown
         self._connections = connections
         self._peer_cache = peer_cache
         self._member_rows = member_rows
         self._code_watch = code_watch
         self._name_of = name_of
         self._incompatible_at: dict[str, float] = {}
-        self._stale: dict[int, str] = {}
-        self._lost: set[int] = set()
-        """Members between whom and this node UDP does not get through, as told."""
+        self._stale_builds: dict[int, str] = {}
+        """The build for which `build.stale` was last emitted, by member id."""
+        self._udp_blocked: set[int] = set()
+        """Ids of the members for which `udp.lost` was emitted, and not yet `udp.back`."""
 
-    def take(self, effect: Effect) -> None:
-        """Carries out one effect; events about other nodes are told here and nowhere else."""
+    def handle_effect(self, effect: Effect) -> None:
+        """Handles one output of the gossip protocol."""
         match effect:
             case Joined(member=member):
-                before = self._swim.local.state is State.JOINING and member.state is not State.JOINING
-                self._about(
-                    "node.joined",
-                    member.record.id,
-                    member.record.name,
-                    to=member.state.word,
-                    source="gossip",
-                    reason=THERE_BEFORE if before else None,
-                )
-                self._tell_if_stale(member)
-                self._peer_cache.schedule_write(self._swim)
-            case Changed(member=member, old=old, new=new, evidence=evidence, by=by):
-                if old is not new:
-                    self._about(
-                        "node.changed",
-                        member.record.id,
-                        member.record.name,
-                        from_=old.word,
-                        to=new.word,
-                        source=evidence.value if evidence else "gossip",
-                        reason=None if new is State.DEAD else member.record.reason or None,
-                        by=[self._name_of(n) for n in by] or None,
-                    )
-                self._tell_if_lost(member)
-                self._tell_if_stale(member)
-            case Evicted(id=gone, name=name, evidence=evidence, by=by):
-                self._lost.discard(gone)
-                self._about(
-                    "node.evicted",
-                    gone,
-                    name,
-                    source=evidence.value,
-                    from_=State.LEAVING.word if evidence is Evidence.LEFT else State.DEAD.word,
-                    by=[self._name_of(n) for n in by] or None,
-                )
+                self._on_joined(member)
+            case Changed():
+                self._on_changed(effect)
+            case Evicted():
+                self._on_evicted(effect)
             case Sentinels(nodes=nodes):
                 self._connections.keep_sentinels(nodes)
             case PushPull(node=other):
@@ -98,65 +69,111 @@ class MemberEvents:
             case Synced():
                 self._topics.synced.publish()
             case LeaveDone():
-                self._life.goodbye_sent.set()
+                self._shutdown.goodbye_sent.set()
         if isinstance(effect, Joined | Changed | Evicted):
             self._topics.members_changed.publish()
         self._topics.view_changed.publish(())
 
-    def _tell_if_lost(self, member: Member) -> None:
-        """Tells once that a member lives without UDP between it and this node, and once that it gets through again."""
-        lost = member.id in self._swim.udp_unreachable
-        if lost and member.id not in self._lost and not is_across_nat(member, self._swim.local.record):
-            self._lost.add(member.id)
+    def _on_joined(self, member: Member) -> None:
+        # While this node joins, it discovers members that are not new to the mesh.
+        joined_earlier = self._swim.local.state is State.JOINING and member.state is not State.JOINING
+        self._emit_about(
+            "node.joined",
+            member.record.id,
+            member.record.name,
+            to=member.state.word,
+            source="gossip",
+            reason=THERE_BEFORE if joined_earlier else None,
+        )
+        self._report_stale_build(member)
+        self._peer_cache.schedule_write(self._swim)
+
+    def _on_changed(self, change: Changed) -> None:
+        record = change.member.record
+        if change.old is not change.new:
+            self._emit_about(
+                "node.changed",
+                record.id,
+                record.name,
+                from_=change.old.word,
+                to=change.new.word,
+                source=change.evidence.value if change.evidence else "gossip",
+                reason=None if change.new is State.DEAD else record.reason or None,
+                by=[self._name_of(witness) for witness in change.by] or None,
+            )
+        self._report_udp_change(change.member)
+        self._report_stale_build(change.member)
+
+    def _on_evicted(self, eviction: Evicted) -> None:
+        self._udp_blocked.discard(eviction.id)
+        last_state = State.LEAVING if eviction.evidence is Evidence.LEFT else State.DEAD
+        self._emit_about(
+            "node.evicted",
+            eviction.id,
+            eviction.name,
+            source=eviction.evidence.value,
+            from_=last_state.word,
+            by=[self._name_of(witness) for witness in eviction.by] or None,
+        )
+
+    def _report_udp_change(self, member: Member) -> None:
+        """Emits `udp.lost` when a live member becomes unreachable over UDP, and `udp.back` when UDP works again."""
+        is_blocked = member.id in self._swim.udp_unreachable
+        if (
+            is_blocked
+            and member.id not in self._udp_blocked
+            and not is_across_nat(member, self._swim.local.record)
+        ):
+            self._udp_blocked.add(member.id)
             reason = f"UDP is blocked between {member.record.name} and {self._context.name}; TCP works"
-            self._about("udp.lost", member.id, member.record.name, reason=reason)
-        elif not lost and member.id in self._lost:
-            self._lost.discard(member.id)
+            self._emit_about("udp.lost", member.id, member.record.name, reason=reason)
+        elif not is_blocked and member.id in self._udp_blocked:
+            self._udp_blocked.discard(member.id)
             if member.present:
                 reason = f"UDP works again between {member.record.name} and {self._context.name}"
-                self._about("udp.back", member.id, member.record.name, reason=reason)
+                self._emit_about("udp.back", member.id, member.record.name, reason=reason)
 
-    def _tell_if_stale(self, member: Member) -> None:
-        """Tells of a member, or of this node, that says to run other code than its disk holds: once a build."""
+    def _report_stale_build(self, member: Member) -> None:
+        """Emits `build.stale`, once per build, if a member runs a different version than is installed on its disk."""
         record = member.record
         if record.fresh is not False or not member.present:
-            self._stale.pop(member.id, None)
-        elif self._stale.get(member.id) != record.build:
-            self._stale[member.id] = record.build
+            self._stale_builds.pop(member.id, None)
+        elif self._stale_builds.get(member.id) != record.build:
+            self._stale_builds[member.id] = record.build
             reason = (
                 f"runs build {record.build}, but another version is installed; run `qd update {record.name}`"
             )
-            self._about("build.stale", member.id, record.name, reason=reason)
+            self._emit_about("build.stale", member.id, record.name, reason=reason)
 
-    def judge_own_code(self) -> None:
-        """Says in this node's record whether it runs what its disk holds: nobody else can know."""
+    def publish_code_freshness(self) -> None:
+        """Sets `fresh` in this node's record, which shows other nodes whether the running code is the installed code."""
         fresh = not self._code_watch.stale
-        if self._swim.local.record.fresh is not fresh and not self._life.stopping:
+        if self._swim.local.record.fresh is not fresh and not self._shutdown.stopping:
             self._swim.update_self(time.monotonic(), fresh=fresh)
             self._pool.flush()
             self._topics.view_changed.publish(())
-        self._tell_if_stale(self._swim.local)
+        self._report_stale_build(self._swim.local)
 
-    def incompatible(self, addr: Addr, theirs: int, ours: int) -> None:
-        """Tells of a peer that speaks another wire version, at most once a minute an address."""
+    def report_incompatible(self, addr: Addr, peer_version: int, own_version: int) -> None:
+        """Emits `wire.incompatible` for a peer with another wire version, at most once a minute per address."""
         now = time.monotonic()
         if now - self._incompatible_at.get(addr[0], -INCOMPATIBLE_EVERY_S) < INCOMPATIBLE_EVERY_S:
             return
-        if len(self._incompatible_at) > INCOMPATIBLE_KEPT:
+        if len(self._incompatible_at) > INCOMPATIBLE_ADDRS_MAX:
             self._incompatible_at.clear()
         self._incompatible_at[addr[0]] = now
         self._member_rows.incompatible |= {
-            m.id for m in self._swim.members.values() if addr in (m.addr, *m.record.addrs)
+            member.id for member in self._swim.members.values() if addr in (member.addr, *member.record.addrs)
         }
         self._context.events.emit(
             "wire.incompatible",
             addr=addr_text(addr),
-            theirs=theirs,
-            ours=ours,
-            reason=f"{addr_text(addr)} uses protocol {theirs}, this node uses {ours}; update the older one",
+            theirs=peer_version,
+            ours=own_version,
+            reason=f"{addr_text(addr)} uses protocol {peer_version}, this node uses {own_version}; update the older one",
         )
         self._topics.view_changed.publish(())
 
-    def _about(self, kind: str, node: int, name: str, **fields: Any) -> None:
-        """An event about another node."""
+    def _emit_about(self, kind: str, node: int, name: str, **fields: Any) -> None:
+        """Emits an event whose subject is the given member."""
         self._context.events.emit(kind, node=name, id=id_text(node), **fields)

@@ -1,4 +1,4 @@
-"""Makes all methods that a node serves over its SSH links. `agent.core.rights` says who may call each."""
+"""Creates all RPC methods that a node serves over its SSH links. `agent.core.rights` defines who may call each."""
 
 from __future__ import annotations
 
@@ -11,17 +11,9 @@ from agent.alerts.wiring.alert_setup import make_alerts
 from agent.alerts.wiring.contact_methods import ContactMethods
 from agent.core.api.commands import SELF_TEST
 from agent.core.api.doctor import DOCTOR
-from agent.core.api.events import EVENTS, FOLLOW
-from agent.core.api.lists import DEAD_FAILURES
-from agent.core.api.logs import DAEMON_LOG
 from agent.core.api.masking import MASK_SECRETS
-from agent.core.api.meshes import MESHES
 from agent.core.api.node_page import LAST, NODE
-from agent.core.api.nodes import HELLO, NODES, RESOLVE
-from agent.core.api.operations import CHALLENGE, INVITE, KNOWN_KEYS, OP
-from agent.core.api.past import OWN_PAST, PAST
-from agent.core.api.specs import READS_SPEC, SPEC, SPEC_TEXT, UnconfirmedChange
-from agent.core.api.user_chains import HOLDERS, TAIL
+from agent.core.api.specs import READS_SPEC, SPEC_TEXT, UnconfirmedChange
 from agent.core.api.watch import WatchFrame
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.chains import CHAINS
@@ -35,7 +27,7 @@ from agent.core.lists.failures import FAILURES
 from agent.core.lists.hardware import HARDWARE
 from agent.core.lists.jobs import JOBS
 from agent.core.lists.list_spec import Row
-from agent.core.lists.listing import Query, Report
+from agent.core.lists.listing import Query, Report, UnreadSource
 from agent.core.lists.operators import OPERATORS
 from agent.core.lists.orders import ORDERS
 from agent.core.lists.patches import PATCHES
@@ -105,11 +97,11 @@ if TYPE_CHECKING:
 
 
 class NodeMethods:
-    """The methods of one node. `table()` is what its listener serves, and its own links too."""
+    """Creates and owns a node's RPC handlers. `table()` returns them by name, for incoming and outgoing links alike."""
 
     def __init__(
         self,
-        base: NodeResources,
+        resources: NodeResources,
         gossip: Gossip,
         network: Network,
         workload: Workload,
@@ -119,9 +111,13 @@ class NodeMethods:
         relay: Relay,
         counters: RejectCounters,
     ) -> None:
-        self._base, self._gossip, self._network, self._workload = base, gossip, network, workload
-        context = self._context = base.context
-        swim, federation = gossip.swim, network.federation
+        self._resources = resources
+        self._gossip = gossip
+        self._network = network
+        self._workload = workload
+        context = self._context = resources.context
+        swim = gossip.swim
+        federation = network.federation
         self._relay = relay
         self._name_of = gossip.names.name_of
         self._resolver = NodeResolver(context, swim, federation, federation.inventory)
@@ -143,12 +139,16 @@ class NodeMethods:
         self._serve_lists()
 
     def _new_fanout(self) -> Fanout:
+        """Returns a `Fanout` with its own concurrency limit, so that slow calls don't delay other methods."""
         return Fanout(self._gossip.swim, self._network.federation, self._network.router)
 
     def _make_pages(self, member_rows: MemberRows, counters: RejectCounters) -> None:
-        """Makes the methods that read nodes, their pages, logs, events and chains."""
-        context, swim, workload = self._context, self._gossip.swim, self._workload
-        federation, chains = self._network.federation, workload.chains
+        """Creates the handlers that read nodes, node pages, logs, events and chains."""
+        context = self._context
+        swim = self._gossip.swim
+        workload = self._workload
+        federation = self._network.federation
+        chains = workload.chains
         self._pages = pages = NodePages(
             context,
             swim,
@@ -158,7 +158,7 @@ class NodeMethods:
             chains=chains,
             last_copies=workload.last_copies,
             name_of=self._name_of,
-            counters=counters.counted,
+            counters=counters.totals,
         )
         self._read_methods = ReadMethods(
             context,
@@ -174,7 +174,7 @@ class NodeMethods:
         self.watchers = Watchers(swim.watch_changes(vitals=True))
         inventory = federation.inventory
         self._watch_methods = WatchMethods(
-            context, swim, federation, self._table, member_rows, inventory, self.watchers, counters.counted
+            context, swim, federation, self._table, member_rows, inventory, self.watchers, counters.totals
         )
         history_sources = HistorySources(context, self._fanout, self._resolver)
         self._load_history = LoadHistory(context, chains, history_sources)
@@ -192,9 +192,12 @@ class NodeMethods:
         )
 
     def _make_commands(self) -> None:
-        """Makes the methods that act on a host."""
-        context, forwarder, workload = self._context, self._forwarder, self._workload
-        engine, ops = workload.engine, workload.ops
+        """Creates the handlers for signed operations, jobs, SSH connections and remote commands."""
+        context = self._context
+        forwarder = self._forwarder
+        workload = self._workload
+        engine = workload.engine
+        ops = workload.ops
         self._op_methods = OpMethods(
             context,
             self._gossip.swim,
@@ -210,15 +213,21 @@ class NodeMethods:
             context,
             forwarder,
             ops,
-            self._base.life,
+            self._resources.shutdown,
             Witnesses(self._gossip.swim, self._new_fanout(), context.settings.ssh_port),
-            report_failure=lambda what, why: engine.publish_nowait(LocalFailure("unconfirmed", what, why)),
+            report_failure=lambda target, reason: engine.publish_nowait(
+                LocalFailure("unconfirmed", target, reason)
+            ),
         )
 
     def _make_lists(self) -> None:
-        """Makes the methods that gather rows from all nodes."""
-        context, swim, workload = self._context, self._gossip.swim, self._workload
-        fanout, chains, name_of = self._fanout, workload.chains, self._name_of
+        """Creates the handlers that gather rows from all nodes."""
+        context = self._context
+        swim = self._gossip.swim
+        workload = self._workload
+        fanout = self._fanout
+        chains = workload.chains
+        name_of = self._name_of
         health = NodeHealth(
             self._local_node,
             workload.failed_services,
@@ -269,8 +278,10 @@ class NodeMethods:
         self._reach_methods = ReachMethods(context, self._new_fanout(), self._sshd_methods.caller_name)
 
     def _serve_lists(self) -> None:
-        """Says where the rows of each list come from."""
-        serve, fleet, workload = self.lists.serve, self._fleet_methods, self._workload
+        """Registers the functions that read and gather the rows of each list."""
+        serve = self.lists.serve
+        fleet = self._fleet_methods
+        workload = self._workload
 
         async def unconfirmed(query: Query) -> Report[UnconfirmedChange]:
             return Report([*self.exec_sessions.unconfirmed_rows(), *workload.chains.trial.rows()])
@@ -323,18 +334,20 @@ class NodeMethods:
         serve(SPECS, gather=self._spec_methods.specs)
 
     @cached_property
-    def _suggestions(self) -> dict[str, Any]:
+    def _suggestion_handlers(self) -> dict[str, Any]:
         """The handlers of the list `suggestions`, built at first use. They decode their requests themselves."""
         from agent.checks.suggester import Suggester  # late: only `qd suggest` needs these
         from agent.core.lists.suggestions import SUGGESTIONS
 
-        work = self._workload
-        suggester = Suggester(self._gossip.swim, work.chains, work.host_services, work.checks.of_mesh)
+        workload = self._workload
+        suggester = Suggester(
+            self._gossip.swim, workload.chains, workload.host_services, workload.checks.of_mesh
+        )
         self.lists.serve(SUGGESTIONS, suggester.report)
         return self.lists.methods_of(SUGGESTIONS)
 
     @cached_property
-    def _config(self) -> dict[str, Any]:
+    def _config_handlers(self) -> dict[str, Any]:
         """The handlers of the list `config`, built at first use."""
         from agent.core.lists.config import CONFIG, ListedSetting  # late: only `qd config` needs these
         from agent.rpc.setting_rows import setting_rows
@@ -349,29 +362,39 @@ class NodeMethods:
         return self.lists.methods_of(CONFIG)
 
     def _sources(self) -> Sources:
-        """Returns all that this agent reads, for the list `unwatched`."""
-        work = self._workload
+        """Returns the callbacks from which the list `unwatched` reads the state of this agent's monitoring."""
+        workload = self._workload
         readers = (
-            work.disks,
-            work.hardware,
-            work.patches,
-            work.checks,
+            workload.disks,
+            workload.hardware,
+            workload.patches,
+            workload.checks,
             self.changes.tracker,
-            self._base.failures,
+            self._resources.failures,
         )
+
+        def unread_sources() -> list[UnreadSource]:
+            unread = list(workload.failed_services.unwatched())
+            for reader in readers:
+                unread += reader.unread()
+            return unread
+
+        def source_names() -> list[str]:
+            return [
+                *workload.host_services.sources(),
+                *workload.hardware.names(),
+                *workload.patches.names(),
+                *(disk.row.mount for disk in workload.disks.disks),
+            ]
+
+        def duplicate_keys() -> dict[str, str]:
+            return {text.partition(" at ")[0]: text for text in workload.chains.duplicates.problems()}
+
         return Sources(
-            lambda: [
-                *work.failed_services.unwatched(),
-                *(each for reader in readers for each in reader.unread()),
-            ],
-            lambda: [
-                *work.host_services.sources(),
-                *work.hardware.names(),
-                *work.patches.names(),
-                *(each.row.mount for each in work.disks.disks),
-            ],
-            work.host_services.states,
-            lambda: {text.partition(" at ")[0]: text for text in work.chains.duplicates.problems()},
+            unread_sources,
+            source_names,
+            workload.host_services.states,
+            duplicate_keys,
             self.alerts.waiting_contacts,
         )
 
@@ -379,7 +402,7 @@ class NodeMethods:
         self.alerts = make_alerts(
             self._context,
             self._gossip.pool,
-            self._base.life,
+            self._resources.shutdown,
             self._workload.engine,
             self._workload.chains,
             member_rows,
@@ -411,11 +434,12 @@ class NodeMethods:
             self._alert_methods.alerts,
             self._name_of,
             self.changes.known_rows,
-            lambda found: self._remote_logs.search(found, self._missing_daemons.rows()),
+            lambda hits: self._remote_logs.search(hits, self._missing_daemons.rows()),
         )
 
     def _make_doctor(self, code_watch: CodeWatch) -> None:
-        network, chains = self._network, self._workload.chains
+        network = self._network
+        chains = self._workload.chains
         self._doctor_methods = DoctorMethods(
             SelfChecks(self._context, network.federation, chains, code_watch),
             self._gossip.swim,
@@ -429,16 +453,17 @@ class NodeMethods:
         )
 
     def _remote_rows(self) -> RemoteRows:
-        """Returns rows of other nodes for alerts, other than those of the nodes themselves."""
-        from agent.alerts.collect.alert_details import (
-            DetailSources,  # late: loads the views, which only notifiers need
-        )
+        """Creates the reader through which alert rules get the lists of all nodes, such as their daemons and disks."""
+        # Imported late, because these load the views, which only nodes that send notifications need.
+        from agent.alerts.collect.alert_details import DetailSources
         from agent.alerts.collect.remote_rows import RemoteRows
 
         async def cause_in_log(node: int, name: str) -> str:
             swim = self._gossip.swim
             member = swim.local if node == swim.local.id else swim.members.get(node)
-            return await self._service_methods.cause_in_log(member, name) if member and member.present else ""
+            if member is None or not member.present:
+                return ""
+            return await self._service_methods.cause_in_log(member, name)
 
         sources = DetailSources(
             self.lists.gather, self._pages.last_seen, cause_in_log, self._workload.checks.probe_again
@@ -451,9 +476,8 @@ class NodeMethods:
         )
 
     def _report_sources(self) -> ReportSources:
-        from agent.alerts.reports.report_sources import (
-            ReportSources,  # late: only the sender of reports needs it
-        )
+        # Imported late, because only the node that sends reports needs it.
+        from agent.alerts.reports.report_sources import ReportSources
 
         async def frame() -> WatchFrame:
             return self._alert_methods.with_alerts(await self._watch_methods.whole_frame())
@@ -461,7 +485,7 @@ class NodeMethods:
         return ReportSources(self._context.mesh, self.lists, frame)
 
     def exporter(self) -> Exporter:
-        """Returns the metrics of this node, for Prometheus."""
+        """Creates this node's Prometheus exporter."""
         from agent.metrics.exporter import Exporter  # late: only a node with --metrics needs it
 
         return Exporter(
@@ -477,26 +501,28 @@ class NodeMethods:
         )
 
     def table(self) -> dict[str, Handler]:
-        """Returns every method of the node, each behind the check of its rights."""
-        me = self._context
+        """Returns all RPC handlers by method name, each wrapped in its permission check."""
+        context = self._context
         guard = Guard(
-            me.id,
-            me.name,
-            me.settings.max_role,
+            context.id,
+            context.name,
+            context.settings.max_role,
             self._record_refusal,
             self._workload.access.lock_outs.is_expelled,
-            me.settings.restriction,
+            context.settings.restriction,
         )
-        masking = MASK_SECRETS.serve(partial(mask_secrets, guard, me.place.secrets))
-        return guard.protect({**self._for_nodes(), **self._for_people(), **masking})
+        masking = MASK_SECRETS.serve(partial(mask_secrets, guard, context.place.secrets))
+        return guard.protect({**self._peer_methods(), **self._client_methods(), **masking})
 
-    def _record_refusal(self, why: Refused, what: str, link: Link, target: str) -> None:
-        by = self._sshd_methods.caller_name(link.login)
-        self._workload.ops.record_refused_login(why, what, target, link.login, by)
+    def _record_refusal(self, refusal: Refused, method: str, link: Link, target: str) -> None:
+        caller = self._sshd_methods.caller_name(link.login)
+        self._workload.ops.record_refused_login(refusal, method, target, link.login, caller)
 
-    def _for_nodes(self) -> dict[str, Handler]:
-        """Returns the methods by which nodes keep the mesh and its copies."""
-        network, workload, pool = self._network, self._workload, self._gossip.pool
+    def _peer_methods(self) -> dict[str, Handler]:
+        """Returns the methods that nodes call on each other for membership, keys and replication."""
+        network = self._network
+        workload = self._workload
+        pool = self._gossip.pool
         members = MemberMethods(pool, network.federation, network.connections, network.router)
         return {
             **READS_SPEC.serve(build_support.reads_spec),
@@ -518,35 +544,21 @@ class NodeMethods:
             **workload.checks.methods(),
         }
 
-    def _for_people(self) -> dict[str, Handler]:
-        """Returns the methods behind commands and views, and those by which each node contributes to them."""
-        ops, reads, fleet = self._op_methods, self._read_methods, self._fleet_methods
-        chains = self._chain_methods
+    def _client_methods(self) -> dict[str, Handler]:
+        """Returns the methods that commands and consoles call, and the `own_*` methods that supply each node's share."""
+        reads = self._read_methods
         return {
-            **HELLO.serve(ops.hello),
-            **CHALLENGE.serve(ops.challenge),
-            **OP.serve(ops.op),
-            **KNOWN_KEYS.serve(ops.known_keys),
-            **INVITE.serve(ops.invite),
-            **DEAD_FAILURES.serve(fleet.dead_failures),
-            **PAST.serve(fleet.past),
-            **OWN_PAST.serve(fleet.own_past),
-            **NODES.serve(reads.nodes),
+            **self._op_methods.methods(),
+            **self._fleet_methods.methods(),
+            **reads.methods(),
             **NODE.serve(self._related_changes.added_to(reads.node)),
             **LAST.serve(self._related_changes.added_to(reads.last)),
-            **MESHES.serve(reads.meshes),
-            **EVENTS.serve(reads.events),
-            **FOLLOW.serve(reads.follow),
-            **DAEMON_LOG.serve(reads.daemon_log),
-            **RESOLVE.serve(reads.resolve),
             **self._event_collector.methods(),
-            **SPEC.serve(chains.spec),
-            **HOLDERS.serve(chains.holders),
-            **TAIL.serve(chains.tail),
+            **self._chain_methods.methods(),
             **SPEC_TEXT.serve(self._spec_methods.spec_text),
             **self._audit_methods.methods(),
-            **_lazy_list("suggestions", lambda: self._suggestions),
-            **_lazy_list("config", lambda: self._config),
+            **_lazy_list("suggestions", lambda: self._suggestion_handlers),
+            **_lazy_list("config", lambda: self._config_handlers),
             **DOCTOR.serve(self._doctor_methods.doctor),
             **SELF_TEST.serve(SelfTest(self._context).run),
             **self._load_history.methods(),
@@ -567,8 +579,8 @@ def _lazy_list(name: str, handlers: Callable[[], dict[str, Any]]) -> dict[str, H
     """Returns the two methods of a list whose code is loaded at the first request."""
 
     async def stream(link: Link, params: object) -> AsyncIterator[object]:
-        async for part in handlers()[name](link, params):
-            yield part
+        async for frame in handlers()[name](link, params):
+            yield frame
 
     async def own(link: Link, params: object) -> object:
         return await handlers()[f"own_{name}"](link, params)

@@ -1,4 +1,4 @@
-"""Network stage of a start: links to members, routes to any node, the mesh's keys."""
+"""Startup stage that creates the connection pool, routing, key rotation and federation."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from agent.node.resources import NodeResources
 
 
 class Network(msgspec.Struct, frozen=True):
-    """Ways from one node to all others. No link is opened before gossip starts."""
+    """The components through which a node reaches other nodes. No link is opened before gossip starts."""
 
     connections: ConnectionPool
     keys: KeyRotation
@@ -39,13 +39,15 @@ class Network(msgspec.Struct, frozen=True):
     publisher_routes: PublisherRoutes
 
 
-def make_network(base: NodeResources, gossip: Gossip, stack: ComponentStack) -> Network:
-    """Returns the links, routes and keys of a node, and its part among other meshes."""
-    context, swim, pool = base.context, gossip.swim, gossip.pool
+def make_network(resources: NodeResources, gossip: Gossip, stack: ComponentStack) -> Network:
+    """Creates the components for links, routes, mesh keys and federation with other meshes."""
+    context = resources.context
+    swim = gossip.swim
+    pool = gossip.pool
     connections = ConnectionPool(pool, context.identity, partial(usable_addrs, pool))
     keys = KeyRotation(
-        base.key_file,
-        base.kept_keys,
+        resources.key_file,
+        resources.kept_keys,
         me=context.id,
         identity=context.mesh_identity,
         members=lambda: swim.members,
@@ -56,9 +58,10 @@ def make_network(base: NodeResources, gossip: Gossip, stack: ComponentStack) -> 
     stack.add(keys)
 
     advertised = AdvertisedAddrs(context, pool)
-    seeds = Seeds(context, pool, base.tasks.of("seeds"), advertised)
+    seeds = Seeds(context, pool, resources.tasks.of("seeds"), advertised)
 
-    meshes, name_of = KnownMeshes(context, swim), gossip.names.name_of
+    meshes = KnownMeshes(context, swim)
+    name_of = gossip.names.name_of
     router = Router(
         context.mesh,
         context.identity,
@@ -68,7 +71,14 @@ def make_network(base: NodeResources, gossip: Gossip, stack: ComponentStack) -> 
         members=meshes.members,
     )
     federation = Federation(
-        context, pool, base.life, base.tasks.of("federation"), connections, router, meshes, name_of
+        context,
+        pool,
+        resources.shutdown,
+        resources.tasks.of("federation"),
+        connections,
+        router,
+        meshes,
+        name_of,
     )
     gossip.names.add_lookups(meshes.name_of, federation.inventory.last_name)
     return Network(
@@ -76,7 +86,7 @@ def make_network(base: NodeResources, gossip: Gossip, stack: ComponentStack) -> 
         keys,
         advertised,
         seeds,
-        SshJoin(context, pool, keys, base.tasks.of("links")),
+        SshJoin(context, pool, keys, resources.tasks.of("links")),
         router,
         NatWatch(pool, connections),
         PathChecks(swim, connections, router, advertised),

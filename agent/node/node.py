@@ -1,15 +1,14 @@
-"""A node from its start to its end: the only place that knows all parts of the agent.
+"""Runs a node from startup to shutdown.
 
-The start goes in stages, each a module of this package: `base` opens files and sockets; `gossip`, `network`, `workload`
-and `api` make the parts on top of that (`parts`); `launch` has them run. `subscriptions` says which part hears of which
-news, and `part_failures` reports their errors. `goodbye` ends the node, and `part_stack` closes its parts in the
-reverse order.
+Each startup stage is a module of this package. `resources` opens files and sockets. `gossip`, `network`, `workload` and
+`components` create the components, `subscriptions` connects them to topics, and `launch` starts them.
+`component_failures` reports their errors. At shutdown, `say_goodbye` leaves the mesh, and `component_stack` closes the
+components in reverse order.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import os
 import sys
@@ -20,7 +19,7 @@ from agent.core.settings.config import Settings
 from agent.mesh.federation.federation import Federation
 from agent.node.absence import absence_after_goodbye_s
 from agent.node.component_stack import ComponentStack
-from agent.node.components import Parts, make_parts
+from agent.node.components import Components, make_components
 from agent.node.launch import launch
 from agent.node.resources import StartTimes, open_resources
 from agent.node.upkeep import status_line
@@ -35,107 +34,136 @@ from agent.process.tasks import report_errors
 from agent.programs.handlers.node_handlers import UPDATE_DEADLINE_MS
 from agent.programs.loop import LoopClosed, QueueFull
 from agent.programs.reconciler.inputs import Leaving
-from discovery.error_log import log_gathered_errors
+from discovery.error_log import log_and_ignore, log_gathered_errors
 from discovery.identity import id_text
 
 logger = logging.getLogger(__name__)
 
-_EXIT_OK, _EXIT_DEFECT = 0, 1
-LEAVE_MAX_S = 0.6
+_EXIT_OK = 0
+_EXIT_DEFECT = 1
+LEAVE_TIMEOUT_S = 0.6
 
 
 class Node:
-    """One node. `await Node(settings, home).run()` is its whole life."""
+    """A mesh node. `await Node(settings, home).run()` starts it, and returns after it has shut down."""
 
     def __init__(self, settings: Settings, home: Home) -> None:
         self._settings = settings
         self._home = home
         self._times = StartTimes()
-        self.life = Shutdown()
-        self.parts: Parts | None = None
-        """All parts, once the node is ready."""
+        self.shutdown = Shutdown()
+        self.components: Components | None = None
+        """The node's components, or None until startup is complete."""
 
     async def run(self) -> int:
-        """Runs the node until something asks it to stop, and returns its exit status. LocalError when it can't start; then
-        nothing is left behind. After a defect systemd starts it again, by the status."""
+        """Runs the node until a stop is requested, and returns the exit status.
+
+        After an internal error the status is nonzero, so that systemd restarts the agent. Raises LocalError, after
+        releasing all resources, if the node can't start.
+        """
         manager = ServiceManager()
         async with ComponentStack() as stack:
             stack.callback(block_until_writes_done)  # runs last; `execv` would lose the queued writes
-            base = await open_resources(self._settings, self._home, self.life, self._times, stack)
-            parts = make_parts(base, stack)
-            await launch(parts, stack)
-            self.parts = parts
+            resources = await open_resources(self._settings, self._home, self.shutdown, self._times, stack)
+            components = make_components(resources, stack)
+            await launch(components, stack)
+            self.components = components
             if manager:
-                base.tasks.keep_running(partial(manager.report_status, partial(status_line, parts)))
-            ignored = signals.install_handlers(lambda number: self.life.request_stop("signal", number.name))
+                resources.tasks.keep_running(partial(manager.report_status, partial(status_line, components)))
+            ignored_signals = signals.install_handlers(
+                lambda number: self.shutdown.request_stop("signal", number.name)
+            )
             manager.ready()
             if not machine().is_simulated:  # all nodes of a demo would compile the same archive at once
-                base.tasks.of("upkeep").spawn(_keep_code())
+                resources.tasks.of("upkeep").spawn(_archive_code())
 
-            end = await self.life.wait()
-            if end.reason != "update":
-                manager.stopping(f"leaving ({end.reason})")
-            await say_goodbye(parts, end)
-        if self.life.replacing:
-            signals.restore_handlers(ignored)
+            request = await self.shutdown.wait()
+            if request.reason != "update":
+                manager.stopping(f"leaving ({request.reason})")
+            await say_goodbye(components, request)
+        if self.shutdown.replacing:
+            signals.restore_handlers(ignored_signals)
             os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
-        return _EXIT_DEFECT if end.reason == "error" else _EXIT_OK
+        return _EXIT_DEFECT if request.reason == "error" else _EXIT_OK
 
 
-async def _keep_code() -> None:
+async def _archive_code() -> None:
     await run_on_disk(build_id.archive_running_code)
 
 
-async def say_goodbye(parts: Parts, end: ShutdownRequest) -> None:
-    """Stops the daemons and tells all other nodes that this one leaves. For an update, only what the next process needs is
-    saved, and no goodbye is sent."""
-    reason, by, op_id = end
-    context, federation, seeds = parts.base.context, parts.network.federation, parts.network.seeds
-    engine, assignments, journal = parts.workload.engine, parts.workload.assignments, context.journal
-    if reason != "update":
-        _set_absence(parts, killed=reason == "control_op")
+async def say_goodbye(components: Components, request: ShutdownRequest) -> None:
+    """Stops the daemons, saves the node's state, and announces to the mesh that this node is leaving.
+
+    For an update, hands the state over to the next process instead, and stays in the mesh.
+    """
+    reason, by, op_id = request
+    is_update = reason == "update"
+    context = components.resources.context
+    federation = components.network.federation
+    seeds = components.network.seeds
+    journal = context.journal
+    logger.debug("shutting down: %s", reason)
+
+    if not is_update:
+        _set_absence(components, killed=reason == "control_op")
         with report_errors("jobs"):
-            await parts.workload.jobs.note_stop()
+            await components.workload.jobs.note_stop()
     with report_errors("federation"):
-        await federation.resign(leaving=reason != "update")
+        await federation.resign(leaving=not is_update)
     with report_errors("alerts"):
-        await parts.api.methods.alerts.close()
-    if reason == "update":
-        assignments.hand_over()
-        is_ordered = not (context.place.read_only or parts.network.advertised.restarts_to_bind)
-        if is_ordered:
-            await engine.hand_over_daemons()
+        await components.api.methods.alerts.close()
+
+    if is_update:
+        await _hand_over_daemons(components)
     else:
-        with contextlib.suppress(QueueFull, LoopClosed):
-            if reason != "error":  # a failure of the agent is no reason to stop daemons that run well
-                await engine.stop_daemons(by, op_id)
-            await engine.publish(Leaving(reason=reason, by=by, op_id=op_id))
+        await _stop_daemons(components, request)
     with report_errors("copies"):
-        await parts.workload.snapshots.flush()
+        await components.workload.snapshots.flush()
+
     event = context.events.emit("node.stopping", reason=reason, by=by, op_id=op_id)
-    kept = {key: event[key] for key in ("reason", "by", "op_id")}
-    journal.append("node.stopping", kept, at_ms=event["at_ms"])
+    body = {key: event[key] for key in ("reason", "by", "op_id")}
+    journal.append("node.stopping", body, at_ms=event["at_ms"])
     seeds.save_members()
-    if reason != "update":
-        journal.clear_handover()  # the next start doesn't continue an update that was broken off
+    if not is_update:
+        journal.clear_handover()  # the next start must not resume an interrupted update
     journal.start_commit()
-    if reason == "update":
+
+    if is_update:
         federation.backbone.announce_update(UPDATE_DEADLINE_MS)
         await write_in_order(context.place.save_events, list(context.events.recent()))
         return
-    await _leave(parts)
+    await _leave(components)
 
 
-def _set_absence(parts: Parts, *, killed: bool) -> None:
-    """Says in this node's record how long it may be gone: its goodbye and the directory of other meshes have it."""
-    swim, context = parts.gossip.swim, parts.base.context
-    life, planned = (
-        parts.workload.engine.loop.life,
-        parts.workload.chains.admin.state().desired(id_text(context.id)).planned,
+async def _hand_over_daemons(components: Components) -> None:
+    """Prepares the daemons to be taken over by the process that replaces this one."""
+    components.workload.assignments.hand_over()
+    # A node also restarts itself, when its disk becomes writable or its bind address appears.
+    is_self_restart = (
+        components.resources.context.place.read_only or components.network.advertised.restarts_to_bind
     )
-    rebooting = parts.workload.jobs.is_rebooting
+    if not is_self_restart:
+        await components.workload.engine.hand_over_daemons()
+
+
+async def _stop_daemons(components: Components, request: ShutdownRequest) -> None:
+    reason, by, op_id = request
+    engine = components.workload.engine
+    with log_and_ignore(logger, "stopping the daemons", QueueFull, LoopClosed):
+        if reason != "error":  # healthy daemons keep running if the agent itself fails
+            await engine.stop_daemons(by, op_id)
+        await engine.publish(Leaving(reason=reason, by=by, op_id=op_id))
+
+
+def _set_absence(components: Components, *, killed: bool) -> None:
+    """Writes into this node's record how long it may stay offline. The leave message and the directory carry that time."""
+    swim = components.gossip.swim
+    context = components.resources.context
+    lifecycle = components.workload.engine.loop.life
+    planned = components.workload.chains.admin.state().desired(id_text(context.id)).planned
+    rebooting = components.workload.jobs.is_rebooting
     back_within_s = absence_after_goodbye_s(
-        context.host_settings.current, life, planned, wall_ms(), killed=killed, rebooting=rebooting
+        context.host_settings.current, lifecycle, planned, wall_ms(), killed=killed, rebooting=rebooting
     )
     if swim.local.record.back_within_s != back_within_s:
         swim.update_self(time.monotonic(), back_within_s=back_within_s)
@@ -147,15 +175,16 @@ async def _leave_backbone(federation: Federation) -> None:
     await federation.backbone.leave()
 
 
-async def _leave(parts: Parts) -> None:
-    """Sends the goodbye by gossip, over links and on the backbone, and waits until enough members have it."""
-    pool, federation = parts.gossip.pool, parts.network.federation
+async def _leave(components: Components) -> None:
+    """Sends the leave message by gossip, over links and on the backbone, and waits briefly for it to spread."""
+    pool = components.gossip.pool
+    federation = components.network.federation
     pool.swim.leave(time.monotonic())
-    over_links = asyncio.create_task(parts.network.connections.send_leave(pool.swim.encode_goodbye()))
+    over_links = asyncio.create_task(components.network.connections.send_leave(pool.swim.encode_goodbye()))
     on_backbone = asyncio.create_task(_leave_backbone(federation))
     pool.flush()
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(LEAVE_MAX_S):
-            await parts.base.life.goodbye_sent.wait()
+    with log_and_ignore(logger, "waiting for the leave message to spread", TimeoutError):
+        async with asyncio.timeout(LEAVE_TIMEOUT_S):
+            await components.resources.shutdown.goodbye_sent.wait()
     results = await asyncio.gather(over_links, on_backbone, return_exceptions=True)
     log_gathered_errors(logger, "leaving the mesh", results)

@@ -1,4 +1,4 @@
-"""Counters of what a node refused or dropped since its start, by code."""
+"""Counts the packets, logins and requests that a node has refused or dropped since it started."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ from agent.node.workload import Workload
 from discovery.links import Listener
 
 HARMLESS = frozenset({"paused", "own_echo", "unasked_ack", "no_witness"})
-"""Counters of gossip that are no sign of trouble: late answers, pauses of this process."""
+"""Gossip counters that don't indicate a problem, such as late acks and pauses of this process."""
 ACCEPTED = frozenset({"accepted", "links", "visits"})
+"""Listener counters that count accepted connections instead of refusals."""
 
 
 class RejectCounters(msgspec.Struct, frozen=True):
-    """Parts of one node that refuse something."""
+    """Sums the refusal and drop counters of a node's components."""
 
-    base: NodeResources
+    resources: NodeResources
     gossip: Gossip
     network: Network
     workload: Workload
@@ -30,26 +31,30 @@ class RejectCounters(msgspec.Struct, frozen=True):
     relay: Relay
     link_auth: LinkAuth
 
-    def counted(self) -> Counter[str]:
-        """Returns the counters of all parts together."""
-        pool, workload, log = self.gossip.pool, self.workload, self.base.log
-        found: Counter[str] = Counter()
+    def totals(self) -> Counter[str]:
+        """Returns the number of refusals and drops in all components, by code."""
+        pool = self.gossip.pool
+        workload = self.workload
+        log = self.resources.log
+        totals: Counter[str] = Counter()
         for counters in (
             self.gossip.port.counters,
             pool.counters,
             pool.swim.counters,
-            self.base.context.journal.counters,
+            self.resources.context.journal.counters,
         ):
-            found.update({code: n for code, n in counters.items() if code not in HARMLESS})
-        found.update(self.network.federation.counters())
-        found.update(self.relay.counters)
+            totals.update({code: count for code, count in counters.items() if code not in HARMLESS})
+        totals.update(self.network.federation.counters())
+        totals.update(self.relay.counters)
         connections = self.listener.counters - self.link_auth.routine_refusals
-        found.update({code: n for code, n in connections.items() if code not in ACCEPTED})
-        found.update({code: n for code, n in workload.ops.counters.items() if code.startswith("refused")})
-        found.update(self.workload.access.invitations.counters)
+        totals.update({code: count for code, count in connections.items() if code not in ACCEPTED})
+        totals.update(
+            {code: count for code, count in workload.ops.counters.items() if code.startswith("refused")}
+        )
+        totals.update(self.workload.access.invitations.counters)
         data = workload.data.counters().items()
-        found.update({code: n for code, n in data if "refused" in code or "damaged" in code})
-        found.update(workload.chains.counters())
+        totals.update({code: count for code, count in data if "refused" in code or "damaged" in code})
+        totals.update(workload.chains.counters())
         if log.dropped:
-            found["log_dropped"] = log.dropped
-        return found
+            totals["log_dropped"] = log.dropped
+        return totals

@@ -1,10 +1,10 @@
-"""First stage of a start: keys, the node's folder with its journal, sockets, event log."""
+"""First startup stage: opens the keys, the node's folder and journal, the sockets and the event log."""
 
 from __future__ import annotations
 
 import asyncio
 import base64
-import contextlib
+import logging
 import os
 import socket
 import time
@@ -37,28 +37,33 @@ from agent.process.system.bind_scope import LOOPBACK, BindScope
 from agent.process.system.os_info import read_system_name
 from agent.process.system.path_calls import call_on_path
 from agent.process.tasks import Tasks
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError
 from discovery.identity import id_text
 from discovery.ip_mapping import ANY_ADDRESS
 from discovery.member import addr_text
 from discovery.udp_mux import bind_pair
 
+logger = logging.getLogger(__name__)
+
 DEFAULT_PORT = 7420
 
 
 class RunFiles:
-    """Run files of one node, which tell other processes of this home that it runs, and where. They are removed at its end;
-    an update leaves them to the process that follows."""
+    """The files through which local processes find a running node's pid and address.
 
-    def __init__(self, settings: Settings, home: Home, life: Shutdown) -> None:
+    They are removed at shutdown, except during an update, when the next process takes them over.
+    """
+
+    def __init__(self, settings: Settings, home: Home, shutdown: Shutdown) -> None:
         self._mesh = settings.mesh
         self._home = home
-        self._life = life
+        self._shutdown = shutdown
         self._name: str | None = None
-        """Of the node, once the files are written."""
+        """The node's name, or None until the files are written."""
 
     def write(self, context: NodeContext) -> None:
-        """Writes the files. LocalError when the disk refuses, unless the node has started read-only."""
+        """Writes the run files. Raises LocalError if that fails, unless the node started in read-only mode."""
         start = own_start()
         entry = RunEntry(
             pid=os.getpid(),
@@ -75,45 +80,47 @@ class RunFiles:
         )
         self._name = context.name
         options = LastOptions(context.settings.kind, context.settings.words)
-        with contextlib.suppress(OSError):  # a full disk is reported below
+        # A full disk is reported below.
+        with log_and_ignore(logger, "saving the start options", OSError):
             options.write(context.place.path)
         for path in self._home.run_files(self._mesh, context.name):
             try:
                 write_private(path, msgspec.json.encode(entry) + b"\n")
             except OSError as error:
                 if context.place.read_only:
-                    continue  # the node is of use to other hosts all the same
+                    logger.debug("skipping a run file in read-only mode: %s", type(error).__name__)
+                    continue  # other hosts can still use the node
                 raise LocalError(
                     f"run file {path}: {error.strerror}; it needs a writable disk with free space"
                 ) from error
 
     def close(self) -> None:
         """Removes the files, unless another process takes this one's place."""
-        if self._name is None or self._life.replacing:
+        if self._name is None or self._shutdown.replacing:
             return
         for path in self._home.run_files(self._mesh, self._name):
-            with contextlib.suppress(OSError):
+            with log_and_ignore(logger, "removing a run file", OSError):
                 path.unlink()
 
 
 class StartTimes:
-    """Steps of a start, each with the milliseconds from the beginning to its end."""
+    """Records when each startup step finished, in milliseconds since startup began."""
 
     def __init__(self) -> None:
-        self._began = time.monotonic()
+        self._started_s = time.monotonic()
         self.steps: list[dict[str, Any]] = []
 
     def end_step(self, name: str) -> None:
-        self.steps.append({"step": name, "ms": round((time.monotonic() - self._began) * 1000, 1)})
+        self.steps.append({"step": name, "ms": round((time.monotonic() - self._started_s) * 1000, 1)})
 
 
 class NodeResources(msgspec.Struct, frozen=True):
-    """Everything that the later stages need: keys, journal, sockets, event log."""
+    """The keys, journal, sockets and event log on which the later startup stages build."""
 
     context: NodeContext
-    life: Shutdown
+    shutdown: Shutdown
     tasks: Tasks
-    """Background work of the parts that have no `close` of their own, each by `tasks.of(NAME)`."""
+    """Background tasks of the components that have no `close` method. Each component uses `tasks.of(NAME)`."""
     failures: ComponentFailures
     times: StartTimes
     key_file: KeyFile
@@ -125,9 +132,9 @@ class NodeResources(msgspec.Struct, frozen=True):
 
 
 async def open_resources(
-    settings: Settings, home: Home, life: Shutdown, times: StartTimes, stack: ComponentStack
+    settings: Settings, home: Home, shutdown: Shutdown, times: StartTimes, stack: ComponentStack
 ) -> NodeResources:
-    """Opens the files and sockets of a node. LocalError when one can't be used, or the node runs already."""
+    """Opens a node's files and sockets. Raises LocalError if one is unusable, or if the node is already running."""
     build = build_id.running_build()
     key_file = KeyFile(home.mesh_key_file(settings.mesh), settings.mesh)
     kept_keys = key_file.read(wall_ms())
@@ -143,16 +150,16 @@ async def open_resources(
         writer=log,
         mask=partial(mask_fields, Source.LOGGED_EVENT),
     )
-    failures = ComponentFailures(events, lambda: life.stopping)
+    failures = ComponentFailures(events, lambda: shutdown.stopping)
     AgentLog(events, failures.report_logged).install(settings.log_level)
-    run_files = RunFiles(settings, home, life)
+    run_files = RunFiles(settings, home, shutdown)
     stack.add(run_files)
     stack.add_log(events, log)
     stack.add(folder.journal)
     times.end_step("journal")
 
     host_settings = HostSettings(settings)
-    address, bind_scope, awaited_name = await _read_bind(settings)
+    address, bind_scope, awaited_name = await _resolve_bind(settings)
     settings = msgspec.structs.replace(settings, bind=address)
     udp, tcp = _bind(settings, folder.journal)
     port = tcp.getsockname()[1]
@@ -160,7 +167,7 @@ async def open_resources(
     times.end_step("sockets")
 
     spare = None
-    with contextlib.suppress(OSError):
+    with log_and_ignore(logger, "finding the spare folder", OSError):
         spare = await call_on_path("XDG_RUNTIME_DIR", partial(spare_folder, folder.identity.id))
     context = NodeContext(
         settings=settings,
@@ -183,7 +190,7 @@ async def open_resources(
 
     return NodeResources(
         context,
-        life,
+        shutdown,
         Tasks("agent"),
         failures,
         times,
@@ -196,29 +203,36 @@ async def open_resources(
     )
 
 
-async def _read_bind(settings: Settings) -> tuple[str, BindScope | None, str | None]:
-    """Returns the address of the node's first sockets, its `bind_scope` and its `awaited_name`."""
+async def _resolve_bind(settings: Settings) -> tuple[str, BindScope | None, str | None]:
+    """Resolves the setting `bind`.
+
+    Returns (address, scope, awaited_name), where `address` is bound at startup, `scope` selects the addresses to bind
+    later, and `awaited_name` is a host name that doesn't resolve to a local address yet.
+    """
     bind = settings.bind
-    if (scope := BindScope.of(bind)) is not None:
+    scope = BindScope.of(bind)
+    if scope is not None:
         return LOOPBACK, scope, None
     if settings.kind == "console" or bind in ANY_ADDRESS:
         return bind, None, None
     address = await asyncio.to_thread(addresses.numeric_host, bind)
     if addresses.is_numeric((bind, 0)) or addresses.is_own(address):
         return address, None, None
+    logger.debug("the bind name has no local address yet; starting on the loopback address")
     return LOOPBACK, BindScope(bind), bind
 
 
 def _bind(settings: Settings, journal: Journal) -> tuple[socket.socket, socket.socket]:
-    """Binds the port asked for; else the last one, the default one, or any free one."""
-    # An address may come after the boot, as that of a VPN does; daemons must not wait for it.
+    """Returns a UDP and a TCP socket on the configured port, or else on the last used, the default or any free port."""
+    # An address, such as a VPN's, may appear only after boot. Daemons must not have to wait for it.
     bind = partial(bind_pair, settings.bind, early=settings.kind != "console")
     if settings.port:
         return bind(settings.port)
-    wanted = [] if settings.port == 0 else [DEFAULT_PORT]
+    # Port 0 means any free port, but an update keeps the port of the previous process.
+    preferred_ports = [] if settings.port == 0 else [DEFAULT_PORT]
     if settings.port is None or journal.handover() is not None:
-        wanted.insert(0, journal.get(LAST_PORT, 0))
-    for port in filter(None, wanted):
-        with contextlib.suppress(LocalError):
+        preferred_ports.insert(0, journal.get(LAST_PORT, 0))
+    for port in filter(None, preferred_ports):
+        with log_and_ignore(logger, "binding a preferred port", LocalError):
             return bind(port)
     return bind(0)

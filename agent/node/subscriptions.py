@@ -1,41 +1,75 @@
-"""Subscriptions: who hears of which news, in this order. No error of a subscriber reaches the publisher."""
+"""Lists the subscribers of each topic, in the order in which they are called.
+
+Each subscriber is wrapped, so that its errors are reported under its component's name and never reach the publisher.
+`guard` is for single events: an event is lost to a subscriber that fails on it. `retrying` is for state: a subscriber
+that fails is called again with the latest update.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from typing import ParamSpec
 
 from agent.chain.admin.admin_state import AdminState
 from agent.core.settings.config import Settings
 from agent.node.absence import allowed_absence_s
-from agent.node.components import Parts
+from agent.node.components import Components
 from agent.node.member_events import MemberEvents
 from agent.programs.handlers.order_pickup import OrderPickup
 from agent.programs.reconciler.inputs import Alone, LocalFailure, Synced
 from discovery.errors import Refused
 from discovery.lifecycle import State
-from discovery.member import Addr
-from discovery.topic import Topic
-
-P = ParamSpec("P")
 
 
-def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) -> None:
-    """Subscribes each part to the topics that concern it (`agent.context.node_topics`)."""
-    context, pool = parts.base.context, parts.gossip.pool
-    network, federation, seeds = parts.network, parts.network.federation, parts.network.seeds
-    engine, assignments, data = parts.workload.engine, parts.workload.assignments, parts.workload.data
-    alerts, topics = parts.api.methods.alerts, context.topics
-    checks = parts.workload.checks
-    snapshots, restore = parts.workload.snapshots, assignments.restore
+def subscribe(components: Components, member_events: MemberEvents, orders: OrderPickup) -> None:
+    """Subscribes the components to the topics of `agent.context.node_topics`, and to each other's topics."""
+    _subscribe_to_membership(components, member_events)
+    _subscribe_to_joining(components, orders)
+    _subscribe_to_network(components)
+    _subscribe_to_admin_state(components, orders)
+    _subscribe_to_spec(components)
+    _subscribe_to_settings(components)
+    _subscribe_to_storage(components)
+    _subscribe_to_daemons(components)
 
-    def report_refused_write(why: Refused) -> None:
-        pool.counters[why.code] += 1
-        context.events.emit("journal.refused", reason=why.sentence)
 
-    def report_snapshot(daemon: str, reason: str) -> None:
-        engine.publish_nowait(LocalFailure("daemon", daemon, reason))
+def _subscribe_to_membership(components: Components, member_events: MemberEvents) -> None:
+    topics = components.resources.context.topics
+    tasks = components.resources.tasks
+    network = components.network
+    workload = components.workload
+
+    def wake_engine() -> None:
+        if workload.engine.begun:
+            workload.engine.loop.end_idleness()
+
+    topics.gossip_effect.subscribe(
+        tasks.of("members").guard(member_events.handle_effect),
+        tasks.of("links").guard(network.nat.take),
+    )
+    topics.incompatible_peer.subscribe(tasks.of("members").guard(member_events.report_incompatible))
+    topics.members_changed.subscribe(
+        tasks.of("federation").retrying(network.federation.members_changed),
+        tasks.of("placement").retrying(workload.assignments.members_changed),
+        tasks.of("copies").retrying(workload.data.members_changed),
+        tasks.of("alerts").retrying(components.api.methods.alerts.members_changed),
+        tasks.of("placement").retrying(wake_engine),
+        tasks.of("chains").retrying(workload.chains.replicas.members_changed),
+        tasks.of("secrets").retrying(workload.secrets.members_changed),
+        tasks.of("checks").retrying(workload.checks.members_changed),
+    )
+    topics.own_record_changed.subscribe(
+        tasks.of("federation").retrying(network.federation.members_changed),
+        tasks.of("upkeep").retrying(lambda: _update_host_settings(components)),
+        tasks.of("checks").retrying(workload.checks.members_changed),
+    )
+    topics.view_changed.subscribe(tasks.of("views").guard(components.api.methods.watchers.changed))
+
+
+def _subscribe_to_joining(components: Components, orders: OrderPickup) -> None:
+    topics = components.resources.context.topics
+    tasks = components.resources.tasks
+    network = components.network
+    engine = components.workload.engine
 
     def end_joining() -> None:
         engine.publish_nowait(Synced())
@@ -43,111 +77,153 @@ def subscribe(parts: Parts, member_events: MemberEvents, orders: OrderPickup) ->
     def end_joining_alone(reason: str) -> None:
         if engine.loop.life.state is State.JOINING and not engine.loop.closed:
             engine.publish_nowait(Alone(reason))
-            federation.mark_synced()
+            network.federation.mark_synced()
 
-    def end_idleness() -> None:
-        if engine.begun:
-            engine.loop.end_idleness()
+    topics.synced.subscribe(
+        tasks.of("members").retrying(end_joining),
+        tasks.of("orders").retrying(orders.joined),
+    )
+    topics.alone.subscribe(
+        tasks.of("members").retrying(end_joining_alone),
+        tasks.of("orders").retrying(orders.joined_alone),
+    )
+    network.connections.push_pull_done.subscribe(
+        tasks.of("federation").retrying(network.federation.mark_synced)
+    )
 
-    def greet_from_new_addrs(addrs: list[Addr]) -> None:
-        seeds.greet_all()
 
-    def free_forgotten_places(state: AdminState) -> None:
+def _subscribe_to_network(components: Components) -> None:
+    topics = components.resources.context.topics
+    tasks = components.resources.tasks
+    network = components.network
+
+    topics.addrs_changed.subscribe(
+        tasks.of("federation").retrying(network.federation.backbone.update_addrs),
+        tasks.of("links").retrying(network.nat.moved),
+        tasks.of("seeds").retrying(lambda addrs: network.seeds.greet_all()),
+    )
+    topics.lan_addrs_found.subscribe(tasks.of("federation").guard(network.federation.backbone.greet_found))
+    network.keys.replaced.subscribe(
+        tasks.of("keys").retrying(components.workload.access.lock_outs.expel_all),
+        tasks.of("seeds").retrying(network.seeds.greet_all),
+    )
+
+
+def _subscribe_to_admin_state(components: Components, orders: OrderPickup) -> None:
+    topics = components.resources.context.topics
+    tasks = components.resources.tasks
+    federation = components.network.federation
+    workload = components.workload
+    alerts = components.api.methods.alerts
+
+    def update_forgotten_nodes(state: AdminState) -> None:
         if federation.inventory.update_ended(state):
-            assignments.evaluate_soon()  # daemons assigned to a forgotten node go elsewhere
+            workload.assignments.evaluate_soon()  # moves the daemons that were assigned to a forgotten node
 
-    def update_settings() -> None:
-        context.host_settings.update(parts.workload.chains.spec.host, pool.swim.local.record)
+    topics.admin_state_changed.subscribe(
+        tasks.of("keys").retrying(workload.access.lock_outs.admin_changed),
+        tasks.of("operators").retrying(workload.access.copied_lines.admin_changed),
+        tasks.of("secrets").retrying(workload.secrets.admin_changed),
+        tasks.of("members").retrying(components.api.rows.keep_admin_state),
+        tasks.of("inventory").retrying(update_forgotten_nodes),
+        tasks.of("federation").retrying(federation.admin_changed),
+        tasks.of("orders").retrying(orders.admin_changed),
+        tasks.of("alerts").retrying(alerts.admin_changed),
+        tasks.of("jobs").retrying(workload.jobs.admin_changed),
+        # An operator may have forgotten a host.
+        tasks.of("checks").retrying(lambda state: workload.checks.members_changed()),
+    )
+    topics.secrets_changed.subscribe(
+        tasks.of("placement").retrying(workload.assignments.evaluate_soon),
+        tasks.of("alerts").retrying(alerts.contacts_changed),
+    )
+
+
+def _subscribe_to_spec(components: Components) -> None:
+    topics = components.resources.context.topics
+    tasks = components.resources.tasks
+    workload = components.workload
+
+    topics.spec_accepted.subscribe(
+        tasks.of("upkeep").retrying(lambda spec: _update_host_settings(components)),
+        tasks.of("copies").retrying(workload.snapshots.apply_spec),
+        tasks.of("placement").retrying(workload.assignments.apply_spec),
+        tasks.of("jobs").retrying(workload.jobs.apply_spec),
+        tasks.of("alerts").retrying(components.api.methods.alerts.apply_spec),
+        tasks.of("checks").retrying(workload.checks.apply_spec),
+    )
+    topics.replica_counts_changed.subscribe(tasks.of("copies").retrying(workload.data.set_replica_counts))
+
+
+def _subscribe_to_settings(components: Components) -> None:
+    context = components.resources.context
+    tasks = components.resources.tasks
+    pool = components.gossip.pool
+    workload = components.workload
 
     def configure_disks(settings: Settings) -> None:
-        if pool.swim.local.record.is_host:  # other nodes watch no disks
-            parts.workload.disks.configure(settings.ignore_disks, settings.disk_full)
+        if pool.swim.local.record.is_host:  # consoles and workstations monitor no disks
+            workload.disks.configure(settings.ignore_disks, settings.disk_full)
 
     def configure_services(settings: Settings) -> None:
         if not settings.workstation:  # a workstation ignores all services
-            parts.workload.host_services.set_ignored(settings.ignore_services)
-            parts.workload.failed_services.invalidate()
+            workload.host_services.set_ignored(settings.ignore_services)
+            workload.failed_services.invalidate()
 
     def announce_settings(settings: Settings) -> None:
         """Publishes `back_within`. The new record also makes the alert sender fetch this host's rows again."""
-        if not parts.base.life.stopping:  # a goodbye carries its own period
+        if not components.resources.shutdown.stopping:  # the leave message carries its own grace period
             pool.swim.update_self(time.monotonic(), back_within_s=allowed_absence_s(settings))
             pool.flush()
-            topics.own_record_changed.publish()
+            context.topics.own_record_changed.publish()
 
-    def once(part: str, topic: Topic[P], *subscribers: Callable[P, object]) -> None:
-        """Subscribes to single events: one that a subscriber fails on is lost to it."""
-        topic.subscribe(*map(parts.base.tasks.of(part).guard, subscribers))
+    context.host_settings.changed.subscribe(
+        tasks.of("disks").retrying(configure_disks),
+        tasks.of("services").retrying(configure_services),
+        tasks.of("hardware").retrying(lambda new: workload.hardware.set_ignored(new.ignore_hardware)),
+        tasks.of("patches").retrying(lambda new: workload.patches.rescan_units()),
+        tasks.of("members").retrying(announce_settings),
+    )
 
-    def latest(part: str, topic: Topic[P], *subscribers: Callable[P, object]) -> None:
-        """Subscribes to a state: a subscriber that fails gets the latest news again."""
-        topic.subscribe(*map(parts.base.tasks.of(part).retrying, subscribers))
 
-    once("members", topics.gossip_effect, member_events.take)
-    once("links", topics.gossip_effect, network.nat.take)
-    once("members", topics.incompatible_peer, member_events.incompatible)
-    latest("federation", topics.members_changed, federation.members_changed)
-    latest("placement", topics.members_changed, assignments.members_changed)
-    latest("copies", topics.members_changed, data.members_changed)
-    latest("alerts", topics.members_changed, alerts.members_changed)
-    latest("placement", topics.members_changed, end_idleness)
-    latest("chains", topics.members_changed, parts.workload.chains.replicas.members_changed)
-    latest("federation", topics.own_record_changed, federation.members_changed)
-    latest("federation", topics.addrs_changed, federation.backbone.update_addrs)
-    latest("links", topics.addrs_changed, network.nat.moved)
-    latest("seeds", topics.addrs_changed, greet_from_new_addrs)
-    once("federation", topics.lan_addrs_found, federation.backbone.greet_found)
-    latest("members", topics.synced, end_joining)
-    latest("orders", topics.synced, orders.joined)
-    latest("members", topics.alone, end_joining_alone)
-    latest("orders", topics.alone, orders.joined_alone)
-    latest("federation", network.connections.push_pull_done, federation.mark_synced)
+def _subscribe_to_storage(components: Components) -> None:
+    context = components.resources.context
+    topics = context.topics
+    tasks = components.resources.tasks
+    alerts = components.api.methods.alerts
 
-    settings_changed = context.host_settings.changed
-    latest("upkeep", topics.spec_accepted, lambda spec: update_settings())
-    latest("upkeep", topics.own_record_changed, update_settings)
-    latest("disks", settings_changed, configure_disks)
-    latest("services", settings_changed, configure_services)
-    latest("hardware", settings_changed, lambda new: parts.workload.hardware.set_ignored(new.ignore_hardware))
-    latest("patches", settings_changed, lambda new: parts.workload.patches.rescan_units())
-    latest("members", settings_changed, announce_settings)
+    def report_refused_write(refusal: Refused) -> None:
+        components.gossip.pool.counters[refusal.code] += 1
+        context.events.emit("journal.refused", reason=refusal.sentence)
 
-    access = parts.workload.access
-    latest("keys", topics.admin_state_changed, access.lock_outs.admin_changed)
-    latest("keys", network.keys.replaced, access.lock_outs.expel_all)
-    latest("seeds", network.keys.replaced, seeds.greet_all)
-    latest("operators", topics.admin_state_changed, access.copied_lines.admin_changed)
-
-    latest("secrets", topics.members_changed, parts.workload.secrets.members_changed)
-    latest("placement", topics.secrets_changed, assignments.evaluate_soon)
-    latest("alerts", topics.secrets_changed, alerts.contacts_changed)
-    latest("secrets", topics.admin_state_changed, parts.workload.secrets.admin_changed)
-    latest("members", topics.admin_state_changed, parts.api.rows.keep_admin_state)
-    latest("inventory", topics.admin_state_changed, free_forgotten_places)
-    latest("federation", topics.admin_state_changed, federation.admin_changed)
-    latest("orders", topics.admin_state_changed, orders.admin_changed)
-    latest("alerts", topics.admin_state_changed, alerts.admin_changed)
-    latest("jobs", topics.admin_state_changed, parts.workload.jobs.admin_changed)
-    latest("jobs", topics.job_records_changed, parts.workload.jobs.steps_changed)
-    latest("copies", topics.spec_accepted, snapshots.apply_spec)
-    latest("placement", topics.spec_accepted, assignments.apply_spec)
-    latest("jobs", topics.spec_accepted, parts.workload.jobs.apply_spec)
-    latest("alerts", topics.spec_accepted, alerts.apply_spec)
-    latest("checks", topics.spec_accepted, checks.apply_spec)
-    latest("checks", topics.members_changed, checks.members_changed)
-    latest("checks", topics.own_record_changed, checks.members_changed)
-    latest(
-        "checks", topics.admin_state_changed, lambda state: checks.members_changed()
-    )  # a host may be forgotten
-    latest("copies", topics.replica_counts_changed, data.set_replica_counts)
-    latest("alerts", topics.alert_records_changed, alerts.chain_changed)
-
-    once("copies", engine.daemons.output, parts.workload.log_copies.schedule_backup)
-    once("copies", engine.daemons.snapshots, restore.forget_origin, snapshots.changed)
-    latest("placement", restore.holds_changed, assignments.evaluate_soon)
-    latest("placement", assignments.overlap.released, assignments.evaluate_soon)
-    once("copies", restore.failed, report_snapshot)
-    once("copies", snapshots.failed, report_snapshot)
-    once("views", topics.view_changed, parts.api.methods.watchers.changed)
+    topics.job_records_changed.subscribe(tasks.of("jobs").retrying(components.workload.jobs.steps_changed))
+    topics.alert_records_changed.subscribe(tasks.of("alerts").retrying(alerts.chain_changed))
     context.journal.on_refused = topics.write_refused.publish
-    once("chains", topics.write_refused, report_refused_write)
+    topics.write_refused.subscribe(tasks.of("chains").guard(report_refused_write))
+
+
+def _subscribe_to_daemons(components: Components) -> None:
+    tasks = components.resources.tasks
+    workload = components.workload
+    engine = workload.engine
+    assignments = workload.assignments
+
+    def report_snapshot_failure(daemon: str, reason: str) -> None:
+        engine.publish_nowait(LocalFailure("daemon", daemon, reason))
+
+    engine.daemons.output.subscribe(tasks.of("copies").guard(workload.log_copies.schedule_backup))
+    engine.daemons.snapshots.subscribe(
+        tasks.of("copies").guard(assignments.restore.forget_origin),
+        tasks.of("copies").guard(workload.snapshots.changed),
+    )
+    assignments.restore.holds_changed.subscribe(tasks.of("placement").retrying(assignments.evaluate_soon))
+    assignments.overlap.released.subscribe(tasks.of("placement").retrying(assignments.evaluate_soon))
+    assignments.restore.failed.subscribe(tasks.of("copies").guard(report_snapshot_failure))
+    workload.snapshots.failed.subscribe(tasks.of("copies").guard(report_snapshot_failure))
+
+
+def _update_host_settings(components: Components) -> None:
+    """Applies the spec's `[[host]]` entries that match this node's current record."""
+    components.resources.context.host_settings.update(
+        components.workload.chains.spec.host, components.gossip.swim.local.record
+    )

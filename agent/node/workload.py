@@ -1,4 +1,4 @@
-"""Workload stage of a start: the engine with the daemons, chains and artifacts of a node, and the ops on them."""
+"""Startup stage that creates the engine, chains, artifact storage, host monitors and operation handlers."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ if TYPE_CHECKING:
 
 
 class Workload(msgspec.Struct, frozen=True):
-    """Everything that the node runs and stores. The engine decides nothing before `Engine.begin`."""
+    """The components that run, store and monitor things on a node. The engine is inactive until `Engine.begin`."""
 
     engine: Engine
     chains: NodeChains
@@ -95,15 +95,22 @@ class Workload(msgspec.Struct, frozen=True):
     access: Access
 
 
-def make_workload(base: NodeResources, gossip: Gossip, network: Network, stack: ComponentStack) -> Workload:
-    """Returns the engine and all that it acts on. LocalError when their files can't be used."""
-    context, life, swim, name_of = base.context, base.life, gossip.swim, gossip.names.name_of
-    connections, router = network.connections, network.router
-    engine = Engine(context, gossip.pool, life, connections, name_of)
+def make_workload(
+    resources: NodeResources, gossip: Gossip, network: Network, stack: ComponentStack
+) -> Workload:
+    """Creates the engine and the components around it. Raises LocalError if their files are unusable."""
+    context = resources.context
+    shutdown = resources.shutdown
+    swim = gossip.swim
+    name_of = gossip.names.name_of
+    connections = network.connections
+    router = network.router
+    engine = Engine(context, gossip.pool, shutdown, connections, name_of)
     fanout = Fanout(swim, network.federation, router)
     build_support = BuildSupport(swim, fanout, network.federation.inventory)
-    chains = NodeChains(context, swim, life, engine, connections, build_support, name_of)
+    chains = NodeChains(context, swim, shutdown, engine, connections, build_support, name_of)
     stack.add(chains)
+
     own_snapshots = LocalSnapshots(engine.daemons, context.id)
     snapshot_files = SnapshotFiles(context.place.path / "snapshots", context.identity)
     snapshots = SnapshotCopies(own_snapshots, snapshot_files, swim, router)
@@ -112,16 +119,17 @@ def make_workload(base: NodeResources, gossip: Gossip, network: Network, stack: 
     stack.add(restore)
     overlap = DrainOverlap(engine, swim, fanout)
     stack.add(overlap)
-    assignments = Assignments(context, swim, life, engine, chains, restore, overlap)
+    assignments = Assignments(context, swim, shutdown, engine, chains, restore, overlap)
+
     host_services = make_host_services(context, engine, assignments, name_of)
     last_copies = LastCopies(context.place.path / "last_copies", context.id, swim, router)
-    gives_logs = context.settings.max_role != OBSERVE
-    log_copies = LogCopies(last_copies, engine.daemons.copied_log if gives_logs else lambda program: None)
+    shares_logs = context.settings.max_role != OBSERVE
+    log_copies = LogCopies(last_copies, engine.daemons.copied_log if shares_logs else lambda program: None)
     stack.add(log_copies)
 
     def report_kernel_error(text: str) -> None:
         if _reports_host(swim, context.settings.kind):
-            context.events.emit("host.problem", source="kernel", reason=text if gives_logs else None)
+            context.events.emit("host.problem", source="kernel", reason=text if shares_logs else None)
 
     kernel = KernelLog(Path(os.devnull)) if machine().is_isolated else KernelLog()
     disks, folders = _make_disks(context, swim, engine, kernel, stack)
@@ -140,13 +148,14 @@ def make_workload(base: NodeResources, gossip: Gossip, network: Network, stack: 
         last_copies,
         has_neighbours=lambda: bool(swim.present),
         on_kernel_error=report_kernel_error,
-        metrics_only=not gives_logs,
+        metrics_only=not shares_logs,
     )
     stack.add(host_reporter)
+
     access = make_access(context, gossip, network, chains, fanout)
     node_handlers = NodeHandlers(
         context,
-        life,
+        shutdown,
         engine,
         invitations=access.invitations,
         lock_outs=access.lock_outs,
@@ -171,7 +180,7 @@ def make_workload(base: NodeResources, gossip: Gossip, network: Network, stack: 
     ops = OpProcessor(
         context,
         chains.authority,
-        OpHandlers(life, engine, handlers),
+        OpHandlers(shutdown, engine, handlers),
         chains,
         max_role=context.settings.max_role,
         check=check_op,
@@ -182,7 +191,7 @@ def make_workload(base: NodeResources, gossip: Gossip, network: Network, stack: 
     service_recorder = ServiceRecorder(context.journal)
     stack.add(service_recorder)
     # The top services include the names of processes, which need the role `operate`.
-    usage = UsageSampler(host_services.owners, service_recorder.add, records_top=gives_logs)
+    usage = UsageSampler(host_services.owners, service_recorder.add, records_top=shares_logs)
     stack.add(usage)
     engine.record_usage_from(usage.take)
 
@@ -230,11 +239,13 @@ def make_workload(base: NodeResources, gossip: Gossip, network: Network, stack: 
 def _make_disks(
     context: NodeContext, swim: Swim, engine: Engine, kernel: KernelLog, stack: ComponentStack
 ) -> tuple[DiskWatch, FolderWalks]:
-    """Returns the watch of the host's file systems, and what adds up their folders."""
+    """Creates the file system monitor and the scanner that measures folder sizes."""
     settings = context.settings
     ignored = settings.ignore_disks if swim.local.record.is_host else ("*",)
-    mark = partial(engine.set_host_fault, Cause(CauseCode.FILE_SYSTEM))
-    disks = DiskWatch(context.journal, ignored, _Machine(swim).key, mark, kernel.disk_lines, machine().root)
+    set_fault = partial(engine.set_host_fault, Cause(CauseCode.FILE_SYSTEM))
+    disks = DiskWatch(
+        context.journal, ignored, _MachineIdentity(swim).key, set_fault, kernel.disk_lines, machine().root
+    )
     disks.configure(ignored, settings.disk_full)
     folders = FolderWalks(disks, context.name, settings.max_role)
     stack.add(disks)
@@ -245,16 +256,17 @@ def _make_disks(
 def _make_hardware(
     context: NodeContext, swim: Swim, engine: Engine, kernel: KernelLog, stack: ComponentStack
 ) -> HardwareMonitor:
-    def mark(text: str) -> None:
+    def set_fault(text: str) -> None:
         if swim.local.record.is_host:
             engine.set_host_fault(Cause(CauseCode.HARDWARE), text)
 
-    file, settings = context.place.path / "hardware.json", context.settings
+    file = context.place.path / "hardware.json"
+    settings = context.settings
     monitor = HardwareMonitor(
         file,
         settings.ignore_hardware,
-        _Machine(swim).key,
-        mark,
+        _MachineIdentity(swim).key,
+        set_fault,
         root=machine().root,
         drive_types=settings.drive_types,
         kernel=kernel.disk_lines,
@@ -263,20 +275,24 @@ def _make_hardware(
     return monitor
 
 
-class _Machine:
-    """Names the machine of a node, so that all nodes on it have one alert about its disks and hardware."""
+class _MachineIdentity:
+    """Identifies a node's machine, so that all nodes on one machine share each disk or hardware alert."""
 
     def __init__(self, swim: Swim) -> None:
         self._swim = swim
         self._is_shared = False
 
     def key(self) -> str:
-        """Returns what is the same for all nodes here. That changes with each boot, which would end the alerts and begin
-        new ones; so a node that has had the machine to itself goes by its own id."""
-        me = self._swim.local.record
+        """Returns the host fingerprint once another node has been seen on this machine, and until then the node's id.
+
+        The id is preferred because the fingerprint changes at each boot, which would resolve alerts and fire new ones.
+        """
+        own_record = self._swim.local.record
         others = (member.record for member in self._swim.members.values())
-        self._is_shared |= any(_share_host(each, me) and each.id != me.id and each.is_host for each in others)
-        return me.host.hex() if self._is_shared else id_text(me.id)
+        self._is_shared |= any(
+            _share_host(other, own_record) and other.id != own_record.id and other.is_host for other in others
+        )
+        return own_record.host.hex() if self._is_shared else id_text(own_record.id)
 
 
 def _health_gate(
@@ -292,10 +308,13 @@ def _share_host(one: Record, other: Record) -> bool:
 
 
 def _reports_host(swim: Swim, kind: str) -> bool:
-    """Returns True if this node reports what fails on its host. Of several nodes of a mesh on one host only one does, and
-    no console."""
-    me = swim.local.record
+    """Returns True if this node is responsible for reporting its host's failures.
+
+    If several nodes of a mesh share a host, the live node with the lowest id reports. Consoles never report.
+    """
+    own_record = swim.local.record
     others = (member.record for member in swim.members.values() if member.present)
     return kind != "console" and not any(
-        _share_host(other, me) and other.id < me.id and other.kind != "console" for other in others
+        _share_host(other, own_record) and other.id < own_record.id and other.kind != "console"
+        for other in others
     )

@@ -6,7 +6,14 @@ from collections.abc import AsyncGenerator, Callable
 
 from agent.context.node_context import NodeContext
 from agent.core.api.specs import SPEC, SpecRequest, SpecResponse
-from agent.core.api.user_chains import TAIL, ChainRecord, HoldersRequest, HoldersResponse, TailRequest
+from agent.core.api.user_chains import (
+    HOLDERS,
+    TAIL,
+    ChainRecord,
+    HoldersRequest,
+    HoldersResponse,
+    TailRequest,
+)
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.orders import ListedOrder
 from agent.core.lists.secrets import ListedSecret
@@ -19,7 +26,7 @@ from agent.programs.node_chains import NodeChains
 from agent.rpc.forward import Forwarder
 from discovery.errors import QuarterdeckError
 from discovery.identity import id_text
-from discovery.links import Link
+from discovery.links import Handler, Link
 from discovery.swim import Swim
 
 SPEC_TIMEOUT_S = 2.0
@@ -45,6 +52,9 @@ class ChainMethods:
         self._chains = chains
         self._assignments = assignments
         self._name_of = name_of
+
+    def methods(self) -> dict[str, Handler]:
+        return {**SPEC.serve(self.spec), **HOLDERS.serve(self.holders), **TAIL.serve(self.tail)}
 
     async def spec(self, link: Link, request: SpecRequest) -> SpecResponse:
         """Returns the spec in force on this node, or on the target. A spec may hold secrets, so a login

@@ -9,7 +9,7 @@ import msgspec
 
 from agent.context.node_context import NodeContext
 from agent.core.api.lists import DEAD_FAILURES, OwnExtras, OwnListResponse
-from agent.core.api.past import OWN_PAST, OwnPastResponse, PastFrame, PastRequest, PastSpan
+from agent.core.api.past import OWN_PAST, PAST, OwnPastResponse, PastFrame, PastRequest, PastSpan
 from agent.core.lists.changes import RelatedChange
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.decode_row import decode_row
@@ -30,7 +30,7 @@ from agent.rpc.load_history import PastLoads
 from agent.rpc.local_node import LocalNode
 from agent.rpc.missing_daemons import MissingDaemons
 from discovery.identity import id_text
-from discovery.links import Link
+from discovery.links import Handler, Link
 from discovery.rpc import Empty
 
 LOADS_PER_FRAME = 20
@@ -64,6 +64,13 @@ class FleetMethods:
         self._host_failures = host_failures
         self._last_copies = last_copies
         self._changes = changes
+
+    def methods(self) -> dict[str, Handler]:
+        return {
+            **DEAD_FAILURES.serve(self.dead_failures),
+            **PAST.serve(self.past),
+            **OWN_PAST.serve(self.own_past),
+        }
 
     async def own_daemons(self, query: Query) -> Report[Mapping[str, object]]:
         """Returns this node's daemons. With `all`, `absent` lists the daemons it knows of that run nowhere."""

@@ -8,9 +8,10 @@ from __future__ import annotations
 import time
 
 from agent.context.node_context import NodeContext
-from agent.core.api.nodes import Hello
+from agent.core.api.nodes import HELLO, Hello
 from agent.core.api.operations import (
     CHALLENGE,
+    INVITE,
     KNOWN_KEYS,
     OP,
     Challenge,
@@ -35,7 +36,7 @@ from discovery.errors import Refused, RemoteError, Unreachable
 from discovery.identity import id_text
 from discovery.levels import LEVEL
 from discovery.lifecycle import State
-from discovery.links import Link
+from discovery.links import Handler, Link
 from discovery.member import Member
 from discovery.rpc import Empty
 from discovery.swim import Swim
@@ -68,6 +69,15 @@ class OpMethods:
         self._authority = authority
         self._invitations = invitations
         self._duplicates = duplicates
+
+    def methods(self) -> dict[str, Handler]:
+        return {
+            **HELLO.serve(self.hello),
+            **CHALLENGE.serve(self.challenge),
+            **OP.serve(self.op),
+            **KNOWN_KEYS.serve(self.known_keys),
+            **INVITE.serve(self.invite),
+        }
 
     async def hello(self, link: Link, request: Empty) -> Hello:
         me = self._swim.local

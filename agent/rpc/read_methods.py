@@ -14,9 +14,9 @@ from agent.context.node_context import NodeContext
 from agent.core.api.events import EVENTS, FOLLOW, EventsRequest, EventsResponse
 from agent.core.api.lists import Row
 from agent.core.api.logs import DAEMON_LOG, DaemonLogRequest, LogMessage
-from agent.core.api.meshes import MeshesResponse
+from agent.core.api.meshes import MESHES, MeshesResponse
 from agent.core.api.node_page import NODE, LastRequest, NodePage, NodeRequest
-from agent.core.api.nodes import NodesRequest, NodesResponse, ResolvedNode, ResolveRequest
+from agent.core.api.nodes import NODES, RESOLVE, NodesRequest, NodesResponse, ResolvedNode, ResolveRequest
 from agent.host.log_query import LogQuery, messages
 from agent.mesh.federation.federation import Federation
 from agent.mesh.network.call_params import (
@@ -36,7 +36,7 @@ from agent.rpc.resolve import NodeResolver
 from discovery.errors import QuarterdeckError, Refused
 from discovery.identity import id_text
 from discovery.lifecycle import State
-from discovery.links import Link
+from discovery.links import Handler, Link
 from discovery.rpc import Empty
 
 if TYPE_CHECKING:
@@ -46,7 +46,8 @@ EVENTS_PER_FRAME = 1_000
 """A frame of a link may not exceed 1 MiB."""
 PAGE_TIMEOUT_S = 2.0
 NAMES_SHOWN = 8
-START_TIMEOUT_S, START_INTERVAL_S = 5.0, 0.05
+START_TIMEOUT_S = 5.0
+START_INTERVAL_S = 0.05
 """Time that the reader of a log waits for the daemon's first start, and between two looks."""
 
 
@@ -75,6 +76,17 @@ class ReadMethods:
         self._pages = pages
         self._local_node = local_node
         self._engine = engine
+
+    def methods(self) -> dict[str, Handler]:
+        """Returns the handlers by name, except for `node` and `last`, which `RelatedChanges` has to wrap first."""
+        return {
+            **NODES.serve(self.nodes),
+            **MESHES.serve(self.meshes),
+            **EVENTS.serve(self.events),
+            **FOLLOW.serve(self.follow),
+            **DAEMON_LOG.serve(self.daemon_log),
+            **RESOLVE.serve(self.resolve),
+        }
 
     async def nodes(self, link: Link, request: NodesRequest) -> AsyncGenerator[NodesResponse, None]:
         """Yields all rows in view, ROWS_A_FRAME at a time; with `all` also those of missing nodes."""

@@ -31,7 +31,7 @@ if __name__ == "__main__":
     poll_schedule.PollSchedule.fetched = note_calm  # type: ignore[method-assign, assignment]
     poll_schedule.IDLE_AFTER_S, poll_schedule.IDLE_EVERY_S = 2.0, 86_400.0
     poll_schedule.EVERY_S["checks"] = upkeep.UPKEEP_S = 0.5
-    upkeep.APART_S = tracker.RESOLVE_DELAY_S = 0.0
+    upkeep.ANNOUNCE_INTERVAL_MIN_S = tracker.RESOLVE_DELAY_S = 0.0
     alert_manager.SETTLE_S = candidacy.AGREE_S = 1.0
     check_methods.AGGREGATOR_TIMEOUT_S = 60.0  # a timeout on a busy machine would start idling too early
     probers.AGGREGATORS, probers._weight = 1, lambda subject, host: host.name.encode()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.node.calm import CALM_AFTER_S
+from agent.node.idle_mode import IDLE_AFTER_S
 from tests.fleet.harness import BIN, Agent
 from tests.fleet.namespaces import Host, lan
 from tests.waiting import wait_until
@@ -41,7 +41,7 @@ def datagrams(hosts: list[Host]) -> float:
 
 
 def wait_for_calm(hosts: list[Host]) -> None:
-    wait_until(lambda: datagrams(hosts) < CALM_DATAGRAMS, "a calm mesh", timeout_s=CALM_AFTER_S + 90)
+    wait_until(lambda: datagrams(hosts) < CALM_DATAGRAMS, "a calm mesh", timeout_s=IDLE_AFTER_S + 90)
 
 
 def test_calm_mesh_wakes_for_a_watcher_and_finds_a_pulled_cable_and_a_hanging_agent(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""A node that is assembled from its real parts enforces its own limits and follows its admin chain."""
+"""A node that is assembled from its real components enforces its own limits and follows its admin chain."""
 
 import asyncio
 import contextlib
@@ -24,10 +24,10 @@ ADDR = ("192.0.2.1", 7420)
 class Client:
     """Calls the methods of a node as an admin."""
 
-    def __init__(self, loop, parts):
-        self.parts = parts
+    def __init__(self, loop, components):
+        self.components = components
         self._loop = loop
-        self._methods = parts.api.methods.table()
+        self._methods = components.api.methods.table()
         self._link = Mock(login=Login("op", None, None, "SHA256:x", "admin", ""), addr=ADDR)
         self._sent = 0
 
@@ -68,7 +68,7 @@ def running_node(folder, max_role="admin", console=False):
         node = RunningNode(world.network, home, "lab", "web-1", ADDR, join=[], console=console)
         world.loop.run_until_complete(node.start())
         try:
-            yield Client(world.loop, node.parts)
+            yield Client(world.loop, node.components)
         finally:
             world.loop.run_until_complete(node.stop())
 
@@ -88,11 +88,11 @@ def test_limited_node_refuses_an_admins_method_op_and_secret_and_audits_that(tmp
 
 def test_chains_get_no_secret_value_no_record_of_a_local_key_and_no_unchecked_op(tmp_path):
     with running_node(tmp_path) as client:
-        identity = client.parts.base.context.identity
+        identity = client.components.resources.context.identity
         envelope = seal(b"hunter2", identity.pub)
         assert client.send("set_secret", content=envelope, name="db", sha256=digest_of(envelope)) is None
-        assert client.parts.base.context.place.secrets.secret("db") == b"hunter2"
-        stored = client.parts.workload.chains.store.tail("admin", identity.pub, 10)
+        assert client.components.resources.context.place.secrets.secret("db") == b"hunter2"
+        stored = client.components.workload.chains.store.tail("admin", identity.pub, 10)
         assert {each.record.body.get("content") for each in stored} == {None}
         digest = hashlib.sha256(b"line").hexdigest()
         assert client.send("append", STRANGER, b"line", chain="log", sha256=digest) == "here_alone"
@@ -105,7 +105,7 @@ def test_spec_ends_when_nobody_confirms_it_or_its_signer_is_revoked(tmp_path):
         assert client.send("apply", OPS2, content, sha256=hashlib.sha256(content).hexdigest(), **args) is None
 
     with running_node(tmp_path) as client:
-        chains = client.parts.workload.chains
+        chains = client.components.workload.chains
         client.send("grant_operator", line=line(OPS2, "ops2"))
         apply("first")
         apply("second", confirm={"id": "k3f9", "within_ms": 5000})
@@ -119,7 +119,7 @@ def test_spec_ends_when_nobody_confirms_it_or_its_signer_is_revoked(tmp_path):
 
 def test_unfinished_lock_out_and_a_member_with_other_first_operators_are_problems(tmp_path):
     with running_node(tmp_path) as client:
-        chains = client.parts.workload.chains
+        chains = client.components.workload.chains
         own_roster = chains.note()[0]
         chains.heard(7, [[own_roster[0], b"other"]])
         assert "started with different operators" in chains.problems()[0]

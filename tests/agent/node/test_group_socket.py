@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from agent.mesh.access.guard import Guard
-from agent.node.launch import GroupSocket
+from agent.node.group_socket import GroupSocket
 from discovery.errors import Refused
 from discovery.links import Link
 from tests.raw_rpc import raw

@@ -88,14 +88,14 @@ class World:
 
 @pytest.fixture
 def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
-    monkeypatch.setattr("agent.node.link_auth.JUDGED_EVERY_S", 0.02)
+    monkeypatch.setattr("agent.node.link_auth.REAUTHORIZE_EVERY_S", 0.02)
     return World(tmp_path)
 
 
 @asynccontextmanager
 async def logged_in(world: World, username: str = "op") -> AsyncIterator[tuple[Link, Callable[[], Any]]]:
     """An operator's link, and how to log in again."""
-    async with listening(authorise=world.logins.authorise, on_link=world.logins.opened) as (_, addr):
+    async with listening(authorise=world.logins.authorise, on_link=world.logins.on_link) as (_, addr):
 
         async def again() -> Link:
             return await dial(addr, identity=[_key()], username=username, expect_pub=None)
@@ -199,7 +199,10 @@ def test_only_nodes_that_gossip_does_not_report_soon_are_reported_as_refused(
     member, stranger = (Identity.from_seed(letter * 32) for letter in (b"m", b"s"))
 
     async def run() -> None:
-        async with listening(authorise=world.logins.authorise, on_refused=world.logins.refused) as (_, addr):
+        async with listening(authorise=world.logins.authorise, on_refused=world.logins.on_refused) as (
+            _,
+            addr,
+        ):
             for key in (member, stranger, KEY):
                 with pytest.raises(Refused, match="login"):
                     await dial(addr, identity=key, username="member", expect_pub=None)
@@ -219,15 +222,15 @@ def test_repeated_refusals_are_counted_in_one_event(world: World, monkeypatch: p
     async def run() -> None:
         world.counts.clear()
         for port in range(100):
-            world.logins.refused("login", ("10.0.0.7", 40_000 + port), PRINT)
-        world.logins.refused("login", ("10.0.0.8", 40_000), PRINT)
+            world.logins.on_refused("login", ("10.0.0.7", 40_000 + port), PRINT)
+        world.logins.on_refused("login", ("10.0.0.8", 40_000), PRINT)
         assert world.counts == [None, None]
         async with asyncio.timeout(60):
             while len(world.counts) < 3:  # noqa: ASYNC110 (the end of the period is no event)
                 await asyncio.sleep(0.01)
         await asyncio.sleep(0.12)
         assert world.counts == [None, None, 99], "a period without refusals is not reported"
-        world.logins.refused("login", ("10.0.0.7", 50_000), PRINT)
+        world.logins.on_refused("login", ("10.0.0.7", 50_000), PRINT)
         assert world.counts[3:] == [None], "a later one is reported at once"
         await world.logins.close()
 
@@ -282,4 +285,4 @@ def test_login_carries_the_limits_of_its_line_and_append_gets_no_console(world: 
     world.file(f'environment="QD_ROLE=append",verify-required,no-touch-required,no-pty {SK_KEY}\n')
     login = world.logins.authorise(SK_KEY, "op", PEER)
     assert (login.need_verified, login.without) == (True, {"pty"})
-    assert refusal_code(world.logins.receive, SimpleNamespace(login=login)) == "role"
+    assert refusal_code(world.logins.start_ssh_session, SimpleNamespace(login=login)) == "role"

@@ -60,7 +60,7 @@ class World:
 
     def again(self) -> None:
         """Gossip has something about the member that is in the same state as before."""
-        self.hearing.take(Changed(self.other, State.ALIVE, State.ALIVE, None, ()))
+        self.hearing.handle_effect(Changed(self.other, State.ALIVE, State.ALIVE, None, ()))
 
 
 @pytest.fixture
@@ -80,19 +80,19 @@ def test_member_that_udp_does_not_reach_is_told_once_and_once_when_it_does(world
 
 
 def test_member_that_came_and_went_is_told_to_every_room_that_counts_members(world: World) -> None:
-    world.hearing.take(Joined(world.other))
-    world.hearing.take(Evicted(world.other.id, "web2", "compute", "lab", Evidence.LEFT, 1))
+    world.hearing.handle_effect(Joined(world.other))
+    world.hearing.handle_effect(Evicted(world.other.id, "web2", "compute", "lab", Evidence.LEFT, 1))
     assert world.reported == ["node.joined", "node.evicted"]
     assert world.counted == 4
 
 
 def test_peer_of_another_wire_version_is_told_once_and_shown_as_such(world: World) -> None:
     for _ in range(3):
-        world.hearing.incompatible(("10.0.0.9", 7420), 2, 1)
+        world.hearing.report_incompatible(("10.0.0.9", 7420), 2, 1)
     assert world.reported == ["wire.incompatible"]
     assert world.view.incompatible == {world.other.id}
 
 
 def test_goodbye_that_has_gone_out_lets_the_node_end(world: World) -> None:
-    world.hearing.take(LeaveDone())
+    world.hearing.handle_effect(LeaveDone())
     assert world.life.goodbye_sent.is_set()

@@ -198,10 +198,10 @@ def test_every_method_lets_in_whom_it_is_for_and_nobody_else(tmp_path: Path) -> 
     async def run() -> tuple[dict[str, set[str]], set[str]]:
         node = Node(settings, home)
         life = asyncio.create_task(node.run())
-        while node.parts is None:
+        while node.components is None:
             assert not life.done(), life.exception()
             await asyncio.sleep(0.01)
-        methods, me = node.parts.api.methods.table(), node.parts.base.context.identity
+        methods, me = node.components.api.methods.table(), node.components.resources.context.identity
         found: dict[str, set[str]] = {name: set() for name in methods}
         for name, handler in methods.items():
             for who, kind, role in LOGINS:
@@ -210,7 +210,7 @@ def test_every_method_lets_in_whom_it_is_for_and_nobody_else(tmp_path: Path) -> 
                     found[name].add(who)
         program = Login("op", None, me.pub, "SHA256:x", "append", me.pub_openssh())
         appender = {name for name, handler in methods.items() if await may_call(handler, program)}
-        node.life.request_stop("signal")
+        node.shutdown.request_stop("signal")
         await life
         for stored in (Path(__file__).parents[2] / "stored").glob("*/surface.json"):
             for name, was in json.loads(stored.read_text())["methods"].items():

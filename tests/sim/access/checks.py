@@ -34,8 +34,8 @@ class Checks:
         """Returns what a connected node hasn't received yet, or None if all of them agree."""
         for mesh in self._model.meshes:
             for node, peer in itertools.permutations(self._model.connected(mesh), 2):
-                ours, theirs = self._world.running[node].parts, self._world.running[peer].parts
-                if theirs.base.context.id not in ours.gossip.swim.present:
+                ours, theirs = self._world.running[node].components, self._world.running[peer].components
+                if theirs.resources.context.id not in ours.gossip.swim.present:
                     return f"{node} doesn't see {peer}"
                 if ours.network.keys.ring.order != theirs.network.keys.ring.order:
                     return f"{node} has another mesh key than {peer}"
@@ -62,7 +62,7 @@ class Checks:
 
     def _login(self, node: Node, key: Identity, username: str, source: Addr = OFFICE) -> Login | None:
         try:
-            return self._world.running[node].parts.api.link_auth.authorise(
+            return self._world.running[node].components.api.link_auth.authorise(
                 public_line(key.pub), username, source
             )
         except Refused:
@@ -99,7 +99,7 @@ class Checks:
     # --- other ways in
 
     def _check_invitations(self, node: Node) -> None:
-        invitations = self._world.running[node].parts.workload.access.invitations
+        invitations = self._world.running[node].components.workload.access.invitations
         for invitation in self._model.invitations:
             if invitation.node is node:
                 state = invitations.preview(decode_token(invitation.token).key().pub).state
@@ -111,7 +111,7 @@ class Checks:
     def _check_thieves_lack_mesh_key(self, mesh: Mesh) -> None:
         """The mesh key is the only way to become a member, and only members receive secrets."""
         host = self._model.connected_hosts(mesh)[0]
-        valid = set(self._world.running[host].parts.network.keys.secrets())
+        valid = set(self._world.running[host].components.network.keys.secrets())
         for node in self._model.nodes:
             if node.mesh is mesh and node.is_locked_out:
                 file = KeyFile(self._world.home(node.machine).mesh_key_file(mesh.name), mesh.name)
@@ -127,7 +127,7 @@ class Checks:
         if not admins:
             return
         key = self._world.operator_keys[admins[0]]
-        processor = self._world.running[node].parts.workload.ops
+        processor = self._world.running[node].components.workload.ops
         login = self._login(node, key, "op")
         message = build_op(
             "run",
@@ -151,7 +151,7 @@ class Checks:
         )
 
     def _check_no_defects(self, node: Node) -> None:
-        events = self._world.running[node].parts.base.context.events.recent()
+        events = self._world.running[node].components.resources.context.events.recent()
         defects = [event["reason"] for event in events if event["kind"] == "node.defect"]
         assert not defects, f"{node} has failed: {defects}"
 

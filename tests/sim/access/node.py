@@ -1,4 +1,4 @@
-"""Runs a real node in this process, without the parts that watch or change its machine."""
+"""Runs a real node in this process, without the components that watch or change its machine."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from agent.mesh.admission.keyring import KeyFile
 from agent.node import launch
 from agent.node.component_failures import ComponentFailures
 from agent.node.component_stack import ComponentStack
-from agent.node.components import make_parts
+from agent.node.components import make_components
 from agent.node.member_events import MemberEvents
 from agent.node.node import say_goodbye
 from agent.node.resources import NodeResources, RunFiles, StartTimes
@@ -28,7 +28,7 @@ from tests.sim.access.network import Network, Port
 
 
 class RunningNode:
-    """The parts of one node, as `make_parts` connects them. `start` follows `agent.node.launch`."""
+    """The components of one node, as `make_components` connects them. `start` follows `agent.node.launch`."""
 
     def __init__(
         self,
@@ -57,19 +57,19 @@ class RunningNode:
         self._stack = ComponentStack()
 
     async def start(self) -> None:
-        base = self._open_base()
-        parts = self.parts = make_parts(base, self._stack)
+        resources = self._open_base()
+        components = self.components = make_components(resources, self._stack)
         context, gossip, network, workload, api = (
-            base.context,
-            parts.gossip,
-            parts.network,
-            parts.workload,
-            parts.api,
+            resources.context,
+            components.gossip,
+            components.network,
+            components.workload,
+            components.api,
         )
         member_events = MemberEvents(
             context,
             gossip.pool,
-            base.life,
+            resources.shutdown,
             network.connections,
             network.seeds.peer_cache,
             api.rows,
@@ -84,12 +84,12 @@ class RunningNode:
             assignments=workload.assignments,
             handlers=workload.ops.applier,
         )
-        subscribe(parts, member_events, orders)
-        launch._listen(parts, self._stack)
-        base.udp.listener = api.listener
+        subscribe(components, member_events, orders)
+        launch._listen(components, self._stack)
+        resources.udp.listener = api.listener
         self._stack.add(orders)
-        await launch._begin_work(parts, self._stack)
-        self._stack.add(base.tasks)
+        await launch._begin_work(components, self._stack)
+        self._stack.add(resources.tasks)
         gossip.pool.start()
         network.federation.start()
         network.seeds.start()
@@ -100,11 +100,11 @@ class RunningNode:
             workload.chains.follow_admin_chain,
             workload.secrets.run,
         ):
-            base.tasks.keep_running(work)
+            resources.tasks.keep_running(work)
 
     async def stop(self) -> None:
-        self.parts.base.life.request_stop("signal", "SIGTERM")
-        await say_goodbye(self.parts, ShutdownRequest("signal", "SIGTERM", None))
+        self.components.resources.shutdown.request_stop("signal", "SIGTERM")
+        await say_goodbye(self.components, ShutdownRequest("signal", "SIGTERM", None))
         await self._stack.aclose()
 
     def _open_base(self) -> NodeResources:

@@ -117,7 +117,7 @@ class World:
         )
         self.loop.run_until_complete(running.start())
         self.running[node] = running
-        self.node_keys[node] = running.parts.base.context.identity
+        self.node_keys[node] = running.components.resources.context.identity
 
     def stop(self, node: Node) -> None:
         self.loop.run_until_complete(self.running.pop(node).stop())

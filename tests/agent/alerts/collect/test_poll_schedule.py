@@ -6,7 +6,7 @@ from math import inf
 
 from agent.alerts.collect.poll_schedule import IDLE_AFTER_S, PollSchedule
 from agent.host.host_events import FIRST_WAIT_MS
-from agent.node.upkeep import APART_S
+from agent.node.upkeep import ANNOUNCE_INTERVAL_MIN_S
 
 CALM_S = 1000.0
 
@@ -54,7 +54,7 @@ def test_standby_node_fetches_at_once_when_it_takes_over() -> None:
 
 
 def test_calm_begins_after_all_that_comes_unannounced() -> None:
-    assert max(APART_S, FIRST_WAIT_MS / 1000) + 10 < IDLE_AFTER_S
+    assert max(ANNOUNCE_INTERVAL_MIN_S, FIRST_WAIT_MS / 1000) + 10 < IDLE_AFTER_S
 
 
 def test_each_view_has_its_own_interval_and_a_removed_view_none() -> None:

@@ -19,7 +19,7 @@ import msgspec
 
 from agent.core.settings import config
 from agent.mesh.admission.bootstrap import create_mesh
-from agent.node.components import Parts
+from agent.node.components import Components
 from agent.node.node import Node
 from agent.process.home import Home
 from discovery import wire
@@ -69,7 +69,7 @@ class FakeMember:
 class FakeMesh:
     """The real node with `size` fake members."""
 
-    def __init__(self, node: Parts, size: int, seed: int = 1) -> None:
+    def __init__(self, node: Components, size: int, seed: int = 1) -> None:
         self.node, self.size, self.rng = node, size, random.Random(seed)
         self.pool, self.swim = node.gossip.pool, node.gossip.swim
         self.members: list[FakeMember] = []
@@ -168,14 +168,14 @@ async def fake_mesh(place: Path, size: int) -> AsyncIterator[FakeMesh]:
     node = Node(config.load(flags, home.config, {}), home)
     running = asyncio.create_task(node.run())
     try:
-        while node.parts is None:
+        while node.components is None:
             await asyncio.sleep(0.01)
             if running.done():
                 await running
-        node.parts.network.connections.usable_addrs = lambda member: []  # it can't dial any member
-        made = FakeMesh(node.parts, size)
+        node.components.network.connections.usable_addrs = lambda member: []  # it can't dial any member
+        made = FakeMesh(node.components, size)
         await made.meet()
         yield made
     finally:
-        node.life.request_stop("signal")
+        node.shutdown.request_stop("signal")
         await running

@@ -1,0 +1,118 @@
+"""Puts a node into idle mode while the mesh is stable and no console is open, to save CPU time.
+
+In idle mode, periodic work runs less often (`agent.process.ticker`), a mesh without neighbouring meshes pauses its
+lease, and few probes are sent. Host failures are then detected by TCP keepalives on the links to the sentinels, the few
+members that this node stays connected to. The kernel sends one per second, which wakes neither agent.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterable
+
+from agent.node.components import Components
+from agent.process import ticker
+from discovery.levels import CALM, supports
+from discovery.lifecycle import State
+from discovery.links import Link
+from discovery.member import Member
+from discovery.nat import is_behind_nat
+
+logger = logging.getLogger(__name__)
+
+IDLE_AFTER_S = 30.0
+CHECK_INTERVALS_S = (5.0, 1.0, 1.5, 2.0)
+"""Interval between checks for silent hosts, indexed by the number of other live members (the last is for 3 or more).
+
+That many members also monitor each host. On average, the first of them checks half a second after it falls silent.
+"""
+WATCHED_AFTER_S = 2.0
+"""Time that a `watch` stream must be open to count as a console. `qd status` opens such a stream only briefly."""
+SILENT_S = 1.3
+"""Time without a packet, beyond the round trip, after which a keepalive counts as unanswered."""
+
+
+class IdleMode:
+    """Monitors the activity in the mesh, and switches the node's components between normal and idle mode."""
+
+    def __init__(self, components: Components) -> None:
+        self._components = components
+        self._swim = components.gossip.swim
+        self._changed_members = self._swim.watch_changes()
+        self._own_record = self._swim.local.record
+        self._is_mesh_busy = False
+        self._needs_probes = False
+        self._is_idle = False
+        self._idle_from_s = time.monotonic() + IDLE_AFTER_S
+        self._watched_links: dict[int, Link] = {}
+        """The links on which the kernel sends keepalives, by the id of their sentinel."""
+
+    async def run(self) -> None:
+        try:
+            while True:
+                self._check(time.monotonic())
+                await ticker.tick(CHECK_INTERVALS_S[min(len(self._swim.present), len(CHECK_INTERVALS_S) - 1)])
+        finally:
+            self._set_idle(False, time.monotonic())
+
+    def _check(self, now: float) -> None:
+        swim = self._swim
+        self._announce_watchers(now)
+        if self._changed_members or swim.local.record is not self._own_record:
+            self._changed_members.clear()
+            self._own_record = swim.local.record
+            self._evaluate_members([swim.local, *swim.present.values()])
+        silent = [node for node, link in self._watched_links.items() if self._is_silent(node, link)]
+        for node in silent:
+            logger.debug("probing node %016x: its keepalives have stopped", node)
+            swim.probe(node, now)
+        if silent or self._is_mesh_busy or swim.awareness or self._components.workload.jobs.is_at_work:
+            self._idle_from_s = now + IDLE_AFTER_S
+        self._set_idle(now >= self._idle_from_s, now)
+
+    def _announce_watchers(self, now: float) -> None:
+        """Sets `watched` in this node's record while a console is attached, which keeps the whole mesh out of idle
+        mode.
+        """
+        is_watched = self._components.api.methods.watchers.is_open_since(now - WATCHED_AFTER_S)
+        record = self._swim.local.record
+        if (
+            is_watched != record.watched
+            and record.kind != "console"
+            and not self._components.resources.shutdown.stopping
+        ):
+            self._swim.update_self(now, watched=is_watched)
+
+    def _evaluate_members(self, members: Iterable[Member]) -> None:
+        """Determines whether any member prevents idle mode, and whether any member needs regular probes."""
+        self._is_mesh_busy = self._needs_probes = False
+        for member in members:
+            record = member.record
+            is_unstable = member.suspect_since is not None or member.state in (State.JOINING, State.UPDATING)
+            self._is_mesh_busy |= is_unstable or record.watched or record.kind == "console"
+            # Older versions rely on being probed, and probes keep NAT mappings open.
+            self._needs_probes |= not supports(record, CALM) or is_behind_nat(member)
+
+    def _is_silent(self, node: int, link: Link) -> bool:
+        member = self._swim.present.get(node)
+        return member is not None and link.silent_s() > SILENT_S + (member.rtt_s or 0.0)
+
+    def _set_idle(self, is_idle: bool, now: float) -> None:
+        if is_idle != self._is_idle:
+            logger.debug("%s idle mode", "entering" if is_idle else "leaving")
+            self._is_idle = is_idle
+        network = self._components.network
+        swim = self._swim
+        ticker.set_idle(is_idle)
+        network.federation.set_calm(is_idle and not self._needs_probes)
+        may_rely_on_links = is_idle and not (self._needs_probes or swim.udp_unreachable or swim.slowness > 1)
+        links = network.connections.sentinel_links() if may_rely_on_links else None
+        if (links or {}) != self._watched_links:
+            for link in self._watched_links.values():
+                link.watch_host(False)
+            self._watched_links = links or {}
+            for link in self._watched_links.values():
+                link.watch_host(True)
+        swim.set_calm(bool(links), now)
+        self._components.gossip.pool.flush()
