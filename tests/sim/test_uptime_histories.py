@@ -17,7 +17,7 @@ from agent.spec.spec_file import CheckSpec
 from tests.sim.checks.world import World
 from tests.sim.test_check_histories import CALM_S, HOME, SITES, check, down_from_two, started
 from tui.model.alerting.uptime_report import uptime_report
-from tui.model.time_input import utc_date
+from tui.model.user_input.time_input import utc_date
 
 ROUTER = "192.168.1.1"
 HOSTS = {**HOME, "desk": "192.168.1.5", "spare": "192.168.1.6"}

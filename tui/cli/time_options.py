@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import click
 
 from tui.exit_codes import USAGE, Fail
-from tui.model.time_input import TIME_FORMS, parse_time_ms
+from tui.model.user_input.time_input import TIME_FORMS, parse_time_ms
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from agent.spec.parser import ENTRIES_MAX
 from discovery.errors import LocalError
-from tui.model.importing.documents import JSON_MAX_BYTES, TAKES
+from tui.model.importing.documents import ACCEPTED_FORMATS, JSON_MAX_BYTES
 from tui.model.importing.kuma import Database, Row
 
 MAGIC = b"SQLite format 3\0"
@@ -81,7 +81,7 @@ def _read(database: sqlite3.Connection) -> Database:
 
     tables = {row["name"] for row in rows("SELECT name FROM sqlite_master WHERE type = 'table'", 1000)}
     if "monitor" not in tables:
-        raise LocalError(f"this database has no table of monitors; {TAKES}")
+        raise LocalError(f"this database has no table of monitors; {ACCEPTED_FORMATS}")
     windows: list[Row] = []
     zones: list[Row] = []
     if {"maintenance", "monitor_maintenance"} <= tables:

@@ -17,7 +17,7 @@ from tui.console.context import ConsoleContext
 from tui.console.keymap import Action
 from tui.console.navigator import Navigator
 from tui.console.suspend import Suspend
-from tui.model.ops.command_config import OwnCommand, fill_program, read_commands
+from tui.model.ops.command_config import CustomCommand, fill_program, read_commands
 
 NODE_FIELDS = ("ip", "port", "host")
 """Additional fields of every row that belongs to a node."""
@@ -73,7 +73,7 @@ class CustomCommands:
                 return action.label
         return ""
 
-    def run(self, command: OwnCommand) -> None:
+    def run(self, command: CustomCommand) -> None:
         """Runs the command in the terminal, once for each marked row or for the selected row."""
         if self.ctx.read_only or self.ctx.options.visiting:
             self.ctx.show_status("custom commands don't run in read-only mode or in a console over ssh")
@@ -85,7 +85,7 @@ class CustomCommands:
             return
         self._task = asyncio.create_task(self._run_all(command, argvs))
 
-    async def _run_all(self, command: OwnCommand, argvs: list[list[str]]) -> None:
+    async def _run_all(self, command: CustomCommand, argvs: list[list[str]]) -> None:
         try:
             statuses = await self._suspend.run_suspended(
                 lambda: [_run_and_wait(command, argv) for argv in argvs]
@@ -140,7 +140,7 @@ class CustomCommands:
         return fields | {"ip": ip, "port": str(port)}
 
 
-def _run_and_wait(command: OwnCommand, argv: list[str]) -> int:
+def _run_and_wait(command: CustomCommand, argv: list[str]) -> int:
     """Runs the command. With `wait`, keeps its output on the terminal until the user presses Enter."""
     from tui.client.foreground import run_in_terminal
     from tui.client.openssh import without_sharing

@@ -16,9 +16,9 @@ from tui.console.context import ConsoleContext
 from tui.console.keymap import Action, key_sign
 from tui.console.navigator import Navigator
 from tui.console.status import Status
-from tui.model.header import Header, header_line
+from tui.model.header_bar.header import Header, header_line
+from tui.model.header_bar.view_tabs import WIDE_HEADER, Tab
 from tui.model.line_layout import join
-from tui.model.view_tabs import WIDE_HEADER, Tab
 
 MIN_WIDTH = 40
 MIN_HEIGHT = 10

@@ -16,7 +16,7 @@ from agent.views.registry import LIST_VIEWS, VIEWS, parse_locator
 from tui.console.column_order import ColumnOrder
 from tui.console.context import ConsoleContext
 from tui.console.screens.base_view import ConsoleView
-from tui.model.view_tabs import tab_names
+from tui.model.header_bar.view_tabs import tab_names
 
 logger = logging.getLogger(__name__)
 

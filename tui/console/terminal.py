@@ -20,7 +20,7 @@ from textual._xterm_parser import XTermParser
 from textual.drivers.linux_driver import LinuxDriver
 from textual.message import Message
 
-from tui.model.keystream import ESC, KeyStream, Piece
+from tui.model.user_input.keystream import ESC, KeyStream, Piece
 
 logger = logging.getLogger(__name__)
 

@@ -73,7 +73,7 @@ def is_secret(name: str, value: str) -> bool:
     )
 
 
-def remover(secrets: Iterable[str]) -> Callable[[Any], Any]:
+def document_masker(secrets: Iterable[str]) -> Callable[[Any], Any]:
     """Returns a function that copies a document, masking the given secrets and anything that looks like a password."""
     longest_first = sorted(secrets, key=len, reverse=True)
     patterns = (

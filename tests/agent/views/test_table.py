@@ -25,7 +25,7 @@ from agent.views.table import CellContext, layout
 from tests.tui.console.fake_client import delta, event, events, first_frame, fleet, row
 from tests.tui.model.map_text import map_text
 from tui.cli.text_table import nodes_table
-from tui.model.header import alarms
+from tui.model.header_bar.header import alarms
 from tui.model.host_page.node_page import node_head, node_page
 from tui.model.ops.blast_radius import forecast
 from tui.model.ops.op_list import OpEntry, SentOps

@@ -28,7 +28,7 @@ from tests.tui.console.fake_client import (
 )
 from tests.tui.fake_agent import CannedAgent, home_with_meshes
 from tui.cli.text_table import meshes_table
-from tui.model.header import alarms
+from tui.model.header_bar.header import alarms
 from tui.model.ops.blast_radius import forecast
 
 # No deadline: a shared machine may pause for longer than any example takes.

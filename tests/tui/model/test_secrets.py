@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tui.model.secrets import HIDDEN, is_secret, remover, secrets_of
+from tui.model.secrets import HIDDEN, document_masker, is_secret, secrets_of
 
 SPEC = {
     "daemon": [
@@ -52,7 +52,7 @@ def test_secrets_of_a_spec_are_passwords_tokens_and_receivers() -> None:
     ],
 )
 def test_text_loses_its_secrets_and_nothing_else(text: str, kept: str) -> None:
-    assert remover({"hunter2"})({"line": [text, 7, None]}) == {"line": [kept, 7, None]}
+    assert document_masker({"hunter2"})({"line": [text, 7, None]}) == {"line": [kept, 7, None]}
 
 
 def test_secret_of_a_spec_is_removed_also_where_a_log_has_it_alone() -> None:
@@ -70,12 +70,16 @@ def test_secret_of_a_spec_is_removed_also_where_a_log_has_it_alone() -> None:
         "alert": [{"run": ["sh", "-c", "a -u b:MadeUpNine"]}],
     }
     line = "made up one,MadeUpTwo,MadeUpThree,MadeUpFour,made up five,Made/UpSix,MadeUpSeven,MadeUpEightAAAA,MadeUpNine"
-    assert remover(secrets_of(spec))(f"{line},true,8080").split(",") == [*[HIDDEN] * 9, "true", "8080"]
+    assert document_masker(secrets_of(spec))(f"{line},true,8080").split(",") == [
+        *[HIDDEN] * 9,
+        "true",
+        "8080",
+    ]
 
 
 def test_command_as_a_list_of_words_loses_its_secrets() -> None:
     words = ["backup", "--token", "it's mine", "-u", "me:sesame", "/srv"]
-    assert remover(())(words) == ["backup", "--token", HIDDEN, "-u", f"me:{HIDDEN}", "/srv"]
+    assert document_masker(())(words) == ["backup", "--token", HIDDEN, "-u", f"me:{HIDDEN}", "/srv"]
 
 
 @pytest.mark.parametrize(

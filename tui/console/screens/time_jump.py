@@ -11,7 +11,7 @@ from agent.views.view_spec import ViewRow
 from tui.console.messages import OpenPrompt
 from tui.console.prompt import Prompt
 from tui.console.screens.tables import FollowingTable
-from tui.model.time_input import TIME_FORMS, parse_time_ms
+from tui.model.user_input.time_input import TIME_FORMS, parse_time_ms
 
 
 class TimedRow(ViewRow, Protocol):

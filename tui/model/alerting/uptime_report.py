@@ -12,7 +12,7 @@ from agent.views.checks import uptime_text
 from agent.views.spans import Line
 from discovery.wording import counted
 from tui.model.page_parts import fact
-from tui.model.time_input import utc_date
+from tui.model.user_input.time_input import utc_date
 
 GAP_MIN_MS = 120_000
 """Missing time up to which a day counts as complete. An aggregator may add a day's last minute to the next day."""

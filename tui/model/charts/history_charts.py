@@ -26,19 +26,19 @@ FULLEST_DISK = HistoryMetric("disk", "Fullest disk", "disk")
 DISK_READS = HistoryMetric("read_bytes_s", "Reads", "disk")
 DISK_WRITES = HistoryMetric("write_bytes_s", "Writes", "disk")
 TEMPERATURE = HistoryMetric("temperature", "CPU temperature", "cpu")
-FIGURE_BY_KEY = {host_metric.key: host_metric for host_metric in HOST_METRICS}
+METRIC_BY_KEY = {host_metric.key: host_metric for host_metric in HOST_METRICS}
 
 
 def value_text(metric: HistoryMetric, value: float) -> str:
     if metric == FULLEST_DISK:
         return formatting.fill(value)
-    return formatting.metric_text(value, FIGURE_BY_KEY[metric.key].unit)
+    return formatting.metric_text(value, METRIC_BY_KEY[metric.key].unit)
 
 
 def _values(history: LoadSeries, key: str) -> list[float | None]:
     if key == FULLEST_DISK.key:
         return read_shares(history.get("disk"))
-    host_metric = FIGURE_BY_KEY[key]
+    host_metric = METRIC_BY_KEY[key]
     return [
         None if value is None else value / host_metric.scale for value in read_figure(history, host_metric)
     ]
@@ -66,7 +66,7 @@ def history_chart(
     # The short history of a new host fills the chart.
     from_ms += (to_ms - from_ms) * first / len(values)
     peak = max(value for value in values if value is not None)
-    top, top_label = (1.0, "100%") if metric == FULLEST_DISK else figure_top(FIGURE_BY_KEY[metric.key], peak)
+    top, top_label = (1.0, "100%") if metric == FULLEST_DISK else figure_top(METRIC_BY_KEY[metric.key], peak)
     labels = (formatting.minute(from_ms), formatting.minute(to_ms))
     chart = Chart(values[first:], metric.role, top, top_label, labels)
     return MetricChart(subject, f"peak {value_text(metric, peak)}", chart)

@@ -31,7 +31,7 @@ else:
     # TypedDicts, msgspec would drop unknown keys, and reject the whole file for one missing or invalid value.
     AuditRecord = Event = ListResponse = SentLine = NodePage = PastRow = WatchFrame = Row
 
-CONTENTS = (
+SHARING_WARNING = (
     "The file has names, addresses, process command lines and log lines. Likely passwords are replaced by •••, "
     "but other secrets may remain: review it before you share it. Contact files are never read."
 )
@@ -264,7 +264,7 @@ def summary(incident: Incident) -> list[str]:
         _count(loads, "load value"),
     )
     lines.append(", ".join(counts))
-    return [*lines, CONTENTS, *incident.missing]
+    return [*lines, SHARING_WARNING, *incident.missing]
 
 
 def _count(count: int, noun: str) -> str:

@@ -23,12 +23,12 @@ logger = logging.getLogger(__name__)
 
 
 WINDOW_MS = 3_600_000
-NEAR_MS = 180_000
+RECORD_MAX_AGE_MS = 180_000
 """Maximum age of a record at the selected time. Nodes record their load once a minute."""
-WINDOWS_KEPT = 8
+WINDOWS_MAX = 8
 RETRY_MS = 10_000
 """Milliseconds after which a failed or incomplete request is repeated."""
-SAMPLES_MOST = 1_024
+SAMPLES_MAX = 1_024
 _Sample = tuple[float, Sequence[int | None]]
 """The time of a record, and its values: CPU, memory, disk, running daemons and all daemons."""
 
@@ -83,7 +83,7 @@ class PastLoads:
     """A cache of the most recently requested one-hour windows of load history."""
 
     def __init__(self) -> None:
-        self._windows = BoundedDict[tuple[int, str | None], _Window](WINDOWS_KEPT)
+        self._windows = BoundedDict[tuple[int, str | None], _Window](WINDOWS_MAX)
 
     def next_query(self, moment_ms: float, mesh: str | None, now_ms: float) -> LoadQuery | None:
         """Returns the request for this time; None if the loads are known, or were requested just now."""
@@ -91,7 +91,7 @@ class PastLoads:
         if window is not None and not window.needs_request(moment_ms, now_ms):
             return None
         start_ms = int(moment_ms // WINDOW_MS) * WINDOW_MS
-        return LoadQuery(start_ms - NEAR_MS, start_ms + WINDOW_MS, mesh)
+        return LoadQuery(start_ms - RECORD_MAX_AGE_MS, start_ms + WINDOW_MS, mesh)
 
     def query_sent(self, query: LoadQuery, now_ms: float) -> None:
         """Records that a request was sent. Cached loads stay available until the response arrives."""
@@ -139,7 +139,7 @@ class PastLoads:
                 continue
             at_ms, (cpu, mem, disk, running, total) = samples[index]
             age_ms = moment_ms - at_ms
-            if age_ms <= NEAR_MS:
+            if age_ms <= RECORD_MAX_AGE_MS:
                 loads[node_id] = PastLoad(
                     _share(cpu),
                     _share(mem),
@@ -168,7 +168,7 @@ class PastLoads:
 def _valid_samples(row: PastRow) -> list[_Sample]:
     """Returns the complete samples of a node, oldest first."""
     samples: list[_Sample] = []
-    for sample in list_of(row.get("samples"))[:SAMPLES_MOST]:
+    for sample in list_of(row.get("samples"))[:SAMPLES_MAX]:
         is_complete = isinstance(sample, list | tuple) and len(sample) >= 6
         at_ms = formatting.finite_number(sample[0]) if is_complete else None
         if at_ms is not None:

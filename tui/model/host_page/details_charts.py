@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from tui.model.charts.history_charts import (
-    FIGURE_BY_KEY,
     FULLEST_DISK,
+    METRIC_BY_KEY,
     TEMPERATURE,
     HistoryMetric,
     history_chart,
@@ -53,4 +53,4 @@ def _current_value(host: HostState, metric: HistoryMetric) -> float | None:
     row = host.row
     if not row.present or row.is_stale(host.now) or host.is_stale:
         return None
-    return row.figure("disk") if metric == FULLEST_DISK else row.metric(FIGURE_BY_KEY[metric.key])
+    return row.figure("disk") if metric == FULLEST_DISK else row.metric(METRIC_BY_KEY[metric.key])

@@ -106,7 +106,7 @@ def sections(
     emitted = document.get("recently_emitted")
     return [
         ("copies", node_sections.replicas(document, cells, glyphs)),
-        ("avoided nodes", node_sections.avoided(document, passed_ms, cells)),
+        ("avoided nodes", node_sections.avoided_peers(document, passed_ms, cells)),
         ("recent decisions", _item_lines(emitted, cells) if emitted != document.get("wants") else []),
         ("other nodes", node_sections.peers(document, cells, glyphs)),
         ("counters since startup", node_sections.stats(document, cells)),

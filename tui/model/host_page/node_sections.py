@@ -270,7 +270,7 @@ def _peer_status(peer: Mapping[str, object]) -> str:
     return ", ".join(filter(None, phrases))
 
 
-def avoided(doc: NodePage, passed_ms: float, cells: int) -> list[Line]:
+def avoided_peers(doc: NodePage, passed_ms: float, cells: int) -> list[Line]:
     """Returns a line for each peer on which this node temporarily places no replicas, with the reason and the expiry."""
     items = doc.get("avoid_list")
     lines: list[Line] = []

@@ -24,7 +24,7 @@ from discovery.errors import LocalError
 from tui.model.importing.masks import TEXT_MAX, masked_text, masked_url
 from tui.model.importing.monitor import Monitor, Source
 from tui.model.importing.targets import MeshTargets, adapt_target
-from tui.model.spec.check_entries import Entry, Names, Value, entry_text, spec_text
+from tui.model.spec.check_entries import Entry, UniqueNames, Value, entry_text, spec_text
 
 logger = logging.getLogger(__name__)
 
@@ -58,7 +58,7 @@ class Conversion:
     remarks: Sequence[str]
     """The comments that say what isn't carried over, each with the title of its monitor."""
     secrets: Sequence[Secret]
-    carried: int
+    enabled_count: int
     """The number of entries that aren't commented out."""
     present: int
     """The number of monitors that the active spec has already."""
@@ -94,11 +94,11 @@ class _SecretNames:
     """
 
     def __init__(self) -> None:
-        self._names = Names()
+        self._names = UniqueNames()
 
     def new(self, base_name: str, purpose: str) -> str:
         checksum = hashlib.sha256(purpose.encode(errors="replace")).hexdigest()[:5]
-        return self._names.new(f"{Names().new(base_name)[:SECRET_STEM_MAX]} {checksum}")
+        return self._names.new(f"{UniqueNames().new(base_name)[:SECRET_STEM_MAX]} {checksum}")
 
 
 def convert(
@@ -108,7 +108,7 @@ def convert(
 
     Appends to each monitor's notes and obstacles. Raises LocalError if the checks exceed the limits of a spec.
     """
-    names = Names(check.name for check in active_checks)
+    names = UniqueNames(check.name for check in active_checks)
     secret_names = _SecretNames()
     converted = [_convert_monitor(monitor, names, secret_names, mesh) for monitor in source.monitors]
     converted = list(_mark_imported(converted, active_checks))
@@ -135,13 +135,13 @@ def convert(
         text,
         remarks=[*remarks, *notes],
         secrets=secrets,
-        carried=sum(not entry.off for entry in entries),
+        enabled_count=sum(not entry.off for entry in entries),
         present=len(converted) - len(entries),
     )
 
 
 def _convert_monitor(
-    monitor: Monitor, names: Names, secret_names: _SecretNames, mesh: MeshTargets
+    monitor: Monitor, names: UniqueNames, secret_names: _SecretNames, mesh: MeshTargets
 ) -> _Converted:
     title = re.sub(r"\w+://\S+", lambda url: masked_url(url[0]), monitor.title[:TEXT_MAX])[:TITLE_MAX]
     keys = _masked_keys(monitor)
@@ -159,7 +159,10 @@ def _convert_monitor(
         valid_token = token if TOKEN.fullmatch(token) else None
         meaning = "its token (10 to 64 letters, digits, - and _)"
         keys["token"] = add_secret(
-            "ping", valid_token.decode() if valid_token else Names().new(base_name), meaning, valid_token
+            "ping",
+            valid_token.decode() if valid_token else UniqueNames().new(base_name),
+            meaning,
+            valid_token,
         )
     elif keys:
         url = str(keys["url"])

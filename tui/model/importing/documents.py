@@ -12,7 +12,7 @@ from discovery.errors import LocalError
 from tui.model.importing import gatus, healthchecks, kuma
 from tui.model.importing.monitor import Source
 
-TAKES = (
+ACCEPTED_FORMATS = (
     "`qd import` accepts Uptime Kuma's kuma.db or JSON backup, a Gatus configuration, or the response of Healthchecks' "
     "/api/v3/checks/"
 )
@@ -50,10 +50,10 @@ def read_document(text: str, environment: Mapping[str, str] | None = None) -> So
             case {"kind": "ConfigMap"}:
                 raise LocalError("the file is a ConfigMap; save the configuration under its `data` as a file")
     except RecursionError as error:
-        raise LocalError(f"the file is nested too deeply; {TAKES}") from error
+        raise LocalError(f"the file is nested too deeply; {ACCEPTED_FORMATS}") from error
     except ValueError as error:
-        raise LocalError(f"{error}; {TAKES}") from error
-    raise LocalError(f"the file has no monitors; {TAKES}")
+        raise LocalError(f"{error}; {ACCEPTED_FORMATS}") from error
+    raise LocalError(f"the file has no monitors; {ACCEPTED_FORMATS}")
 
 
 def _parse_json(text: str) -> object:

@@ -20,7 +20,7 @@ from agent.core.quantities import UNIT_MS, duration_text
 from agent.spec.schedule import normalize_schedule
 from discovery.wording import some_names
 from tui.model.importing.masks import masked_text
-from tui.model.importing.monitor import ALL_STATUSES, Monitor, Source, place, read_each, typed
+from tui.model.importing.monitor import ALL_STATUSES, Monitor, Source, convert_row, read_each, url_authority
 from tui.model.importing.variables import Variables, unfilled_names
 
 Flag = bool | str
@@ -113,7 +113,7 @@ class _Requirements:
 def read_config(document: Mapping[str, object], environment: Mapping[str, str]) -> Source:
     """Returns the monitors of a Gatus configuration. Raises ValueError if its top-level structure is invalid."""
     variables = Variables(environment)
-    config = typed(variables.fill(document), _Config)
+    config = convert_row(variables.fill(document), _Config)
     monitors = [
         *read_each(config.endpoints, _Endpoint, partial(_probe, config)),
         *read_each(config.external_endpoints, _Endpoint, partial(_heartbeat, config)),
@@ -141,7 +141,7 @@ def _monitor(endpoint: _Endpoint) -> Monitor:
 
 def _suite(suite: _Endpoint) -> Monitor:
     monitor = _monitor(suite)
-    monitor.weaker("run a suite")
+    monitor.add_unsupported("run a suite")
     return monitor
 
 
@@ -166,7 +166,7 @@ def _heartbeat(config: _Config, endpoint: _Endpoint) -> Monitor:
 
 def _probe(config: _Config, endpoint: _Endpoint) -> Monitor:
     monitor = _monitor(endpoint)
-    client = typed(endpoint.client, _Client)
+    client = convert_row(endpoint.client, _Client)
     url = _require_literal(monitor, endpoint.url.strip(), "URL")
     scheme, _, address = ("dns", "", url) if endpoint.dns else url.partition("://")
     if not _read_url(monitor, url, scheme, address):
@@ -176,9 +176,9 @@ def _probe(config: _Config, endpoint: _Endpoint) -> Monitor:
         if not _read_condition(
             monitor, requirements, scheme, _require_literal(monitor, condition, "condition")
         ):
-            monitor.weaker(f"test `{masked_text(condition)}`")
+            monitor.add_unsupported(f"test `{masked_text(condition)}`")
     if endpoint.dns:
-        server = place(address.removesuffix(":53") if address.count(":") == 1 else address)
+        server = url_authority(address.removesuffix(":53") if address.count(":") == 1 else address)
         monitor.set_lookup(server, endpoint.dns.query_name.removesuffix("."), endpoint.dns.query_type)
     _read_client_options(monitor, endpoint, client, scheme, requirements.statuses)
     monitor.set_times(_duration_ms(endpoint.interval) or DEFAULT_INTERVAL_MS, requirements.timeout_ms)
@@ -194,7 +194,7 @@ def _read_url(monitor: Monitor, url: str, scheme: str, address: str) -> bool:
     if scheme in ("http", "https", "tcp", "tls"):
         monitor.keys["url"] = url.replace(" ", "%20")
     elif scheme == "icmp":
-        monitor.keys["url"] = f"ping://{place(address)}"
+        monitor.keys["url"] = f"ping://{url_authority(address)}"
     elif scheme != "dns":
         monitor.obstacles.append(f"there is no check for {scheme}://" if address else "it has no usable URL")
         return False
@@ -209,22 +209,22 @@ def _read_client_options(
         monitor.keys["verify"] = False
     if scheme in ("http", "https"):
         _read_request(monitor, endpoint)
-        monitor.set_answers(statuses, 0 if _is_on(client.ignore_redirect) else REDIRECTS_MAX)
+        monitor.set_accepted_responses(statuses, 0 if _is_on(client.ignore_redirect) else REDIRECTS_MAX)
     elif endpoint.body:
-        monitor.weaker(f"send a body over {scheme}")
+        monitor.add_unsupported(f"send a body over {scheme}")
 
     for key, value in endpoint.client.items():
         if value and key not in _Client.__struct_encode_fields__:
-            monitor.weaker(f"use `client.{key}`")
+            monitor.add_unsupported(f"use `client.{key}`")
     if client.network != "ip":
-        monitor.weaker(f"be restricted to {client.network}")
+        monitor.add_unsupported(f"be restricted to {client.network}")
 
 
 def _read_request(monitor: Monitor, endpoint: _Endpoint) -> None:
     body = _require_literal(monitor, endpoint.body, "body")
     placeholder = re.search(r"\[(ENDPOINT_(NAME|GROUP|URL)|RANDOM_STRING_\d+)\]", body)
     if placeholder:
-        monitor.weaker(f"fill in {placeholder[0]}")
+        monitor.add_unsupported(f"fill in {placeholder[0]}")
     headers = {name: _literal(value or "") for name, value in endpoint.headers.items()}
     if _is_on(endpoint.graphql):
         body = json.dumps({"query": body})
@@ -284,7 +284,7 @@ def _lowest_threshold(config: _Config, endpoint: _Endpoint) -> int | None:
 def _threshold(config: _Config, alert: _Alert) -> int:
     match config.alerting.get(alert.type):
         case {"default-alert": dict(default)} if not alert.failure_threshold:
-            return typed(default, _Alert).failure_threshold or DEFAULT_THRESHOLD
+            return convert_row(default, _Alert).failure_threshold or DEFAULT_THRESHOLD
     return alert.failure_threshold or DEFAULT_THRESHOLD
 
 

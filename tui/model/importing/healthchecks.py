@@ -54,7 +54,7 @@ def _monitor(check: _Check) -> Monitor:
             "it is late or down in Healthchecks; here it alerts only once its next run is late"
         )
     if check.filter_subject or check.filter_body or check.filter_http_body:
-        monitor.weaker("filter emails or reports by keyword")
+        monitor.add_unsupported("filter emails or reports by keyword")
     if check.methods == "POST":
         monitor.notes.append("Healthchecks accepts only POST for it; here GET and HEAD count, too")
     return monitor

@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Meta
 
 from agent.core.quantities import duration_text
-from tui.model.importing.monitor import Monitor, Source, place, read_each, typed
+from tui.model.importing.monitor import Monitor, Source, convert_row, read_each, url_authority
 
 T = TypeVar("T")
 Row = Mapping[str, object]
@@ -138,7 +138,7 @@ def read_database(database: Database) -> Source:
     notes = [NOT_IMPORTED_NOTE]
     for row in database.windows:
         try:
-            windows.append(typed(row, _Window))
+            windows.append(convert_row(row, _Window))
         except ValueError as error:
             notes.append(f"A maintenance window can't be read: {error}")
     return Source(_monitors(database.monitors, windows, database.timezone), list(dict.fromkeys(notes)))
@@ -149,7 +149,7 @@ def _monitors(raw_rows: Sequence[object], windows: Sequence[_Window], timezone: 
     groups = {}
     for row in rows:
         with suppress(ValueError):  # `read_each` reports it
-            group = typed(row, _Row)
+            group = convert_row(row, _Row)
             if group.type == "group":
                 groups[group.id] = group
     return read_each(rows, _Row, partial(_monitor, groups, windows, timezone))
@@ -233,7 +233,7 @@ def _read_probe(monitor: Monitor, row: _Row) -> None:
     elif row.type == "port":
         _read_port(monitor, row)
     elif row.type == "ping":
-        monitor.keys["url"] = f"ping://{place(row.hostname)}"
+        monitor.keys["url"] = f"ping://{url_authority(row.hostname)}"
         if row.packet_size != DEFAULT_PING_BYTES:
             monitor.notes.append(f"its packet size of {row.packet_size} bytes is not imported")
     elif row.type == "dns":
@@ -246,7 +246,7 @@ def _read_probe(monitor: Monitor, row: _Row) -> None:
     monitor.set_times(round(row.interval * 1000), timeout_ms)
     _read_retries(monitor, row)
     if row.ip_family:
-        monitor.weaker(f"be restricted to {row.ip_family}")
+        monitor.add_unsupported(f"be restricted to {row.ip_family}")
 
 
 def _read_retries(monitor: Monitor, row: _Row) -> None:
@@ -280,19 +280,19 @@ def _read_http(monitor: Monitor, row: _Row) -> None:
     if row.type == "keyword" and row.keyword:
         _read_keyword(monitor, row)
     elif row.type == "json-query":
-        monitor.weaker("evaluate a JSON query")
+        monitor.add_unsupported("evaluate a JSON query")
     elif row.type == "real-browser":
-        monitor.weaker("load the page in a browser")
+        monitor.add_unsupported("load the page in a browser")
     if row.ignore_tls:
         monitor.keys["verify"] = False
     if row.proxy_id:
-        monitor.weaker("use a proxy")
+        monitor.add_unsupported("use a proxy")
     if row.cache_bust:
-        monitor.weaker("add a cache-busting parameter")
+        monitor.add_unsupported("add a cache-busting parameter")
     body = row.body if row.body.strip() else ""
     headers = _request_headers(monitor, row, body)
     monitor.set_request(row.method, body, headers)
-    monitor.set_answers(_statuses(row), row.max_redirects)
+    monitor.set_accepted_responses(_statuses(row), row.max_redirects)
     # Node.js takes the TLS server name from the Host header.
     host_header = {name.lower(): value for name, value in headers.items()}.get("host", "")
     if host_header and not host_header.startswith("[") and row.url.strip().lower().startswith("https:"):
@@ -320,7 +320,7 @@ def _authorization_header(monitor: Monitor, row: _Row) -> dict[str, str]:
     if row.auth_method == "basic":
         return {"Authorization": f"Basic {base64.b64encode(login).decode()}"} if login != b":" else {}
     if row.auth_method not in ("", "null"):
-        monitor.weaker(f"authenticate with {row.auth_method}")
+        monitor.add_unsupported(f"authenticate with {row.auth_method}")
     elif login != b":":
         monitor.notes.append("its stored login is not imported, because Kuma doesn't send it either")
     return {}
@@ -342,11 +342,13 @@ def _statuses(row: _Row) -> set[int]:
 
 def _read_port(monitor: Monitor, row: _Row) -> None:
     security = row.smtp_security if row.expiry_notification else ""
-    monitor.keys["url"] = f"{'tls' if security == 'secure' else 'tcp'}://{place(row.hostname, row.port)}"
+    monitor.keys["url"] = (
+        f"{'tls' if security == 'secure' else 'tcp'}://{url_authority(row.hostname, row.port)}"
+    )
     if security == "starttls":
-        monitor.weaker("read a certificate over STARTTLS")
+        monitor.add_unsupported("read a certificate over STARTTLS")
     if row.expected_tls_alert != "none":
-        monitor.weaker("expect a TLS alert")
+        monitor.add_unsupported("expect a TLS alert")
 
 
 def _read_dns(monitor: Monitor, row: _Row) -> None:
@@ -359,12 +361,12 @@ def _read_dns(monitor: Monitor, row: _Row) -> None:
         case [{"variable": "record", "operator": "equals", "value": str(address)}]:
             monitor.keys["contains"] = address
         case _:
-            monitor.weaker("test its conditions")
+            monitor.add_unsupported("test its conditions")
     server, *others = row.dns_resolve_server.split(",")
     if others:
         monitor.notes.append("only the first of its DNS servers is queried")
     port = None if row.port == 53 or not server else row.port
-    monitor.set_lookup(place(server, port), row.hostname.strip(), row.dns_resolve_type)
+    monitor.set_lookup(url_authority(server, port), row.hostname.strip(), row.dns_resolve_type)
 
 
 def _parse_json_field(text: str, expected_type: type[T], field_name: str) -> T:

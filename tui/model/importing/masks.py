@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from tui.model.secrets import HIDDEN, RANDOM_CHARS, is_secret, remover
+from tui.model.secrets import HIDDEN, RANDOM_CHARS, document_masker, is_secret
 
 TEXT_MAX = 8192
 """Maximum length of a text to be masked. No valid URL or body is longer, so the excess is cut off."""
@@ -15,7 +15,7 @@ _NAMED = re.compile(  # name=value, "name": "value", <name>value
 _KEY_NAME = re.compile(r"(?i)(key|appid|session_?(id)?|jwt)$")
 _WORD = re.compile(r"[\w-]{16,}", re.ASCII)
 _TOKEN = re.compile(r"(?i)(?<=/api/push/)[\w-]+|[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-_remove_known_forms = remover(())
+_remove_known_forms = document_masker(())
 
 
 def masked_text(text: str) -> str:

@@ -46,7 +46,7 @@ class Monitor:
     obstacles: list[str] = field(default_factory=list)
     """Reasons why the check must be commented out."""
 
-    def weaker(self, feature: str) -> None:
+    def add_unsupported(self, feature: str) -> None:
         """Records that the monitor needs a feature that checks lack, such as `use a proxy`."""
         self.obstacles.append(f"a check can't {feature}")
 
@@ -58,7 +58,7 @@ class Monitor:
         if every_ms != EVERY_MS:
             self.keys["every"] = duration_text(every_ms)
         if timeout_ms is not None and timeout_ms < TIMEOUT_MIN_MS:
-            self.weaker(f"have a timeout of {timeout_ms} ms")
+            self.add_unsupported(f"have a timeout of {timeout_ms} ms")
         elif timeout_ms is not None and timeout_ms != min(TIMEOUT_MS, every_ms):
             self.keys["timeout"] = duration_text(timeout_ms)
 
@@ -74,7 +74,7 @@ class Monitor:
         if method in ("POST", "PUT"):
             self.keys["count"] = 1  # The request may have side effects, so only one host sends it.
         elif method not in ("GET", "HEAD"):
-            self.weaker(f"send {method}")
+            self.add_unsupported(f"send {method}")
         if body:
             self.keys["body"] = body
         readable = {}
@@ -91,7 +91,7 @@ class Monitor:
         if readable:
             self.keys["headers"] = readable
 
-    def set_answers(self, statuses: Collection[int], redirects: int) -> None:
+    def set_accepted_responses(self, statuses: Collection[int], redirects: int) -> None:
         """Sets the accepted HTTP statuses and the number of redirects to follow."""
         if redirects > REDIRECTS_MAX:
             self.notes.append(f"it follows {REDIRECTS_MAX} redirects, not {redirects}")
@@ -104,7 +104,7 @@ class Monitor:
         """Sets the URL of a DNS check. Set `contains` first: an AAAA query is only supported with an expected address."""
         self.keys["url"] = f"dns://{server}/{name}" if server else f"dns://{name}"
         if record != "A" and not (record == "AAAA" and "contains" in self.keys):
-            self.weaker(f"query {record} records, only resolve a name to any address")
+            self.add_unsupported(f"query {record} records, only resolve a name to any address")
 
     def add_pause(self, schedule: str, for_ms: int, timezone: str) -> None:
         """Imports a maintenance window. An invalid one only adds a note, because the check works without it."""
@@ -153,7 +153,7 @@ def read_each(rows: Sequence[object], row_type: type[T], read: Callable[[T], Mon
     monitors = []
     for number, row in enumerate(rows, 1):
         try:
-            monitors.append(read(typed(row, row_type)))
+            monitors.append(read(convert_row(row, row_type)))
         except ValueError as error:
             logger.debug("leaving out monitor %s, which is invalid", number)
             name = row.get("name") if isinstance(row, dict) else None
@@ -162,7 +162,7 @@ def read_each(rows: Sequence[object], row_type: type[T], read: Callable[[T], Mon
     return monitors
 
 
-def typed(row: object, row_type: type[T]) -> T:
+def convert_row(row: object, row_type: type[T]) -> T:
     """Converts a row to `row_type`, using the defaults for null and empty strings.
 
     Raises ValueError if the row is invalid. The message quotes none of its values.
@@ -175,7 +175,7 @@ def typed(row: object, row_type: type[T]) -> T:
         raise ValueError(str(error).replace("`$.", "`")) from error
 
 
-def place(host: str, port: int | None = None) -> str:
+def url_authority(host: str, port: int | None = None) -> str:
     """Returns `HOST:PORT` or `HOST` for a URL, with brackets around an IPv6 address."""
     host = host.strip()
     host = f"[{host}]" if host.count(":") > 1 and "[" not in host else host

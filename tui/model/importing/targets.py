@@ -11,7 +11,7 @@ from agent.core.lists.services import ListedService
 from agent.core.ops.endpoint import Endpoint, parse_check_url
 from discovery.errors import LocalError
 from discovery.wording import some_names
-from tui.model.importing.monitor import Monitor, place
+from tui.model.importing.monitor import Monitor, url_authority
 from tui.model.spec.check_entries import Value
 
 MYSQL_PORT = 3306
@@ -55,7 +55,7 @@ def _translate(
     if len(candidates) > 1:
         monitor.obstacles.append(f"{host} may mean {some_names(candidates)}; specify the address")
     elif is_mesh_host:
-        _point_at(keys, endpoint, place(mesh.addresses[host], urlsplit(str(keys["url"])).port))
+        _point_at(keys, endpoint, url_authority(mesh.addresses[host], urlsplit(str(keys["url"])).port))
         monitor.notes.append(f"the host {host} is checked at its current address, {mesh.addresses[host]}")
     elif containers:
         _point_at_container(monitor, keys, endpoint, containers[0])

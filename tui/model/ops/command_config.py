@@ -33,7 +33,7 @@ LIST_ITEMS_MAX = 256
 
 
 @dataclass(frozen=True)
-class OwnCommand:
+class CustomCommand:
     """A validated `[[command]]` entry of the console's config."""
 
     key: str
@@ -52,11 +52,11 @@ KeyInUse = Callable[[str, frozenset[str]], str]
 
 def read_commands(
     entries: object, fields: Fields, key_in_use: KeyInUse
-) -> tuple[list[OwnCommand], list[str]]:
+) -> tuple[list[CustomCommand], list[str]]:
     """Parses the `[[command]]` entries. Returns (valid commands, an error message for each invalid entry)."""
     if not isinstance(entries, list):
         return [], ["command: not a list of tables; use [[command]]"]
-    commands: list[OwnCommand] = []
+    commands: list[CustomCommand] = []
     errors: list[str] = []
     for number, entry in enumerate(entries[:COMMANDS_MAX], 1):
         try:
@@ -82,7 +82,7 @@ def read_commands(
     return commands, errors
 
 
-def _read_command(entry: object, fields: Fields) -> OwnCommand:
+def _read_command(entry: object, fields: Fields) -> CustomCommand:
     if not isinstance(entry, dict):
         raise LocalError("not a table; put it under [[command]]")
     for name in entry:
@@ -101,7 +101,7 @@ def _read_command(entry: object, fields: Fields) -> OwnCommand:
     _check_program(program)
     for view in views:
         _check_fields(program, view, set(fields[view]))
-    return OwnCommand(key, title, frozenset(views), tuple(program), wait)
+    return CustomCommand(key, title, frozenset(views), tuple(program), wait)
 
 
 def _check_choice(noun: str, value: object, choices: Collection[str]) -> None:

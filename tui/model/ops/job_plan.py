@@ -14,7 +14,7 @@ from agent.core.lists.nodes import ListedNode
 from agent.core.safe_text import clean
 from discovery.wording import counted
 
-ENDED = ("done", "failed", "cancelled")
+ENDED_STATES = ("done", "failed", "cancelled")
 """Job states in which no further host starts unless an operator resumes the job."""
 
 SHOWN_BATCHES_MAX = 8
@@ -80,7 +80,7 @@ def plan_text(
 
 def has_ended(job: ListedJob) -> bool:
     """Returns True if the job is running on no host, and won't start on another."""
-    return job.state in ENDED and not any(map(is_busy, job.hosts))
+    return job.state in ENDED_STATES and not any(map(is_busy, job.hosts))
 
 
 def host_text(host: JobHost) -> str:
@@ -144,7 +144,7 @@ def _names(hosts: Iterable[JobHost]) -> str:
     return ", ".join(clean(host.get("node")) for host in hosts)
 
 
-def left_by_cancel(job: ListedJob, mesh_option: str = "") -> list[str]:
+def cancel_warnings(job: ListedJob, mesh_option: str = "") -> list[str]:
     """Returns warnings about the effects of a failed job that cancelling it doesn't undo."""
     lines = [
         f"{host['node']} is not resumed automatically; once it is healthy: `qd resume {host['node']}{mesh_option}`"

@@ -35,7 +35,7 @@ SHOWN_MS = 15_000
 COLLAPSED_AFTER_MS = 30_000
 """Age from which a failed op takes only one line of the tray."""
 
-FULFILLED: dict[str, Callable[[NodeRow], bool]] = {
+GOAL_PREDICATES: dict[str, Callable[[NodeRow], bool]] = {
     "cordon": lambda row: bool(row.fields.cordoned),
     "uncordon": lambda row: not row.fields.cordoned,
     "drain": lambda row: row.state == "draining",
@@ -244,5 +244,8 @@ def _is_fulfilled(entry: OpEntry, fleet: Fleet, since_ms: float) -> bool:
         )
     row = fleet.rows.get(entry.target) or fleet.away.get(entry.target)
     return (
-        row is not None and row.name == entry.name and entry.verb in FULFILLED and FULFILLED[entry.verb](row)
+        row is not None
+        and row.name == entry.name
+        and entry.verb in GOAL_PREDICATES
+        and GOAL_PREDICATES[entry.verb](row)
     )

@@ -36,7 +36,7 @@ class Entry:
     """The reason why the entry is commented out; empty if it is not."""
 
 
-class Names:
+class UniqueNames:
     """Generates valid names that are unique among each other and among the names in `taken`."""
 
     def __init__(self, taken: Iterable[str] = ()) -> None:

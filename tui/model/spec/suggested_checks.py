@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 
 from agent.core.lists.suggestions import Suggestion
-from tui.model.spec.check_entries import Entry, Names, Value
+from tui.model.spec.check_entries import Entry, UniqueNames, Value
 
 
 def suggested_entries(rows: Sequence[Suggestion], taken: Collection[str]) -> list[Entry]:
@@ -14,7 +14,7 @@ def suggested_entries(rows: Sequence[Suggestion], taken: Collection[str]) -> lis
 
     An entry is named `HOST-SERVICE` or `HOST-SITE`. The port is appended if that name isn't unique.
     """
-    names = Names(taken)
+    names = UniqueNames(taken)
     uses = Counter([*taken, *map(_preferred_name, rows)])
     entries = []
     for row in sorted(rows, key=lambda row: (row.node or "", row.service, row.port, row.server_name)):

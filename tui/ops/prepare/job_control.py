@@ -7,7 +7,7 @@ from agent.core.safe_text import clean
 from agent.views.jobs import JobRow
 from discovery.wording import counted
 from tui.model.ops.blast_radius import Forecast
-from tui.model.ops.job_plan import left_by_cancel
+from tui.model.ops.job_plan import cancel_warnings
 from tui.ops.prepare.operations import FleetView, JobControlOperation, Prepared
 
 
@@ -40,7 +40,7 @@ def _effect(operation: JobControlOperation, job: JobRow, mesh_option: str) -> st
         return f"continues without {failed}; to try again: `qd jobs resume {job.id} --retry{mesh_option}`"
     effects = ["no more hosts are started"]
     if operation.verb == "job_cancel":
-        effects += map(clean, left_by_cancel(job.fields, mesh_option))
+        effects += map(clean, cancel_warnings(job.fields, mesh_option))
     if job.at_work:
         effects.append(f"{job.at_work} and finishes")
     return "; ".join(effects)

@@ -15,7 +15,7 @@ from discovery.lifecycle import THERE_BEFORE
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import WALL_MS, event, events, first_frame, fleet
 from tui.model.fleet.fleet_at_time import LiveNode, fleet_at, past_lines, state_counts
-from tui.model.fleet.past_loads import NEAR_MS, RETRY_MS, WINDOW_MS, LoadQuery, PastLoad, PastLoads
+from tui.model.fleet.past_loads import RECORD_MAX_AGE_MS, RETRY_MS, WINDOW_MS, LoadQuery, PastLoad, PastLoads
 
 
 def state_change(
@@ -132,7 +132,7 @@ def test_load_at_a_time_is_the_last_one_recorded_before_it() -> None:
 
 
 def test_load_recorded_long_before_the_moment_is_not_shown() -> None:
-    model = loads(load_row("n", (-NEAR_MS / 1000 - 10, 100)))
+    model = loads(load_row("n", (-RECORD_MAX_AGE_MS / 1000 - 10, 100)))
     assert model.at(WALL_MS - 10_000, None)["n"].cpu == 0.1
     assert model.at(WALL_MS - 9_999, None) == {}
     assert "no loads recorded at that time" in model.status_text(WALL_MS - 9_999, None)
@@ -143,14 +143,14 @@ def test_loads_are_asked_for_once_an_hour_and_again_only_where_it_may_help() -> 
     start = WALL_MS // hour * hour
     model = PastLoads()
     first = model.next_query(start + 5_000, None, start + 60_000)
-    assert first == LoadQuery(start - NEAR_MS, start + hour, None)
+    assert first == LoadQuery(start - RECORD_MAX_AGE_MS, start + hour, None)
     model.query_sent(first, start + 60_000)
     assert model.next_query(start + 5_000, None, start + 61_000) is None, "on its way"
     model.fold(first, {"rows": []})
     assert model.next_query(start + 59_000, None, start + 300_000) is None, "all that can be known"
     assert model.next_query(start + 61_000, None, start + 300_000) == first, "later than the answer"
     assert model.next_query(start - 1, None, start + 300_000) == LoadQuery(
-        start - hour - NEAR_MS, start, None
+        start - hour - RECORD_MAX_AGE_MS, start, None
     )
     assert model.next_query(start + 5_000, "beta", start + 300_000) is not None, "another mesh"
     model.query_sent(first, start + 300_000)

@@ -56,5 +56,5 @@ def values(conversion: Conversion) -> dict[str, bytes | None]:
 
 
 def assert_commented_out(conversion: Conversion, reason: str) -> None:
-    assert checks(conversion.text) == {} and conversion.carried == 0
+    assert checks(conversion.text) == {} and conversion.enabled_count == 0
     assert reason in conversion.text and reason in conversion.remarks[0] + conversion.remarks[1]

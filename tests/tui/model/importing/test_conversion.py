@@ -118,5 +118,5 @@ def test_any_values_give_a_valid_spec_with_one_check_at_most(fields, kind):
     row = {"name": "a", "type": kind, "url": SHOP, "grace": 60, "timeout": 60, **fields}
     for key in ("monitorList", "endpoints", "checks"):
         conversion = imported(json.dumps({key: [row]}))
-        assert len(checks(conversion.text)) == conversion.carried <= 1
+        assert len(checks(conversion.text)) == conversion.enabled_count <= 1
         assert "\n[[daemon]]" not in conversion.text

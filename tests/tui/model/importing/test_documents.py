@@ -1,7 +1,7 @@
 import pytest
 
 from discovery.errors import LocalError
-from tui.model.importing.documents import TAKES, read_document
+from tui.model.importing.documents import ACCEPTED_FORMATS, read_document
 
 ALIASES = "a0: &a0 {x: y}\n" + "".join(
     f"a{at + 1}: &a{at + 1} {{<<: [*a{at}, *a{at}, *a{at}, *a{at}]}}\n" for at in range(12)
@@ -30,7 +30,7 @@ ALIASES = "a0: &a0 {x: y}\n" + "".join(
 def test_other_file_is_refused_with_what_is_taken(text, why):
     with pytest.raises(LocalError, match=why) as refusal:
         read_document(text)
-    assert TAKES in str(refusal.value) and "hunter2" not in str(refusal.value)
+    assert ACCEPTED_FORMATS in str(refusal.value) and "hunter2" not in str(refusal.value)
 
 
 @pytest.mark.parametrize(

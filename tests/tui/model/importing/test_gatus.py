@@ -107,7 +107,7 @@ def test_other_protocols_get_their_urls():
 def test_long_certificate_limit_comes_with_a_valid_rule():
     conversion = endpoint("[CERTIFICATE_EXPIRATION] > 720h")
     rule = conversion.remarks[0].partition("[[alert]] with ")[2]
-    assert conversion.carried == 1
+    assert conversion.enabled_count == 1
     assert read_spec(f'[[alert]]\nname = "a"\nto = ["ops"]\n{rule}').alert[0].when.endswith("<30d")
 
 

@@ -31,7 +31,7 @@ def test_period_and_schedule_keep_their_uuid_as_token():
 
 def test_answer_to_a_read_only_key_says_that_it_has_no_uuids():
     conversion = answer({"unique_key": "a6c7b0a8a66bed0df66abfdab3c77736861703ee"})
-    assert values(conversion) == {"db-backup-ping-83c00": None} and conversion.carried == 1
+    assert values(conversion) == {"db-backup-ping-83c00": None} and conversion.enabled_count == 1
     assert "read-only API key" in conversion.text and "read-only API key" in conversion.remarks[-1]
 
 

@@ -57,4 +57,4 @@ def test_second_import_adds_only_new_monitors(old, new):
     assert checks(converted(*urls, in_force=in_force).text) == {}
     again = converted(*urls, "http://nas/new", in_force=in_force)
     assert [check["url"] for check in checks(again.text).values()] == ["http://192.0.2.7/new"]
-    assert (again.carried, again.present) == (1, 2)
+    assert (again.enabled_count, again.present) == (1, 2)

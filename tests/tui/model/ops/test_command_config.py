@@ -9,18 +9,21 @@ from typing import Any
 import pytest
 
 from discovery.errors import LocalError
-from tui.model.ops.command_config import OwnCommand, fill_program, read_commands
+from tui.model.ops.command_config import CustomCommand, fill_program, read_commands
 
 FIELDS = {"fleet": ("name", "host", "ip", "reason"), "daemons": ("name", "node")}
 PING = {"key": "ctrl+g", "title": "ping", "views": ["fleet"], "program": ["ping", "-c3", "{host}"]}
 
 
-def read(*entries: Any) -> tuple[list[OwnCommand], list[str]]:
+def read(*entries: Any) -> tuple[list[CustomCommand], list[str]]:
     return read_commands(list(entries), FIELDS, lambda key, views: "drain" if key == "d" else "")
 
 
 def test_entry_is_a_command_with_its_views() -> None:
-    assert read(PING) == ([OwnCommand("ctrl+g", "ping", frozenset({"fleet"}), ("ping", "-c3", "{host}"))], [])
+    assert read(PING) == (
+        [CustomCommand("ctrl+g", "ping", frozenset({"fleet"}), ("ping", "-c3", "{host}"))],
+        [],
+    )
 
 
 @pytest.mark.parametrize(

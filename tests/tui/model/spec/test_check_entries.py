@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agent.spec.parser import read_spec
-from tui.model.spec.check_entries import Entry, Names, spec_text
+from tui.model.spec.check_entries import Entry, UniqueNames, spec_text
 
 URL = {"url": "https://shop.example.org/"}
 
@@ -35,12 +35,12 @@ def test_any_text_stays_text(text, is_off):
 
 
 def test_names_are_plain_and_avoid_those_that_are_taken():
-    names = Names(["shop"])
+    names = UniqueNames(["shop"])
     wishes = ["Shop", "shop", "Büro / Straße 1", "日本", "_x.example.org"]
     assert list(map(names.new, wishes)) == ["shop-2", "shop-3", "buro-strasse-1", "check", "x.example.org"]
 
 
 @given(st.text() | st.just("a" * 100))
 def test_names_of_any_wish_are_valid_and_differ(wish):
-    names = Names()
+    names = UniqueNames()
     assert len(read_spec(spec_text(Entry(names.new(wish), URL) for _ in range(3))).check) == 3

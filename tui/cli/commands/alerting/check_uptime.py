@@ -16,7 +16,7 @@ from agent.views.spans import Line
 from discovery.levels import too_old
 from tui.exit_codes import UNREACHABLE, USAGE, Fail
 from tui.model.alerting.uptime_report import report_lines, start_ms, uptime_report
-from tui.model.time_input import DATE_FORMS, parse_utc_date, utc_date
+from tui.model.user_input.time_input import DATE_FORMS, parse_utc_date, utc_date
 from tui.ops.scope import print_notice
 
 

@@ -97,10 +97,10 @@ def import_(scope: Scope, file: str, store_secrets: bool, env_files: tuple[str, 
         print_notice(
             f"{counted(conversion.present, 'monitor')} skipped, because the active spec has the same check"
         )
-    elif not conversion.carried:
+    elif not conversion.enabled_count:
         raise Fail(FAILED, f"{file}: no monitor could be converted; see the reasons above")
     print_notice(
-        f"{conversion.carried} of {counted(len(source.monitors), 'monitor')} converted; nothing was applied"
+        f"{conversion.enabled_count} of {counted(len(source.monitors), 'monitor')} converted; nothing was applied"
     )
     return OK
 
@@ -108,7 +108,7 @@ def import_(scope: Scope, file: str, store_secrets: bool, env_files: tuple[str, 
 def _read_source(file: str, environment: Mapping[str, str]) -> Source:
     from agent.process.system.textfiles import decode_text
     from tui.client.kuma_database import MAGIC, read_kuma_database
-    from tui.model.importing.documents import JSON_MAX_BYTES, TAKES, read_document
+    from tui.model.importing.documents import ACCEPTED_FORMATS, JSON_MAX_BYTES, read_document
     from tui.model.importing.kuma import read_database
 
     try:
@@ -116,12 +116,12 @@ def _read_source(file: str, environment: Mapping[str, str]) -> Source:
         if database:
             source = read_database(database)
         else:
-            data = read_input(file, JSON_MAX_BYTES, "file", f"; {TAKES}")
+            data = read_input(file, JSON_MAX_BYTES, "file", f"; {ACCEPTED_FORMATS}")
             if data.startswith(MAGIC):
                 raise LocalError("a database can't be read from a pipe; specify its path")
             source = read_document(decode_text(data), environment)
     except ValueError as error:
-        raise Fail(USAGE, f"{file}: {error} if it is text: {TAKES}") from error
+        raise Fail(USAGE, f"{file}: {error} if it is text: {ACCEPTED_FORMATS}") from error
     except LocalError as error:
         raise Fail(USAGE, f"{file}: {error}") from error
     if not source.monitors:

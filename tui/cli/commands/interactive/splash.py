@@ -8,7 +8,7 @@ from types import TracebackType
 
 from agent.views.spans import line_text
 from tui.client.session import JOINING
-from tui.model.view_tabs import tab_names, view_tabs
+from tui.model.header_bar.view_tabs import tab_names, view_tabs
 
 ENTER_SCREEN = "\x1b[?1049h\x1b[?25l\x1b[2J\x1b[H"
 """Escape sequences that switch to the alternate screen, hide the cursor and clear the screen."""

@@ -31,7 +31,7 @@ from discovery.rpc import Empty
 from tui.cli.follow import fleet_events
 from tui.client.mesh_requests import ask_meshes
 from tui.model.fleet.incident import Incident, ServiceLog, reported_logs
-from tui.model.secrets import remover, secrets_of
+from tui.model.secrets import document_masker, secrets_of
 from tui.ops.spec_history import read_history
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ class IncidentCollector:
             self._first_frame(), asyncio.gather(*map(self._read_list, LISTS.values()))
         )
         secrets = await asyncio.gather(*map(self._read_spec_secrets, self._agents.values()))
-        redact = remover(set().union(*secrets))
+        redact = document_masker(set().union(*secrets))
         rows = frame["rows"]
         now_ms = int(frame["at_ms"])
         lists = dict(zip(LISTS, list_rows, strict=True))

@@ -137,7 +137,7 @@ def cancel(scope: Scope, job: str) -> int:
 
 async def _control_job(scope: Scope, verb: str, text: str, retry: bool = False) -> int:
     from agent.views.jobs import JobRow
-    from tui.model.ops.job_plan import left_by_cancel
+    from tui.model.ops.job_plan import cancel_warnings
     from tui.ops.job_client import change_fields, find_job, list_jobs
     from tui.ops.prepare import JobControlOperation
     from tui.ops.sender import Target
@@ -168,6 +168,6 @@ async def _control_job(scope: Scope, verb: str, text: str, retry: bool = False) 
         return status
     print_notice(f"{action}: {description}")
     if verb == "job_cancel":
-        for line in left_by_cancel(job):
+        for line in cancel_warnings(job):
             print_notice(line)
     return OK

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from textual import events
 
 from tui.console.terminal import BlindKey, Keyboard
-from tui.model.keystream import ESCAPE_S, LATE_S, KeyStream, Piece
+from tui.model.user_input.keystream import ESCAPE_S, LATE_S, KeyStream, Piece
 
 SEQUENCES = [
     *(f"\x1b[{end}" for end in "ABCDHFZIO"),

@@ -9,8 +9,8 @@ from agent.core.safe_text import elide
 from agent.views.fleet import Fleet
 from agent.views.glyphs import PROBLEM, UNSEEN, Glyphs
 from agent.views.spans import Line, fit, line_width
+from tui.model.header_bar.view_tabs import Tab, view_tabs
 from tui.model.line_layout import clip, join
-from tui.model.view_tabs import Tab, view_tabs
 
 COUNTED_STATES = ("alive", "joining", "degraded", "updating", "draining", "leaving", UNSEEN, PROBLEM, "dead")
 COUNTS_BEFORE_TABS = 100

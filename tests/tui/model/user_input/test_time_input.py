@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tui.model.time_input import parse_time_ms
+from tui.model.user_input.time_input import parse_time_ms
 
 NOW = datetime(2026, 3, 2, 0, 10, 30)
 
