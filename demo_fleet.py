@@ -21,7 +21,7 @@ with StartupInterrupt():
     from collections.abc import Sequence
 
     from tui.cli.commands.interactive.demo import command
-    from tui.cli.program import run_command
+    from tui.cli.run_command import run_command
     from tui.cli.unprintable import replace_unprintable
 
 

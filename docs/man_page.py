@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 import click
 
 from agent.process.build_id import own_version
-from tui.cli.common import OPTIONS, REACH
+from tui.cli.common import COMMON_OPTIONS, OPTIONS
 from tui.cli.help_layout import is_common
 from tui.cli.program import all_sections, program
 from tui.exit_codes import MEANINGS
@@ -62,7 +62,7 @@ def own_options(context: click.Context) -> Iterator[tuple[str, str]]:
 
 
 def common_options() -> Iterator[tuple[str, str]]:
-    for name in REACH:
+    for name in COMMON_OPTIONS:
         option = OPTIONS[name]
         term = option.switch if option.flag else f"{option.switch} {option.metavar}"
         yield term, f"{option.help} Environment variable: {option.variable}."

@@ -22,7 +22,7 @@ LOGIN_CODES = frozenset({"login", "no_key"})
 NAME_CODES = frozenset({"unknown", "ambiguous", "unknown_mesh"})
 GONE_CODES = frozenset({"gone"})
 
-CURES = {
+DEFAULT_ADVICE = {
     FAILED: "see `qd doctor`",
     USAGE: "see `qd --help`",
     UNREACHABLE: "see `qd nodes` and `qd doctor`",
@@ -97,11 +97,11 @@ def error_line(text: str, status: int, command: str | None, code: str | None = N
     sentence = " ".join(clean(error_text(text)).split()).rstrip(".") or "failed"
     if ": " not in sentence:
         sentence = f"{command or 'command line'}: {sentence}"
-    advice = f"see `qd {command} --help`" if status == USAGE and command else CURES[status]
+    advice = f"see `qd {command} --help`" if status == USAGE and command else DEFAULT_ADVICE[status]
     return f"qd: {with_advice(sentence, KEY_HINTS.get(code or '', advice), code)}"
 
 
-def nearest(word: str, candidates: Iterable[str]) -> str | None:
+def closest_match(word: str, candidates: Iterable[str]) -> str | None:
     """Returns the candidate that is most similar to a mistyped word, or None if none is similar."""
     import difflib
 

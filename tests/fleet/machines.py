@@ -27,7 +27,7 @@ from tests.fleet.harness import BIN, Agent, Fleet
 from tests.free_port import free_port
 from tests.waiting import wait_until
 from tui.keys.known_hosts import KnownHost, KnownHosts
-from tui.ops.mesh_keys import bundle_of_home
+from tui.ops.mesh_keys import local_join_bundle
 
 MESH = "alpha"
 PATIENT = ("--suspicion-ms", "120000")
@@ -126,7 +126,7 @@ class Site:
         machine.files.config.mkdir(parents=True, mode=0o700)
         key = make_identity(machine.key, f"root@{name}")
         add_operator(machine.files, openssh_line(key.pub), "admin", f"root@{name}")
-        join_mesh(machine.files, mesh, bundle_of_home(self.desk.files, mesh), [])
+        join_mesh(machine.files, mesh, local_join_bundle(self.desk.files, mesh), [])
         return machine
 
     def remember(self, agent: Agent) -> None:

@@ -31,15 +31,17 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 OPTIONS = {option.name: option for option in (*AGENT_OPTIONS, *CLIENT_OPTIONS)}
-REACH = ("home", "via", "mesh", "operator_key", "json")
+COMMON_OPTIONS = ("home", "via", "mesh", "operator_key", "json")
 """The options that commands take by default."""
 
 
-UNASKED = "tui.cli.unasked"
+CONFIRMATION_SKIPPED = "tui.cli.unasked"
 """Key in click's `Context.meta`, set when a confirmation was skipped because there is no terminal."""
 
 
-def scoped(*extra_options: str, reach: tuple[str, ...] = REACH, **help_texts: str) -> Callable[[F], Any]:
+def scoped(
+    *extra_options: str, reach: tuple[str, ...] = COMMON_OPTIONS, **help_texts: str
+) -> Callable[[F], Any]:
     """Adds shared options to a command, and passes their values to it as the argument `scope`.
 
     `extra_options` names options in addition to the common ones in `reach`. `help_texts` overrides the help of
@@ -73,7 +75,7 @@ def scoped(*extra_options: str, reach: tuple[str, ...] = REACH, **help_texts: st
             if scope.mesh is not None and len(home.meshes()) > 1:
                 suggest_mesh(scope.mesh)
             status = command(scope=scope, **params)
-            if not status and click.get_current_context().meta.get(UNASKED):
+            if not status and click.get_current_context().meta.get(CONFIRMATION_SKIPPED):
                 print_notice("no terminal: continued without confirmation, as with --yes")
             return status
 
@@ -232,7 +234,7 @@ def on_terminal() -> bool:
         return True
     context = click.get_current_context(silent=True)
     if context is not None:
-        context.meta[UNASKED] = True
+        context.meta[CONFIRMATION_SKIPPED] = True
     return False
 
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-EVENTS_KEPT = 10_000
+EVENT_HISTORY_MAX = 10_000
 REPLAYED_EVENTS = 500
 """Number of recent events that the live stream replays, so that none is lost after the history was fetched."""
 REMOTE_POLL_INTERVAL_S = 1.0
@@ -41,7 +41,7 @@ REDRAW_PAUSE_FACTOR = 10
 
 
 @contextlib.asynccontextmanager
-async def attached(scope: Scope) -> AsyncIterator[Client]:
+async def agent_connection(scope: Scope) -> AsyncIterator[Client]:
     """Connects to an agent for the duration of the block. Raises Refused if `--mesh` names an unknown mesh."""
     from tui.cli.mesh_client import known_meshes
 
@@ -65,7 +65,7 @@ async def watch_nodes(scope: Scope, selection: RowSelection) -> None:
         async for frame in stream:
             yield frame, client.own_id or ""
 
-    async for frame, own_id in reconnecting(lambda: attached(scope), frames):
+    async for frame, own_id in reconnecting(lambda: agent_connection(scope), frames):
         changed, removed = nodes.apply(frame)
         if scope.json:
             for row in changed:
@@ -151,7 +151,7 @@ class _TablePrinter:
 
 async def fleet_events(client: Client) -> list[Event]:
     """Returns the connected agent's events together with those stored only on other nodes, sorted by time."""
-    local, remote = await asyncio.gather(client.events(EVENTS_KEPT), EventCursors().read_known(client))
+    local, remote = await asyncio.gather(client.events(EVENT_HISTORY_MAX), EventCursors().read_known(client))
     return sorted([*local, *remote], key=_at_ms)
 
 
@@ -166,11 +166,11 @@ async def follow_events(scope: Scope, selection: RowSelection, limit: int | None
 
     def should_print(event: Event) -> bool:
         is_new = seen.add(event)
-        return is_new and is_meant(scope, event) and bool(selection.keep([event]))
+        return is_new and is_event_visible(scope, event) and bool(selection.keep([event]))
 
     async def events(client: Client) -> AsyncIterator[Event]:
         seen.next_stream()
-        history = await (fleet_events(client) if is_fleet_wide else client.events(EVENTS_KEPT))
+        history = await (fleet_events(client) if is_fleet_wide else client.events(EVENT_HISTORY_MAX))
         backlog = list(filter(should_print, history))
         if last_ms is None and limit is not None:
             backlog = backlog[max(0, len(backlog) - limit) :]
@@ -185,7 +185,7 @@ async def follow_events(scope: Scope, selection: RowSelection, limit: int | None
                 if should_print(event):
                     yield event
 
-    async for event in reconnecting(lambda: attached(scope), events):
+    async for event in reconnecting(lambda: agent_connection(scope), events):
         last_ms = max(last_ms or 0, _at_ms(event))
         if scope.json:
             print_json_line(event)
@@ -227,7 +227,7 @@ def _at_ms(event: Event) -> int:
     return at_ms if isinstance(at_ms, int) else 0
 
 
-def is_meant(scope: Scope, event: Event) -> bool:
+def is_event_visible(scope: Scope, event: Event) -> bool:
     """Returns True if `qd events` prints this event."""
     from agent.views.events import EventRow
 

@@ -40,7 +40,7 @@ _WORDS = {
     "export": "`qd apply --show` prints the active spec, and `qd edit` changes it",
     "version": "use `qd --version`",
 }
-TRIED_WORDS = {word: hint for words, hint in _WORDS.items() for word in words.split()}
+COMMAND_HINTS = {word: hint for words, hint in _WORDS.items() for word in words.split()}
 """Maps command names from other tools to a hint about the `qd` equivalent."""
 
 _PHRASES = {
@@ -51,9 +51,9 @@ _PHRASES = {
     ("checks check", "disable enable"): "use `qd checks pause NAME` or `qd checks resume NAME`",
     ("checks check", "edit"): "`qd edit` opens the spec in your editor",
     ("nodes node", "add new create"): "`qd deploy` adds a host",
-    ("nodes node", "remove rm delete"): TRIED_WORDS["remove"],
+    ("nodes node", "remove rm delete"): COMMAND_HINTS["remove"],
     ("alerts", "add new create"): "add an `[[alert]]` to the spec; `qd alerts --rules` prints examples",
-    ("alerts", "test"): TRIED_WORDS["test"],
+    ("alerts", "test"): COMMAND_HINTS["test"],
 }
 _LISTS = ("nodes", "services", "disks", "checks", "patches", "alerts", "contacts", "secrets", "operators")
 
@@ -61,8 +61,8 @@ _LISTS = ("nodes", "services", "disks", "checks", "patches", "alerts", "contacts
 def hint_for_word(word: str, valid_names: Iterable[str]) -> str:
     """Returns a hint for an unknown command: its `qd` equivalent, a similar name, or how to list all commands."""
     word = word.lower()
-    if word in TRIED_WORDS:
-        return TRIED_WORDS[word]
+    if word in COMMAND_HINTS:
+        return COMMAND_HINTS[word]
     max_distance = 2 if len(word) > 6 else 1
     distances = [(_edit_distance(word, name), name) for name in valid_names]
     if distances:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from tui.cli.common import OPTIONS, REACH
+from tui.cli.common import COMMON_OPTIONS, OPTIONS
 
 
 def is_common(option: click.Option) -> bool:
@@ -15,7 +15,7 @@ def is_common(option: click.Option) -> bool:
     if "--help" in option.opts:
         return True
     name = option.name or ""
-    return name in REACH and option.help == OPTIONS[name].help
+    return name in COMMON_OPTIONS and option.help == OPTIONS[name].help
 
 
 class QdCommand(click.Command):

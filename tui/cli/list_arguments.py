@@ -13,7 +13,7 @@ from tui.cli.common import complete_node_names, run_async
 from tui.cli.help_layout import QdGroup
 from tui.cli.row_selection import EVERYTHING, ListArguments
 from tui.cli.time_options import time_option
-from tui.exit_codes import nearest
+from tui.exit_codes import closest_match
 from tui.ops.scope import Scope
 
 HELP = (
@@ -87,7 +87,7 @@ class ListGroup(QdGroup):
         if not positional:
             return False
         word = positional[0]
-        is_misspelt = len(positional) > 1 and nearest(word, self.commands) is not None
+        is_misspelt = len(positional) > 1 and closest_match(word, self.commands) is not None
         return self.get_command(ctx, word) is not None or is_misspelt or word in ("list", "ls")
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:

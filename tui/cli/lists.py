@@ -7,24 +7,21 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING
 
-import click
 import msgspec
 
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import ListSpec, R
-from agent.core.lists.listing import AWAY, NAMED, ROWS_PER_NODE, Listing, Query
+from agent.core.lists.listing import AWAY, NAMED, Listing, Query
 from agent.core.lists.operators import OPERATORS
 from agent.core.lists.services import SERVICES
 from agent.core.restrictions import METHOD_EFFECTS, Effect
 from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
-from tui.cli.common import print_json, print_text, run_async, scoped
-from tui.cli.help_layout import QdCommand
-from tui.cli.list_arguments import list_arguments
+from tui.cli.common import print_json, print_text
 from tui.cli.mesh_choice import is_for_script
-from tui.cli.mesh_client import connect_to_mesh, known_meshes, tell_hidden
-from tui.cli.row_selection import ListArguments, RowSelection, whole_mesh
+from tui.cli.mesh_client import connect_to_mesh, known_meshes, report_hidden_nodes
+from tui.cli.row_selection import RowSelection
 from tui.client.failure_history import fetch_failure_history
 from tui.client.reconnect import optional_request, retry_on_lost_link
 from tui.exit_codes import NOT_AUTHORISED, OK, UNREACHABLE, refusal_status
@@ -35,7 +32,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-Ask = Callable[["Client", tuple[str, ...] | None], Awaitable[Listing[R]]]
+FetchList = Callable[["Client", tuple[str, ...] | None], Awaitable[Listing[R]]]
 """Fetches a list from one agent, for the nodes with the given ids or for all nodes if the ids are None."""
 ONE_MESH_FOR_SCRIPTS = ("contacts", "secrets", "specs", "operators")
 """Lists that cover one mesh in a pipe and with --json, as scripts written for 0.5.0 expect."""
@@ -68,7 +65,7 @@ async def read_list(
 
 
 async def collect(
-    scope: Scope, nodes: Sequence[str], fetch: Ask[R], mesh: str | None, *, retry_missing: bool = True
+    scope: Scope, nodes: Sequence[str], fetch: FetchList[R], mesh: str | None, *, retry_missing: bool = True
 ) -> Listing[R]:
     """Calls `fetch` for the selected nodes, or for all nodes, and returns the merged listing.
 
@@ -82,7 +79,7 @@ async def collect(
             await known_meshes(client, mesh)
         listing = await fetch(client, None)
         if not listing.rows:
-            await tell_hidden(client, mesh)
+            await report_hidden_nodes(client, mesh)
         missing_names = listing.missing.names if retry_missing else []
         rows = await client.nodes() if missing_names else []
         queried_meshes = await client.mesh_names()
@@ -99,7 +96,12 @@ async def collect(
 
 
 async def _fetch_for_nodes(
-    scope: Scope, nodes: Sequence[str], fetch: Ask[R], *, own_mesh: bool = False, effect: Effect | None = None
+    scope: Scope,
+    nodes: Sequence[str],
+    fetch: FetchList[R],
+    *,
+    own_mesh: bool = False,
+    effect: Effect | None = None,
 ) -> Listing[R]:
     """Fetches a list for the selected nodes, each through an agent of its own mesh if possible.
 
@@ -126,7 +128,7 @@ async def _fetch_for_nodes(
     return listing
 
 
-async def daemons_and_trouble(
+async def fetch_daemons_and_services(
     client: Client, mesh: str | None, *, usage: bool = True, every: bool = False
 ) -> Listing:
     """Returns all daemons, and the units and containers that have a problem; with `every`, the healthy ones too."""
@@ -182,7 +184,7 @@ def print_list(
         print_text(list_table(spec.name, listing.rows, with_mesh=_has_mesh_column(scope, spec, listing)))
     # An unnamed host could accept a key that the list of operators doesn't show.
     max_names = len(listing.notes) if spec is OPERATORS else NAMED
-    return say_missing(listing, by_name=by_name, max_names=max_names)
+    return report_missing(listing, by_name=by_name, max_names=max_names)
 
 
 def _has_mesh_column(scope: Scope, spec: ListSpec, listing: Listing) -> bool | None:
@@ -194,7 +196,7 @@ def _has_mesh_column(scope: Scope, spec: ListSpec, listing: Listing) -> bool | N
     return True if len(meshes) > 1 else None
 
 
-def say_missing(listing: Listing, *, by_name: bool = False, max_names: int = NAMED) -> int:
+def report_missing(listing: Listing, *, by_name: bool = False, max_names: int = NAMED) -> int:
     """Prints notices about an incomplete listing on stderr, and returns the exit status.
 
     Missing hosts are an error only with `by_name`, which means that the user selected the hosts explicitly.
@@ -207,24 +209,3 @@ def say_missing(listing: Listing, *, by_name: bool = False, max_names: int = NAM
         refusal_status(refusal.code) == NOT_AUTHORISED for refusal in listing.missing.refused.values()
     )
     return NOT_AUTHORISED if is_denied else UNREACHABLE
-
-
-def list_command(
-    spec: ListSpec, about: str = "", *, refresh: str = "", arguments: ListArguments | None = None
-) -> click.Command:
-    """Builds the click command for a simple list. A non-empty `refresh` adds a `--refresh` flag with that help text."""
-    hosts_of = whole_mesh if spec.asks == "nobody" else None
-    time_key = "at_ms" if "at_ms" in spec.fields else ""
-    noun = spec.name if spec.name.endswith("s") else "rows"
-    arguments = arguments or ListArguments(spec.name, hosts_of, time_key, noun=noun)
-
-    def command(scope: Scope, selection: RowSelection, refresh: bool = False) -> int:
-        limit = ROWS_PER_NODE if selection.is_filtered else None
-        listing = run_async(read_list(scope, spec, selection.hosts, refresh=refresh, limit=limit))
-        return print_list(scope, spec, listing, selection)
-
-    command.__doc__ = f"{about or f'List {spec.about}.'}\n\n\b\nExample:\n  qd {spec.command_name}"
-    decorated = scoped()(list_arguments(arguments)(command))
-    if refresh:
-        decorated = click.option("--refresh", is_flag=True, envvar="QD_REFRESH", help=refresh)(decorated)
-    return click.command(spec.command_name, cls=QdCommand)(decorated)

@@ -124,7 +124,7 @@ async def known_meshes(client: Client, mesh: str | None) -> list[MeshInfo]:
     return matches
 
 
-async def tell_hidden(client: Client, mesh: str | None) -> None:
+async def report_hidden_nodes(client: Client, mesh: str | None) -> None:
     """Prints a notice if `mesh` hides its nodes because it hasn't authorized the client's mesh."""
     if mesh is None:
         return

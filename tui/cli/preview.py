@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from tui.cli.common import print_json, print_text
-from tui.cli.send_op import Missed, needs_confirmation, require_yes
+from tui.cli.send_op import UnresolvedNames, needs_confirmation, require_yes
 from tui.exit_codes import FAILED, OK, Fail
 from tui.ops.op_result import blank_result
 from tui.ops.scope import Scope, print_notice
@@ -81,7 +81,7 @@ def show_forecast(
     verb: str,
     scope: Scope,
     targets: Sequence[Target],
-    missed: Missed,
+    missed: UnresolvedNames,
     forecast: Forecast,
 ) -> int:
     """Prints an operation's predicted effects for `--dry-run`, and returns the exit status.

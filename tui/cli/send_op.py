@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 SKEW_WARNING_MS = 30_000
 
-Missed = list[tuple[str, int, OpResult]]
+UnresolvedNames = list[tuple[str, int, OpResult]]
 """Target names that couldn't be resolved, each as (error message, exit status, result)."""
 
 
@@ -59,14 +59,14 @@ async def send_op(
     If `question` is set, an interactive user must confirm it first.
     """
     from agent.core.ops.message import VERBS
-    from tui.ops.sender import SIDE_BY_SIDE, OpSender
+    from tui.ops.sender import MAX_CONCURRENT_OPS, OpSender
 
     if not ops:
         return []
     if question and needs_confirmation(scope):
         require_yes(verb.replace("_", " "), question)
     signer = await scope.signer()
-    slots = asyncio.Semaphore(1 if VERBS[verb].mesh_wide else SIDE_BY_SIDE)
+    slots = asyncio.Semaphore(1 if VERBS[verb].mesh_wide else MAX_CONCURRENT_OPS)
     results: dict[int, OpResult] = {}
 
     async def send(index: int, target: Target, fields: Fields) -> None:
@@ -125,7 +125,12 @@ async def wait_after(
 
 
 def report(
-    scope: Scope, verb: str, results: Sequence[OpResult], missed: Missed | None = None, *, printed: int = 0
+    scope: Scope,
+    verb: str,
+    results: Sequence[OpResult],
+    missed: UnresolvedNames | None = None,
+    *,
+    printed: int = 0,
 ) -> int:
     """Prints the results, and returns the command's exit status. Skips the text lines of the first `printed` results."""
     for result in results[printed:]:

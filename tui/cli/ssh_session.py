@@ -26,8 +26,9 @@ with StartupInterrupt():
     from agent.core.lists import LISTS
     from discovery.errors import Unreachable
     from tui.cli.common import scoped
-    from tui.cli.program import COMMANDS, SECTIONS, command_first, is_locator, run_command
+    from tui.cli.program import COMMANDS, SECTIONS, command_first, is_locator
     from tui.cli.program import main as qd
+    from tui.cli.run_command import run_command
     from tui.cli.sandbox import confine
     from tui.cli.unprintable import replace_unprintable
     from tui.exit_codes import NOT_AUTHORISED, USAGE
@@ -36,10 +37,10 @@ with StartupInterrupt():
 if TYPE_CHECKING:
     from tui.client.client import Client
 
-LETTER_MOST = 64 * 1024
-ANSWER_S = 10.0
-NAMES = ("qd", "quarterdeck")
-ASKING = frozenset(
+REQUEST_MAX_BYTES = 64 * 1024
+RESPONSE_TIMEOUT_S = 10.0
+PROGRAM_NAMES = ("qd", "quarterdeck")
+READ_COMMANDS = frozenset(
     {
         *(spec.command_name for spec in LISTS.values() if spec.command_name),
         "status",
@@ -48,12 +49,12 @@ ASKING = frozenset(
     }
 )
 """Read-only commands that are available over ssh."""
-ACTING = (
+WRITE_COMMANDS = (
     frozenset({*SECTIONS["Services, containers and daemons"], *SECTIONS["Alerts"], *SECTIONS["Nodes"]})
-    - ASKING
+    - READ_COMMANDS
 )
 """Commands that send operations and are available over ssh, because they need no file, home or other program."""
-ACTING_BELOW = {
+WRITE_SUBCOMMANDS = {
     "checks": {"add", "remove", "pause", "resume"},
     "contacts": {"add", "remove"},
     "secrets": {"set", "remove"},
@@ -63,11 +64,11 @@ ACTING_BELOW = {
     "operators": {"grant", "revoke"},
 }
 """The subcommands that send operations, by the list command that they belong to."""
-OF_A_HOME = ("--home", "--via", "--attach", "--operator-key", "--export")
+REFUSED_OPTIONS = ("--home", "--via", "--attach", "--operator-key", "--export")
 """Options that are refused over ssh, because they name local files or other agents."""
 
 
-class VisitorLink:
+class ParentAgentLink:
     """The connection to the agent that started this process."""
 
     def __init__(self, control: socket.socket) -> None:
@@ -84,7 +85,7 @@ class VisitorLink:
         login = Login("member", None, None, "", None, "")
         link = await link_over_socket(sock, login, ("127.0.0.1", 0), dialled=True)
         try:
-            return Client(link, await link.call(HELLO, Empty(), ANSWER_S))
+            return Client(link, await link.call(HELLO, Empty(), RESPONSE_TIMEOUT_S))
         except BaseException:
             await link.close()
             raise
@@ -107,15 +108,15 @@ class VisitorLink:
 def main() -> int:
     """Reads the session request from the parent agent, enters the sandbox, runs the request, and returns the exit status."""
     control = socket.socket(fileno=int(sys.argv[-1]))
-    control.settimeout(ANSWER_S)
-    request = msgspec.json.decode(control.recv(LETTER_MOST))
+    control.settimeout(RESPONSE_TIMEOUT_S)
+    request = msgspec.json.decode(control.recv(REQUEST_MAX_BYTES))
     if os.isatty(0):
         fcntl.ioctl(0, termios.TIOCSCTTY, 0)
     # Import before entering the sandbox: loading the SSH library runs a program to locate a shared library.
     from tui.client import attach
 
     confine(request["private"], filter(None, [os.environ.get("SSH_AUTH_SOCK")]))
-    agent_link = VisitorLink(control)
+    agent_link = ParentAgentLink(control)
     attach.given_client = agent_link.client
     return serve(request["words"] or "")
 
@@ -128,7 +129,7 @@ def serve(text: str) -> int:
     except ValueError as error:
         print_notice(f"qd: {text!r}: {error}; check the quotes")
         return USAGE
-    if words and words[0] in NAMES:
+    if words and words[0] in PROGRAM_NAMES:
         words = words[1:]
     command, *arguments = command_first(words)
     if command == "console":
@@ -142,19 +143,21 @@ def run(words: Sequence[str]) -> int:
     """Runs one command of `qd`, if it is allowed here, and returns its exit status."""
     command, *arguments = command_first(words)
     for word in arguments:
-        if word.partition("=")[0] in OF_A_HOME:
+        if word.partition("=")[0] in REFUSED_OPTIONS:
             print_notice(
                 f"qd: {word}: not available over ssh; only this agent can be queried, and no files are read or written"
             )
             return USAGE
-    needs_signature = command in ACTING or not ACTING_BELOW.get(command, set()).isdisjoint(arguments)
+    needs_signature = command in WRITE_COMMANDS or not WRITE_SUBCOMMANDS.get(command, set()).isdisjoint(
+        arguments
+    )
     if needs_signature and "SSH_AUTH_SOCK" not in os.environ:
         print_notice(
             f"qd: {command}: needs your ssh-agent, which signs commands; connect again with `ssh -A`"
         )
         return NOT_AUTHORISED
-    if command not in ASKING | ACTING:
-        available = ", ".join(sorted(ASKING))
+    if command not in READ_COMMANDS | WRITE_COMMANDS:
+        available = ", ".join(sorted(READ_COMMANDS))
         print_notice(
             f"qd: {command}: not available over ssh. Without a command the console opens. Available commands: {available}"
         )

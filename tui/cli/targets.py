@@ -20,7 +20,7 @@ from agent.spec.selector import ALL_HOSTS
 from discovery.errors import QuarterdeckError, Refused
 from discovery.wording import some_names
 from tui.cli.mesh_client import default_mesh
-from tui.cli.send_op import Missed
+from tui.cli.send_op import UnresolvedNames
 from tui.client.all_nodes import list_all_nodes
 from tui.exit_codes import UNREACHABLE, USAGE, Fail, error_line, status_of, text_of
 from tui.ops.op_result import blank_result
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-MARKS = ":><="
+FILTER_OPERATORS = ":><="
 CONSOLE = "console"
 EVERY_HOST = f"!kind:{CONSOLE}"
 HINT_NAMES_MAX = 5
@@ -47,14 +47,16 @@ class Selection:
     """The nodes that a command's arguments select, and the names that couldn't be resolved."""
 
     targets: list[Target]
-    missed: Missed
+    missed: UnresolvedNames
     host_filter: Locator | None = None
     """The filter that selected the targets. It is empty for `all`, and None if every target was named."""
 
 
 def is_term(word: str) -> bool:
     """Returns True if a word is a filter term; all others are names and addresses."""
-    return word[:1] in ("!", "/", '"', "@") or (any(mark in word for mark in MARKS) and not _is_ipv6(word))
+    return word[:1] in ("!", "/", '"', "@") or (
+        any(mark in word for mark in FILTER_OPERATORS) and not _is_ipv6(word)
+    )
 
 
 def selects_group(word: str) -> bool:
@@ -106,7 +108,7 @@ async def select_targets(
 
     locator = _parse_filter(verb, terms)
     named: list[Target] = []
-    missed: Missed = []
+    missed: UnresolvedNames = []
     if names:
         named, missed = await resolve_targets(resolver, verb, names, away_hint=away_hint)
     candidates = await _find_candidates(
@@ -126,7 +128,7 @@ async def select_targets(
     if words:
         selected = sorted(_apply_filter(selected, locator), key=_mesh_and_name)
     # If every match is restricted, the matches stay selected, so that the user sees why they refuse.
-    selected = without_refusing(selected, effect) or selected
+    selected = without_restricted(selected, effect) or selected
     selection = Selection(selected, missed, locator)
     await _check_selection(resolver, verb, words, selection, candidates, locator, confirm_with)
     return selection
@@ -207,11 +209,15 @@ async def select_for_reading(
     if any(map(selects_group, nodes)):
         command = str(click.get_current_context().info_name)
         selection = await select_targets(resolver, command, nodes, mesh, acts=False, effect=effect)
-        return [await resolver.near(await resolver.updated(target)) for target in selection.targets]
+        return [
+            await resolver.near(await resolver.wait_until_updated(target)) for target in selection.targets
+        ]
     targets = []
     for name in nodes:
         try:
-            targets.append(await resolver.near(await resolver.updated(await resolver.resolve(name))))
+            targets.append(
+                await resolver.near(await resolver.wait_until_updated(await resolver.resolve(name)))
+            )
         except Refused as error:
             if error.code != "gone" or not gone_too:
                 raise
@@ -225,7 +231,7 @@ async def means_all_hosts(resolver: TargetResolver, verb: str, mesh: str | None,
 
     For a command that makes changes (`acts`), raises a usage error if `all` is also the prefix of a host name.
     """
-    rows = await list_all_nodes(await resolver.of(mesh), mesh)
+    rows = await list_all_nodes(await resolver.client_for_mesh(mesh), mesh)
     similar = sorted(row.name for row in rows if row.name.startswith(ALL_HOSTS))
     if ALL_HOSTS in similar:
         logger.debug("`all` is the name of a host")
@@ -310,14 +316,9 @@ async def _find_candidates(
 ) -> _Candidates:
     from tui.ops.sender import target_of
 
-    client = await resolver.of(locator.mesh)
+    client = await resolver.client_for_mesh(locator.mesh)
     named_mesh = locator.mesh or mesh
-    if named_mesh is not None:
-        meshes = [named_mesh]
-    elif in_all_meshes:
-        meshes = await client.mesh_names()
-    else:
-        meshes = [await default_mesh(client, verb)]
+    meshes = await _meshes_to_search(client, verb, named_mesh, in_all_meshes=in_all_meshes)
     response = await client.nodes_answer(named_mesh)
     rows = [row for row in map(decode_node, response["rows"]) if row.mesh in meshes and row.state]
     selectable = _selectable_rows(resolver, rows, locator, hosts_only)
@@ -329,10 +330,20 @@ async def _find_candidates(
         offline = _matching_hosts(resolver, client, offline_rows, locator)
     elsewhere = ""
     if named_mesh is None:
-        elsewhere = await matches_elsewhere(resolver, meshes, locator, hosts_only, named_ids)
+        elsewhere = await other_meshes_hint(resolver, meshes, locator, hosts_only, named_ids)
     selectable_ids = {row.id for row in selectable}
     left_out = _excluded_nodes_hint([row for row in rows if row.id not in selectable_ids], locator)
     return _Candidates([target_of(row, client) for row in selectable], offline, left_out, elsewhere)
+
+
+async def _meshes_to_search(
+    client: Client, verb: str, named_mesh: str | None, *, in_all_meshes: bool
+) -> list[str]:
+    if named_mesh is not None:
+        return [named_mesh]
+    if in_all_meshes:
+        return await client.mesh_names()
+    return [await default_mesh(client, verb)]
 
 
 def _matching_hosts(
@@ -346,7 +357,7 @@ def _matching_hosts(
     return [target_of(row, client) for row in rows if row.id in matching_ids]
 
 
-def without_refusing(targets: Sequence[Target], effect: Effect | None) -> list[Target]:
+def without_restricted(targets: Sequence[Target], effect: Effect | None) -> list[Target]:
     """Returns the targets whose restriction allows the effect."""
     allowed = []
     for target in targets:
@@ -357,7 +368,7 @@ def without_refusing(targets: Sequence[Target], effect: Effect | None) -> list[T
     return allowed
 
 
-async def near_targets(resolver: TargetResolver, selection: Selection) -> list[Target]:
+async def targets_via_own_mesh(resolver: TargetResolver, selection: Selection) -> list[Target]:
     """Returns the selected targets sorted by mesh and name, each with a client in its own mesh if possible."""
     return sorted([await resolver.near(target) for target in selection.targets], key=_mesh_and_name)
 
@@ -412,7 +423,7 @@ async def _offline_rows(
     return [row for row in offline if row.id not in member_ids]
 
 
-async def matches_elsewhere(
+async def other_meshes_hint(
     resolver: TargetResolver,
     meshes: Sequence[str],
     locator: Locator,
@@ -443,7 +454,7 @@ async def resolve_targets(
     resolve: Callable[[str], Awaitable[Target]] | None = None,
     *,
     away_hint: str = "",
-) -> tuple[list[Target], Missed]:
+) -> tuple[list[Target], UnresolvedNames]:
     """Resolves names, and returns (unique targets, unresolved names). `resolve` replaces the default node lookup.
 
     Each failure is printed immediately, and doesn't affect the other names. If the only name is unknown or ambiguous,

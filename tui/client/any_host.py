@@ -36,7 +36,7 @@ from tui.client.all_nodes import list_all_nodes
 from tui.client.client import Client
 from tui.client.reconnect import optional_request
 from tui.keys.known_hosts import KnownHost, KnownHosts
-from tui.keys.signers import ask_person, login_keys
+from tui.keys.signers import login_keys, prompt_for_touch
 
 logger = logging.getLogger(__name__)
 
@@ -131,7 +131,7 @@ class OpenRoute:
                 expect_pub=host.pub,
                 timeout_s=LOGIN_TIMEOUT_S,
                 sock=self.sock,
-                on_person=ask_person,
+                on_person=prompt_for_touch,
                 by_steps=True,
             )
         except BaseException:

@@ -21,7 +21,7 @@ from discovery.member import Addr, addr_text
 from discovery.rpc import Empty
 from discovery.sshkey import pub_fingerprint
 from tui.client.client import Client, PrintLine
-from tui.keys.known_agents import KnownAgents, changed_key
+from tui.keys.known_agents import KnownAgents, changed_key_message
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ async def attach_outside(
     except Refused as error:
         if error.code != "host_key" or pinned is None:
             raise
-        raise Refused("host_key", changed_key(addr, pinned, error.sentence, pins.path)) from error
+        raise Refused("host_key", changed_key_message(addr, pinned, error.sentence, pins.path)) from error
     host_key = client.link.login.pub
     if pinned is None and host_key is not None:
         pins.add(addr, host_key)
@@ -87,7 +87,7 @@ async def _open(
 ) -> Client:
     """Connects, logs in and calls `hello`, each within `timeout_s`. Time spent waiting for a hardware key isn't
     counted."""
-    from tui.keys.signers import ask_person
+    from tui.keys.signers import prompt_for_touch
 
     link = await dial(
         addr,
@@ -95,7 +95,7 @@ async def _open(
         username=user,
         expect_pub=pub,
         timeout_s=timeout_s,
-        on_person=ask_person,
+        on_person=prompt_for_touch,
         by_steps=entry is not None,
     )
     try:

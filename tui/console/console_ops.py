@@ -74,7 +74,7 @@ class ConsoleOps:
         agent = ctx.fleet.rows.get(ctx.fleet.my_id)
         # Roles are per mesh, so the connected agent can answer for all nodes of its own mesh.
         in_own_mesh = selected is None or (agent is not None and agent.mesh == selected.mesh)
-        self.rights.look(ctx.session.client, agent if in_own_mesh else selected)
+        self.rights.prefetch(ctx.session.client, agent if in_own_mesh else selected)
         return not ctx.read_only and self.rights.may(action.verb, selected)
 
     def _offers_setup(self, verb: str | None) -> bool:
@@ -83,7 +83,7 @@ class ConsoleOps:
             return False
         mesh = self._navigator.current.mesh_name() or ctx.fleet.mesh
         node = ctx.fleet.rows.get(node_of_mesh(ctx, mesh) or "")
-        self.rights.look(ctx.session.client, node)
+        self.rights.prefetch(ctx.session.client, node)
         return verb is None or self.rights.may(verb, node)
 
     def toggle_read_only(self) -> None:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from tui.client.spawner import Spawner
     from tui.console.guide import Guide
     from tui.keys.signers import Signer
-    from tui.ops.permissions import Ask
+    from tui.ops.permissions import FetchRoles
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,7 @@ class ConsoleOptions:
     """Starts nodes; None without a home."""
     shell_command: Callable[[Client, ListedNode, Sequence[str]], Awaitable[list[str]]] | None = None
     """Returns the command line of a shell on the host of a row; None where a shell is impossible."""
-    rights: Ask | None = None
+    rights: FetchRoles | None = None
     """Returns the roles of the operator's key; None if they are unavailable."""
     commands: object = None
     """`[[command]]` of the configuration, unchecked."""

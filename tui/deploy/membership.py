@@ -39,7 +39,7 @@ from tui.deploy.mesh_survey import MeshSurvey, survey_mesh
 from tui.deploy.replica_handover import chains_lost, replica_targets, replicas_moved
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin
-from tui.ops.mesh_keys import bundle_of_agent, bundle_of_home, update_own_keys
+from tui.ops.mesh_keys import fetch_join_bundle, local_join_bundle, update_own_keys
 from tui.ops.op_result import TAKEN, OpResult
 from tui.ops.scope import Scope, print_notice
 
@@ -206,10 +206,10 @@ class MeshMembership:
                     f"no host of {self.mesh} responds; new hosts get the keys on this machine, and find the others later"
                 )
             logger.debug("mesh %s: no agent responds, so new hosts get the locally stored keys", self.mesh)
-            bundle = bundle_of_home(home, self.mesh)
+            bundle = local_join_bundle(home, self.mesh)
         else:
             client = await self.client()
-            bundle = await bundle_of_agent(self._scope, client)
+            bundle = await fetch_join_bundle(self._scope, client)
             signer = await self._scope.signer()
             trusted = trusted_first_keys(home, self.mesh, signer.fingerprint)
             check_first_keys(bundle.genesis, trusted, self.mesh, client.name)

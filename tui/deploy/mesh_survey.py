@@ -18,7 +18,7 @@ from tui.client.all_nodes import list_all_nodes
 from tui.client.client import Client
 from tui.deploy.inspected_host import InspectedHost
 from tui.deploy.partitions import Partition, current_partition
-from tui.keys.known_hosts import KnownHost, as_in_row
+from tui.keys.known_hosts import KnownHost, update_from_row
 from tui.ops.op_result import TAKEN
 
 logger = logging.getLogger(__name__)
@@ -96,7 +96,7 @@ async def survey_mesh(first: Client, known: Sequence[KnownHost], attach: Attach)
                 if not row.is_host:
                     continue
                 listed = KnownHost(mesh=client.mesh, name=row.name, id="")
-                hosts.setdefault(row.id, as_in_row(listed, row))
+                hosts.setdefault(row.id, update_from_row(listed, row))
             upgraded = [hosts[row.id] for row in rows if _reports_lock_outs(row)]
             if upgraded and not supports(client.hello, LOCK_OUTS):
                 client = await _attach_or_keep(client, upgraded, attach, stack)

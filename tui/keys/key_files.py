@@ -86,7 +86,7 @@ def _is_passphrase_error(error: Exception) -> bool:
     return isinstance(error, asyncssh.KeyEncryptionError) or "passphrase" in str(error).lower()
 
 
-def load(path: Path) -> Any:
+def load_key_pair(path: Path) -> Any:
     """Returns the key pair of a private key file, with the certificate (`KEY-cert.pub`) if there is one.
 
     Asks for the passphrase on the terminal.

@@ -73,7 +73,7 @@ class KnownAgents:
             return []
 
 
-def changed_key(addr: Addr, pinned: bytes, shown: str, path: Path) -> str:
+def changed_key_message(addr: Addr, pinned: bytes, shown: str, path: Path) -> str:
     """Returns the error message for an agent whose host key differs from the pinned key."""
     return (
         f"{addr_text(addr)}: host key changed: stored is {pub_fingerprint(pinned)}, {shown}; "

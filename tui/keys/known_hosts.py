@@ -173,7 +173,7 @@ class KnownHosts:
     def update(self, responder: KnownHost, rows: Sequence[ListedNode]) -> None:
         """Merges a node list from `responder` into the file. Write errors are ignored."""
         with log_and_ignore(logger, "updating the known hosts", OSError):
-            self._change(lambda hosts: updated(hosts, responder, rows))
+            self._change(lambda hosts: merge_node_list(hosts, responder, rows))
 
     def _change(self, change: Callable[[list[KnownHost]], list[KnownHost]]) -> None:
         """Applies `change` to the stored hosts under a lock. Writes nothing if the hosts stay the same."""
@@ -192,7 +192,9 @@ class KnownHosts:
             os.close(folder)
 
 
-def updated(hosts: Iterable[KnownHost], responder: KnownHost, rows: Sequence[ListedNode]) -> list[KnownHost]:
+def merge_node_list(
+    hosts: Iterable[KnownHost], responder: KnownHost, rows: Sequence[ListedNode]
+) -> list[KnownHost]:
     """Returns the known hosts merged with `rows`, the responder's list of its mesh including offline nodes."""
     mesh = responder.mesh
     hosts = list(hosts)
@@ -208,7 +210,9 @@ def updated(hosts: Iterable[KnownHost], responder: KnownHost, rows: Sequence[Lis
         first = replace(stored, id=responder.id, pub=responder.pub, through_ssh=responder.through_ssh)
         mesh_hosts = {responder.name: first} | mesh_hosts
     for name, row in rows_by_name.items():
-        mesh_hosts[name] = as_in_row(mesh_hosts.get(name) or KnownHost(mesh=mesh, name=name, id=""), row)
+        mesh_hosts[name] = update_from_row(
+            mesh_hosts.get(name) or KnownHost(mesh=mesh, name=name, id=""), row
+        )
     # A node that lists no other host may never have reached its mesh, so its list removes nothing.
     if rows_by_name.keys() - {responder.name}:
         mesh_hosts = _remove_unlisted(mesh_hosts, rows_by_name)
@@ -233,7 +237,7 @@ def _limit_hosts_without_login(hosts: Mapping[str, KnownHost]) -> list[KnownHost
     return [host for name, host in hosts.items() if name not in excess]
 
 
-def as_in_row(host: KnownHost, row: ListedNode) -> KnownHost:
+def update_from_row(host: KnownHost, row: ListedNode) -> KnownHost:
     """Returns a copy of the host with the id, address and settings from its row in the node list."""
     node_id = row.id
     addr = host.addr

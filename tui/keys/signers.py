@@ -36,13 +36,13 @@ from agent.process.system.textfiles import decode_text
 from discovery import sshkey, sshsig
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.links import TOUCH_NOTICE_AFTER_S, agent_keys, key_line, paused_timeout, wait_for_touch
-from tui.keys.key_files import load, read_public
+from tui.keys.key_files import load_key_pair, read_public
 
 logger = logging.getLogger(__name__)
 
 RSA_ALGORITHM = b"rsa-sha2-512"
 DEFAULT_KEY = Path("~/.ssh/id_ed25519")
-NO_TOKENS = (
+FIDO2_MISSING = (
     f"is on a hardware token, which needs another library; {install_advice('fido2')}, "
     "or add the key to an ssh-agent"
 )
@@ -67,7 +67,7 @@ class SignedOp(NamedTuple):
     skew_ms: int
 
 
-class Asked(Protocol):
+class RequestClient(Protocol):
     async def ask(self, method: Method[Request, Response], request: Request, /) -> Response: ...
 
 
@@ -137,7 +137,7 @@ class KeySigner:
         self.label = label
         self.others = tuple(others)
         self.fingerprint = sshkey.fingerprint(pair.public_data)
-        self.on_person: Callable[[str], None] = ask_person
+        self.on_person: Callable[[str], None] = prompt_for_touch
         """Called when the key waits for a touch."""
 
     @property
@@ -170,7 +170,7 @@ class KeySigner:
         return bytes(await asyncio.to_thread(self._pair.sign, data))
 
 
-async def choose_signer(signer: Any, client: Asked, target: str, verb: str) -> Any:
+async def choose_signer(signer: Any, client: RequestClient, target: str, verb: str) -> Any:
     """Returns the signer, among `signer` and its `others`, whose key is authorized for `verb` on the node `target`.
 
     Prefers a key that is authorized in the whole mesh, then one that is authorized only on that host, then one with at
@@ -202,7 +202,7 @@ async def choose_signer(signer: Any, client: Asked, target: str, verb: str) -> A
     return signer
 
 
-async def allowed_roles(signer: Any, client: Asked, target: str) -> tuple[str, str] | None:
+async def allowed_roles(signer: Any, client: RequestClient, target: str) -> tuple[str, str] | None:
     """Returns (host role, mesh role): the highest roles of the operator's keys on `target` and in its whole mesh.
 
     An empty string means no role. Returns None if the agent is too old to report roles.
@@ -219,7 +219,7 @@ def _highest_role(roles: Iterable[str | None]) -> str:
     return max((role for role in roles if role and role in ROLES), key=ROLES.index, default="")
 
 
-async def _roles_from_operator_list(client: Asked, choices: Sequence[KeySigner]) -> list[KeyRoles]:
+async def _roles_from_operator_list(client: RequestClient, choices: Sequence[KeySigner]) -> list[KeyRoles]:
     from agent.core.api.lists import Query
     from agent.core.lists.operators import OPERATORS
 
@@ -242,7 +242,7 @@ def grant_command(line: str) -> str:
     return f"qd operators grant {shlex.quote(key_text)} --role operate"
 
 
-def authorize_key(signer: Any) -> str:
+def grant_hint(signer: Any) -> str:
     """Returns advice on getting an unknown key authorized. Empty for a certificate, or if the signer has no public key."""
     line = str(getattr(signer, "line", ""))
     if not line or "-cert-" in line:
@@ -288,12 +288,12 @@ async def _find_key_pairs(
         return [await _load_explicit_key(operator_key)]
     key_pairs: list[tuple[Any, str]] = []
     if home.operator_key_file.exists():
-        key_pairs.append((load(home.operator_key_file), str(home.operator_key_file)))
+        key_pairs.append((load_key_pair(home.operator_key_file), str(home.operator_key_file)))
     if always_use_agent or not key_pairs:
         key_pairs += await _agent_pairs(home)
     default = DEFAULT_KEY.expanduser()
     if not key_pairs and default.exists():
-        key_pairs.append((load(default), str(default)))
+        key_pairs.append((load_key_pair(default), str(default)))
     return key_pairs
 
 
@@ -305,14 +305,14 @@ async def _load_explicit_key(path: Path) -> tuple[Any, str]:
     """
     public = read_public(path)
     if public is None:
-        return load(path), str(path)
+        return load_key_pair(path), str(path)
     for key in await agent_keys():
         if key.public_data in (public.blob, public.key_blob):
             if public.certificate is not None and key.public_data != public.blob:
                 key.set_certificate(public.certificate)
             return key, f"ssh-agent: {key.get_comment()}"
     if public.private is not None:
-        return load(public.private), str(public.private)
+        return load_key_pair(public.private), str(public.private)
     raise LocalError(
         f"operator key {path}: a public key, and your ssh-agent doesn't have its private key; add that with ssh-add"
     )
@@ -332,9 +332,9 @@ def _require_token_support(pair: Any, label: str) -> None:
     """Raises Refused `signing` if the key is on a hardware token and the FIDO2 library is not installed."""
     on_token = pair.algorithm.startswith(b"sk-") and not hasattr(pair, "sign_async")
     if on_token and not asyncssh.sk.sk_available:
-        raise Refused("signing", f"{label}: {NO_TOKENS}")
+        raise Refused("signing", f"{label}: {FIDO2_MISSING}")
 
 
-def ask_person(label: str) -> None:
+def prompt_for_touch(label: str) -> None:
     """Prompts the user on stderr to touch a hardware key or enter its PIN."""
     print(f"{label}: touch the key, or type its PIN", file=sys.stderr)

@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 
 REACH_WAIT_S = 1.5
 """Maximum time to wait for an applied spec to reach all live nodes."""
-REACH_EVERY_S = 0.03
+REPLICATION_POLL_S = 0.03
 
 
 @dataclass(frozen=True)
@@ -505,14 +505,14 @@ async def send_spec(
     if result["result"] in TAKEN:
         result["confirm_id"] = condition["id"] if condition else None
         try:
-            result["nodes"] = await wait_until_spread(target, str(result["op_id"]), timeout_s)
+            result["nodes"] = await wait_until_replicated(target, str(result["op_id"]), timeout_s)
         except Refused as error:
             result = {**result, **outcome_of(error, sent=True)}
     result["took_ms"] = round((time.monotonic() - started_at) * 1000, 1)
     return result
 
 
-async def wait_until_spread(target: SpecTarget, op_id: str, timeout_s: float) -> SpecReach:
+async def wait_until_replicated(target: SpecTarget, op_id: str, timeout_s: float) -> SpecReach:
     """Polls until the spec has reached all live nodes or the wait times out, and returns the reached and missed nodes.
 
     Raises Refused `superseded` if a concurrently applied spec became active instead.
@@ -536,4 +536,4 @@ async def wait_until_spread(target: SpecTarget, op_id: str, timeout_s: float) ->
                 nodes["missed"] = [str(name) for name in reach.get("missed") or []]
         if (nodes["reached"] and not nodes["missed"]) or time.monotonic() > deadline:
             return nodes
-        await asyncio.sleep(REACH_EVERY_S)
+        await asyncio.sleep(REPLICATION_POLL_S)

@@ -13,7 +13,7 @@ from agent.core.lists.list_spec import Row
 from agent.core.lists.unconfirmed import UNCONFIRMED, ListedUnconfirmed
 from agent.mesh.network.greeting import AGAIN_S, lockout_text, open_ways
 from discovery.levels import NEW_CONNECTIONS, supports
-from tui.ops.exec_many import ANSWER_S, BEGINNING, exec_on
+from tui.ops.exec_many import MAX_CONCURRENT_STARTS, RESPONSE_TIMEOUT_S, exec_on
 from tui.ops.op_result import TAKEN
 from tui.ops.sender import Target
 
@@ -72,7 +72,7 @@ async def _confirm_in_mesh(
             specs.append(change)
         else:
             by_node.setdefault(str(change.listed.node_id), []).append(change)
-    start_slots = asyncio.Semaphore(BEGINNING)
+    start_slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
     rows_per_node = await asyncio.gather(
         *(
             _confirm_on_node(client, node_changes, signer, force, start_slots)
@@ -122,7 +122,7 @@ async def _confirm_spec(
     from tui.ops.spec_files import save_copy
 
     target = await find_target(client, await client.nodes(client.mesh), client.mesh)
-    current = await read_current(target, ANSWER_S)
+    current = await read_current(target, RESPONSE_TIMEOUT_S)
     outcome: Outcome
     if (
         current.text is None
@@ -131,7 +131,7 @@ async def _confirm_spec(
     ):
         outcome = {"result": "refused", "reason": "the previous spec is active again", "code": "too_late"}
     else:
-        result = await send_spec(target, current, current.text, signer, ANSWER_S)
+        result = await send_spec(target, current, current.text, signer, RESPONSE_TIMEOUT_S)
         outcome = {"result": result["result"], "reason": result["reason"], "code": result["code"]}
         if result["result"] in TAKEN:
             outcome["reason"] = save_copy(home, target.mesh, current.text) or result["reason"]

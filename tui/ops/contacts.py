@@ -14,9 +14,9 @@ from discovery.levels import if_old
 if TYPE_CHECKING:
     from tui.client.client import Client
 
-TEST_S = 90.0
+TEST_TIMEOUT_S = 90.0
 """Timeout of a test notification. It exceeds the minute that a host waits for a notification service."""
-SPEC_S = 5.0
+SPEC_TIMEOUT_S = 5.0
 
 
 def service_of(url: str) -> str:
@@ -32,7 +32,7 @@ def service_of(url: str) -> str:
 async def send_test(client: Client, name: str | None) -> ContactTestResponse:
     """Sends a test notification from the mesh to one contact, or to all contacts if `name` is None."""
     try:
-        response = await client.call(TEST_CONTACT, ContactTestRequest(name=name), TEST_S)
+        response = await client.call(TEST_CONTACT, ContactTestRequest(name=name), TEST_TIMEOUT_S)
         return msgspec.convert(response, ContactTestResponse)
     except Refused as error:
         raise if_old(error, client.name) from None
@@ -49,7 +49,7 @@ async def removal_warnings(client: Client, name: str) -> list[str]:
 
     unchecked = f"can't check which routes and alerts use {name}"
     try:
-        current = await read_current(await find_target(client, [], client.mesh), SPEC_S)
+        current = await read_current(await find_target(client, [], client.mesh), SPEC_TIMEOUT_S)
     except QuarterdeckError as error:
         return [f"{unchecked}: {error}"]
     spec = current.spec

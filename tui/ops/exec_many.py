@@ -21,7 +21,7 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.levels import too_old
 from discovery.rpc import Request, StreamMethod
-from tui.keys.signers import OpFields, SignedOp, Signer, authorize_key, choose_signer, sign_op
+from tui.keys.signers import OpFields, SignedOp, Signer, choose_signer, grant_hint, sign_op
 from tui.ops.op_result import outcome_of
 
 if TYPE_CHECKING:
@@ -31,25 +31,25 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 BUSY = "busy"
-BEGINNING = 16
+MAX_CONCURRENT_STARTS = 16
 """Maximum number of operations that start concurrently. Hundreds would overload the agent that forwards them."""
-ANSWER_S = 20.0
+RESPONSE_TIMEOUT_S = 20.0
 """Timeout for a target's first response."""
 
-SILENT_S = 30.0
+IDLE_TIMEOUT_S = 30.0
 """Timeout between two messages from a target, which sends one at least every 5 s."""
 
-RESUME_S = 60.0
+RESUME_TIMEOUT_S = 60.0
 """Time allowed for reconnecting to a running command after its agent, or a forwarding agent, restarts."""
 RESUME_EVERY_S = 0.5
 GONE_CODE = "no_command"
 
-Reach = Callable[["Target"], Awaitable["Client"]]
+Reconnect = Callable[["Target"], Awaitable["Client"]]
 """Returns a client for a target, reconnecting through another agent if the connection has closed."""
 METHODS = {"run": RUN, "copy": COPY, "confirm": CONFIRM_CHANGE}
 """The RPC method of each verb."""
 UPDATING = "updating"
-UPDATE_S = 30.0
+UPDATE_TIMEOUT_S = 30.0
 """Maximum time to wait for a target to finish updating its agent."""
 UPDATE_POLL_S = 0.25
 OnItem = Callable[[ExecItem], Awaitable[None]]
@@ -72,7 +72,7 @@ async def exec_on(
     fields: OpFields,
     on_item: OnItem,
     start_slots: asyncio.Semaphore,
-    reconnect: Reach | None = None,
+    reconnect: Reconnect | None = None,
 ) -> ExecResult:
     """Runs one operation to completion, retrying while the target is updating. Failures are returned in the result.
 
@@ -86,7 +86,7 @@ async def exec_on(
         is_updating = is_updating or outcome["code"] in RETRY_CODES
         nothing_sent = outcome["op_id"] is None or outcome["code"] in RETRY_CODES
         can_retry = is_updating and nothing_sent and outcome["result"] != "done"
-        if not can_retry or time.monotonic() - started_at >= UPDATE_S:
+        if not can_retry or time.monotonic() - started_at >= UPDATE_TIMEOUT_S:
             return outcome | {"took_ms": round((time.monotonic() - started_at) * 1000, 1)}
         logger.debug("retrying %s on %s, which is updating", verb, target.name)
         await asyncio.sleep(UPDATE_POLL_S)
@@ -99,7 +99,7 @@ async def _exec_once(
     fields: OpFields,
     on_item: OnItem,
     start_slots: asyncio.Semaphore,
-    reconnect: Reach | None,
+    reconnect: Reconnect | None,
 ) -> ExecResult:
     """Signs and sends an operation once, streams its output to `on_item`, and returns the outcome."""
     outcome: ExecResult = {"result": "unreachable", "reason": None, "code": None, "op_id": None}
@@ -121,7 +121,7 @@ async def _exec_once(
         if outcome["result"] == "unreachable":
             outcome["reason"] = outcome["reason"] or "the host did not report the result"
     except TimeoutError:
-        outcome["reason"] = f"no response within {ANSWER_S:g} s"
+        outcome["reason"] = f"no response within {RESPONSE_TIMEOUT_S:g} s"
     except QuarterdeckError as error:
         outcome = {**outcome, **outcome_of(error, sent=False)}
     _clarify_reason(outcome, target, signer)
@@ -142,7 +142,7 @@ def _clarify_reason(outcome: ExecResult, target: Target, signer: Signer) -> None
         outcome["reason"] = too_old(target.client.name)
         outcome["code"] = "old_build"
     elif outcome["code"] == "unknown_key":
-        advice = authorize_key(signer)
+        advice = grant_hint(signer)
         if advice:
             outcome["reason"] = f"{outcome['reason']}; {advice}"
     if outcome["reason"]:
@@ -169,7 +169,7 @@ class _ExecStream:
         first_item = await anext(self._items, None) or {}
         self._token = first_item.get("token") or self._token
 
-    async def items(self, op_id: str, reconnect: Reach | None) -> AsyncIterator[ExecItem]:
+    async def items(self, op_id: str, reconnect: Reconnect | None) -> AsyncIterator[ExecItem]:
         """Yields the target's messages up to and including the result. Raises Unreachable if the stream is lost for good."""
         while True:
             try:
@@ -185,10 +185,10 @@ class _ExecStream:
                 raise Unreachable(f"{loss_reason}; the outcome is unknown")
             await self._resume(op_id, self._token, reconnect, loss_reason)
 
-    async def _resume(self, op_id: str, token: str, reconnect: Reach, loss_reason: str) -> None:
-        """Reopens the stream at the last offset. Raises Unreachable if the command is gone, or after `RESUME_S`."""
+    async def _resume(self, op_id: str, token: str, reconnect: Reconnect, loss_reason: str) -> None:
+        """Reopens the stream at the last offset. Raises Unreachable if the command is gone, or after `RESUME_TIMEOUT_S`."""
         request = RunResumeRequest(target=self._target.id, op_id=op_id, token=token, at=self._offset)
-        deadline = time.monotonic() + RESUME_S
+        deadline = time.monotonic() + RESUME_TIMEOUT_S
         while True:
             await self.close()
             try:
@@ -202,7 +202,7 @@ class _ExecStream:
                 logger.debug("resuming %s failed: %s", op_id, type(error).__name__)
             if time.monotonic() >= deadline:
                 raise Unreachable(
-                    f"no connection for {RESUME_S:g} s; the command may continue there, and its outcome is unknown"
+                    f"no connection for {RESUME_TIMEOUT_S:g} s; the command may continue there, and its outcome is unknown"
                 )
             await asyncio.sleep(RESUME_EVERY_S)
 
@@ -214,7 +214,7 @@ async def _sign_with_retry(verb: str, target: Target, signer: Signer, fields: Op
     """Signs an operation for the target. Retries once, because a busy host may miss the first challenge request."""
 
     async def sign() -> SignedOp:
-        async with asyncio.timeout(ANSWER_S) as limit:
+        async with asyncio.timeout(RESPONSE_TIMEOUT_S) as limit:
             chosen_signer = await choose_signer(signer, target.client, target.id, verb)
             return await sign_op(target.client, chosen_signer, verb, target.id, fields, limit=limit)
 
@@ -224,15 +224,15 @@ async def _sign_with_retry(verb: str, target: Target, signer: Signer, fields: Op
 
 
 async def _with_idle_timeout(items: AsyncIterator[ExecItem]) -> AsyncIterator[ExecItem]:
-    """Validates and yields a stream's items. Raises Unreachable if none arrives for `SILENT_S`."""
+    """Validates and yields a stream's items. Raises Unreachable if none arrives for `IDLE_TIMEOUT_S`."""
     while True:
         try:
-            async with asyncio.timeout(SILENT_S):
+            async with asyncio.timeout(IDLE_TIMEOUT_S):
                 item = msgspec.convert(await anext(items), ExecItem)
         except StopAsyncIteration:
             return
         except TimeoutError:
-            raise Unreachable(f"no response for {SILENT_S:g} s") from None
+            raise Unreachable(f"no response for {IDLE_TIMEOUT_S:g} s") from None
         except msgspec.ValidationError as error:
             raise RemoteError(
                 "the host sent an invalid response; is it running a different version?"

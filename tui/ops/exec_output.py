@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from agent.core.api.commands import ExecItem
     from agent.core.api.jobs import JobOutput
 
-AHEAD_CHARS = 256 * 2**10
+MAX_BUFFERED_CHARS = 256 * 2**10
 """Maximum buffered output per host. Above this size, reading from the host pauses."""
 IN_MEMORY_BYTES = 64 * 2**10
 CHUNK_BYTES = 256 * 2**10
@@ -34,7 +34,7 @@ class PrintedOutput:
     """Prints the output of several hosts under a heading per host. Lines from stderr begin with `!`."""
 
     def __init__(self, names: Sequence[str], file: TextIO, coloured: bool) -> None:
-        self.voices = [HostOutput(name) for name in names]
+        self.hosts = [HostOutput(name) for name in names]
         self._file = file
         self._coloured = coloured
         self._mux = OutputMux()
@@ -44,32 +44,32 @@ class PrintedOutput:
         self._open_line_stream: str | None = None
         """The stream (`out` or `err`) whose last printed line has no newline yet."""
 
-    async def hear(self, index: int, item: ExecItem | JobOutput) -> None:
+    async def add_output(self, index: int, item: ExecItem | JobOutput) -> None:
         """Buffers output from the host at `index`, and waits while that host's buffer is full."""
-        host = self.voices[index]
+        host = self.hosts[index]
         for stream in STREAMS:
             data = item.get(stream)
             if isinstance(data, bytes):
                 host.feed(stream, data, time.monotonic())
                 self._has_update.set()
-        while host.size > AHEAD_CHARS:
+        while host.size > MAX_BUFFERED_CHARS:
             self._buffer_drained.clear()
             await self._buffer_drained.wait()
 
-    def ended(self, index: int, outcome: str, ok: bool, reason: str = "") -> None:
-        self.voices[index].end(outcome, ok, time.monotonic(), reason)
+    def finish_host(self, index: int, outcome: str, ok: bool, reason: str = "") -> None:
+        self.hosts[index].end(outcome, ok, time.monotonic(), reason)
         self._has_update.set()
 
     async def write(self) -> None:
         """Prints until all hosts have ended and everything is shown."""
         while True:
             self._has_update.clear()
-            host = self._mux.choose(self.voices, time.monotonic())
+            host = self._mux.choose(self.hosts, time.monotonic())
             if host is not None and host.pending_since is not None:
                 self._print_pending(host)
                 self._buffer_drained.set()
                 await asyncio.sleep(0)
-            elif all(host.outcome is not None for host in self.voices):
+            elif all(host.outcome is not None for host in self.hosts):
                 return
             else:
                 try:
@@ -118,13 +118,13 @@ class CollectedOutput:
             for _ in range(count)
         ]
 
-    async def hear(self, index: int, item: ExecItem | JobOutput) -> None:
+    async def add_output(self, index: int, item: ExecItem | JobOutput) -> None:
         for stream, name in STREAMS.items():
             data = item.get(stream)
             if isinstance(data, bytes):
                 self._files[index][name].write(data)
 
-    def document(self, rows: Sequence[Mapping[str, object]], file: TextIO) -> None:
+    def write_json(self, rows: Sequence[Mapping[str, object]], file: TextIO) -> None:
         """Writes one JSON array. The row of each host gets its output as `stdout` and `stderr`."""
         file.write("[")
         for index, row in enumerate(rows):

@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-LOOK_EVERY_S = 0.5
-SILENT_S = 660.0
+POLL_INTERVAL_S = 0.5
+UNREACHABLE_TIMEOUT_S = 660.0
 """Maximum time to follow a job while no agent responds. It is long because the job may reboot the connected host."""
-OUTPUT_S = 20.0
+OUTPUT_TIMEOUT_S = 20.0
 
 
 async def list_jobs(client: Client) -> list[Row]:
@@ -65,7 +65,7 @@ class JobFollower:
     async def rows(self) -> AsyncGenerator[Row, None]:
         """Yields the job's row on every change, until the job ends.
 
-        Raises Unreachable if no agent has reported the job for `SILENT_S`.
+        Raises Unreachable if no agent has reported the job for `UNREACHABLE_TIMEOUT_S`.
         """
         previous: Row | None = None
         last_seen_at = time.monotonic()
@@ -78,11 +78,11 @@ class JobFollower:
                     yield row
                 if has_ended(decode_row(ListedJob, row)):
                     return
-            if time.monotonic() - last_seen_at > SILENT_S:
+            if time.monotonic() - last_seen_at > UNREACHABLE_TIMEOUT_S:
                 raise Unreachable(
                     f"job {self._job_id}: no agent responds; the job continues without this command"
                 )
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _read(self) -> Row | None:
         """Returns the job's row, or None if it is unavailable. Raises Refused if the key is no longer authorized."""
@@ -103,11 +103,11 @@ class JobFollower:
     async def output(self, node: str) -> list[JobOutput]:
         """Returns the job's output on a node as `{"out": bytes}` and `{"err": bytes}` items. Empty if it is unavailable."""
         items: list[JobOutput] = []
-        deadline = time.monotonic() + OUTPUT_S
+        deadline = time.monotonic() + OUTPUT_TIMEOUT_S
         while time.monotonic() < deadline:
             items.clear()
             try:
-                async with asyncio.timeout(OUTPUT_S):
+                async with asyncio.timeout(OUTPUT_TIMEOUT_S):
                     client = await self._connected_client()
                     request = JobOutputRequest(job=self._job_id, node=node)
                     async for item in client.link.stream(JOB_OUTPUT, request):
@@ -118,5 +118,5 @@ class JobFollower:
                 return []
             except (QuarterdeckError, TimeoutError) as error:
                 logger.debug("retrying the job output of %s after %s", node, type(error).__name__)
-                await asyncio.sleep(LOOK_EVERY_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
         return items

@@ -32,7 +32,7 @@ from tui.client.mesh_dialer import MeshDialer
 from tui.client.nearby_agents import hosts_of
 from tui.exit_codes import TIMED_OUT, Fail
 from tui.keys.signers import KeySigner, choose_signer
-from tui.ops.mesh_keys import POLL_EVERY_S, take_new_key
+from tui.ops.mesh_keys import POLL_EVERY_S, fetch_rotated_key
 from tui.ops.op_result import TAKEN, OpResult
 from tui.ops.revocation import revocation_fields, save_for_rebuild
 from tui.ops.scope import Scope, require_mesh
@@ -260,7 +260,7 @@ class LockOutSession:
                     raise
                 logger.debug("attempt %d failed: %s", attempt, type(error).__name__)
             remaining &= await self._running_nodes()
-        await take_new_key(self.scope, await self.client())
+        await fetch_rotated_key(self.scope, await self.client())
         return remaining & await self._running_nodes()
 
     async def _lock_out_and_rotate(self, hosts: Collection[str], stolen: Collection[str]) -> None:

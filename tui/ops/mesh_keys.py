@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-INVITED_MS = 600_000
+INVITATION_TTL_MS = 600_000
 POLL_EVERY_S = 0.2
 
 
@@ -36,7 +36,7 @@ class IssuedInvitation(InviteResponse):
     id: str
 
 
-async def ask_token(scope: Scope, client: Client, ttl_ms: int) -> IssuedInvitation:
+async def request_invitation(scope: Scope, client: Client, ttl_ms: int) -> IssuedInvitation:
     """Requests an invitation from the connected agent, and returns its token, addresses and lifetime."""
     from tui.keys.signers import choose_signer, sign_op
 
@@ -57,12 +57,12 @@ async def pin_first_keys(scope: Scope, token_text: str) -> str:
     return encode_token(msgspec.structs.replace(token, first_keys=tuple(trusted)))
 
 
-async def bundle_of_agent(scope: Scope, client: Client) -> JoinBundle:
+async def fetch_join_bundle(scope: Scope, client: Client) -> JoinBundle:
     """Fetches the bundle that a new host needs to join, by requesting an invitation and redeeming it locally.
 
     The new host itself may be unable to reach the inviting agent.
     """
-    token = decode_token(str((await ask_token(scope, client, INVITED_MS))["token"]))
+    token = decode_token(str((await request_invitation(scope, client, INVITATION_TTL_MS))["token"]))
     link = await client.log_in_again(token.key(), "join")
     try:
         return await link.call(JOIN, Empty())
@@ -70,7 +70,7 @@ async def bundle_of_agent(scope: Scope, client: Client) -> JoinBundle:
         await link.close()
 
 
-def bundle_of_home(home: Home, mesh: str) -> JoinBundle:
+def local_join_bundle(home: Home, mesh: str) -> JoinBundle:
     """Builds a join bundle from the locally stored mesh keys, for deploying the first hosts of a mesh."""
     keyring = KeyFile(home.mesh_key_file(mesh), mesh).read(wall_ms())
     return make_join_bundle(home, mesh, pack_ring(keyring, _identity(home, mesh).sign, wall_ms()), [])
@@ -83,11 +83,11 @@ def update_own_keys(home: Home, mesh: str, bundle: JoinBundle) -> None:
         KeyFile(home.mesh_key_file(mesh), mesh).advance(keyring, wall_ms())
 
 
-async def take_new_key(scope: Scope, client: Client) -> None:
+async def fetch_rotated_key(scope: Scope, client: Client) -> None:
     """Fetches the new mesh key after a rotation. Skipped if the client uses a local node, which already has the key."""
     if client.entry is None and client.mesh in scope.home.meshes():
         try:
-            update_own_keys(scope.home, client.mesh, await bundle_of_agent(scope, client))
+            update_own_keys(scope.home, client.mesh, await fetch_join_bundle(scope, client))
         except QuarterdeckError as error:
             print_notice(f"this machine keeps the old key, so its console will attach to a host: {error}")
 

@@ -21,15 +21,15 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-Ask = Callable[["Client", str], Awaitable[tuple[str, str] | None]]
+FetchRoles = Callable[["Client", str], Awaitable[tuple[str, str] | None]]
 """Takes (client, node id), and returns (host role, mesh role), or None if unknown. An empty string means no role."""
-LIMIT_S = 3.0
+TIMEOUT_S = 3.0
 
 
 class Permissions:
     """The cached roles of the operator's key, per mesh and per host. Calls `on_update` after each query."""
 
-    def __init__(self, fetch_roles: Ask | None, on_update: Callable[[], None]) -> None:
+    def __init__(self, fetch_roles: FetchRoles | None, on_update: Callable[[], None]) -> None:
         self._fetch_roles = fetch_roles
         self._on_update = on_update
         self._mesh_roles: dict[str, str | None] = {}
@@ -38,7 +38,7 @@ class Permissions:
         self._clients: dict[str, Client] = {}
         """The connection on which each mesh's role was queried."""
 
-    def look(self, client: Client | None, row: NodeRow | None) -> None:
+    def prefetch(self, client: Client | None, row: NodeRow | None) -> None:
         """Starts a background query for the role in this node's mesh. Repeats it after a reconnect, as roles may change."""
         if self._fetch_roles is None or client is None or row is None:
             return
@@ -50,11 +50,11 @@ class Permissions:
         if not row.present or row.mesh in self._mesh_roles:
             return
         self._mesh_roles[row.mesh] = None
-        task = asyncio.create_task(self.learn(client, [row]))
+        task = asyncio.create_task(self.refresh(client, [row]))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def learn(self, client: Client, rows: Iterable[NodeRow]) -> None:
+    async def refresh(self, client: Client, rows: Iterable[NodeRow]) -> None:
         """Queries the key's role on each of these hosts, and caches the results."""
         await asyncio.gather(*(self._query_host(client, row) for row in rows))
         self._on_update()
@@ -63,7 +63,7 @@ class Permissions:
         if self._fetch_roles is None:
             return
         try:
-            async with asyncio.timeout(LIMIT_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 roles = await self._fetch_roles(client, row.id)
         except Exception as error:  # With an unknown role, operations are offered and the target decides.
             log_error(logger, "reading permissions", error)

@@ -151,7 +151,7 @@ def _saved_revocation(
     return SavedRevocation(key.fingerprint, upto, revocation.get("by") or "", revocation.get("op_id"), grant)
 
 
-async def made_by(client: Client, fingerprint: str) -> dict[str, list[str]]:
+async def items_created_by(client: Client, fingerprint: str) -> dict[str, list[str]]:
     """Returns the names of the contacts, secrets and patch windows that a key created, by kind.
 
     These stay active after the key is revoked.

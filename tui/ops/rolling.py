@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-LOOK_EVERY_S = 0.25
+POLL_INTERVAL_S = 0.25
 
 
 class TargetNode(Protocol):
@@ -124,7 +124,7 @@ class RollingOp(Generic[T]):
             if problem is None or loop.time() >= deadline:
                 return problem
             self._on_stage(target, f"accepted; {problem}")
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _read_baseline(self, target: T, deadline: float) -> NodeHealthBefore:
         """Returns the node's health before the operation, or an empty baseline if the node doesn't respond."""

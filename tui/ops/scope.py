@@ -125,7 +125,7 @@ def suggest_mesh(mesh: str) -> None:
         context.meta[SUGGESTED_MESH] = mesh
 
 
-def for_operator(line: str) -> str:
+def format_notice(line: str) -> str:
     """Returns a line without control characters, and with `--mesh` in the commands that it suggests."""
     from agent.core.safe_text import clean
 
@@ -137,4 +137,4 @@ def for_operator(line: str) -> str:
 
 def print_notice(line: str) -> None:
     """Prints a human-readable line on stderr."""
-    click.echo(for_operator(line), err=True)
+    click.echo(format_notice(line), err=True)

@@ -34,36 +34,36 @@ from tui.client.mesh_config import local_agents
 from tui.client.mesh_requests import ask_meshes
 from tui.keys.known_hosts import KnownHosts
 from tui.keys.signers import (
-    Asked,
     Challenger,
     Fields,
     OpFields,
+    RequestClient,
     Signer,
-    authorize_key,
     choose_signer,
+    grant_hint,
     sign_op,
 )
-from tui.ops.host_has import check_hosts, only_here
 from tui.ops.op_result import TAKEN, OpResult, blank_result, outcome_of
+from tui.ops.replication_guard import check_can_replicate, downgrade_if_unreplicated
 
 logger = logging.getLogger(__name__)
 
 RETRY_EVERY_S = 0.25
-PLANNED = frozenset({"reason", "for_ms"})
+PLANNED_END_FIELDS = frozenset({"reason", "for_ms"})
 """Arguments of `cordon`, `drain` and `maintenance enter` that 0.1.0 and 0.2.0 refuse."""
 POLL_EVERY_S = 0.1
 DEFAULT_TIMEOUT_S = 30.0
-COMING_BACK = ("updating", "joining")
+TRANSIENT_STATES = ("updating", "joining")
 """States of a node that is expected to respond again soon."""
-SIDE_BY_SIDE = 32
+MAX_CONCURRENT_OPS = 32
 """Maximum number of operations that one command sends concurrently."""
 TIMED_OUT = "timed_out"
 
-Stage = Callable[[str], None]
+OnStage = Callable[[str], None]
 """Progress callback of an operation. Receives `asking`, `signing`, `sent`, and finally the result, such as `done`."""
 
 
-class OpClient(Asked, Challenger, Protocol):
+class OpClient(RequestClient, Challenger, Protocol):
     """The methods of a client that sending an op needs."""
 
     async def nodes(self) -> list[ListedNode]: ...
@@ -92,7 +92,7 @@ class _ResponseFields(msgspec.Struct):
 
 def _legacy_fields(verb: str, fields: Fields) -> Fields:
     """Returns an operation's arguments without those that versions 0.1.0 and 0.2.0 don't support."""
-    unsupported = {"reason"} if VERBS[verb].mesh_wide else PLANNED
+    unsupported = {"reason"} if VERBS[verb].mesh_wide else PLANNED_END_FIELDS
     return {key: value for key, value in fields.items() if key not in unsupported}
 
 
@@ -109,7 +109,7 @@ class OpSender:
         target_id: str,
         fields: Fields | None = None,
         timeout_s: float = DEFAULT_TIMEOUT_S,
-        on_stage: Stage = lambda stage: None,
+        on_stage: OnStage = lambda stage: None,
     ) -> OpResult:
         """Sends an operation and returns its result. Failures are returned in the result rather than raised.
 
@@ -141,7 +141,7 @@ class OpSender:
         return result
 
     async def _send_with_retries(
-        self, verb: str, target_id: str, fields: OpFields, timeout_s: float, on_stage: Stage
+        self, verb: str, target_id: str, fields: OpFields, timeout_s: float, on_stage: OnStage
     ) -> OpResult:
         """Repeats `attempt` while the target appears to be updating, and returns the last result."""
         started_at = time.monotonic()
@@ -185,7 +185,7 @@ class OpSender:
         target_id: str,
         fields: OpFields,
         timeout_s: float,
-        on_stage: Stage = lambda stage: None,
+        on_stage: OnStage = lambda stage: None,
         *,
         content: bytes | None = None,
         id_bytes: bytes | None = None,
@@ -199,7 +199,7 @@ class OpSender:
         started_at = loop.time()
         try:
             async with asyncio.timeout(max(0.05, timeout_s)) as limit:
-                own_machine = await check_hosts(self._client, verb, target_id)
+                own_machine = await check_can_replicate(self._client, verb, target_id)
                 signer = await choose_signer(self._signer, self._client, target_id, verb)
                 op = await sign_op(
                     self._client,
@@ -223,7 +223,7 @@ class OpSender:
             result |= {"state": response.state, "reason": response.reason, "code": response.code}
             result |= {"recorded": response.recorded, "route": response.route or result["route"]}
             if own_machine is not None:
-                result = only_here(result, own_machine)
+                result = downgrade_if_unreplicated(result, own_machine)
         except msgspec.ValidationError:
             result |= {
                 "result": "unknown",
@@ -240,7 +240,7 @@ class OpSender:
         if result["code"] == "unknown_op":
             result["reason"] = too_old(result.get("name") or target_id)
         elif result["code"] == "unknown_key":
-            advice = authorize_key(self._signer)
+            advice = grant_hint(self._signer)
             if advice:
                 result["reason"] = f"{result['reason']}; {advice}"
         logger.debug("%s on %s: %s (%s)", verb, target_id, result["result"], result["code"])
@@ -317,7 +317,7 @@ class TargetResolver:
             await self._fetch_rows(client)
         return self._clients[0]
 
-    async def of(self, mesh: str | None) -> Client:
+    async def client_for_mesh(self, mesh: str | None) -> Client:
         """Returns a client connected to `mesh` if the operator can log in there, or else the primary client."""
         client = await self.first()
         return client if mesh is None else await client.closest_to(mesh)
@@ -366,10 +366,10 @@ class TargetResolver:
                 )
         return None
 
-    async def updated(self, target: Target) -> Target:
+    async def wait_until_updated(self, target: Target) -> Target:
         """Waits while the target is updating or joining, and returns it with its latest state."""
         deadline = time.monotonic() + DEFAULT_TIMEOUT_S
-        while target.state in COMING_BACK and time.monotonic() < deadline:
+        while target.state in TRANSIENT_STATES and time.monotonic() < deadline:
             await asyncio.sleep(POLL_EVERY_S)
             with log_and_ignore(logger, "polling an updating node", QuarterdeckError):
                 client = await self.reach(target)
@@ -380,7 +380,9 @@ class TargetResolver:
 
     async def near(self, target: Target) -> Target:
         """Returns the target with a client in the target's own mesh, if possible. A host exposes its services only there."""
-        client = target.client if target.mesh == target.client.mesh else await self.of(target.mesh)
+        client = (
+            target.client if target.mesh == target.client.mesh else await self.client_for_mesh(target.mesh)
+        )
         return replace(target, client=client) if client.mesh == target.mesh else target
 
     async def reach(self, target: Target) -> Client:

@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 HOSTS_TRIED = 3
 
 
-async def holders(client: Client) -> list[Target]:
+async def secret_holders(client: Client) -> list[Target]:
     """Returns the running nodes that may store secrets, with the connected node first and workstations last.
 
     Raises Refused `max_role` if there are none.
@@ -55,7 +55,7 @@ async def store_value(
     it.
     """
     results = []
-    for target in (await holders(client))[:HOSTS_TRIED]:
+    for target in (await secret_holders(client))[:HOSTS_TRIED]:
         try:
             envelope = seal(value, await _fetch_public_key(target, has_report="report" in fields))
         except QuarterdeckError as error:

@@ -406,7 +406,7 @@ class Answering:
 def qd(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Any:
     from tui.cli.commands.access import operators
     from tui.cli.commands.monitor import audit
-    from tui.cli.program import run_command
+    from tui.cli.run_command import run_command
     from tui.ops.scope import Scope
 
     client = Answering()

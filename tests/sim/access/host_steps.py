@@ -12,7 +12,7 @@ from agent.mesh.admission.bootstrap import create_mesh, join_mesh
 from tests.sim.access.model import ADMIN, Grant, Invitation, Machine, Mesh, MeshFolder, Node, Operator, Roster
 from tests.sim.access.scene import Scene
 from tests.stored import deployed
-from tui.ops.mesh_keys import bundle_of_agent, bundle_of_home
+from tui.ops.mesh_keys import fetch_join_bundle, local_join_bundle
 from tui.ops.scope import Scope
 
 MESHES_MAX = 2
@@ -232,7 +232,7 @@ def _choose_newcomer(scene: Scene, mesh: Mesh, *, is_laptop: bool) -> Machine:
 def _deploy_first_host(scene: Scene, laptop: Machine, mesh: Mesh) -> None:
     host = _choose_newcomer(scene, mesh, is_laptop=False)
     scene.log[-1] += f", and deploys {host.name}"
-    bundle = bundle_of_home(scene.world.home(laptop), mesh.name)
+    bundle = local_join_bundle(scene.world.home(laptop), mesh.name)
     assert bundle.operators == [], "an older host would copy these operators"
     _install(scene, host, mesh, bundle, laptop.folders[mesh])
     scene.start(Node(host, mesh))
@@ -247,7 +247,7 @@ def _fetch_bundle(scene: Scene, admin: Operator, via: Node) -> JoinBundle:
 
     async def fetch() -> JoinBundle:
         async with await scope.attach() as client:
-            return await bundle_of_agent(scope, client)
+            return await fetch_join_bundle(scope, client)
 
     bundle = world.loop.run_until_complete(fetch())
     assert bundle.operators == [], "an older host would copy these operators"

@@ -12,7 +12,7 @@ from agent.process.home import Home
 from tests.tui.cli.run_qd import RESULT_KEYS, Qd, one_line
 from tests.tui.console.fake_client import daemon, failure
 from tests.tui.fake_agent import CannedAgent
-from tui.cli.mesh_client import tell_hidden
+from tui.cli.mesh_client import report_hidden_nodes
 
 DAEMON_KEYS = {
     *("name", "node", "mesh", "state", "health", "reason", "saturation", "restarts", "until_ms", "pid"),
@@ -195,9 +195,9 @@ def test_mesh_that_shows_none_of_its_nodes_is_told_as_such(
         async def nodes(self, mesh: str) -> list[dict[str, Any]]:
             return [{}] * shown if mesh == "beta" else []
 
-    asyncio.run(tell_hidden(cast(Any, Viewer()), "beta"))
+    asyncio.run(report_hidden_nodes(cast(Any, Viewer()), "beta"))
     assert ("hidden from mesh alpha; add the key of alpha" in capsys.readouterr().err) is reported
-    asyncio.run(tell_hidden(cast(Any, Viewer()), None))
+    asyncio.run(report_hidden_nodes(cast(Any, Viewer()), None))
     assert not capsys.readouterr().err
 
 

@@ -23,7 +23,7 @@ from tests.needs import need
 from tests.tui.cli.run_qd import RESULT_KEYS, Qd, one_line
 from tests.tui.fake_agent import BUILD, CannedAgent, home_with_meshes, row
 from tui.cli.commands.access.operators import _grant_line
-from tui.cli.guesses import TRIED_WORDS
+from tui.cli.guesses import COMMAND_HINTS
 from tui.cli.program import COMMANDS, command_first, is_locator, main, program
 from tui.cli.text_table import first_lines
 
@@ -120,8 +120,8 @@ def test_word_from_another_tool_gets_the_right_command(
 
 
 def test_hints_for_guesses_name_only_commands_and_hide_none() -> None:
-    assert TRIED_WORDS.keys().isdisjoint({*COMMANDS, *VIEWS})
-    assert set(re.findall(r"`qd ([a-z][\w-]*)", " ".join(TRIED_WORDS.values()))) <= set(COMMANDS)
+    assert COMMAND_HINTS.keys().isdisjoint({*COMMANDS, *VIEWS})
+    assert set(re.findall(r"`qd ([a-z][\w-]*)", " ".join(COMMAND_HINTS.values()))) <= set(COMMANDS)
 
 
 def test_help_fits_a_screen_and_help_all_has_every_command(capfd: pytest.CaptureFixture[str]) -> None:

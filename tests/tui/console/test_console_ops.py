@@ -420,7 +420,7 @@ async def test_observer_gets_a_confirmation_only_if_a_target_grants_more(role_on
 
     ctx = FakeContext()
     rights = Permissions(roles, Mock())
-    await rights.learn(ctx.client, [ctx.host("gateway")])
+    await rights.refresh(ctx.client, [ctx.host("gateway")])
     overlays = SimpleNamespace(may_open=lambda *_: may_open)
     flow = OpFlow("cordon", ctx, None, overlays, rights, OpDispatcher(ctx, send_done))
     proceed = Mock()

@@ -250,7 +250,7 @@ class FakeFleet:
         patch.setattr(ssh_login, "login", self._login)
         patch.setattr(membership, "attach_any", self._attach)
         patch.setattr(membership, "attach_nearby", do_nothing)
-        patch.setattr(membership, "bundle_of_agent", self._invite)
+        patch.setattr(membership, "fetch_join_bundle", self._invite)
         patch.setattr(membership, "POLL_INTERVAL_S", 1.0)
         patch.setattr("tui.keys.signers.agent_keys", no_keys)
         patch.setattr("tui.ops.sender.OpSender", lambda client, signer: client)

@@ -13,7 +13,7 @@ from agent.mesh.admission.bootstrap import create_mesh
 from agent.process.home import Home
 from tui.deploy import join_host
 from tui.deploy.key_check import damaged_keys
-from tui.ops.mesh_keys import bundle_of_home
+from tui.ops.mesh_keys import local_join_bundle
 
 
 def test_complete_keys_are_stored_where_others_cannot_write(
@@ -26,7 +26,7 @@ def test_complete_keys_are_stored_where_others_cannot_write(
 
     operator = Home.open(tmp_path / "operator")
     create_mesh(operator, "lab")
-    keys = msgspec.json.encode(bundle_of_home(operator, "lab"))
+    keys = msgspec.json.encode(local_join_bundle(operator, "lab"))
     with pytest.raises(SystemExit, match="truncated"):
         join(keys[:-1])
     host = Home.open(tmp_path / "host")

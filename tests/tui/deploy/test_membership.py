@@ -255,7 +255,7 @@ def test_stored_seeds_fill_at_most_half_of_a_bundle(lab: Lab, is_down: bool) -> 
     )
     update = Mock(side_effect=LocalError("read-only"))
     lab.mock("bundle_of_agent", bundle)
-    lab.patch.setattr(membership, "bundle_of_home", lambda *_: bundle)
+    lab.patch.setattr(membership, "local_join_bundle", lambda *_: bundle)
     lab.patch.setattr(membership, "update_own_keys", update)
     lab.attach.side_effect = SILENT if is_down else None
     lab.store_seeds(range(12))

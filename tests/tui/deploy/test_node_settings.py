@@ -14,7 +14,7 @@ from agent.core.lists.nodes import decode_node
 from tests.tui.deploy.test_deploy import inspected
 from tui.deploy.inspected_host import InspectedHost
 from tui.deploy.node_settings import NamedHost, Settings, choose_settings, forget_former
-from tui.keys.known_hosts import KnownHost, SshLogin, updated
+from tui.keys.known_hosts import KnownHost, SshLogin, merge_node_list
 
 
 def node(name: str, address: int, state: str = "dead", **more: object) -> dict[str, object]:
@@ -105,7 +105,7 @@ def test_host_gets_its_settings_from_this_machine_while_no_host_that_knew_it_ans
     )
     last_seen = node("db", 1, "alive", kind="gateway", tags={"zone": "home"}, max_role="observe")
     db, other = named(
-        answering, host(1), host(2), stored=updated([deployed], deployed, [decode_node(last_seen)])
+        answering, host(1), host(2), stored=merge_node_list([deployed], deployed, [decode_node(last_seen)])
     )
     assert other.settings.name == "pi"
     assert db.settings == Settings("lab", "db", "gateway", {"zone": "home"}, "observe")

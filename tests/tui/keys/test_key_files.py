@@ -7,7 +7,7 @@ import pytest
 
 from agent.process.home import write_private
 from discovery.errors import LocalError
-from tui.keys.key_files import load
+from tui.keys.key_files import load_key_pair
 
 
 @pytest.fixture
@@ -22,12 +22,12 @@ def locked_key(tmp_path, monkeypatch):
 
 def test_third_passphrase_opens_the_key_for_the_whole_command(locked_key, monkeypatch):
     monkeypatch.setattr("getpass.getpass", Mock(side_effect=["wrong", "wrong", "right"]))
-    assert load(locked_key).public_data == load(locked_key).public_data
+    assert load_key_pair(locked_key).public_data == load_key_pair(locked_key).public_data
 
 
 def test_three_wrong_passphrases_end_the_questions(locked_key, monkeypatch):
     ask = Mock(return_value="wrong")
     monkeypatch.setattr("getpass.getpass", ask)
     with pytest.raises(LocalError, match="wrong passphrase"):
-        load(locked_key)
+        load_key_pair(locked_key)
     assert ask.call_count == 3

@@ -10,7 +10,7 @@ import pytest
 from agent.core.lists.nodes import ListedNode, decode_node
 from agent.process.home import Home
 from discovery.errors import LocalError
-from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin, updated
+from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin, merge_node_list
 
 LOGIN = SshLogin(to="root@web", user="root", python="/opt/quarterdeck/current/bin/python3")
 
@@ -25,28 +25,28 @@ def row(name: str, **more: Any) -> ListedNode:
 
 def test_host_that_answers_comes_first_and_adds_the_hosts_that_it_knows() -> None:
     rows = [row("a"), row("b"), row("c", state="dead"), row("x", kind="console"), row("y", workstation=True)]
-    found = updated([host("a"), host("b"), host("s", mesh="shop")], host("b"), rows)
+    found = merge_node_list([host("a"), host("b"), host("s", mesh="shop")], host("b"), rows)
     assert [each.name for each in found] == ["b", "a", "c", "s"]
 
 
 def test_host_that_its_mesh_no_longer_lists_is_not_asked_and_keeps_its_login() -> None:
     hosts = [host("a"), host("b"), host("c", login=LOGIN), host("d")]
-    found = updated(hosts, host("a"), [row("a"), row("b")])
+    found = merge_node_list(hosts, host("a"), [row("a"), row("b")])
     assert found == [host("a"), host("b"), host("c", login=LOGIN, listed=False)]
-    assert updated(found, host("a"), [row("a"), row("b"), row("c")]) == hosts[:3]
+    assert merge_node_list(found, host("a"), [row("a"), row("b"), row("c")]) == hosts[:3]
 
 
 def test_host_that_knows_nobody_takes_no_host_off_the_list() -> None:
     hosts = [host("a"), host("b")]
-    assert updated(hosts, host("a"), [row("a")]) == hosts
+    assert merge_node_list(hosts, host("a"), [row("a")]) == hosts
 
 
 def test_name_follows_the_node_that_runs_under_it() -> None:
     hosts = [host("a"), host("b", login=LOGIN, pub=b"old")]
     rows = [row("a"), row("b", id="new", addr="10.0.0.2:7421"), row("b", state="dead")]
-    found = updated(hosts, host("a"), rows)
+    found = merge_node_list(hosts, host("a"), rows)
     assert found[1] == host("b", login=LOGIN, id="new", addr=("10.0.0.2", 7421))
-    assert updated(found, host("a"), [row("a"), row("b", state="dead")]) == found
+    assert merge_node_list(found, host("a"), [row("a"), row("b", state="dead")]) == found
 
 
 def test_limited_host_is_asked_last(tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ def test_replacing_retagging_and_dropping_change_only_the_named_host(tmp_path: P
 def test_running_host_updates_its_settings_and_an_offline_one_keeps_its_limit_and_key() -> None:
     limited = host("b", max_role="observe", pub=b"b")
     rows = [row("a", kind="gateway", tags={"rack": "1"}, behind_nat=True), row("b", state="dead")]
-    found = updated([host("a", login=LOGIN), limited], host("a", pub=b"a", through_ssh=True), rows)
+    found = merge_node_list([host("a", login=LOGIN), limited], host("a", pub=b"a", through_ssh=True), rows)
     settings = {"kind": "gateway", "tags": (("rack", "1"),), "behind_nat": True}
     assert found == [host("a", login=LOGIN, pub=b"a", through_ssh=True, **settings), limited]
 
@@ -99,4 +99,4 @@ def test_running_host_updates_its_settings_and_an_offline_one_keeps_its_limit_an
 def test_limit_of_hosts_never_drops_one_with_a_login(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tui.keys.known_hosts.WITHOUT_LOGIN_MAX", 1)
     hosts = [host("a"), host("b"), host("c", login=LOGIN)]
-    assert updated(hosts, host("a"), [row(name) for name in "abc"]) == [hosts[0], hosts[2]]
+    assert merge_node_list(hosts, host("a"), [row(name) for name in "abc"]) == [hosts[0], hosts[2]]

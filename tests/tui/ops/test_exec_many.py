@@ -38,7 +38,7 @@ def test_host_that_is_busy_with_others_is_told_as_such() -> None:
 
 
 def test_silent_host_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(exec_many, "SILENT_S", 0.05)
+    monkeypatch.setattr(exec_many, "IDLE_TIMEOUT_S", 0.05)
 
     async def items() -> AsyncIterator[dict[str, Any]]:
         yield {"begun": True}

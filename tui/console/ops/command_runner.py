@@ -17,7 +17,7 @@ from tui.console.context import ConsoleContext
 from tui.keys.signers import Signer
 from tui.model.ops.command_run import STREAMS, CommandRun, HostRun
 from tui.model.ops.op_list import OpEntry
-from tui.ops.exec_many import BEGINNING, ExecResult, exec_on, exec_on_all
+from tui.ops.exec_many import MAX_CONCURRENT_STARTS, ExecResult, exec_on, exec_on_all
 from tui.ops.sender import Target
 
 logger = logging.getLogger(__name__)
@@ -33,7 +33,7 @@ class CommandRunner:
     def __init__(self, ctx: ConsoleContext, command: str, nodes: Sequence[NodeRow]) -> None:
         self.ctx = ctx
         self.run = CommandRun(command, nodes)
-        self._start_slots = asyncio.Semaphore(BEGINNING)
+        self._start_slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
         self._output_lock = asyncio.Lock()
         names = some_names([host.node.name for host in self.run.hosts], 2)
         self.entry = OpEntry("run", ctx.key_of("run"), "", names, ctx.now(), "running")

@@ -129,7 +129,7 @@ class OpFlow:
 
     async def _query_permission(self, targets: Sequence[NodeRow], proceed: Callable[[], None]) -> None:
         if self.ctx.session.client is not None:
-            await self._rights.learn(self.ctx.session.client, targets)
+            await self._rights.refresh(self.ctx.session.client, targets)
         name = self.verb.replace("_", " ")
         if self._is_permitted(targets):
             if self.overlays.may_open(OP_VERBS[self.verb].id, f"your key may {name} there"):

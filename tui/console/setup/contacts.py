@@ -16,7 +16,7 @@ from tui.console.messages import OpenDialog
 from tui.console.setup.flow import SetupFlow
 from tui.model.ops.op_list import OpEntry
 from tui.ops.alert_rules import missed_alerts
-from tui.ops.contacts import TEST_S, send_test, service_of
+from tui.ops.contacts import TEST_TIMEOUT_S, send_test, service_of
 from tui.ops.store_value import store_value
 
 INTRO = (
@@ -85,7 +85,9 @@ async def _store(flow: SetupFlow, values: Mapping[str, str]) -> None:
         client = await target.client.in_mesh(mesh)
         service = await asyncio.to_thread(service_of, values["url"])  # importing Apprise takes a second
         fields = {"name": name, "service": service, "builtin": True, "ping_ms": None, "test": True}
-        result = await store_value(client, signer, "add_contact", fields, values["url"].encode(), TEST_S)
+        result = await store_value(
+            client, signer, "add_contact", fields, values["url"].encode(), TEST_TIMEOUT_S
+        )
     except (QuarterdeckError, TimeoutError) as error:
         entry.finish({"result": "refused", "reason": str(error) or "no response in time"}, ctx.now())
     else:

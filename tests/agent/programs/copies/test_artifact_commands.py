@@ -21,7 +21,7 @@ from tests.agent.programs.copies.data_nodes import DataNode, random_bytes, runni
 from tests.tui.fake_agent import BUILD, home_with_meshes
 from tui.cli.commands.monitor import simple_lists
 from tui.cli.commands.storage import artifacts
-from tui.cli.program import run_command
+from tui.cli.run_command import run_command
 
 DATA = random_bytes(3 * 2**20 // 2)
 

@@ -66,14 +66,14 @@ def invite(scope: Scope) -> None:
 
 async def _invite(scope: Scope) -> None:
     from agent.mesh.admission.invitations import TTL_MAX_MS, TTL_MIN_MS
-    from tui.ops.mesh_keys import ask_token, pin_first_keys
+    from tui.ops.mesh_keys import pin_first_keys, request_invitation
 
     ttl_ms = scope.options["ttl"]
     if not TTL_MIN_MS <= ttl_ms <= TTL_MAX_MS:
         raise Fail(USAGE, "invite: a token's lifetime must be from 1 s to 24 h; change --ttl")
     async with await scope.attach() as client:
         require_mesh(client, scope.mesh, "invite")
-        invitation = await ask_token(scope, client, ttl_ms)
+        invitation = await request_invitation(scope, client, ttl_ms)
     invitation["token"] = await pin_first_keys(scope, invitation["token"])
     if scope.json:
         print_json(invitation)
@@ -348,7 +348,7 @@ def rotate_key(scope: Scope) -> int:
 
 async def _rotate(scope: Scope) -> int:
     from tui.client.all_nodes import all_nodes
-    from tui.ops.mesh_keys import take_new_key
+    from tui.ops.mesh_keys import fetch_rotated_key
     from tui.ops.sender import Target
 
     retire_ms = scope.options["retire"]
@@ -377,7 +377,7 @@ async def _rotate(scope: Scope) -> int:
         if result["result"] == "accepted":
             generation = before["generation"] + GENERATIONS_PER_ROTATION
             after = await _wait_for_switch(client, generation, started_s + scope.timeout_s)
-            await take_new_key(scope, client)
+            await fetch_rotated_key(scope, client)
         result["took_ms"] = round((loop.time() - started_s) * 1000, 1)
 
     if scope.json:

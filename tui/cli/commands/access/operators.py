@@ -22,7 +22,7 @@ from tui.cli.row_selection import ListArguments, RowSelection, own_node
 from tui.cli.send_op import print_failure, printed_row, send_op
 from tui.exit_codes import OK, USAGE, Fail
 from tui.ops.op_result import OpResult, blank_result
-from tui.ops.scope import Scope, for_operator, print_notice, require_mesh
+from tui.ops.scope import Scope, format_notice, print_notice, require_mesh
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -141,13 +141,13 @@ def revoke(scope: Scope, who: str, from_now: bool, stolen: bool, keep: tuple[str
 
 async def _revoke(scope: Scope, key_name: str, from_now: bool) -> int:
     from tui.keys.signers import choose_signer
-    from tui.ops.revocation import granted_keys, made_by, revocation_fields, save_for_rebuild
+    from tui.ops.revocation import granted_keys, items_created_by, revocation_fields, save_for_rebuild
 
     change = f"revoke all access for {key_name}"
     async with await scope.attach() as client:
         require_mesh(client, scope.mesh, "operators")
         key, keys = await _find_key(client, key_name)
-        created = await made_by(client, key.fingerprint)
+        created = await items_created_by(client, key.fingerprint)
         granted = granted_keys(keys, {key.fingerprint})
         if scope.options["dry_run"]:
             result = blank_result("revoke_operator", client.name)
@@ -211,7 +211,7 @@ async def _print_consequences(
     if granted:
         lines.append(f"keys that this key granted keep their roles: {', '.join(map(key_label, granted))}")
     if lines and not scope.json:
-        print_text("\n".join(map(for_operator, lines)))
+        print_text("\n".join(map(format_notice, lines)))
     print_notice(
         "if the key was stolen, also lock out the machine that stores it: "
         f"`qd operators revoke {key.fingerprint} --stolen`"

@@ -36,7 +36,7 @@ from tui.keys.signers import allowed_roles
 from tui.model.did_you_mean import suggest
 from tui.ops.lock_out import LockOutSession, new_key_file
 from tui.ops.revocation import access_in_other_meshes, find_key, key_label
-from tui.ops.scope import Scope, for_operator, print_notice, suggest_mesh
+from tui.ops.scope import Scope, format_notice, print_notice, suggest_mesh
 from tui.ops.theft_plan import MeshView, Theft, TheftPlan, keys_stored_on, plan_theft
 from tui.prompts import ask_text
 
@@ -226,7 +226,7 @@ async def _lock_out(
         text = f"{error}; the lock-out is incomplete, so repeat the command"
         raise Fail(status_of(error), text) from error
     await _add_next_steps(session, theft, plan, report)
-    report["next_steps"] = [for_operator(step) for step in report["next_steps"]]
+    report["next_steps"] = [format_notice(step) for step in report["next_steps"]]
     _print_report(scope, report, ["still to do:", *(f"  {step}" for step in report["next_steps"])])
     return FAILED if problems else OK
 
@@ -457,13 +457,13 @@ def _names(nodes: Iterable[ListedNode]) -> list[str]:
 
 def _print_progress(scope: Scope, line: str) -> None:
     if not scope.json:
-        print_text(for_operator(line))
+        print_text(format_notice(line))
 
 
 def _print_report(scope: Scope, report: LockOutReport, lines: Iterable[str]) -> None:
     if scope.json:
         print_json(report)
     else:
-        print_text("\n".join(map(for_operator, lines)))
+        print_text("\n".join(map(format_notice, lines)))
     for problem in report["problems"]:
         print_notice(f"incomplete: {problem}")

@@ -25,12 +25,12 @@ from discovery.wording import some_names
 from tui.cli.common import is_terminal, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import ListGroup, list_arguments
-from tui.cli.lists import print_list, say_missing
+from tui.cli.lists import print_list, report_missing
 from tui.cli.mesh_choice import choose_mesh, mesh_choices, say_omitted
 from tui.cli.preview import confirm_mesh_operation
 from tui.cli.row_selection import ListArguments, RowSelection, own_node
 from tui.cli.send_op import reason_field, report, send_op
-from tui.cli.targets import EVERY_HOST, matches_elsewhere, means_all_hosts
+from tui.cli.targets import EVERY_HOST, means_all_hosts, other_meshes_hint
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import FAILED, OK, USAGE, Fail
 from tui.ops.scope import Scope, print_notice
@@ -143,10 +143,10 @@ async def _explained_row(scope: Scope, client: Client, text: str) -> Row:
     try:
         alert = _find_alert(text, listed.typed_rows(), or_resolved=True)
     except Refused:
-        say_missing(listed)  # A host that didn't respond may have the alert.
+        report_missing(listed)  # A host that didn't respond may have the alert.
         raise
     explained = await client.fetch(ALERTS, Query(mesh=alert.mesh, name=alert.id))
-    say_missing(explained)
+    report_missing(explained)
     # Agents up to 0.6.0 respond with all alerts. A pending alert may have ended since the first request.
     rows = (*explained.rows, *listed.rows)
     return next(row for row in rows if (row["mesh"], row["id"]) == (alert.mesh, alert.id))
@@ -397,7 +397,7 @@ async def _resolve_silence(
     logger.debug("the silence names no mesh; using %s", mesh)
     if locator.view == "fleet":
         # A silence applies to one mesh, so matching hosts of other meshes would keep alerting.
-        elsewhere = await matches_elsewhere(resolver, [mesh], locator, False)
+        elsewhere = await other_meshes_hint(resolver, [mesh], locator, False)
         if elsewhere:
             print_notice(elsewhere)
     return mesh, None

@@ -13,10 +13,10 @@ from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.completion import check_names
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import ListGroup, list_arguments
-from tui.cli.lists import print_list, read_list, say_missing
+from tui.cli.lists import print_list, read_list, report_missing
 from tui.cli.mesh_choice import choose_mesh, mesh_choices
 from tui.cli.row_selection import ListArguments, RowSelection
-from tui.exit_codes import OK, USAGE, Fail, nearest
+from tui.exit_codes import OK, USAGE, Fail, closest_match
 from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
@@ -171,8 +171,8 @@ def check(scope: Scope, name: str, since: str | None, until: str | None) -> int:
     listing = run_async(read_list(scope, CHECKS, name=name, since_ms=days.since_ms if days else None))
     if not listing.rows:
         names = [row.name for row in run_async(read_list(scope, CHECKS)).typed_rows()]
-        say_missing(listing)
-        similar = nearest(name, names)
+        report_missing(listing)
+        similar = closest_match(name, names)
         hint = f"did you mean {similar}?" if similar else "`qd checks` lists them"
         raise Fail(USAGE, f"{name}: no such check; {hint}")
     if len(listing.rows) > 1:
@@ -190,4 +190,4 @@ def check(scope: Scope, name: str, since: str | None, until: str | None) -> int:
         if mesh_choices(scope):
             print_notice(f"check {name} of mesh {listing.typed_rows()[0].mesh}:")
         print_text("\n".join(line_text(line).removeprefix(" ").rstrip() for line in page))
-    return say_missing(listing)
+    return report_missing(listing)

@@ -31,7 +31,7 @@ from tui.cli.mesh_choice import choose_mesh
 from tui.cli.mesh_client import connect_to_mesh
 from tui.cli.row_selection import ListArguments, RowSelection, whole_mesh
 from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
-from tui.ops.contacts import TEST_S, removal_warnings, send_test, service_of
+from tui.ops.contacts import TEST_TIMEOUT_S, removal_warnings, send_test, service_of
 from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
@@ -166,7 +166,9 @@ async def _add(scope: Scope, fields: Fields, url: str, purpose: str) -> int:
 
     name = str(fields["name"])
     async with await connect_to_mesh(scope) as client:
-        result = await store_value(client, await scope.signer(), "add_contact", fields, url.encode(), TEST_S)
+        result = await store_value(
+            client, await scope.signer(), "add_contact", fields, url.encode(), TEST_TIMEOUT_S
+        )
         tested = f"{result['target']} sent a test; " if fields["test"] else ""
         success_text = f"contact {name}: {tested}it is stored in mesh {client.mesh}, and {purpose}"
         status = print_outcome(scope, "contacts add", name, result, success_text)

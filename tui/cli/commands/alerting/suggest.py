@@ -8,7 +8,7 @@ from agent.core.lists.suggestions import SUGGESTIONS
 from discovery.wording import counted, some_names
 from tui.cli.common import complete_node_names, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
-from tui.cli.lists import read_list, say_missing
+from tui.cli.lists import read_list, report_missing
 from tui.cli.mesh_choice import choose_mesh, mesh_choices
 from tui.cli.mesh_client import connect_to_mesh
 from tui.cli.targets import selects_group
@@ -58,7 +58,7 @@ async def _suggest(scope: Scope, nodes: tuple[str, ...]) -> int:
         print_notice(f"{summary}; nothing was applied")
     elif not listing.missing.names:
         print_notice("nothing to suggest: found no unmonitored TCP port of a running service or container")
-    return say_missing(listing, by_name=bool(nodes) or not rows)
+    return report_missing(listing, by_name=bool(nodes) or not rows)
 
 
 async def _active_check_names(scope: Scope, mesh: str) -> list[str]:

@@ -13,7 +13,7 @@ from discovery.wording import counted
 from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import list_arguments
-from tui.cli.lists import say_missing
+from tui.cli.lists import report_missing
 from tui.cli.mesh_choice import is_for_script, mesh_choices, say_omitted
 from tui.cli.row_selection import ListArguments, RowSelection
 from tui.client.reconnect import retry_on_lost_link
@@ -52,7 +52,7 @@ async def _audit(scope: Scope, selection: RowSelection, export_dir: Path | None)
         names = {node.id: node.name for node in await client.nodes()} if selection.is_filtered else {}
     for line in gaps.missing.lines():
         print_notice(f"{line}; what was run, copied or refused there may be missing")
-    say_missing(Listing(notes=gaps.notes))
+    report_missing(Listing(notes=gaps.notes))
     if selection.is_filtered:
         from agent.views.audit import with_names
 

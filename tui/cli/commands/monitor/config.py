@@ -10,7 +10,7 @@ from agent.core.lists.config import CONFIG, JSON_KEYS, ListedSetting
 from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import list_arguments
-from tui.cli.lists import read_list, say_missing
+from tui.cli.lists import read_list, report_missing
 from tui.cli.row_selection import ListArguments, RowSelection
 from tui.cli.text_table import table
 from tui.ops.scope import Scope
@@ -36,13 +36,13 @@ def config(scope: Scope, selection: RowSelection) -> int:
     """
     listing = run_async(read_list(scope, CONFIG, selection.hosts))
     if selection.print_if_none_match(scope, listing.rows):
-        return say_missing(listing, by_name=bool(selection.hosts))
+        return report_missing(listing, by_name=bool(selection.hosts))
     rows = sorted(CONFIG.typed_rows(selection.keep(listing.rows)), key=_sort_key)
     if scope.json:
         print_json([{key: getattr(row, key) for key in JSON_KEYS} for row in rows])
     elif rows:
         print_text(table(("NODE", "MESH", "KEY", "SOURCE", "VALUE"), map(_cells, rows)))
-    return say_missing(listing, by_name=bool(selection.hosts))
+    return report_missing(listing, by_name=bool(selection.hosts))
 
 
 def _sort_key(row: ListedSetting) -> tuple[str, str, bool, str]:

@@ -9,9 +9,10 @@ from agent.core.lists.listing import Listing
 from agent.process.host_text import host_text
 from discovery.errors import Refused
 from discovery.levels import too_old
+from tui.cli.commands.monitor.simple_lists import list_command
 from tui.cli.common import run_async, scoped
 from tui.cli.help_layout import QdCommand
-from tui.cli.lists import list_command, print_list, read_list, sort_rows
+from tui.cli.lists import print_list, read_list, sort_rows
 from tui.cli.row_selection import RowSelection
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope

@@ -20,9 +20,9 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import LinkClosed, QuarterdeckError, Refused
 from tui.cli.common import is_terminal, print_json_line, print_text, run_async, scoped
 from tui.cli.completion import service_names
-from tui.cli.follow import EVENTS_KEPT
+from tui.cli.follow import EVENT_HISTORY_MAX
 from tui.cli.help_layout import QdCommand
-from tui.cli.targets import is_term, near_targets, select_targets, selects_group, without_refusing
+from tui.cli.targets import is_term, select_targets, selects_group, targets_via_own_mesh, without_restricted
 from tui.cli.time_options import time_option
 from tui.client.reconnect import reconnecting, retry_on_lost_link
 from tui.exit_codes import FAILED, NOT_AUTHORISED, OK, USAGE, Fail, status_of
@@ -214,7 +214,7 @@ async def _find_node(resolver: TargetResolver, text: str) -> Target:
     from tui.ops.sender import Target
 
     try:
-        return await resolver.near(await resolver.updated(await resolver.resolve(text)))
+        return await resolver.near(await resolver.wait_until_updated(await resolver.resolve(text)))
     except Refused as error:
         if error.code == "unknown":
             source = await _find_service_source(resolver, text)
@@ -304,13 +304,13 @@ class _NodeEvents:
         self._scope = scope
         self._printed = SeenEvents()
         self._query = query
-        self._limit = EVENTS_KEPT if scope.options["limit"] is None else scope.options["limit"]
+        self._limit = EVENT_HISTORY_MAX if scope.options["limit"] is None else scope.options["limit"]
         self._last_ms = 0
 
     async def items(self, target: Target) -> AsyncGenerator[tuple[Target, Event], None]:
         self._printed.next_stream()
         if not self._query.follow:
-            events = await target.client.events(EVENTS_KEPT, target.id)
+            events = await target.client.events(EVENT_HISTORY_MAX, target.id)
             matching = [event for event in events if self._matches(event)]
             for event in matching[len(matching) - min(self._limit, len(matching)) :]:
                 yield target, event
@@ -318,7 +318,7 @@ class _NodeEvents:
 
         since_ms = self._last_ms
         limit = self._limit
-        self._limit = EVENTS_KEPT  # After a reconnect, request all events so that none is missed.
+        self._limit = EVENT_HISTORY_MAX  # After a reconnect, request all events so that none is missed.
         async for event in target.client.follow(limit, target.id):
             at_ms = event.get("at_ms") or 0
             if self._printed.add(event) and at_ms >= since_ms and self._matches(event):
@@ -374,12 +374,12 @@ async def _select_programs(resolver: TargetResolver, scope: Scope, selector: str
         client = await resolver.first()
         rows = await client.nodes(scope.mesh)
         targets = [await resolver.near(target_of(row, client)) for row in rows if row.state]
-        return await _listed_programs(scope, without_refusing(targets, Effect.SHOW_LOGS))
+        return await _listed_programs(scope, without_restricted(targets, Effect.SHOW_LOGS))
 
     selection = await select_targets(
         resolver, "logs", [selector], scope.mesh, acts=False, effect=Effect.SHOW_LOGS
     )
-    targets = await near_targets(resolver, selection)
+    targets = await targets_via_own_mesh(resolver, selection)
     if not name:
         return await _listed_programs(scope, targets)
 
@@ -393,7 +393,7 @@ async def _select_programs(resolver: TargetResolver, scope: Scope, selector: str
 async def _listed_programs(scope: Scope, targets: Sequence[Target]) -> list[Program]:
     """Returns the programs that `qd services` lists on the targets. With --all, omits stopped programs."""
     from agent.core.lists.services import gaps_of
-    from tui.cli.lists import say_missing
+    from tui.cli.lists import report_missing
 
     by_id = {target.id: target for target in targets}
     programs = []
@@ -402,7 +402,7 @@ async def _listed_programs(scope: Scope, targets: Sequence[Target]) -> list[Prog
         ids = [target.id for target in targets if target.client is client]
         query = Query(mesh=scope.mesh, nodes=tuple(ids), all=scope.options["all"])
         listing = await client.fetch(SERVICES, query)
-        say_missing(gaps_of(listing))
+        report_missing(gaps_of(listing))
         for row in listing.typed_rows():
             if row.wanted_as:
                 continue  # The daemon that adopts this service has the same log.

@@ -10,7 +10,7 @@ import click
 from agent.core.lists.listing import Listing
 from tui.cli.common import complete_node_names, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
-from tui.cli.lists import collect, say_missing
+from tui.cli.lists import collect, report_missing
 from tui.cli.time_options import time_option
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import USAGE, Fail
@@ -59,7 +59,7 @@ async def _search(scope: Scope, text: str, nodes: Sequence[str], since_ms: int |
         print_json(results.rows)
     else:
         print_text(_hits_table(results.rows))
-    status = say_missing(listing, by_name=bool(nodes))
+    status = report_missing(listing, by_name=bool(nodes))
     if results.more:
         print_notice(f"there are more than {HITS_MAX:,} matches; --since or a NODE narrows the search")
     return status

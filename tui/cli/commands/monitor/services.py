@@ -18,7 +18,7 @@ from discovery.wording import some_names
 from tui.cli.common import print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import list_arguments
-from tui.cli.lists import print_list, read_list, say_missing, sort_rows
+from tui.cli.lists import print_list, read_list, report_missing, sort_rows
 from tui.cli.row_selection import ListArguments, RowSelection
 from tui.cli.targets import selects_group
 from tui.cli.time_options import time_option
@@ -93,7 +93,7 @@ def _require_services(listing: Listing, names: Sequence[str]) -> None:
     for name in names:
         if any(is_named(row, name) for row in listing.rows):
             continue
-        say_missing(listing)
+        report_missing(listing)
         known_names: set[str] = set()
         for service in SERVICES.typed_rows(listing.rows):
             known_names.update(str(each).removesuffix(".service") for each in (service.name, service.node))
@@ -112,7 +112,7 @@ async def _print_no_failures(scope: Scope, listing: Listing, nodes: Sequence[str
         print_text(f"no failed service is known, but not all could be read: {some_names(unread)}")
     else:
         print_text(_healthy_summary(listing.rows))
-    return say_missing(listing, by_name=bool(nodes))
+    return report_missing(listing, by_name=bool(nodes))
 
 
 @retry_on_lost_link

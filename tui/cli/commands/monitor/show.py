@@ -20,11 +20,11 @@ from agent.core.lists.patches import PATCHES
 from discovery.errors import Refused
 from discovery.wording import some_names
 from tui.cli.common import complete_node_names, is_terminal, print_json, print_text, run_async, scoped
-from tui.cli.follow import EVENTS_KEPT, fleet_events, follow_events, is_meant, watch_nodes
+from tui.cli.follow import EVENT_HISTORY_MAX, fleet_events, follow_events, is_event_visible, watch_nodes
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import list_arguments
 from tui.cli.mesh_choice import is_for_script
-from tui.cli.mesh_client import known_meshes, tell_hidden
+from tui.cli.mesh_client import known_meshes, report_hidden_nodes
 from tui.cli.row_selection import ListArguments, RowSelection
 from tui.client.all_nodes import all_nodes, has_left
 from tui.client.failure_history import fetch_failure_history
@@ -87,7 +87,7 @@ async def _print_nodes(scope: Scope, selection: RowSelection) -> None:
             away = _summarize_departed(rows)
             rows = [row for row in rows if not has_left(row)]
         if not rows:
-            await tell_hidden(client, scope.mesh)
+            await report_hidden_nodes(client, scope.mesh)
         if not selection.print_if_none_match(scope, rows):
             rows = selection.keep(rows)
             if scope.json:
@@ -261,7 +261,7 @@ async def _print_events(scope: Scope, selection: RowSelection, limit: int | None
     async with await scope.attach() as client:
         await known_meshes(client, scope.mesh)
         rows = await _read_events(scope, client)
-    rows = [event for event in rows if is_meant(scope, event)]
+    rows = [event for event in rows if is_event_visible(scope, event)]
     if selection.print_if_none_match(scope, rows):
         return
     rows = selection.keep(rows)
@@ -277,7 +277,7 @@ async def _read_events(scope: Scope, client: Client) -> list[Event]:
     """Returns the events of the whole fleet or, with --via, only the events stored on that node."""
     if scope.via is None:
         return await fleet_events(client)
-    return await client.events(EVENTS_KEPT)
+    return await client.events(EVENT_HISTORY_MAX)
 
 
 def _of_mesh(events: list[Event], mesh: str | None) -> list[Event]:
@@ -338,7 +338,7 @@ async def show_view(
     from agent.views.logs import without_sources
     from agent.views.registry import VIEW_ALIASES, VIEWS, LocatorError, check_first_word, parse_typed
     from tui.cli.host_filters import with_hosts
-    from tui.cli.lists import read_list, say_missing
+    from tui.cli.lists import read_list, report_missing
     from tui.model.did_you_mean import suggest_correction
 
     try:
@@ -365,7 +365,7 @@ async def show_view(
         async with await scope.attach() as client:
             listing = await _read_view(scope, client, locator, mesh)
             own_id = client.id
-    say_missing(listing)
+    report_missing(listing)
 
     if locator.view == "logs":
         locator = without_sources(locator)  # as a filter, a project's name wouldn't match its containers
@@ -388,7 +388,7 @@ async def _read_view(scope: Scope, client: Client, locator: Locator, mesh: str |
     """Returns the rows of a view that needs more than one plain list request, such as fleet, logs or audit."""
     from agent.views.audit import with_names
     from tui.cli.commands.monitor.audit import read_audit
-    from tui.cli.lists import daemons_and_trouble
+    from tui.cli.lists import fetch_daemons_and_services
     from tui.model.services.compose_projects import selects_containers
 
     if locator.view in ("fleet", "map"):
@@ -404,7 +404,9 @@ async def _read_view(scope: Scope, client: Client, locator: Locator, mesh: str |
         case "daemons":
             # On a terminal, a filter searches all services, as in the console. Scripts keep the rows of 0.6.0.
             is_search = bool(locator.terms or locator.sort) and not is_for_script(scope)
-            listing = await daemons_and_trouble(client, mesh, every=is_search or selects_containers(locator))
+            listing = await fetch_daemons_and_services(
+                client, mesh, every=is_search or selects_containers(locator)
+            )
         case "audit":
             records, listing = await read_audit(scope, client, mesh)
             names = {row.id: row.name for row in await client.nodes()}
@@ -412,7 +414,7 @@ async def _read_view(scope: Scope, client: Client, locator: Locator, mesh: str |
         case other:
             raise LookupError(f"no source for the view {other}")
     if not listing.rows:
-        await tell_hidden(client, mesh)
+        await report_hidden_nodes(client, mesh)
     return listing
 
 

@@ -9,14 +9,38 @@ from agent.core.lists.changes import CHANGES
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.hardware import HARDWARE
+from agent.core.lists.list_spec import ListSpec
+from agent.core.lists.listing import ROWS_PER_NODE
 from agent.core.lists.unwatched import UNWATCHED
 from tui.cli.common import run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import list_arguments
-from tui.cli.lists import list_command, print_list, read_list, sort_rows
+from tui.cli.lists import print_list, read_list, sort_rows
 from tui.cli.mesh_choice import is_for_script
-from tui.cli.row_selection import ListArguments, RowSelection, own_node
+from tui.cli.row_selection import ListArguments, RowSelection, own_node, whole_mesh
 from tui.ops.scope import Scope
+
+
+def list_command(
+    spec: ListSpec, about: str = "", *, refresh: str = "", arguments: ListArguments | None = None
+) -> click.Command:
+    """Builds the click command for a simple list. A non-empty `refresh` adds a `--refresh` flag with that help text."""
+    hosts_of = whole_mesh if spec.asks == "nobody" else None
+    time_key = "at_ms" if "at_ms" in spec.fields else ""
+    noun = spec.name if spec.name.endswith("s") else "rows"
+    arguments = arguments or ListArguments(spec.name, hosts_of, time_key, noun=noun)
+
+    def command(scope: Scope, selection: RowSelection, refresh: bool = False) -> int:
+        limit = ROWS_PER_NODE if selection.is_filtered else None
+        listing = run_async(read_list(scope, spec, selection.hosts, refresh=refresh, limit=limit))
+        return print_list(scope, spec, listing, selection)
+
+    command.__doc__ = f"{about or f'List {spec.about}.'}\n\n\b\nExample:\n  qd {spec.command_name}"
+    decorated = scoped()(list_arguments(arguments)(command))
+    if refresh:
+        decorated = click.option("--refresh", is_flag=True, envvar="QD_REFRESH", help=refresh)(decorated)
+    return click.command(spec.command_name, cls=QdCommand)(decorated)
+
 
 hardware = list_command(
     HARDWARE,

@@ -36,7 +36,7 @@ from discovery.errors import LinkClosed, QuarterdeckError, Unreachable
 from discovery.levels import level_of
 from tui.cli.common import is_terminal, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
-from tui.cli.lists import daemons_and_trouble, filter_rows
+from tui.cli.lists import fetch_daemons_and_services, filter_rows
 from tui.cli.mesh_client import known_meshes
 from tui.client.all_nodes import first_frame
 from tui.client.reconnect import retry_on_lost_link
@@ -178,7 +178,7 @@ async def _read_mesh(scope: Scope, attached: Client, fleet: Fleet, mesh: str) ->
     async def read(spec: ListSpec, client: Client) -> None:
         try:
             if spec is DAEMONS:
-                result.lists[spec.name] = await daemons_and_trouble(client, mesh, usage=False)
+                result.lists[spec.name] = await fetch_daemons_and_services(client, mesh, usage=False)
             else:
                 result.lists[spec.name] = await client.fetch(spec, Query(mesh=mesh))
         except LinkClosed:

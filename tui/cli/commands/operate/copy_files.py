@@ -24,7 +24,7 @@ from tui.cli.commands.operate.confirm import command_words, confirm_option, say_
 from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.preview import confirm_command
-from tui.cli.targets import near_targets, select_targets
+from tui.cli.targets import select_targets, targets_via_own_mesh
 from tui.cli.text_arguments import NOT_TEXT, require_text
 from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
 from tui.ops.op_result import exit_status
@@ -217,7 +217,7 @@ async def _copy(
             selection = await select_targets(
                 resolver, "copy", selectors, scope.mesh, confirm_with=scope, effect=Effect.WRITE_FILES
             )
-            targets = await near_targets(resolver, selection)
+            targets = await targets_via_own_mesh(resolver, selection)
             signer = await scope.signer()
             summary = f"{', '.join(str(path) for path in files)} to {destination.path}"
             if destination.then:
@@ -256,11 +256,11 @@ async def _copy_files(
     condition: Condition | None,
 ) -> list[CopyResult]:
     """Copies the files one after the other, and returns a result for each file and target."""
-    from tui.ops.ways_in import note_ways_in
+    from tui.ops.access_probe import probe_access
 
     access_fields: Sequence[Fields] = [{} for _ in targets]
     if condition:
-        access_fields = await asyncio.gather(*(note_ways_in(scope.home, target) for target in targets))
+        access_fields = await asyncio.gather(*(probe_access(scope.home, target) for target in targets))
 
     results: list[CopyResult] = []
     for upload in uploads:
@@ -289,7 +289,7 @@ class _FileCopy:
         condition: Condition | None,
     ) -> None:
         from tui.cli.commands.storage.artifacts import Progress
-        from tui.ops.exec_many import BEGINNING
+        from tui.ops.exec_many import MAX_CONCURRENT_STARTS
 
         self._upload = upload
         self._destination = destination
@@ -297,7 +297,7 @@ class _FileCopy:
         self._extra_fields = extra_fields
         self._signer = signer
         self._condition = condition
-        self._start_slots = asyncio.Semaphore(BEGINNING)
+        self._start_slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
         hosts = f"{len(targets)} hosts" if len(targets) > 1 else "".join(target.name for target in targets)
         self._progress = Progress(f"copying {upload.path.name} to {hosts}", upload.size * len(targets))
         self._bytes_done = [0] * len(targets)

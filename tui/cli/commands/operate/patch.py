@@ -20,7 +20,7 @@ from tui.cli.commands.operate.rolling_run import batch_options, run_rolling, set
 from tui.cli.common import complete_node_names, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import list_arguments
-from tui.cli.lists import print_list, read_list, say_missing, sort_rows
+from tui.cli.lists import print_list, read_list, report_missing, sort_rows
 from tui.cli.row_selection import ListArguments, RowSelection
 from tui.model.ops.job_plan import Rolling
 from tui.ops.scope import Scope, print_notice
@@ -157,7 +157,7 @@ async def _preview(scope: Scope, security: bool, reboot: str, plan: str, batches
                     "a host that needs a reboot after the upgrade reboots instead of restarting services"
                 )
         print_text("\n".join([*lines, "nothing was started; each host refreshes its package lists first"]))
-    return say_missing(listing, by_name=True)
+    return report_missing(listing, by_name=True)
 
 
 def _option_overrides(host: ListedPatches, security: bool, reboot: str) -> Row:

@@ -31,7 +31,7 @@ from tui.cli.common import (
 from tui.cli.help_layout import QdCommand
 from tui.cli.preview import confirm, prepare_for
 from tui.cli.send_op import needs_confirmation, send_op
-from tui.cli.targets import near_targets, select_targets
+from tui.cli.targets import select_targets, targets_via_own_mesh
 from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail
 from tui.model.ops.job_plan import Rolling, job_fields
 from tui.ops.op_result import exit_status
@@ -174,7 +174,7 @@ async def _job_targets(resolver: TargetResolver, verb: str, selection: Selection
     """Returns the hosts of a job. Raises Fail unless all names were resolved and all hosts are in the client's mesh."""
     from tui.ops.prepare.jobs import ONE_MESH
 
-    targets = await near_targets(resolver, selection)
+    targets = await targets_via_own_mesh(resolver, selection)
     if selection.missed:
         raise Fail(max(status for _, status, _ in selection.missed), f"{verb}: nothing was started")
     mesh = targets[0].client.mesh
@@ -244,7 +244,7 @@ async def _follow_job(
     for line in summary(job):
         print_notice(line)
     if scope.json:
-        printer.collected.document(
+        printer.collected.write_json(
             [_json_row(target, job, hosts[target.id]) for target in targets], json_out()
         )
     return max(_exit_status(hosts[target.id]) for target in targets)
@@ -283,7 +283,7 @@ class _JobPrinter:
             if writer is not None:
                 # The writer waits for every host, including those that the job never started.
                 for node_id in self._indexes.keys() - self._last_texts.keys():
-                    self._printed.ended(self._indexes[node_id], "", True)
+                    self._printed.finish_host(self._indexes[node_id], "", True)
                 await writer
         finally:
             await cancel_tasks("printing the output", writer)
@@ -307,8 +307,8 @@ class _JobPrinter:
         if host["status"] is not None:
             output = self.collected if self._as_json else self._printed
             for item in await self._follower.output(node_id):
-                await output.hear(index, item)
-        self._printed.ended(index, text, True)
+                await output.add_output(index, item)
+        self._printed.finish_host(index, text, True)
 
 
 def _json_row(target: Target, job: ListedJob, host: JobHost) -> dict[str, object]:

@@ -17,8 +17,8 @@ from tui.cli.commands.operate.rolling_run import batch_options, run_rolling, set
 from tui.cli.common import cancel_tasks, complete_node_names, json_out, run_async, scoped, use_colours
 from tui.cli.help_layout import QdCommand
 from tui.cli.preview import confirm_command
-from tui.cli.send_op import Missed
-from tui.cli.targets import near_targets, select_targets
+from tui.cli.send_op import UnresolvedNames
+from tui.cli.targets import select_targets, targets_via_own_mesh
 from tui.cli.text_arguments import require_text
 from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail
 from tui.model.ops.job_plan import Rolling
@@ -195,15 +195,15 @@ async def _run(
     parallel: int,
     condition: Condition | None,
 ) -> int:
+    from tui.ops.access_probe import probe_access
     from tui.ops.condition import with_condition
     from tui.ops.exec_many import exec_on
-    from tui.ops.ways_in import note_ways_in
 
     async with scope.resolver() as resolver:
         selection = await select_targets(
             resolver, "run", selectors, scope.mesh, confirm_with=scope, effect=Effect.RUN_PROGRAMS
         )
-        targets = await near_targets(resolver, selection)
+        targets = await targets_via_own_mesh(resolver, selection)
         missed = selection.missed
         signer = await scope.signer()
         await confirm_command(scope, resolver, "run", shlex.join(argv), selection)
@@ -212,7 +212,7 @@ async def _run(
         say_unconfirmed(condition, True)
 
         async def run_one(target: Target, on_item: OnItem, start_slots: asyncio.Semaphore) -> ExecResult:
-            ways_in = await note_ways_in(scope.home, target) if condition else {}
+            ways_in = await probe_access(scope.home, target) if condition else {}
             op_fields = with_condition({**fields, **ways_in}, condition)
             running.add(target.name)
             outcome = await exec_on("run", target, signer, op_fields, on_item, start_slots, resolver.reach)
@@ -264,18 +264,18 @@ async def _wait_for_restart(
 async def _print_output(run_one: RunOne, targets: Sequence[Target], parallel: int) -> list[ExecResult]:
     """Runs the program on all targets, streams the output, and prints a summary."""
     from tui.model.ops.output_mux import summary
-    from tui.ops.exec_many import BEGINNING, exec_on_all
+    from tui.ops.exec_many import MAX_CONCURRENT_STARTS, exec_on_all
     from tui.ops.exec_output import PrintedOutput
 
     output = PrintedOutput([target.name for target in targets], sys.stdout, use_colours())
-    start_slots = asyncio.Semaphore(BEGINNING)
+    start_slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
 
     async def run_at(index: int) -> ExecResult:
-        return await run_one(targets[index], lambda item: output.hear(index, item), start_slots)
+        return await run_one(targets[index], lambda item: output.add_output(index, item), start_slots)
 
     def on_end(index: int, outcome: ExecResult) -> None:
         label, reason = _describe_outcome(outcome)
-        output.ended(index, label, outcome["result"] == "done" and outcome.get("status") == 0, reason)
+        output.finish_host(index, label, outcome["result"] == "done" and outcome.get("status") == 0, reason)
 
     writer = asyncio.create_task(output.write())
     try:
@@ -284,22 +284,22 @@ async def _print_output(run_one: RunOne, targets: Sequence[Target], parallel: in
         return outcomes
     finally:
         await cancel_tasks("printing the output", writer)
-        for line in summary(output.voices):
+        for line in summary(output.hosts):
             print_notice(line)
 
 
 async def _print_json(
-    run_one: RunOne, targets: Sequence[Target], missed: Missed, parallel: int
+    run_one: RunOne, targets: Sequence[Target], missed: UnresolvedNames, parallel: int
 ) -> list[ExecResult]:
     """Runs the program and prints one JSON document at the end."""
-    from tui.ops.exec_many import BEGINNING, exec_on_all
+    from tui.ops.exec_many import MAX_CONCURRENT_STARTS, exec_on_all
     from tui.ops.exec_output import CollectedOutput
 
     output = CollectedOutput(len(targets))
-    start_slots = asyncio.Semaphore(BEGINNING)
+    start_slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
 
     async def run_at(index: int) -> ExecResult:
-        return await run_one(targets[index], lambda item: output.hear(index, item), start_slots)
+        return await run_one(targets[index], lambda item: output.add_output(index, item), start_slots)
 
     outcomes = await exec_on_all(len(targets), run_at, parallel)
     rows = [
@@ -310,7 +310,7 @@ async def _print_json(
         dict.fromkeys(JSON_KEYS) | {"node": row["target"], "result": row["result"], "reason": row["reason"]}
         for _, _, row in missed
     ]
-    output.document(rows, json_out())
+    output.write_json(rows, json_out())
     return outcomes
 
 

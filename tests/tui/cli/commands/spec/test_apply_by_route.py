@@ -26,7 +26,7 @@ class FakeNode:
 
 
 def wait_until_spread(*answers: Any) -> dict[str, Any]:
-    return asyncio.run(apply_spec.wait_until_spread(cast("Any", FakeNode(*answers)), "mine", 0.3))
+    return asyncio.run(apply_spec.wait_until_replicated(cast("Any", FakeNode(*answers)), "mine", 0.3))
 
 
 def spec_status(op_id: str, reached: list[str], missed: list[str]) -> dict[str, Any]:

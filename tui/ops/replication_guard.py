@@ -20,10 +20,10 @@ from tui.ops.op_result import OpResult
 
 logger = logging.getLogger(__name__)
 
-ANSWER_S = 8.0
+RESPONSE_TIMEOUT_S = 8.0
 
 
-class OwnMachine(NamedTuple):
+class CommittingNode(NamedTuple):
     """The workstation or console that commits an op."""
 
     name: str
@@ -31,7 +31,7 @@ class OwnMachine(NamedTuple):
     """False if no host is expected to get the op."""
 
 
-async def check_hosts(client: object, verb: str, target: str) -> OwnMachine | None:
+async def check_can_replicate(client: object, verb: str, target: str) -> CommittingNode | None:
     """Checks that a workstation or console that commits a mesh-wide operation can replicate it to a host.
 
     Returns the committing node, or None if the target is a host or the check doesn't apply. Raises Unreachable if no
@@ -48,20 +48,20 @@ async def check_hosts(client: object, verb: str, target: str) -> OwnMachine | No
     return await _require_reachable_host(client, verb, [row for row in rows if row.is_host])
 
 
-async def _require_reachable_host(client: Client, verb: str, hosts: list[ListedNode]) -> OwnMachine:
+async def _require_reachable_host(client: Client, verb: str, hosts: list[ListedNode]) -> CommittingNode:
     running = [row.id for row in hosts if row.is_up]
     if not hosts or (verb == "forget" and not running):
         logger.debug("sending %s although no host is running", verb)
-        return OwnMachine(client.name, has_hosts=False)
-    if not await any_node_responds(client, running, ANSWER_S):
+        return CommittingNode(client.name, has_hosts=False)
+    if not await any_node_responds(client, running, RESPONSE_TIMEOUT_S):
         names = some_names(sorted(row.name for row in hosts))
         raise Unreachable(
             f"nothing was sent: {client.name} is not a host, and can't reach {names}; `qd doctor` says why"
         )
-    return OwnMachine(client.name, has_hosts=True)
+    return CommittingNode(client.name, has_hosts=True)
 
 
-def only_here(result: OpResult, node: OwnMachine) -> OpResult:
+def downgrade_if_unreplicated(result: OpResult, node: CommittingNode) -> OpResult:
     """Downgrades a `done` result to `accepted` or `unknown` if only the committing node has stored the operation."""
     if result["result"] != "done" or result["recorded"] != "local":
         return result

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-async def note_ways_in(home: Home, target: Target) -> Fields:
+async def probe_access(home: Home, target: Target) -> Fields:
     """Probes the target's endpoints, and returns the reachable ones as the `ways_in` argument of a `run` or `copy`.
 
     Returns no argument for a host of version 0.3.0, which doesn't support it.

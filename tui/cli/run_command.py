@@ -1,0 +1,138 @@
+"""Runs a click command, and converts any error to a one-line message and an exit status."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from typing import Any
+
+import click
+
+from agent.process.log_setup import discard_logs_by_default
+from discovery.errors import QuarterdeckError
+from tui.exit_codes import FAILED, USAGE, error_line, status_of, text_of
+from tui.prompts import ask_yes
+
+logger = logging.getLogger(__name__)
+
+INTERRUPTED = 130
+
+
+def run_command(entry: click.Command, args: list[str], prog_name: str, command: str | None) -> int:
+    """Runs a click command and returns its exit status. Only `qd -v` shows a traceback."""
+    discard_logs_by_default()
+    try:
+        status = entry.main(args, prog_name=prog_name, standalone_mode=False)
+        _flush()
+        return status if isinstance(status, int) else 0
+    except click.exceptions.Exit as error:
+        return error.exit_code
+    except click.ClickException as error:
+        return _report_click_error(error, args, command)
+    except (click.Abort, KeyboardInterrupt):
+        return INTERRUPTED
+    except QuarterdeckError as error:
+        status = _report_command_error(error, args, command)
+        if "--json" not in args and _offer_restart(error):
+            return run_command(entry, args, prog_name, command)
+        return status
+    except BrokenPipeError:
+        _redirect_to_devnull(sys.stdout)
+        return FAILED
+    except OSError as error:
+        _redirect_to_devnull(sys.stdout)
+        return _report_os_error(error, command)
+    except Exception as error:
+        if os.environ.get("QD_DEBUG"):
+            raise
+        return _report_bug(error, command)
+
+
+def _report_click_error(error: click.ClickException, args: list[str], command: str | None) -> int:
+    if not isinstance(error, click.UsageError):
+        return _print_error(f"{command or 'qd'}: {error.format_message()}", FAILED, command)
+    subject = error.ctx.info_name if error.ctx and error.ctx.parent else command
+    text = _wrong_guess_message(args) or f"{subject or 'command line'}: {error.format_message()}"
+    return _print_error(text, USAGE, command)
+
+
+def _report_command_error(error: QuarterdeckError, args: list[str], command: str | None) -> int:
+    status = status_of(error)
+    guess_message = _wrong_guess_message(args) if status == USAGE else None
+    return _print_error(guess_message or text_of(error), status, command)
+
+
+def _report_os_error(error: OSError, command: str | None) -> int:
+    subject = error.filename or command or "qd"
+    return _print_error(f"{subject}: {error.strerror or error}", FAILED, command)
+
+
+def _report_bug(error: Exception, command: str | None) -> int:
+    from agent.process.masking import mask_message  # late: only a bug needs it
+
+    logger.error("%s failed", command or "qd", exc_info=error)
+    summary = f"{command or 'qd'}: unexpected {type(error).__name__}: {mask_message(str(error))}"
+    return _print_error(
+        f"{summary}; this is a bug in Quarterdeck: please report it with the output of `qd -v COMMAND`",
+        FAILED,
+        command,
+    )
+
+
+def _wrong_guess_message(args: list[str]) -> str | None:
+    """Returns the error message for a common wrong guess such as `nodes add`, or None.
+
+    Call it only after the command has failed, because a node could be named `add`.
+    """
+    from tui.cli.guesses import hint_for_phrase
+
+    hint = hint_for_phrase(args)
+    return hint and f"{' '.join(args[:2])}: no such command; {hint}"
+
+
+def _offer_restart(cause: QuarterdeckError) -> bool:
+    """Offers to restart a hung local node if that caused the error. Returns True if the node was restarted."""
+    from agent.process.home.hanging import Hanging
+    from tui.cli.common import on_terminal, run_async
+    from tui.client.spawner import restart_hanging
+
+    if not isinstance(cause, Hanging) or not on_terminal():
+        return False
+    try:
+        if not ask_yes("terminate the process and restart it?"):
+            return False
+        run_async(restart_hanging(cause.home, cause.entry))
+    except (click.Abort, KeyboardInterrupt):
+        return False
+    except QuarterdeckError as restart_error:
+        _print_error(str(restart_error), status_of(restart_error), None)
+        return False
+    return True
+
+
+def _print_error(text: str, status: int, command: str | None) -> int:
+    """Prints an error on one line and returns the status."""
+    try:
+        _flush()
+    except OSError:
+        _redirect_to_devnull(sys.stdout)
+    try:
+        click.echo(error_line(text, status, command), err=True)
+    except OSError:
+        pass
+    return status
+
+
+def _flush() -> None:
+    """Writes buffered output while an error can still be reported."""
+    if sys.stdout is not None:
+        sys.stdout.flush()
+
+
+def _redirect_to_devnull(stream: Any) -> None:
+    """Redirects a broken output stream to /dev/null, so that the interpreter's final flush doesn't print an error."""
+    try:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
+    except (OSError, ValueError, AttributeError):
+        pass
