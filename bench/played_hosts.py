@@ -19,7 +19,7 @@ import msgspec
 from agent.checks import probers
 from agent.checks.outbox import Update
 from agent.checks.reports import HostView, Probed
-from agent.core.api.checks import CHECK_NEWS
+from agent.core.api.checks import CHECK_UPDATE
 from agent.core.api.specs import READS_SPEC
 from discovery import levels, wire
 from discovery.errors import Refused
@@ -95,7 +95,7 @@ class PlayedHosts:
                 for key in set(status.probers) - {running.loop.me}:
                     news.setdefault(key, Update((1, second))).results[name] = result, 0
         for key, each in news.items():
-            self._mesh.sent_bytes += len(CHECK_NEWS.name)  # about the size of the answer
+            self._mesh.sent_bytes += len(CHECK_UPDATE.name)  # about the size of the answer
             running.loop.receive(key, each)
 
 

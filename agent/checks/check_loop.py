@@ -21,7 +21,7 @@ from agent.checks.outbox import Outbox, Update
 from agent.checks.probers import Host, Target, is_within
 from agent.checks.reports import Runs
 from agent.context.node_context import NodeContext
-from agent.core.api.checks import CHECK_NEWS, CheckUpdateRequest
+from agent.core.api.checks import CHECK_UPDATE, CheckUpdateRequest
 from agent.core.ops.endpoint import is_header_value
 from agent.core.ops.probe_result import Expectation, ProbeResult
 from agent.core.planned_work import is_planned
@@ -339,7 +339,7 @@ class CheckLoop:
         """Sends an empty request to each member, and records which are alive. Returns True if any has responded."""
         sent_s = time.monotonic()
         responses = await self._fanout.ask(
-            members, CHECK_NEWS, CheckUpdateRequest(), LIVENESS_TIMEOUT_S, needs=None
+            members, CHECK_UPDATE, CheckUpdateRequest(), LIVENESS_TIMEOUT_S, needs=None
         )
         # "Too old" and "busy" come from the member itself. Other refusals may come from a relay.
         refusing = set(responses.missing.old)
@@ -374,7 +374,7 @@ class CheckLoop:
         has_arrived = False
         try:
             responses = await self._fanout.ask(
-                self.members([key]), CHECK_NEWS, CheckUpdateRequest(news=update), SEND_TIMEOUT_S, needs=None
+                self.members([key]), CHECK_UPDATE, CheckUpdateRequest(news=update), SEND_TIMEOUT_S, needs=None
             )
             has_arrived = bool(responses.given)
             if not has_arrived:

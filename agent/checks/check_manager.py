@@ -13,8 +13,8 @@ import msgspec
 from agent.checks.pages import fetch_pages, page_of
 from agent.context.node_context import NodeContext
 from agent.core.api.checks import (
-    CHECK_NEWS,
-    KEPT_CHECKS,
+    AGGREGATED_CHECKS,
+    CHECK_UPDATE,
     OWN_CHECKS,
     OWN_PING_PORT,
     PING_PORT,
@@ -262,8 +262,8 @@ class CheckManager:
 
     def methods(self) -> dict[str, Handler]:
         return {
-            **CHECK_NEWS.serve(self._receive_update),
-            **KEPT_CHECKS.serve(self._kept_checks),
+            **CHECK_UPDATE.serve(self._receive_update),
+            **AGGREGATED_CHECKS.serve(self._kept_checks),
             **OWN_CHECKS.serve(self._own_checks),
             **PROBE_CHECKS.serve(self._probe_checks),
             **OWN_PING_PORT.serve(self._own_ping_port),

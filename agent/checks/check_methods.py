@@ -16,7 +16,7 @@ from agent.checks.own_probes import RUNNING_MAX
 from agent.checks.pages import fetch_pages
 from agent.checks.probers import Target
 from agent.core.api.checks import (
-    KEPT_CHECKS,
+    AGGREGATED_CHECKS,
     PROBE_CHECKS,
     CheckUpdateRequest,
     ProbeOutcome,
@@ -111,7 +111,7 @@ class CheckMethods:
         roster = node.aggregator.roster
         needs_history = query.recovered or query.since_ms is not None
         for member in self.loop.members(roster.history_aggregators if needs_history else roster.aggregators):
-            found = await fetch_pages(self._fanout, member, KEPT_CHECKS, query, AGGREGATOR_TIMEOUT_S)
+            found = await fetch_pages(self._fanout, member, AGGREGATED_CHECKS, query, AGGREGATOR_TIMEOUT_S)
             if not found.missing.names:
                 return found
             logger.debug("no list of checks from aggregator %s", found.missing.names)

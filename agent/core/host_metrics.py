@@ -93,7 +93,7 @@ def metrics_of(vitals: Vitals) -> list[int | None]:
     return [getattr(vitals, field) for field in FIELDS]
 
 
-def metric_keys(values: Sequence[float | None] = ()) -> dict[str, object]:
+def metric_fields(values: Sequence[float | None] = ()) -> dict[str, object]:
     """Converts scaled values, in the order of `HOST_METRICS`, to the JSON fields of a node's row.
 
     A nested object such as `pressure` is None if all its values are unknown.
@@ -109,6 +109,6 @@ def metric_keys(values: Sequence[float | None] = ()) -> dict[str, object]:
     return row
 
 
-def shown_disk(vitals: Vitals) -> int | None:
+def displayed_disk_usage(vitals: Vitals) -> int | None:
     """Returns the disk usage to display: that of the fullest file system if reported, else that of the state directory."""
     return vitals.disk if vitals.fullest_disk is None else vitals.fullest_disk

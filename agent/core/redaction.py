@@ -45,18 +45,16 @@ def mask_fields(source: Source, value: Any) -> Any:
     return mask(source, value) if isinstance(value, str) else value
 
 
-def event(original: Event) -> Event:
+def redact_event(event: Event) -> Event:
     """Returns an event without exception messages, command lines or log lines."""
-    if original.get("kind") in KINDS_WITH_EXCEPTION:
-        prefix = f"{original['part']}: " if original.get("part") else ""
-        summary = str(original.get("reason") or "").removeprefix(prefix)
-        return {**original, "reason": prefix + without_message(summary)}
-    may_quote = (
-        str(original.get("kind")).startswith(KINDS_WITH_QUOTE) or original.get("op") in OPS_WITH_COMMAND
-    )
+    if event.get("kind") in KINDS_WITH_EXCEPTION:
+        prefix = f"{event['part']}: " if event.get("part") else ""
+        summary = str(event.get("reason") or "").removeprefix(prefix)
+        return {**event, "reason": prefix + without_message(summary)}
+    may_quote = str(event.get("kind")).startswith(KINDS_WITH_QUOTE) or event.get("op") in OPS_WITH_COMMAND
     if not may_quote:
-        return original
-    redacted = original.copy()
+        return event
+    redacted = event.copy()
     if "reason" in redacted:
         redacted["reason"] = None
     if "subject" in redacted:
@@ -64,31 +62,31 @@ def event(original: Event) -> Event:
     return redacted
 
 
-def events(response: EventsResponse) -> EventsResponse:
+def redact_events(response: EventsResponse) -> EventsResponse:
     """Redacts a response with `events`."""
     if not isinstance(response.get("events"), list):
         return response
-    return {**response, "events": [event(each) for each in _valid_rows(response["events"])]}
+    return {**response, "events": [redact_event(each) for each in _valid_rows(response["events"])]}
 
 
-def audit(page: AuditPage) -> AuditPage:
+def redact_audit(page: AuditPage) -> AuditPage:
     """Redacts a page of the audit."""
     if not isinstance(page.get("rows"), list):
         return page
-    return {**page, "rows": [audit_row(row) for row in _valid_rows(page["rows"])]}
+    return {**page, "rows": [redact_audit_row(row) for row in _valid_rows(page["rows"])]}
 
 
-def audit_row(row: AuditRecord) -> AuditRecord:
+def redact_audit_row(row: AuditRecord) -> AuditRecord:
     return {**row, "reason": None, "subject": None} if row.get("op") in OPS_WITH_COMMAND else row
 
 
-def node_page(page: NodePage) -> NodePage:
+def redact_node_page(page: NodePage) -> NodePage:
     """Redacts a node's page. Commands are dropped from its `changes`, which only suggest possible causes."""
     page = page.copy()
     for key in ("why", "did"):
         page_events = page.get(key)
         if isinstance(page_events, list):
-            page[key] = [event(each) for each in _valid_rows(page_events)]
+            page[key] = [redact_event(each) for each in _valid_rows(page_events)]
 
     daemons = page.get("daemons")
     if isinstance(daemons, list):

@@ -39,9 +39,9 @@ MEMBERS = frozenset({MEMBER})
 READERS = frozenset({HOME, OP})
 """The login kinds of users: a local client that shares the node's home, and an operator's key."""
 OWN_MESH = READERS | MEMBERS
-CARRIERS = frozenset({MEMBER, MESH})
+FORWARDERS = frozenset({MEMBER, MESH})
 """The login kinds of nodes that forward a user's request. They may forward it only to its target."""
-ANYBODY = READERS | CARRIERS
+ANYBODY = READERS | FORWARDERS
 
 
 class Caller(Protocol):
@@ -84,7 +84,7 @@ def _list_rights(spec: ListSpec[Any]) -> dict[str, Right]:
     """Returns the rights of a list's method, and of the method that returns one node's rows if the list has one."""
     rights = {spec.name: Right(READERS, spec.role)}
     if spec.asks != "nobody":
-        logins = CARRIERS if spec.other_meshes else MEMBERS
+        logins = FORWARDERS if spec.other_meshes else MEMBERS
         rights[spec.own_method.name] = Right(logins, spec.other_meshes or OBSERVE, max_role=spec.role)
     return rights
 
@@ -98,11 +98,11 @@ RIGHTS: dict[str, Right] = {
     # Lists, and each node's share of them.
     **{method: right for spec in LISTS.values() for method, right in _list_rights(spec).items()},
     **_each(Right(READERS), "past", "history", "search", "unsendable", "alert_rules"),
-    **_each(Right(CARRIERS), "dead_failures", "own_past", "own_history", "own_search"),
+    **_each(Right(FORWARDERS), "dead_failures", "own_past", "own_history", "own_search"),
     "service_history": Right(READERS),
-    "own_service_history": Right(CARRIERS, OPERATE),
-    "own_alerts": Right(CARRIERS, OPERATE),
-    "own_checks": Right(CARRIERS, OPERATE),
+    "own_service_history": Right(FORWARDERS, OPERATE),
+    "own_alerts": Right(FORWARDERS, OPERATE),
+    "own_checks": Right(FORWARDERS, OPERATE),
     **_each(Right(MEMBERS), "check_news", "kept_checks", "probe_checks", "own_ping_port"),
     "ping_port": Right(READERS),
     **_each(Right(MEMBERS), "own_chains", "own_refusals", "own_unsendable"),
@@ -115,13 +115,13 @@ RIGHTS: dict[str, Right] = {
     # Nodes, events, the spec and stored data.
     **_each(Right(READERS), "nodes", "meshes", "resolve", "doctor", "keys", "spec_text"),
     "spec": Right(ANYBODY),
-    "node": Right(ANYBODY, redact=redaction.node_page),
-    "last": Right(OWN_MESH, redact=redaction.node_page),
-    "events": Right(ANYBODY, redact=redaction.events),
-    "follow": Right(ANYBODY, redact=redaction.event),
-    "own_events": Right(CARRIERS, redact=redaction.events),
-    **_each(Right(READERS, redact=redaction.events), "watch", "others_events"),
-    "audit": Right(READERS, redact=redaction.audit),
+    "node": Right(ANYBODY, redact=redaction.redact_node_page),
+    "last": Right(OWN_MESH, redact=redaction.redact_node_page),
+    "events": Right(ANYBODY, redact=redaction.redact_events),
+    "follow": Right(ANYBODY, redact=redaction.redact_event),
+    "own_events": Right(FORWARDERS, redact=redaction.redact_events),
+    **_each(Right(READERS, redact=redaction.redact_events), "watch", "others_events"),
+    "audit": Right(READERS, redact=redaction.redact_audit),
     **_each(Right(OWN_MESH), "tail", "artifact", "pulls", "blob", "blob_list", "blob_suspect"),
     **_each(Right(READERS), "fetch", "fetch_list", "fetch_suspect"),
     # Logs, output and shells of one host.
@@ -148,7 +148,7 @@ RIGHTS: dict[str, Right] = {
     **_each(Right(MEMBERS, max_role=ADMIN), "secret_values", "keep_secret"),
     "relay": Right(ANYBODY),
     "arrive": Right({MEMBER, BACKBONE}),
-    "directory": Right(CARRIERS),
+    "directory": Right(FORWARDERS),
     "backbone_push_pull": Right({BACKBONE}),
     "knock": Right({KNOCK}),
     **_each(Right({JOIN}), "admission", "join"),
@@ -163,7 +163,7 @@ def role_of(caller: Caller) -> str | None:
     return ADMIN if caller.kind in (HOME, MEMBER) else caller.role
 
 
-def role_here(caller: Caller, max_role: str) -> str | None:
+def effective_role(caller: Caller, max_role: str) -> str | None:
     """Returns the role that a login has on a host: the lower of its own role and the host's `max_role`."""
     role = role_of(caller)
     return None if role is None else min(role, max_role, key=ROLES.index)
@@ -171,7 +171,7 @@ def role_here(caller: Caller, max_role: str) -> str | None:
 
 def has_role(caller: Caller, needed: str, max_role: str = ADMIN) -> bool:
     """Returns True if a login has the role `needed`, on a host with this `max_role`."""
-    return role_suffices(role_here(caller, max_role), needed)
+    return role_suffices(effective_role(caller, max_role), needed)
 
 
 def require_role(caller: Caller, needed: str, action: str = "this") -> None:

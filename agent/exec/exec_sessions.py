@@ -175,7 +175,7 @@ class ExecSessions:
         """Adopts the commands that the previous agent process started."""
         self._commands.adopt()
 
-    def begin_changes(self) -> None:
+    def resume_unconfirmed_changes(self) -> None:
         """Loads the unconfirmed changes that the previous agent process stored, and resumes their timers."""
         if (self._context.place.path / UNCONFIRMED).exists():
             self.changes.begin()

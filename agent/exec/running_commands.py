@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from agent.context.node_context import NodeContext
 from agent.core.api.commands import ExecItem
 from agent.core.ops.exec_args import CopyArgs, RunArgs
-from agent.core.rights import CARRIERS
+from agent.core.rights import FORWARDERS
 from agent.mesh.access.authorization import AuthorizedOp
 from agent.mesh.access.processor import OpProcessor
 from agent.process.event_log import wall_ms
@@ -157,7 +157,7 @@ class RunningCommands:
         """
         if self._shutdown.stopping or command.ending is not None or command.record.op_id in self._detached:
             return
-        is_relay_lost = link.closed and link.login.kind in CARRIERS
+        is_relay_lost = link.closed and link.login.kind in FORWARDERS
         wait_s = RECONNECT_TIMEOUT_S if is_relay_lost else 0.0
         logger.debug("command %s lost its client, which has %s s to reconnect", command.record.op_id, wait_s)
         asyncio.get_running_loop().call_later(wait_s, self._terminate_if_abandoned, command)

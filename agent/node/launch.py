@@ -137,7 +137,7 @@ def _listen(components: Components, stack: ComponentStack) -> None:
     sessions = api.methods.exec_sessions
     tasks = components.resources.tasks
     tasks.of("commands").guard(sessions.begin)()
-    tasks.of("undo").retrying(sessions.begin_changes)()
+    tasks.of("undo").retrying(sessions.resume_unconfirmed_changes)()
 
     # Links carry calls to all other components, so they are closed before them. Client links are closed first,
     # because a node that has lost its member links would report those members as unresponsive.

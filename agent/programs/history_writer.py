@@ -17,7 +17,7 @@ from agent.chain.journal.load_rollup import HOUR_MS, ROLLUP_KIND, Rollup, extend
 from agent.chain.journal.postmortem import DAEMON_KIND, VITALS_KIND, Scalar, fold_postmortem
 from agent.chain.record import FAILURE_KIND_PREFIX, Failed
 from agent.core.failure_record import FailureRecord
-from agent.core.host_metrics import metrics_of, shown_disk
+from agent.core.host_metrics import displayed_disk_usage, metrics_of
 from agent.process.event_log import wall_ms
 from agent.programs.reconciler.snapshot import Snapshot
 from discovery.member import Vitals
@@ -81,7 +81,7 @@ class HistoryWriter:
         at_ms, vitals = self._vitals
         self._vitals = None
         self._vitals_stored_at = time.monotonic()
-        shares = {"cpu": vitals.cpu, "mem": vitals.mem, "disk": shown_disk(vitals)}
+        shares = {"cpu": vitals.cpu, "mem": vitals.mem, "disk": displayed_disk_usage(vitals)}
         body: dict[str, object] = {
             key: None if value is None else value / 1000 for key, value in shares.items()
         }

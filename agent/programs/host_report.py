@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from agent.core.api.node_page import DiskUse, ReportedLine
-from agent.core.host_metrics import shown_disk
+from agent.core.host_metrics import displayed_disk_usage
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import Row
 from agent.core.rights import OBSERVE, OPERATE
@@ -201,7 +201,7 @@ class HostReporter:
             problems.add(f"kernel {self._kernel.count}")
         if (vitals.mem or 0) >= MEMORY_FULL_PERMILLE:
             problems.add("memory")
-        if (shown_disk(vitals) or 0) >= DISK_FULL_PERMILLE:
+        if (displayed_disk_usage(vitals) or 0) >= DISK_FULL_PERMILLE:
             problems.add("disk")
         return frozenset(problems)
 
@@ -210,7 +210,7 @@ class HostReporter:
             failed = self._failed  # may change while the logs are read
             self._service_lines = await self._read_service_logs(failed)
             self._services_with_lines = failed
-        shares = {"cpu": vitals.cpu, "mem": vitals.mem, "disk": shown_disk(vitals)}
+        shares = {"cpu": vitals.cpu, "mem": vitals.mem, "disk": displayed_disk_usage(vitals)}
         kernel: list[ReportedLine] = [
             {"at_ms": line.at_ms, "source": "kernel", "text": line.text} for line in self._kernel.errors
         ]

@@ -19,10 +19,10 @@ from agent.core.api.audit import (
     AuditRecord,
     AuditRequest,
     AuditResponse,
-    KeptChain,
     OwnChainsResponse,
     OwnRefusalsRequest,
     OwnRefusalsResponse,
+    StoredChainRow,
 )
 from agent.core.lists.chains import CHAINS, ListedChain
 from agent.core.lists.decode_row import decode_row
@@ -44,7 +44,7 @@ AUDIT_MAX = 10_000_000
 REFUSALS_MAX = 2000
 
 
-def kept_chains(rows: Sequence[ReplicaRow]) -> list[KeptChain]:
+def kept_chains(rows: Sequence[ReplicaRow]) -> list[StoredChainRow]:
     """Returns the chains that this node keeps, from the rows of its replicas."""
     return [
         (row["chain"], row["bytes"], row["records"], row["missing"])
@@ -54,12 +54,15 @@ def kept_chains(rows: Sequence[ReplicaRow]) -> list[KeptChain]:
 
 
 def mesh_rows(
-    kept_by_node: Mapping[int, Sequence[KeptChain]], mesh: str, name_of: Callable[[int], str], hosts: Set[int]
+    kept_by_node: Mapping[int, Sequence[StoredChainRow]],
+    mesh: str,
+    name_of: Callable[[int], str],
+    hosts: Set[int],
 ) -> list[Row]:
     """Returns the rows for the chains of the mesh itself. Only `hosts` keep those of other nodes. For users'
     chains see `with_size`."""
     live = set(kept_by_node)
-    found: dict[str, dict[int, KeptChain]] = {}
+    found: dict[str, dict[int, StoredChainRow]] = {}
     for holder, chains in kept_by_node.items():
         for chain in chains:
             found.setdefault(chain[0], {})[holder] = chain
@@ -92,7 +95,7 @@ def unheld_rows(unheld: Mapping[str, tuple[int, str]], mesh: str) -> list[Row]:
     return [_row(name, mesh, 0, count, held_back=why) for name, (count, why) in unheld.items()]
 
 
-def with_size(row: Row, kept_by_node: Mapping[int, Sequence[KeptChain]]) -> Row:
+def with_size(row: Row, kept_by_node: Mapping[int, Sequence[StoredChainRow]]) -> Row:
     """Returns a row from `agent.programs.copies`, with the sizes that the holders reported if the row is a chain."""
     listed = decode_row(ListedChain, row)
     if listed.kind != "chain":
@@ -205,7 +208,7 @@ class AuditMethods:
         kept = {self._context.id: kept_chains(self._chains.replicas.rows())}
         for member, response in responses.given:
             try:
-                kept[member.id] = msgspec.convert(response["rows"], list[KeptChain])
+                kept[member.id] = msgspec.convert(response["rows"], list[StoredChainRow])
             except msgspec.ValidationError:
                 responses.missing.silent.add(member.record.name)
         artifacts = await self._data.requests.chains()

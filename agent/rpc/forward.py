@@ -7,7 +7,7 @@ import time
 from collections.abc import AsyncGenerator
 
 from agent.context.node_context import NodeContext
-from agent.core.rights import CARRIERS
+from agent.core.rights import FORWARDERS
 from agent.mesh.federation.directory_client import DirectoryClient
 from agent.mesh.network.routed_stream import routed_stream
 from agent.mesh.network.router import Router
@@ -66,7 +66,7 @@ class Forwarder:
         """Returns the node with this id in any mesh, or None for this node. A node that forwards an op may name this
         node only."""
         if text != id_text(self._context.id):
-            if link.login.kind in CARRIERS:
+            if link.login.kind in FORWARDERS:
                 raise Refused("wrong_target", f"{self._context.name} is not the target")
             await self._directory_client.ready()
         return self._resolver.by_id(text)

@@ -93,7 +93,7 @@ class HostSearch:
             if count % YIELD_EVERY == 0:
                 await asyncio.sleep(0)
             if every or (event["id"] == me and event["kind"].startswith(OWN_KINDS)):
-                row = EventRow(redaction.event(event) if found.redacted else event, count)
+                row = EventRow(redaction.redact_event(event) if found.redacted else event, count)
                 subject = row.text("daemon") or row.text("target") or row.node
                 more = (row.node, row.kind, row.text("op_id"))
                 found.add("event", event["at_ms"], subject, row.sentence, *more, node=row.node, mesh=row.mesh)
@@ -204,7 +204,7 @@ class HostSearch:
 
 def _add_command(found: Hits, row: AuditRecord) -> None:
     """Adds a signed command. It is about its target, or else about the node that took it."""
-    row = redaction.audit_row(row) if found.redacted else row
+    row = redaction.redact_audit_row(row) if found.redacted else row
     done = ": ".join(filter(None, (row["result"], row["subject"], row["reason"])))
     node = row["target"] or row["node"]
     text = f"{row['operator']}: {done}" if row["operator"] else done

@@ -29,7 +29,7 @@ from agent.core.lists.listing import (
     rows_that_fit,
 )
 from agent.core.restrictions import METHOD_EFFECTS, require_allowed
-from agent.core.rights import OPERATE, require_max_role, require_role, role_here, role_of
+from agent.core.rights import OPERATE, effective_role, require_max_role, require_role, role_of
 from agent.mesh.federation.fanout import Fanout, Responses, node_fields, rows_of
 from agent.mesh.network.call_params import ROWS_A_FRAME
 from agent.rpc.cached_responses import KeptAnswers
@@ -202,7 +202,7 @@ class Lists:
         if query.refresh:
             require_max_role(me.name, me.settings.max_role, OPERATE, "--refresh")
         response = await self._own(read, query)
-        role = role_here(link.login, me.settings.max_role)
+        role = effective_role(link.login, me.settings.max_role)
         for key in ROW_KEYS:
             if key in response:
                 response[key] = spec.for_role(response[key], role)

@@ -13,7 +13,7 @@ import msgspec
 from agent.chain.admin.admin_state import AdminState, Planned
 from agent.chain.admin.orders import Order
 from agent.core.api.lists import Row
-from agent.core.host_metrics import metric_keys, metrics_of, shown_disk
+from agent.core.host_metrics import displayed_disk_usage, metric_fields, metrics_of
 from agent.mesh.inventory.inventory_entry import (
     Entry,
     away_member,
@@ -107,9 +107,9 @@ class MemberRows(msgspec.Struct):
             "source": "self" if mine else "gossip",
             "cpu": _share(vitals.cpu if vitals else None),
             "mem": _share(vitals.mem if vitals else None),
-            "disk": _share(shown_disk(vitals) if vitals else None),
+            "disk": _share(displayed_disk_usage(vitals) if vitals else None),
             "disk_mount": vitals.fullest_mount if vitals else None,
-            **metric_keys(metrics_of(vitals) if vitals else ()),
+            **metric_fields(metrics_of(vitals) if vitals else ()),
             "rtt_ms": None if mine or gone or member.rtt_s is None else round(member.rtt_s * 1000, 3),
             "addr": addr_text(addr) if addr else None,
             "build": record.build or None,
@@ -214,7 +214,7 @@ class MemberRows(msgspec.Struct):
             "deadline_ms": None,
             "vitals_age_ms": None,
             **_patches(None),
-            **metric_keys(),
+            **metric_fields(),
             "disk_mount": None,
             "daemons": _daemons(None),
         }
@@ -274,7 +274,7 @@ def spawned_row(node: str, name: str, mesh: str, kind: str, addr: str | None, ag
         "disk": None,
         "disk_mount": None,
         "rtt_ms": None,
-        **metric_keys(),
+        **metric_fields(),
         "addr": addr,
         "build": None,
         "fresh": None,

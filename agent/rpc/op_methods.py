@@ -24,7 +24,7 @@ from agent.core.api.operations import (
     TargetRequest,
 )
 from agent.core.ops.message import NAMESPACE, VERBS, peek_op
-from agent.core.rights import CARRIERS, HOME
+from agent.core.rights import FORWARDERS, HOME
 from agent.mesh.access.authority import Authority
 from agent.mesh.access.authorization import verify_sshsig
 from agent.mesh.access.processor import OpProcessor
@@ -189,7 +189,7 @@ class OpMethods:
             route = "local"
         else:
             response, route = await self._forward_op(target, request)
-        if link.login.kind in CARRIERS:
+        if link.login.kind in FORWARDERS:
             response.setdefault("route", "direct")
         else:
             response["route"] = route

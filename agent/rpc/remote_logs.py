@@ -14,7 +14,7 @@ from agent.core.api.logs import LogFilter, LogMessage, SentLine
 from agent.core.lists.daemons import ListedDaemon
 from agent.core.lists.decode_row import decode_row
 from agent.core.lists.list_spec import Row
-from agent.core.rights import CARRIERS, OPERATE, require_max_role
+from agent.core.rights import FORWARDERS, OPERATE, require_max_role
 from agent.host.log_query import LogQuery, escape_controls, messages, select_lines
 from agent.process.masking import Source, mask
 from agent.process.ticker import tick
@@ -142,7 +142,7 @@ class RemoteLogs:
 
     def is_away(self, link: Link, node_id: str) -> bool:
         """Returns True for a node of this mesh that is dead or has left."""
-        if link.login.kind in CARRIERS or not self.is_remote(node_id):
+        if link.login.kind in FORWARDERS or not self.is_remote(node_id):
             return False
         try:
             node = int(node_id, 16)

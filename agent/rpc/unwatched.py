@@ -30,8 +30,8 @@ from agent.core.lists.unwatched import (
     CHECK,
     CONTACT,
     IGNORED,
+    SAME_CAUSE_MS,
     SEEN,
-    TOGETHER_MS,
     TWINS,
     UNSEEN,
     UNWATCHED,
@@ -211,7 +211,7 @@ def source_rows(unread: Iterable[UnreadSource], ignored: Sequence[str]) -> list[
             others=tuple(
                 other.source
                 for other in lost
-                if each in lost and other is not each and abs(other.since_ms - each.since_ms) <= TOGETHER_MS
+                if each in lost and other is not each and abs(other.since_ms - each.since_ms) <= SAME_CAUSE_MS
             ),
         )
         if name in shown

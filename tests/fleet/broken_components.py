@@ -22,7 +22,7 @@ BROKEN = {
     "agent.programs.copies.data_service:DataService.note": "copies",
     "agent.programs.host_report:HostReporter.take_vitals": "reports",
     "agent.programs.secret_sync:SecretSync.run": "secrets",
-    "agent.exec.exec_sessions:ExecSessions.begin_changes": "undo",
+    "agent.exec.exec_sessions:ExecSessions.resume_unconfirmed_changes": "undo",
     "agent.patches.patch_watch:PatchWatch.run": "patches",
     "agent.exec.running_commands:RunningCommands.adopt": "commands",
     "agent.jobs.job_manager:JobManager.begin": "jobs",

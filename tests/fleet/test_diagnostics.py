@@ -145,7 +145,7 @@ def test_bugs_leave_stack_traces_and_failure_rows(fleet: Fleet) -> None:
     events = fleet.ask(agent, lambda client: client.events(1000))
     assert "planted" in str(events)
     assert "Traceback" not in str(events)
-    assert "planted" not in str([redaction.event(event) for event in events])
+    assert "planted" not in str([redaction.redact_event(event) for event in events])
 
 
 def test_agent_that_the_watchdog_aborts_logs_its_stack(fleet: Fleet) -> None:

@@ -26,7 +26,7 @@ from agent.alerts.records.alert_record import DETAILS_MAX, LISTED_MAX, Alert
 from agent.core.api.node_page import LastSeen
 from agent.core.lists.changes import CHANGES
 from agent.core.lists.checks import CHECKS, DOWN, UP, ports_of
-from agent.core.lists.disks import DISKS, DU, FILLING, FULL, STATE_WORDS
+from agent.core.lists.disks import DISKS, DU, FILLING, FULL, STATE_PHRASES
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
@@ -111,7 +111,7 @@ class _Lookups:
         changes = [self._recent_change, self._unconfirmed_change]
         if self._alert.cause == DEAD:
             return [self._passing_checks, self._host_checks, self._last_status, *changes]
-        if self._alert.state in STATE_WORDS:  # The alert is about a disk.
+        if self._alert.state in STATE_PHRASES:  # The alert is about a disk.
             return [self._largest_files, self._hosts_with_same_share, *changes]
         return [self._oom_kill, self._log_line, self._find_checks_on_ports, *changes]
 

@@ -13,7 +13,7 @@ from agent.core.formatting import finite_number, mappings
 from agent.core.lists.changes import KINDS, RelatedChange
 from agent.core.lists.checks import CHECKS, DISABLED, DOWN
 from agent.core.lists.decode_row import decode_row
-from agent.core.lists.disks import DELETED, DISKS, DU, STATE_WORDS, ListedEntry
+from agent.core.lists.disks import DELETED, DISKS, DU, STATE_PHRASES, ListedEntry
 from agent.core.lists.failures import FAILED, FAILURES
 from agent.core.lists.hardware import FAILING
 from agent.core.lists.list_spec import Row
@@ -45,14 +45,14 @@ def change_lines(changes: Sequence[Row], alert: Alert) -> list[str]:
         replace(row, text="the spec") if row.kind == "spec" else row for row in related if row.kind in kinds
     )
     service = alert.subject if is_about_service(alert) else ""
-    error = alert.text if alert.state not in STATE_WORDS else ""
+    error = alert.text if alert.state not in STATE_PHRASES else ""
     hint = likely_cause(rows, alert.began_ms, service, error, is_hardware=alert.state == FAILING)
     return [f"Changed: {hint}"] if hint else []
 
 
 def _kinds_that_cause(alert: Alert) -> Collection[str]:
     """Returns the kinds of host change that could have caused the alert."""
-    if alert.state in STATE_WORDS:
+    if alert.state in STATE_PHRASES:
         return ("command", "copy")  # No setting or package fills a disk.
     if alert.state == FAILING:
         return ("disk", "kernel")  # Nor does either wear out a drive.

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 from agent.core.api.watch import WatchFrame
 from agent.core.lists.changes import CHANGES
-from agent.core.lists.contacts import CLOCK, CONTACTS
+from agent.core.lists.contacts import CLOCK_KEY, CONTACTS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Listing, Query
@@ -50,7 +50,7 @@ class ReportSources:
         """
         found = await self._lists.ask(CONTACTS, Query())
         others = [response for node, response in found.responses if node["node_id"] != fleet.my_id]
-        clocks_ms = [at_ms for response in others if isinstance(at_ms := response.get(CLOCK), int)]
+        clocks_ms = [at_ms for response in others if isinstance(at_ms := response.get(CLOCK_KEY), int)]
         is_unheard = bool(found.missing.silent) and not others
         return is_unheard or is_cut_off(fleet) or is_outvoted(wall_ms(), clocks_ms)
 

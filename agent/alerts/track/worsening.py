@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from agent.alerts.records.alert_record import LISTED_MAX, Alert, AlertKey, KnownAlerts
 from agent.alerts.records.moment import Now
 from agent.alerts.track.timers import described_by
-from agent.core.lists.problem import DEAD, HOST_STEP, Problem
+from agent.core.lists.problem import DEAD, HOST_MARKER_PREFIX, Problem
 from agent.spec.alert_rules import AlertRule, for_ms
 
 logger = logging.getLogger(__name__)
@@ -69,12 +69,12 @@ class Worsening:
 
 def _has_only_spread(alert: Alert, steps: list[str]) -> bool:
     """Returns True if all new severity markers name further hosts."""
-    return all(step.startswith(HOST_STEP) for step in set(steps).difference(alert.steps or ()))
+    return all(step.startswith(HOST_MARKER_PREFIX) for step in set(steps).difference(alert.steps or ()))
 
 
 def _names_hosts(alert: Alert) -> bool:
     """Returns False for a record up to 0.6.0, which doesn't say on which hosts the job has failed."""
-    return any(step.startswith(HOST_STEP) for step in alert.steps or ())
+    return any(step.startswith(HOST_MARKER_PREFIX) for step in alert.steps or ())
 
 
 def _has_lasted(alert: Alert, match: Problem, rule: AlertRule, observed_s: float) -> bool:

@@ -72,12 +72,12 @@ class OwnRefusalsResponse(TypedDict):
 OWN_REFUSALS = Method("own_refusals", OwnRefusalsRequest, OwnRefusalsResponse)
 """Returns the newest ops that the called node refused, or accepted without the admin chain."""
 
-KeptChain = tuple[str, int | None, int, int]
+StoredChainRow = tuple[str, int | None, int, int]
 """Name, bytes, records and missing records of a chain that a node stores."""
 
 
 class OwnChainsResponse(TypedDict):
-    rows: list[KeptChain]
+    rows: list[StoredChainRow]
 
 
 OWN_CHAINS = Method("own_chains", Empty, OwnChainsResponse)

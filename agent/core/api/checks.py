@@ -11,7 +11,7 @@ class CheckUpdateRequest(TypedDict):
     """An `Update` in MessagePack. Without one, the request only tests that the node is alive."""
 
 
-CHECK_NEWS = Method("check_news", CheckUpdateRequest, Empty)
+CHECK_UPDATE = Method("check_news", CheckUpdateRequest, Empty)
 """Delivers a host's probe results and other check data."""
 
 
@@ -23,7 +23,7 @@ class ChecksPage(ListExtras):
     notes: list[Row]
 
 
-KEPT_CHECKS = Method("kept_checks", Query, ChecksPage)
+AGGREGATED_CHECKS = Method("kept_checks", Query, ChecksPage)
 """Returns checks from an aggregator's own data."""
 OWN_CHECKS = Method("own_checks", Query, ChecksPage)
 """Returns the checks of the called node's mesh."""

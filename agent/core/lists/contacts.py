@@ -39,7 +39,7 @@ CONTACTS = ListSpec(
     other_meshes=None,
     timeout_s=2.0,
 )
-CLOCK: Final = "now_ms"
+CLOCK_KEY: Final = "now_ms"
 """Key of the host's time in one host's response. The value is null if the host's clock is known to be wrong."""
 GAP: Final = "alert_gap"
 """Key of the `AlertGap` in this list's response, and in the frames of the `watch` stream."""

@@ -34,9 +34,9 @@ PAUSED_REASON = "paused on its host"
 LOOPING = "crash looping"
 WAITING_STATES = frozenset({"backing_off", "crash_looping"})
 """States that end by themselves, at `until_ms`."""
-PLACING_S = 10.0
+PLACEMENT_GRACE_S = 10.0
 """Time for which a daemon may run nowhere, because nodes are still agreeing on its place."""
-FIRST_CHECKS_MS = 20_000
+HEALTH_GRACE_MS = 20_000
 """Grace period after a start in which a failed health check is ignored, because the program may not listen yet."""
 
 
@@ -184,13 +184,9 @@ def service_problems(row: AnyService) -> Iterator[Problem]:
     is_unhealthy = row.state == "running" and row.health in UNHEALTHY
     last_error = row.last_error if row.state == "running" else None
     problem = _base_problem(row, is_unhealthy, last_error)
-
     if last_error and not is_unhealthy and not row.is_failing:
         errors = f"{row.errors_per_min or 0:.0f} a minute: {last_error}"
         problem = problem._replace(status="logs errors", reason=errors, since_ms=None)
-    elif row.note == PAUSED_REASON or (problem.status == LOOPING and row.state != "crash_looping"):
-        # The row's age is the time since the last start, not the problem's duration.
-        problem = problem._replace(since_ms=None)
 
     if not row.state and row.last_state:
         # The node is dead, so the service's current state is unknown.
@@ -216,7 +212,7 @@ def _base_problem(row: AnyService, is_unhealthy: bool, last_error: str | None) -
         rank=_rank(row, is_unhealthy or bool(last_error)),
         status=status,
         reason=row.obstacle or reason,
-        since_ms=row.age_ms,
+        since_ms=_duration_ms(row, status),
         text=with_reason(f"{title} {predicate}", reason),
         more="qd daemons",
         plural="do not run" if row.wanted is not None else "",
@@ -233,6 +229,13 @@ def _base_problem(row: AnyService, is_unhealthy: bool, last_error: str | None) -
         is_recovering=row.recovering,
         is_failed_run=row.is_failing and row.last_run is not None,
     )
+
+
+def _duration_ms(row: AnyService, status: str) -> int | None:
+    """Returns how long a service's problem has lasted, or None if the row's age is only the time since the last start."""
+    if row.note == PAUSED_REASON or (status == LOOPING and row.state != "crash_looping"):
+        return None
+    return row.age_ms
 
 
 def _reason(row: AnyService, is_unhealthy: bool, last_error: str | None) -> str | None:
@@ -316,6 +319,11 @@ def _status_texts(row: AnyService, is_unhealthy: bool) -> tuple[str, str]:
     if _is_crash_looping(row):
         return LOOPING, "is in a crash loop"
 
+    return _state_texts(row)
+
+
+def _state_texts(row: AnyService) -> tuple[str, str]:
+    """Returns (status, predicate) for a service's current state, or for its last known state if its node is dead."""
     state = (row.state or row.last_state or "unknown").replace("_", " ")
     predicates = {"backing_off": "has crashed", "failed": "has failed", "restarting": "has ended"}
     default = f"was {state}" if row.last_state else f"is {state}"
@@ -334,8 +342,8 @@ def _is_crash_looping(row: AnyService) -> bool:
 def _grace_period_s(row: AnyService) -> float | None:
     """Returns `Problem.wait_s`, the grace period of a service that is being placed, started, or held back as planned."""
     if row.wanted is not None and (row.held_for or not row.absent_nodes):
-        return inf if row.held_for else PLACING_S
-    has_just_started = (row.age_ms or 0) < FIRST_CHECKS_MS and not row.restarts
+        return inf if row.held_for else PLACEMENT_GRACE_S
+    has_just_started = (row.age_ms or 0) < HEALTH_GRACE_MS and not row.restarts
     if (row.kind, row.state, row.health) == ("daemon", "running", "degraded") and has_just_started:
         return inf
     is_about_to_start = (

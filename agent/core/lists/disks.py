@@ -18,7 +18,7 @@ FILLING = "filling"
 OK = "ok"
 STATES = (MISSING, HANGING, READ_ONLY, FULL, FILLING, OK)
 """States of a file system, the worst first."""
-STATE_WORDS = {
+STATE_PHRASES = {
     MISSING: "is missing",
     HANGING: "hangs",
     READ_ONLY: "has turned read-only",
@@ -45,7 +45,7 @@ FOLDER = "folder"
 FILE = "file"
 DELETED = "deleted"
 ENTRY_KINDS = (FOLDER, FILE, DELETED)
-WALK_LIMIT_S = 20
+DU_TIMEOUT_S = 20
 """Maximum time that a host spends scanning a folder for `qd du`."""
 ENTRIES = 20
 ENTRIES_MAX = 500
@@ -160,7 +160,7 @@ def _alert_text(disk: ListedDisk, state: str) -> str:
     type_and_device = ", ".join(filter(None, dict.fromkeys((disk.fstype, disk.device))))
     summary = f"{disk.mount} on {disk.node} ({type_and_device})"
     if state:
-        summary += " " + STATE_WORDS.get(state, f"is {state}")
+        summary += " " + STATE_PHRASES.get(state, f"is {state}")
 
     reason = _NOT_MOUNTED if disk.reason == WANTED_BY_FSTAB else disk.reason
     if not reason:
@@ -230,5 +230,5 @@ DU = ListSpec(
     "the largest folders and files in a folder of a host",
     identity=("node_id", "kind", "held_by", "path"),
     role="operate",
-    timeout_s=WALK_LIMIT_S + 8.0,
+    timeout_s=DU_TIMEOUT_S + 8.0,
 )

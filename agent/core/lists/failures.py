@@ -89,7 +89,7 @@ EVENT_SOURCES = ("boot", "oom", "unconfirmed")
 FAILED = "failed"
 """`Problem.state` of a unit or container."""
 KILLED = "the kernel killed a process because memory ran out"
-LISTED_MS = 7_000
+CRASH_LISTED_MS = 7_000
 """Delay until the list `daemons` shows a crash too. Its alerts are preferred: they have more detail, and resolve."""
 
 
@@ -128,7 +128,7 @@ def failure_problems(row: AnyFailure) -> Iterator[Problem]:
                 more=logs_command(row.node, row.target),
                 cause=DAEMON,
                 daemons=(daemon_down,),
-                wait_s=inf if (row.age_ms or 0) < LISTED_MS else 0.0,
+                wait_s=inf if (row.age_ms or 0) < CRASH_LISTED_MS else 0.0,
             )
         case _:
             yield base._replace(

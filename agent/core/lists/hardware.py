@@ -13,7 +13,7 @@ KINDS = ("drive", "raid", "pool", "sensor")
 FAILING = "failing"
 STATES = (FAILING, "warning", "unknown", "ok")
 """States of a device, worst first."""
-READ_LIMIT_S = 35.0
+HARDWARE_TIMEOUT_S = 35.0
 """Timeout for a host to read the state of all its hardware."""
 
 
@@ -87,7 +87,7 @@ HARDWARE = ListSpec(
     "drives, RAID arrays, pools and sensors of each host, problems first",
     identity=("node_id", "kind", "name"),
     other_meshes="observe",
-    refresh_s=READ_LIMIT_S,
+    refresh_s=HARDWARE_TIMEOUT_S,
     for_alerts=True,
     alert_poll_s=20.0,
     null_is_unknown=True,

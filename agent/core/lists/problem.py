@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from agent.core.api.lists import ListExtras, Row
 from agent.core.safe_text import clean, shorten
 
-HOST_STEP = "on "
+HOST_MARKER_PREFIX = "on "
 """Prefix of the severity markers that name a host."""
 DEAD = "dead"
 """Root cause: a node has died."""
@@ -272,7 +272,7 @@ def host_down_key(node_id: str) -> str:
 
 def failing_host_marker(node_id: str) -> str:
     """Returns the severity marker for one of the hosts on which a job is failing."""
-    return f"{HOST_STEP}{node_id}"
+    return f"{HOST_MARKER_PREFIX}{node_id}"
 
 
 def port_key(node_id: str | None, port: int) -> str:

@@ -33,7 +33,7 @@ IGNORED = "ignored"
 STATES = (UNSEEN, SEEN, IGNORED)
 LONG_GAP_MS = 15 * 60_000
 """Duration after which a gap in previously working monitoring rises from the rank NOTE to FAILING."""
-TOGETHER_MS = 200_000
+SAME_CAUSE_MS = 200_000
 """Gaps on one host that start within this time are assumed to share a cause, because detection delays differ."""
 DELIVERY_FAILED = "its last delivery failed"
 
@@ -105,7 +105,7 @@ def unwatched_problems(row: ListedUnwatched) -> Iterator[Problem]:
         problem = problem._replace(
             details=(*others, ignore_advice("ignore_unwatched", row.subject, row.node)),
             causes=(same_row_key("unwatched", str(row.node_id)),) if row.lost else (),
-            lag_ms=TOGETHER_MS,
+            lag_ms=SAME_CAUSE_MS,
         )
     yield problem
 

@@ -15,7 +15,7 @@ import msgspec
 
 from agent.core import restrictions
 from agent.core.settings import option_parsers as parse
-from agent.core.settings.options import AGENT_OPTIONS, CLIENT_OPTIONS, ONE_START, SECTIONS, Option
+from agent.core.settings.options import AGENT_OPTIONS, CLIENT_OPTIONS, SECTIONS, UNSAVED_OPTIONS, Option
 from agent.process.system.textfiles import decode_text, parse_toml
 from discovery.errors import LocalError
 from discovery.identity import default_name
@@ -140,7 +140,7 @@ def _restart_arguments(flags: Mapping[str, Any]) -> dict[str, list[str]]:
     arguments = {}
     for option in AGENT_OPTIONS:
         value = flags.get(option.name)
-        if not value or option.name in ONE_START:
+        if not value or option.name in UNSAVED_OPTIONS:
             continue
         if option.flag:
             argv = [option.switch]

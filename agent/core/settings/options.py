@@ -325,7 +325,7 @@ AGENT_OPTIONS: tuple[Option, ...] = (
     HOME,
 )
 """Options of `qd agent`. Without `port` the node uses its last one, or a free one."""
-ONE_START = frozenset({"home", "mesh", "kind", "name", "record", "stdin_goodbye"})
+UNSAVED_OPTIONS = frozenset({"home", "mesh", "kind", "name", "record", "stdin_goodbye"})
 """Options that aren't saved for a restart, because they identify the node or apply to a single run.
 
 For example, repeating `record` would overwrite the first recording.

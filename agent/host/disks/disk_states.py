@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.core.lists.disks import FILLING, FULL, HANGING, OK, READ_ONLY, STATE_WORDS, STATES, ListedDisk
+from agent.core.lists.disks import FILLING, FULL, HANGING, OK, READ_ONLY, STATE_PHRASES, STATES, ListedDisk
 from agent.core.quantities import size_text
 from agent.host.disks.block_devices import BlockState
 from agent.host.disks.file_systems import THIN_POOL, FileSystem
@@ -196,7 +196,7 @@ def problem_text(rows: Iterable[ListedDisk]) -> str:
     if not unhealthy:
         return ""
     more = f", and {len(unhealthy) - 1} more" if len(unhealthy) > 1 else ""
-    return f"{shorten_path(unhealthy[0].mount, 48)} {STATE_WORDS[unhealthy[0].state]}{more}"
+    return f"{shorten_path(unhealthy[0].mount, 48)} {STATE_PHRASES[unhealthy[0].state]}{more}"
 
 
 def shorten_path(path: str, max_bytes: int) -> str:

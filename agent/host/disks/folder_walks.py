@@ -10,7 +10,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from agent.core.lists.disks import DU, ENTRIES, ENTRIES_MAX, FULL, HANGING, WALK_LIMIT_S, ListedEntry
+from agent.core.lists.disks import DU, DU_TIMEOUT_S, ENTRIES, ENTRIES_MAX, FULL, HANGING, ListedEntry
 from agent.core.lists.listing import Query, Report
 from agent.core.ops.message import role_suffices
 from agent.core.quantities import size_text
@@ -98,7 +98,7 @@ class FolderWalks:
         if self._running >= WALKS_MAX:
             logger.debug("refusing a scan: %s are running", self._running)
             raise Refused(
-                "busy", f"{WALKS_MAX} other folders are being scanned; try again in {WALK_LIMIT_S} s"
+                "busy", f"{WALKS_MAX} other folders are being scanned; try again in {DU_TIMEOUT_S} s"
             )
         self._running += 1
         try:
@@ -135,7 +135,7 @@ async def with_containers(
 async def _walk(path: str, limit: int) -> Sizes:
     try:
         return await READER.run(
-            SizesRequest(path, min(limit, ENTRIES_MAX), WALK_LIMIT_S), WALK_LIMIT_S + STARTUP_TIMEOUT_S
+            SizesRequest(path, min(limit, ENTRIES_MAX), DU_TIMEOUT_S), DU_TIMEOUT_S + STARTUP_TIMEOUT_S
         )
     except ReaderFailed as error:
         logger.debug("the scan of disk usage failed: %s", type(error).__name__)
@@ -145,7 +145,7 @@ async def _walk(path: str, limit: int) -> Sizes:
 def _notes(sizes: Sizes) -> list[str]:
     notes = []
     if sizes.stopped_early:
-        notes.append(f"stopped early, after {WALK_LIMIT_S} s: sizes with > are larger; specify a subfolder")
+        notes.append(f"stopped early, after {DU_TIMEOUT_S} s: sizes with > are larger; specify a subfolder")
     if sizes.unreadable:
         notes.append(f"{counted(sizes.unreadable, 'folder')} could not be read: sizes with > are larger")
     if sizes.rest:

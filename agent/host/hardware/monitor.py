@@ -17,7 +17,7 @@ from typing import Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from agent.core.lists.hardware import READ_LIMIT_S, STATES, ListedHardware
+from agent.core.lists.hardware import HARDWARE_TIMEOUT_S, STATES, ListedHardware
 from agent.core.lists.listing import Query, Report, UnreadSource
 from agent.core.reading import NEVER, Reading, unread_if_stuck
 from agent.host.disk_lines import DiskError, DiskLines
@@ -228,7 +228,7 @@ class HardwareMonitor:
         unread = []
         if not query.brief and "*" not in self._ignored:
             reading = self._reading_for(query)
-            await asyncio.wait([reading], timeout=READ_LIMIT_S if query.refresh else RESPONSE_WAIT_S)
+            await asyncio.wait([reading], timeout=HARDWARE_TIMEOUT_S if query.refresh else RESPONSE_WAIT_S)
             if not reading.done() and (query.refresh or self._hardware.tried_at == NEVER):
                 unread.append(UnreadSource("hardware", "its hardware is still being read; try again"))
         now_ms = wall_ms()
@@ -311,7 +311,7 @@ class HardwareMonitor:
             )
             logger.debug("reading the hardware (drives: %s, new I/O errors: %s)", drives, len(errors))
             try:
-                hardware = await READER.run(request, READ_LIMIT_S)
+                hardware = await READER.run(request, HARDWARE_TIMEOUT_S)
             except ReaderFailed as error:
                 logger.debug("reading the hardware failed, so the previous states remain")
                 self._hardware.fail(f"its hardware could not be read: {error}")

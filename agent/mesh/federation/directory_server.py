@@ -18,7 +18,7 @@ import msgspec
 from agent.context.node_context import NodeContext
 from agent.core.api.federation import DIRECTORY, DirectoryRequest, Frame, PackedSummary
 from agent.core.api.meshes import MeshInfo
-from agent.core.host_metrics import shown_disk
+from agent.core.host_metrics import displayed_disk_usage
 from agent.mesh.federation.departures import Departures
 from agent.mesh.federation.mesh_watch import MeshWatch
 from agent.mesh.federation.missing_nodes import MISSING_MAX, MissingNodes, encode_missing, from_inventory
@@ -381,7 +381,11 @@ def _load_changed(vitals: Vitals, last_sent: tuple[Vitals, float] | None, now: f
         old.failures,
     ):
         return True
-    pairs = ((vitals.cpu, old.cpu), (vitals.mem, old.mem), (shown_disk(vitals), shown_disk(old)))
+    pairs = (
+        (vitals.cpu, old.cpu),
+        (vitals.mem, old.mem),
+        (displayed_disk_usage(vitals), displayed_disk_usage(old)),
+    )
     return any(
         (new is None) != (was is None)
         or (new is not None and was is not None and abs(new - was) >= LOAD_STEP_PERMILLE)

@@ -13,7 +13,7 @@ NO_QUOTES = {"reason": None, "subject": None}
 @pytest.mark.parametrize("kind", ["unconfirmed.undone", "alert.fired", "check.down", "host.problem"])
 def test_event_of_a_kind_that_quotes_loses_reason_and_subject(kind):
     event = {"kind": kind, **QUOTES}
-    assert redaction.event(event) == {"kind": kind, **NO_QUOTES}
+    assert redaction.redact_event(event) == {"kind": kind, **NO_QUOTES}
     assert event == {"kind": kind, **QUOTES}
 
 
@@ -21,8 +21,8 @@ def test_event_of_a_kind_that_quotes_loses_reason_and_subject(kind):
 def test_event_and_audit_row_lose_their_texts_only_for_an_op_with_a_command(op):
     row = {"kind": "control.received", "op": op, **QUOTES}
     expected = row if op == "drain" else row | NO_QUOTES
-    assert redaction.events({"events": [row, "private"]}) == {"events": [expected]}
-    assert redaction.audit({"rows": [row, "private"], "next": 2}) == {"rows": [expected], "next": 2}
+    assert redaction.redact_events({"events": [row, "private"]}) == {"events": [expected]}
+    assert redaction.redact_audit({"rows": [row, "private"], "next": 2}) == {"rows": [expected], "next": 2}
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ def test_event_and_audit_row_lose_their_texts_only_for_an_op_with_a_command(op):
 )
 def test_exception_keeps_only_its_part_type_and_location(kind, part, prefix):
     event = {"kind": kind, "part": part, "reason": f"{prefix}KeyError: private (at agent.jobs:7)"}
-    assert redaction.event(event)["reason"] == f"{prefix}KeyError (at agent.jobs:7)"
+    assert redaction.redact_event(event)["reason"] == f"{prefix}KeyError (at agent.jobs:7)"
 
 
 def test_node_page_loses_every_quote_and_the_original_is_unchanged():
@@ -54,7 +54,7 @@ def test_node_page_loses_every_quote_and_the_original_is_unchanged():
         "last_seen": {**last_seen, "failures": failures, "at_ms": 5},
     }
     original = copy.deepcopy(page)
-    redacted = redaction.node_page(page)
+    redacted = redaction.redact_node_page(page)
     assert "private" not in str(redacted)
     assert redacted["changes"] == [change]
     assert redacted["last_seen"]["at_ms"] == 5

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from agent.core.ops.message import VERBS, role_suffices
-from agent.core.rights import MEMBER, OBSERVE, OP, RIGHTS, role_here
+from agent.core.rights import MEMBER, OBSERVE, OP, RIGHTS, effective_role
 from discovery.member import MAX_ROLES
 from tests.manual import page_with
 
@@ -106,4 +106,4 @@ def test_role_on_a_host_is_the_lower_of_the_logins_and_the_hosts(
     kind: str, role: str | None, max_role: str, here: str | None
 ) -> None:
     login: Any = SimpleNamespace(kind=kind, role=role)
-    assert role_here(login, max_role) == here
+    assert effective_role(login, max_role) == here

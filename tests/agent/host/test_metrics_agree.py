@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.core.host_metrics import metric_keys, metrics_of
+from agent.core.host_metrics import metric_fields, metrics_of
 from agent.host import host_load, traffic
 from agent.host.vitals import VitalsSampler
 from tests.discovery.links.loopback_links import bound
@@ -27,7 +27,7 @@ MARGINS = {"mem": 0.005, "swap": 0.005, "load": 0.011}
 
 
 def ours() -> Figures:
-    row = metric_keys(metrics_of(VitalsSampler(print, Path("/"))._sample()))
+    row = metric_fields(metrics_of(VitalsSampler(print, Path("/"))._sample()))
     return {"mem": host_load.memory_use().memory / 100, "swap": row["swap"], "load": row["load"]}
 
 

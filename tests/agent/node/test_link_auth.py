@@ -15,7 +15,7 @@ import pytest
 from agent.chain.admin.admin_state import AdminState, Revocation, parse_grant
 from agent.chain.hlc import BEGINNING
 from agent.core.ops.operators_file import Operators
-from agent.core.rights import ANYBODY, CARRIERS, JOIN, KNOCK, READERS
+from agent.core.rights import ANYBODY, FORWARDERS, JOIN, KNOCK, READERS
 from agent.mesh.access.authority import Authority
 from agent.mesh.admission.key_replacement import replace_client_key
 from agent.mesh.network.ssh_join import SshJoin, derive_login_key
@@ -254,7 +254,7 @@ def test_who_holds_a_key_of_the_mesh_may_introduce_a_node_and_no_more(
     assert (login is not None) is enters
     if login is not None:
         assert login.kind == KNOCK and login.node is None
-        assert KNOCK not in ANYBODY | CARRIERS | READERS | {JOIN}
+        assert KNOCK not in ANYBODY | FORWARDERS | READERS | {JOIN}
 
 
 PEER = ("192.0.2.7", 50_000)

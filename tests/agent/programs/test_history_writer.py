@@ -9,7 +9,7 @@ from typing import Any, cast
 from agent.chain.journal.postmortem import DAEMON_KIND
 from agent.chain.record import DISPATCHED, Record
 from agent.core.failure_record import FailureRecord
-from agent.core.host_metrics import metric_keys
+from agent.core.host_metrics import metric_fields
 from agent.programs.history_writer import HistoryWriter
 from agent.programs.reconciler.snapshot import SnapshotBuilder
 from discovery.member import Vitals
@@ -47,7 +47,7 @@ def test_stored_load_has_the_fullest_disk_and_the_mean_traffic_of_its_minute() -
         history.writer.record_vitals(Vitals(disk=10, fullest_disk=950, net_out_bytes_s=sent))
     history.writer.store_vitals()
     body = history.records[-1][1]
-    assert body["disk"] == 0.95 and metric_keys(body["figures"])["net_out_bytes_s"] == 3000
+    assert body["disk"] == 0.95 and metric_fields(body["figures"])["net_out_bytes_s"] == 3000
 
 
 def test_daemon_is_stored_only_when_its_state_changed() -> None:

@@ -104,6 +104,6 @@ def test_report_of_an_older_agent_leaves_services_and_failures_unknown():
 
 def test_observer_gets_no_services_and_no_killed_process_from_a_report():
     killed = {"source": "oom", "target": "java", "reason": "killed java"}
-    page = redaction.node_page({"last_seen": {"services": [{"name": "java"}], "failures": [killed]}})
+    page = redaction.redact_node_page({"last_seen": {"services": [{"name": "java"}], "failures": [killed]}})
     assert page["last_seen"]["failures"][0]["source"] == "oom"
     assert "java" not in str(page)

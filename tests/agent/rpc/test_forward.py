@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from agent.core.rights import CARRIERS, READERS
+from agent.core.rights import FORWARDERS, READERS
 from agent.rpc.forward import Forwarder
 from agent.rpc.op_methods import OpMethods
 from discovery.errors import QuarterdeckError, Refused, Unreachable
@@ -62,7 +62,7 @@ def link(kind: str) -> Any:
     return SimpleNamespace(login=SimpleNamespace(kind=kind))
 
 
-@pytest.mark.parametrize("kind", sorted(CARRIERS))
+@pytest.mark.parametrize("kind", sorted(FORWARDERS))
 def test_forwarding_node_with_other_target_is_refused(kind: str) -> None:
     assert asyncio.run(passing().resolve_target(link(kind), id_text(ME))) is None
     with pytest.raises(Refused) as refused:

@@ -12,7 +12,7 @@ from typing import Literal
 from agent.core.api.events import Event
 from agent.core.api.lists import Row
 from agent.core.api.meshes import MeshInfo
-from agent.core.host_metrics import metric_keys
+from agent.core.host_metrics import metric_fields
 from discovery.lifecycle import State
 
 
@@ -40,7 +40,7 @@ class MeshFailure:
             "failures": None,
             "evidence": None,
             "deadline_ms": None,
-            **metric_keys(),
+            **metric_fields(),
             "expired": True,
             "away": False,
             "suspect": False,

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from agent.alerts.reports.report_sources import ReportSources
-from agent.core.lists.contacts import CLOCK
+from agent.core.lists.contacts import CLOCK_KEY
 from agent.core.lists.listing import Listing
 from agent.core.unanswered import Unanswered
 from tests.agent.alerts.fake_cluster import Host
@@ -35,7 +35,7 @@ def test_report_reads_only_its_own_mesh_and_the_changes_of_its_period(cluster):
 @pytest.mark.parametrize("workstation", [True, False])
 def test_silent_hosts_postpone_a_report_but_workstations_and_unknown_clocks_do_not(workstation):
     dead = {"state": "dead", "evidence": {"kind": "silent"}, "since_ms": 0, "workstation": workstation}
-    found = SimpleNamespace(responses=[({"node_id": "9"}, {CLOCK: None})], missing=Unanswered())
+    found = SimpleNamespace(responses=[({"node_id": "9"}, {CLOCK_KEY: None})], missing=Unanswered())
     sources = ReportSources("lab", SimpleNamespace(ask=AsyncMock(return_value=found)), None)
     assert asyncio.run(sources.is_in_doubt(fleet_of({}, dead, dead))) != workstation
 

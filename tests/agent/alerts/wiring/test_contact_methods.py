@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.alerts.wiring.contact_methods import NOT_HELD
-from agent.core.lists.contacts import CLOCK, GAP
+from agent.core.lists.contacts import CLOCK_KEY, GAP
 from agent.core.lists.listing import Listing, Note, Query
 from agent.core.ops.secret_args import ReportTimes
 from discovery.errors import Refused
@@ -63,7 +63,7 @@ async def test_contact_is_in_error_if_no_responding_host_has_its_current_url(clu
 @virtual_time
 async def test_wrong_clock_is_not_reported_to_other_hosts(hosts, monkeypatch):
     monkeypatch.setattr(type(hosts[0].alerts), "has_wrong_clock", True)
-    assert (await hosts[0].contact_methods.own_contacts(Query())).more == {CLOCK: None}
+    assert (await hosts[0].contact_methods.own_contacts(Query())).more == {CLOCK_KEY: None}
 
 
 @pytest.mark.parametrize(

@@ -141,7 +141,7 @@ def service_document(target: Target, response: ServiceHistory) -> dict[str, obje
 
 def host_document(target: Target, response: History) -> dict[str, object]:
     """Returns the `--json` output for a host: one sample per interval, with the interval's end as its time."""
-    from agent.core.host_metrics import HOST_METRICS, metric_keys
+    from agent.core.host_metrics import HOST_METRICS, metric_fields
     from agent.views.graph import read_figure, read_shares
 
     series = response["course"]
@@ -161,7 +161,7 @@ def host_document(target: Target, response: History) -> dict[str, object]:
         at_ms = round(series["from_ms"] + (index + 1) * step_ms)
         usage = {name: values[index] for name, values in columns.items()}
         metric_values = [values[index] if index < len(values) else None for values in metrics]
-        samples.append({"at_ms": at_ms, **usage, **metric_keys(metric_values)})
+        samples.append({"at_ms": at_ms, **usage, **metric_fields(metric_values)})
     return {
         "id": target.id,
         "name": target.name,
