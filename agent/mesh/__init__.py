@@ -1,1 +1,1 @@
-"""This node among others: links, admission, access rights, known hosts and other meshes."""
+"""Connects this node to other nodes: links, admission, access control, the host inventory and federation."""

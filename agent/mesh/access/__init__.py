@@ -1,1 +1,1 @@
-"""Processing of ops at their target: authorisation, nonces, recording, execution and the answer."""
+"""Access control: decides which keys and logins may command this node, and processes their signed ops."""

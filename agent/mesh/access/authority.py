@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 
 from agent.chain.admin.admin_state import AdminState, Grant, parse_grant
@@ -12,6 +13,8 @@ from agent.core.ops.operators_file import Line, LoginSource, Operator, Operators
 from agent.mesh.access.key_policy import AcceptedKeys, accepted_keys
 from discovery.errors import Refused, RemoteError
 from discovery.sshkey import CERT_TYPES, Certificate, PublicKey, Reader, blob_of
+
+logger = logging.getLogger(__name__)
 
 
 class Authority:
@@ -30,30 +33,33 @@ class Authority:
         self.file = file
         self.own_key = own_key
         self._state = state
-        self._lines: dict[str, Line] = {}
+        self._parsed_grants: dict[str, Line] = {}
         self._accepted = AcceptedKeys([], [])
         self._accepted_inputs: tuple[object, ...] = ()
 
     @property
     def problems(self) -> list[str]:
-        """Problems of the operators file, a line each."""
+        """The errors found in the operators file, one message each."""
         return self.file.problems
 
     def accepted(self) -> AcceptedKeys:
-        """Returns the lines that give access to this host now."""
+        """Returns the roster entries and the `authorized_operators` lines that currently give access to this host."""
         state = self._state()
         file_lines = self.file.lines
         own_key = self.own_key()
         # Every open login is checked twice a second, and the file can have thousands of lines.
         inputs = (state.roster, state.cuts, file_lines, own_key)
         if inputs != self._accepted_inputs:
-            roster = [self._line(grant) for grant in state.roster.values()]
+            roster = [self._parse_grant(grant) for grant in state.roster.values()]
             self._accepted = accepted_keys(roster, file_lines, state.cuts, own_key)
             self._accepted_inputs = inputs
         return self._accepted
 
     def judge(self, key: str | bytes, peer_addr: Peer, now_ms: int) -> Operator:
-        """Returns the operator of a key or certificate. Refused as by `match_operator`, and `revoked`."""
+        """Returns the operator that a key or certificate belongs to.
+
+        Raises Refused if the key is malformed or revoked, or if `match_operator` rejects it.
+        """
         try:
             blob = blob_of(key) if isinstance(key, str) else key
         except RemoteError as error:
@@ -61,77 +67,95 @@ class Authority:
         _refuse_revoked(self._state(), blob)
         return self.accepted().authorize(blob, peer_addr, now_ms)
 
-    def judge_for_peer(self, key: bytes, issued_at_ms: int, made: Position | None = None) -> Operator:
-        """Does the same as `judge` for an op that another node accepted and whose source address it checked.
-        `made` is the position of the op in the chain; a key that was revoked later still counts."""
-        cuts = self._state().cuts
-        for cut in filter(None, map(cuts.get, fingerprints_of(key))):
-            if made is not None and cut.held is not None and made <= cut.upto:
-                return match_operator([self._line(cut.held)], key, LoginSource.JUDGED, issued_at_ms)
+    def judge_for_peer(self, key: bytes, issued_at_ms: int, position: Position | None = None) -> Operator:
+        """Authorizes the signer of an op that another node has accepted. Raises Refused.
+
+        The source address isn't checked, because the accepting node has checked it. `position` is the op's position in
+        the admin chain. A key that was revoked after that position is still valid for the op.
+        """
+        revocations = self._state().cuts
+        for revocation in filter(None, map(revocations.get, fingerprints_of(key))):
+            if position is not None and revocation.held is not None and position <= revocation.upto:
+                return match_operator(
+                    [self._parse_grant(revocation.held)], key, LoginSource.JUDGED, issued_at_ms
+                )
         return self.judge(key, LoginSource.JUDGED, issued_at_ms)
 
     def judge_by_roster(self, key: bytes, now_ms: int) -> Operator:
-        """Returns the operator of a key by the roster alone, with the rights that it has on every node. Refused
-        as by `match_operator`."""
+        """Authorizes a key against the mesh's roster only, ignoring this host's operators file.
+
+        The returned operator has the role that is valid on every node. Raises Refused if the key is revoked, or if
+        `match_operator` rejects it.
+        """
         _refuse_revoked(self._state(), key)
         return match_operator(self.accepted().roster, key, LoginSource.JUDGED, now_ms)
 
     def rights(self, key: str, peer_addr: str | None, now_ms: int) -> KeyRoles:
-        """Returns the role of a key here (`role`) and by the roster alone (`mesh`), or None for no role."""
-        found = self.lookup(key, peer_addr, now_ms)
+        """Returns a key's role on this host (`role`) and in the mesh's roster (`mesh`). None means no access."""
+        operator = self.lookup(key, peer_addr, now_ms)
+        if operator is None:
+            return {"role": None, "mesh": None}
         try:
-            mesh = None if found is None else self.judge_by_roster(blob_of(key), now_ms).role
+            mesh_role = self.judge_by_roster(blob_of(key), now_ms).role
         except Refused:
-            mesh = None
-        return {"role": None if found is None else found.role, "mesh": mesh}
+            mesh_role = None
+        return {"role": operator.role, "mesh": mesh_role}
 
-    def require_roster_role(self, key: bytes, needed: str, now_ms: int, what: str) -> None:
-        """Refused `here_alone` unless the roster gives this key the needed role. Other nodes keep what it
-        signs, so they must accept the key too."""
+    def require_roster_role(self, key: bytes, required_role: str, now_ms: int, action: str) -> None:
+        """Raises Refused `here_alone` unless the mesh's roster gives the key the required role.
+
+        Use this for ops that are replicated, because the other nodes must accept the signer too.
+        """
         try:
-            known = role_suffices(self.judge_by_roster(key, now_ms).role, needed)
+            has_role = role_suffices(self.judge_by_roster(key, now_ms).role, required_role)
         except Refused:
-            known = False
-        if not known:
+            has_role = False
+        if not has_role:
+            logger.debug("refused: the roster doesn't give the key the role %s", required_role)
             raise Refused(
                 "here_alone",
-                f"{what}: this key is valid only on this host, but other nodes have to accept it "
+                f"{action}: this key is valid only on this host, but other nodes have to accept it "
                 f"too; ask an admin to add it with `qd operators grant`",
             )
 
     def lookup(self, key: str | bytes, peer_addr: str | None, now_ms: int) -> Operator | None:
-        """Returns the operator of a key, or None if `judge` refuses."""
+        """Returns the operator that a key belongs to, or None if the key has no access to this host."""
         try:
             return self.judge(key, peer_addr, now_ms)
         except Refused:
             return None
 
     def name_of(self, blob: bytes) -> str | None:
-        """Returns the name of a key's owner, even if the key is not allowed now, or None if it is unknown."""
-        if (name := self.file.name_of(blob)) is not None:
+        """Returns the name of a key's owner, even if the key currently has no access. Returns None for an unknown key."""
+        name = self.file.name_of(blob)
+        if name is not None:
             return name
         roster = self._state().roster
         return next((roster[key].comment for key in fingerprints_of(blob) if key in roster), None)
 
-    def _line(self, grant: Grant) -> Line:
-        line = self._lines.get(grant.line)
+    def _parse_grant(self, grant: Grant) -> Line:
+        line = self._parsed_grants.get(grant.line)
         if line is None:
-            if len(self._lines) > 2 * len(self._state().roster) + 64:
-                self._lines.clear()
-            line = self._lines[grant.line] = parse_grant(grant.line)[1]
+            # Grants that have left the roster would otherwise stay in the cache forever.
+            if len(self._parsed_grants) > 2 * len(self._state().roster) + 64:
+                self._parsed_grants.clear()
+            line = self._parsed_grants[grant.line] = parse_grant(grant.line)[1]
         return line
 
 
 def _refuse_revoked(state: AdminState, blob: bytes) -> None:
-    """Refused `revoked` if the mesh revoked this key or the authority of its certificate."""
+    """Raises Refused `revoked` if the mesh has revoked this key, or the CA that signed this certificate."""
     for fingerprint in fingerprints_of(blob):
-        if (cut := state.cuts.get(fingerprint)) is not None:
-            raise Refused("revoked", f"key {fingerprint} was revoked by {cut.by}")
+        revocation = state.cuts.get(fingerprint)
+        if revocation is not None:
+            raise Refused("revoked", f"key {fingerprint} was revoked by {revocation.by}")
 
 
 def fingerprints_of(blob: bytes) -> list[str]:
-    """Returns the fingerprint of a key, or those of a certificate's key and authority. Returns none for other
-    bytes."""
+    """Returns the fingerprint of a key, or the fingerprints of a certificate's key and CA.
+
+    Returns an empty list if the blob is malformed.
+    """
     try:
         if Reader(blob).text() in CERT_TYPES:
             certificate = Certificate.parse(blob)

@@ -1,15 +1,15 @@
 """Decides whether a node accepts a signed op.
 
-Each check relies on the ones before it (refusal codes in brackets):
+The checks run in this order, and each relies on the earlier ones. Refusal codes are in brackets.
 
- 1. size, shape [too_large, malformed], signature and namespace [bad_signature, wrong_namespace, …]
- 2. the key: known, in time, from an address it may come from [unknown_key, key_expired, from_address,
-    certificate, principal], and for hardware keys touch and user check [not_touched, not_verified]
- 3. only now the bytes are parsed [malformed, version, unknown_op, bad_state]
- 4. mesh and target [wrong_mesh, wrong_target], role [role, max_role]
- 5. op id: the same content gets the recorded answer, other content [op_id_reused]
- 6. times, by this node's clock [too_long_lived, not_yet, expired], nonce [unknown_nonce]
- 7. the node's own state [in_update, leaving]
+ 1. The size and the types are valid [too_large, malformed], and so is the signature [bad_signature, wrong_namespace, …].
+ 2. The key is listed, unexpired and used from a permitted address [unknown_key, key_expired, from_address, certificate,
+    principal]. A hardware key was touched and has verified its user, where required [not_touched, not_verified].
+ 3. The message can be parsed [malformed, version, unknown_op, bad_state].
+ 4. The op is for this mesh and node [wrong_mesh, wrong_target], and the roles allow it [role, max_role].
+ 5. The op id wasn't used for a different message [op_id_reused]. An identical message gets the recorded response.
+ 6. The op is valid by this node's clock [too_long_lived, not_yet, expired], and its nonce is unused [unknown_nonce].
+ 7. The node's state allows the op [in_update, leaving].
 
 The node then stores the op, which can take long, so `check_again` repeats the checks of the key, the role and the times.
 """
@@ -38,11 +38,12 @@ from discovery.errors import Refused, RemoteError
 from discovery.lifecycle import State
 
 FUTURE_ALLOWANCE_MS = 5_000
+"""Maximum time by which an op may be dated ahead of this node's clock."""
 SIGNATURE_MAX_BYTES = 16 * 1024
 
 
 class Signer(Protocol):
-    """The key behind a verified signature: OpenSSH line, blob and fingerprint."""
+    """The public key that made a verified signature, as an OpenSSH line, a blob and a fingerprint."""
 
     @property
     def line(self) -> str: ...
@@ -53,32 +54,36 @@ class Signer(Protocol):
 
 
 class Authority(Protocol):
-    """Authorises keys: `agent.core.ops.operators_file.Operators` or `agent.mesh.access.authority.Authority`."""
+    """Maps keys to operators. Implemented by `operators_file.Operators` and `authority.Authority`."""
 
     def judge(self, key: str | bytes, peer_addr: str | None, now_ms: int) -> Operator: ...
     def name_of(self, blob: bytes) -> str | None: ...
 
 
 class AuthorizedOp(msgspec.Struct, frozen=True):
-    """An op that passed all checks. `recorded` is the earlier entry if the op id is known."""
+    """An op that has passed all authorization checks."""
 
     op: Op
     operator: Operator
     content: bytes
+    """SHA-256 digest of the signed message."""
     signer_key: bytes
     peer_addr: str | None
     recorded: OpEntry | None = None
+    """The existing journal entry if the same op was received before; None for a new op."""
 
 
 class AuthorizationContext(msgspec.Struct, frozen=True):
-    """State against which an op is checked."""
+    """The identity, keys and state of the node that authorizes an op."""
 
     mesh: str
     target: str
     """This node's id as text."""
     authority: Authority
     recorded: Callable[[str], OpEntry | None]
+    """Returns the journal entry of an op id, or None if the id is new."""
     nonce_known: Callable[[str], bool]
+    """Returns True if this node issued the nonce, and the nonce is neither used nor expired."""
     state: State
     max_role: str = ADMIN
 
@@ -92,7 +97,7 @@ def verify_sshsig(message: bytes, armored: str, namespace: str) -> Signer:
 def check_signature(
     message: bytes, signature: str | bytes, verify: Callable[[bytes, str, str], Signer]
 ) -> Signer:
-    """Runs check 1, and returns the key that signed the message. Raises Refused."""
+    """Verifies the size and the signature of a message, and returns the signing key. Raises Refused."""
     if not isinstance(message, bytes) or not isinstance(signature, str | bytes):
         raise Refused("malformed", "the command must be bytes, and its signature text")
     if len(message) > MESSAGE_MAX_BYTES:
@@ -116,25 +121,32 @@ def check_signature(
 def authorize(
     message: bytes, signer: Signer, *, peer_addr: str | None, now_ms: int, context: AuthorizationContext
 ) -> AuthorizedOp:
-    """Runs the checks 2 to 7 for a message with a valid signature. Refused at the first one that fails."""
+    """Checks the key, target, role, id, validity period and nonce of an op whose signature has been verified.
+
+    Raises Refused at the first check that fails. The module docstring lists the checks.
+    """
     operator = context.authority.judge(signer.blob, peer_addr, now_ms)
     operator.check_presence(getattr(signer, "flags", None))
+
     op = msgspec.structs.replace(decode_op(message), signer_role=operator.role)
-    asked = op.message
-    if asked.mesh != context.mesh:
-        raise Refused("wrong_mesh", f"the command is for mesh {asked.mesh}, this is {context.mesh}")
-    if asked.target != context.target:
-        raise Refused("wrong_target", f"the command is for node {asked.target}, this is {context.target}")
+    request = op.message
+    if request.mesh != context.mesh:
+        raise Refused("wrong_mesh", f"the command is for mesh {request.mesh}, this is {context.mesh}")
+    if request.target != context.target:
+        raise Refused("wrong_target", f"the command is for node {request.target}, this is {context.target}")
     _check_role(op, operator)
     require_max_role("this host", context.max_role, max_role_for(op.verb), op.verb)
-    content = hashlib.sha256(message).digest()
+
+    digest = hashlib.sha256(message).digest()
     recorded = context.recorded(op.op_id)
     if recorded is not None:
-        if recorded.content != content:
+        if recorded.content != digest:
             raise Refused("op_id_reused", f"command id {op.op_id} was already used for another command")
-        return AuthorizedOp(op, operator, content, signer.blob, peer_addr, recorded)
-    _check_times(asked.issued_at_ms, asked.expires_at_ms, now_ms)
-    if not context.nonce_known(asked.nonce):
+        # A retry isn't applied again, so its used nonce and its age don't matter.
+        return AuthorizedOp(op, operator, digest, signer.blob, peer_addr, recorded)
+
+    _check_times(request.issued_at_ms, request.expires_at_ms, now_ms)
+    if not context.nonce_known(request.nonce):
         raise Refused(
             "unknown_nonce",
             "this node did not issue the nonce in the last 120 s, or it was already used; send the "
@@ -144,7 +156,7 @@ def authorize(
         raise Refused("in_update", "the node is updating; try again when it is back")
     if context.state is State.LEAVING and op.verb != "kill":
         raise Refused("leaving", "the node is leaving")
-    return AuthorizedOp(op, operator, content, signer.blob, peer_addr)
+    return AuthorizedOp(op, operator, digest, signer.blob, peer_addr)
 
 
 def check_again(authorized: AuthorizedOp, authority: Authority, now_ms: int) -> None:
@@ -155,9 +167,9 @@ def check_again(authorized: AuthorizedOp, authority: Authority, now_ms: int) -> 
 
 
 def _check_role(op: Op, operator: Operator) -> None:
-    needed = VERBS[op.verb].role
-    if not role_suffices(operator.role, needed):
-        raise Refused("role", f"{op.verb} needs role {needed}, {operator.comment} has {operator.role}")
+    required_role = VERBS[op.verb].role
+    if not role_suffices(operator.role, required_role):
+        raise Refused("role", f"{op.verb} needs role {required_role}, {operator.comment} has {operator.role}")
 
 
 def _check_times(issued_ms: int, expires_ms: int, now_ms: int) -> None:

@@ -26,10 +26,10 @@ logger = logging.getLogger(__name__)
 
 
 class CopiedLineCleanup:
-    """Disables copied lines as soon as that is safe. `host_keys()` returns the own key of each known host, by node id.
+    """Disables the operator keys that an older version copied to this host, once the mesh has a valid admin.
 
-    The decision is repeated while copied or undecided lines remain, because both an admin's grant and another host's key
-    can become known later.
+    The check is repeated while copied or undecided lines remain, because an admin's grant or another host's key can
+    arrive later. `host_keys()` returns the fingerprint of each known host's own operator key, by node id.
     """
 
     def __init__(
@@ -44,35 +44,35 @@ class CopiedLineCleanup:
         self._host_keys = host_keys
         self._emit = emit
         self._revoked: Collection[str] = ()
-        self._state_known = asyncio.Event()
+        self._check_requested = asyncio.Event()
         self.obstacle = ""
         """The reason why copied lines are still in effect; empty if there is none."""
 
     def admin_changed(self, state: AdminState) -> None:
         self._revoked = state.cuts
         if self.obstacle or self.remaining().headers:
-            self._state_known.set()
+            self._check_requested.set()
 
     async def run(self) -> None:
         while True:
-            await self._state_known.wait()
-            self._state_known.clear()
+            await self._check_requested.wait()
+            self._check_requested.clear()
             await self.clean()
 
     def remaining(self) -> CopiedLines:
-        """Returns the copied and the undecided lines that the file still has."""
+        """Returns the lines of `authorized_operators` that were, or may have been, copied and are still enabled."""
         text = self._authority.file.text
         own_key = self._authority.own_key()
-        found = find_copied(text, own_key, KnownCopies())
+        lines = find_copied(text, own_key, KnownCopies())
         # Nearly every file has no header, and needs no further evidence.
-        return find_copied(text, own_key, self._known_copies()) if found.undecided else found
+        return find_copied(text, own_key, self._known_copies()) if lines.undecided else lines
 
     async def clean(self) -> None:
         """Rewrites the file if it has copied lines, unless that would leave the mesh without an admin."""
         self.obstacle = ""
-        found = self.remaining()
+        lines = self.remaining()
         text = self._authority.file.text
-        if disable_copied(text, found) == text:
+        if disable_copied(text, lines) == text:
             return
         if not has_admin(self._authority.accepted().roster, wall_ms()):
             logger.debug("copied lines stay in effect: the mesh has no unexpired admin")
@@ -82,7 +82,7 @@ class CopiedLineCleanup:
         try:
             disabled, backup = await run_on_disk(_rewrite, self._home, own_key, self._known_copies())
         except (OSError, LocalError) as error:
-            logger.debug("copied lines stay in effect: %s", error)
+            logger.debug("copied lines stay in effect: %s", type(error).__name__)
             self.obstacle = f"the file can't be changed: {error}"
             return
         if disabled:
@@ -98,16 +98,16 @@ class CopiedLineCleanup:
         return KnownCopies(first_operator_lines(self._home), {*self._revoked, *self._host_keys().values()})
 
 
-def _rewrite(home: Home, own_key: str | None, known: KnownCopies) -> tuple[list[Line], Path | None]:
-    """Disables the copied lines, and returns them with the path of the backup."""
+def _rewrite(home: Home, own_key: str | None, known_copies: KnownCopies) -> tuple[list[Line], Path | None]:
+    """Comments out the copied lines in the operators file. Returns (disabled lines, path of the backup)."""
     path = home.operators_file
     # Several agents can share the configuration folder, so the file is read again under a lock.
     with locked_folder(home.config):
         text = decode_text(path.read_bytes(), "surrogateescape")
-        found = find_copied(text, own_key, known)
-        new_text = disable_copied(text, found)
+        lines = find_copied(text, own_key, known_copies)
+        new_text = disable_copied(text, lines)
         if new_text == text:
             return [], None
         backup = back_up(path)
         write_editable_file(path, new_text.encode("utf-8", "surrogateescape"))
-    return found.copied, backup
+    return lines.copied, backup

@@ -2,7 +2,7 @@
 
 When a machine joined a mesh, those versions appended a header comment, then the lines of the inviter's file, and then
 the machine's own key if the file didn't list it yet. The own key therefore marks the end of the copied lines. Without
-that mark, a line that a person appended looks like a copied one, and stays in effect until a person decides.
+that mark, a line that the user appended looks like a copied one, and stays in effect until the user removes it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ DISABLED_PREFIX = "# Disabled, because an earlier version copied it from another
 
 
 class KnownCopies(NamedTuple):
-    """The evidence that a line under a header was copied."""
+    """Lines and keys that are known to come from another machine, which identifies them as copies."""
 
     first_operators: Container[str] = ()
     """The lines with which the machine's meshes were created. Every inviter's file had them."""
@@ -36,51 +36,51 @@ class KnownCopies(NamedTuple):
 
 
 class CopiedLines(NamedTuple):
-    """The result of `find_copied`."""
+    """The lines of an operators file that were, or may have been, copied from another machine."""
 
     copied: list[Line]
     undecided: list[Line]
-    """Lines that were either copied or added by a person."""
+    """Lines that may have been copied, but may also have been added by the user."""
     headers: list[int]
     """Line numbers of the header comments."""
 
 
-def find_copied(text: str, own_key: str | None, known: KnownCopies) -> CopiedLines:
+def find_copied(text: str, own_key: str | None, known_copies: KnownCopies) -> CopiedLines:
     """Returns the copied lines in the text of an operators file. `own_key` is the fingerprint of the machine's key."""
     rows = [" ".join(row.split()) for row in text.split("\n")]
-    headers = [number for number, row in enumerate(rows, 1) if _is_header(row)]
-    found = CopiedLines([], [], headers)
+    headers = _header_numbers(rows)
+    result = CopiedLines([], [], headers)
     if not headers:
-        return found
+        return result
+
     lines = parse_operators(text)[0]
-    own_number = next((line.number for line in lines if line.key.fingerprint == own_key), 0)
+    own_key_number = next((line.number for line in lines if line.key.fingerprint == own_key), 0)
+    other_lines = [line for line in lines if line.key.fingerprint != own_key]
     for header, next_header in zip(headers, [*headers[1:], len(rows) + 1], strict=True):
         block_end = _end_of_block(rows, header)
-        ends_with_own_key = header < own_number < next_header and rows[header - 1] != UNDECIDED_HEADER
-        # A comment that a person inserted, or a line that was commented out, doesn't hide the copies after it.
-        end = own_number if ends_with_own_key else block_end
-        for line in lines:
-            if not header < line.number < end or line.key.fingerprint == own_key:
-                continue
+        ends_with_own_key = header < own_key_number < next_header and rows[header - 1] != UNDECIDED_HEADER
+        # A comment that the user inserted, or a line that was commented out, doesn't hide the copies after it.
+        end = own_key_number if ends_with_own_key else block_end
+        for line in _lines_between(other_lines, header, end):
             is_certain = ends_with_own_key and line.number < block_end
-            if is_certain or known.includes(line):
-                found.copied.append(line)
+            if is_certain or known_copies.includes(line):
+                result.copied.append(line)
             else:
-                found.undecided.append(line)
-    return found
+                result.undecided.append(line)
+    return result
 
 
-def disable_copied(text: str, found: CopiedLines) -> str:
+def disable_copied(text: str, lines: CopiedLines) -> str:
     """Returns the text with the copied lines commented out, and the undecided lines under `UNDECIDED_HEADER`.
 
-    The original headers are removed, so a line that a person enables again stays enabled.
+    The original headers are removed, so a line that the user enables again stays enabled.
     """
-    copied = {line.number for line in found.copied}
-    undecided = {line.number for line in found.undecided}
+    copied = {line.number for line in lines.copied}
+    undecided = {line.number for line in lines.undecided}
     rows = text.split("\n")
     result = []
     for number, row in enumerate(rows, 1):
-        if number in found.headers:
+        if number in lines.headers:
             continue
         if number in undecided and number - 1 not in undecided:
             result.append(UNDECIDED_HEADER)
@@ -91,8 +91,15 @@ def disable_copied(text: str, found: CopiedLines) -> str:
     return "\n".join(result)
 
 
-def _is_header(row: str) -> bool:
-    return row == UNDECIDED_HEADER or COPY_HEADER.fullmatch(row) is not None
+def _header_numbers(rows: Sequence[str]) -> list[int]:
+    """Returns the line numbers, counted from 1, of the comments that introduce copied or undecided keys."""
+    return [
+        number for number, row in enumerate(rows, 1) if row == UNDECIDED_HEADER or COPY_HEADER.fullmatch(row)
+    ]
+
+
+def _lines_between(lines: Sequence[Line], after: int, before: int) -> list[Line]:
+    return [line for line in lines if after < line.number < before]
 
 
 def _end_of_block(rows: Sequence[str], header: int) -> int:

@@ -1,8 +1,9 @@
-"""Puts the check of `agent.core.rights` in front of every method that a node serves."""
+"""Wraps every RPC method of a node in the access check that `agent.core.rights` defines for it."""
 
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from functools import partial, wraps
 from typing import Any
@@ -29,12 +30,15 @@ from discovery.errors import LocalError, Refused
 from discovery.identity import id_text
 from discovery.links import Handler, Link, Tunnel, TunnelHandler
 
+logger = logging.getLogger(__name__)
+
+
 RecordRefusal = Callable[[Refused, str, Link, str], None]
-"""`(why, what, link, target)`: writes a refusal into the audit."""
+"""Writes a refused call to the audit log. The arguments are the error, the action, the link and the target node."""
 
 
 class Guard:
-    """Refuses the calls that the table of rights, or the `max_role` or restriction of the node `name`, doesn't allow."""
+    """Refuses RPC calls that the caller's role, or this node's `max_role` or restriction, doesn't allow."""
 
     def __init__(
         self,
@@ -49,77 +53,89 @@ class Guard:
         self._node = node
         self._name = name
         self._max_role = max_role
-        self._record = record
+        self._record_refusal = record
         self._restriction = restriction
         self._masks = WeakKeyDictionary[Link, Redact]()
 
     def mask(self, link: Link) -> None:
-        """Masks the known secrets in all further answers on a link of the role `operate`."""
+        """Masks known secrets in all later responses on a link, even if its role `operate` may see them."""
         self._masks[link] = partial(mask_fields, Source.INCIDENT_FILE)
 
     def protect(
         self, methods: Mapping[str, Handler], rights: Mapping[str, Right] = RIGHTS
     ) -> dict[str, Handler]:
-        """Returns the methods, each behind its check. Raises LocalError for a method without a row in `rights`."""
-        if unlisted := sorted(methods.keys() - rights.keys()):
+        """Returns the handlers, each wrapped in its access check. Raises LocalError if `rights` lacks a method."""
+        unlisted = sorted(methods.keys() - rights.keys())
+        if unlisted:
             raise LocalError(f"{', '.join(unlisted)}: no row in the table of rights (agent/core/rights.py)")
         return {
-            name: self._protected(handler, rights[name], METHOD_EFFECTS.get(name))
+            name: self._wrap_handler(handler, rights[name], METHOD_EFFECTS.get(name))
             for name, handler in methods.items()
         }
 
-    def _protected(self, handler: Handler, right: Right, effect: Effect | None) -> Handler:
+    def _wrap_handler(self, handler: Handler, right: Right, effect: Effect | None) -> Handler:
         serve: Callable[..., Any] = handler.serve if isinstance(handler, TunnelHandler) else handler
 
         @wraps(serve)
-        def checked(link: Link, params: object, *tunnel: Tunnel) -> Any:
+        def check_and_serve(link: Link, params: object, *tunnel: Tunnel) -> Any:
             self._check(right, effect, link, params)
             response = serve(link, params, *tunnel)
-            redact = right.redact if right.redact and not has_role(link.login, OPERATE) else None
+
+            redact = None
+            if right.redact and not has_role(link.login, OPERATE):
+                redact = right.redact
             if self._masks and redact is None and not tunnel:
                 redact = self._masks.get(link)
             if redact is None:
                 return response
             if isinstance(response, Awaitable):
-                return _redacted(response, redact)
-            return _each_redacted(response, redact)
+                return _redact_response(response, redact)
+            return _redact_stream(response, redact)
 
-        return TunnelHandler(checked) if isinstance(handler, TunnelHandler) else checked
+        return TunnelHandler(check_and_serve) if isinstance(handler, TunnelHandler) else check_and_serve
 
     def _check(self, right: Right, effect: Effect | None, link: Link, params: object) -> None:
-        login = link.login
-        given = params if isinstance(params, dict) else {}
-        named = given.get(right.node_key) if right.node_key else None
-        if right.needs_admin is not None and right.needs_admin(given):
+        """Raises Refused if the call isn't allowed, and records the refusal if the method is audited."""
+        arguments = params if isinstance(params, dict) else {}
+        target = arguments.get(right.node_key) if right.node_key else None
+        if right.needs_admin is not None and right.needs_admin(arguments):
             right = msgspec.structs.replace(right, role=ADMIN, max_role=ADMIN)
+
         try:
-            if login.kind not in right.logins:
-                raise Refused("login", f"a {login.kind} login may not call this")
-            if login.kind == MEMBER and login.node is not None and self._is_expelled(login.node):
-                raise Refused("login", "the calling node was locked out of the mesh")
-            if login.kind in (OP, MESH) and right.role is not None:
-                require_role(login, right.role)
-            if not self._is_other(named):
+            self._check_login(right, link)
+            # This node's limits don't apply to a call that it only forwards.
+            if not self._is_other_node(target):
                 require_max_role(self._name, self._max_role, right.max_role)
                 require_allowed(self._name, self._restriction, effect)
         except Refused as error:
-            if right.audited_as is not None and self._record is not None:
-                self._record(error, right.audited_as, link, str(named or id_text(self._node))[:16])
+            logger.debug("call of a %s login refused: %s", link.login.kind, error.code)
+            if right.audited_as is not None and self._record_refusal is not None:
+                self._record_refusal(error, right.audited_as, link, str(target or id_text(self._node))[:16])
             raise
 
-    def _is_other(self, node: object) -> bool:
-        """Returns True for the id of another node, however it is spelled."""
+    def _check_login(self, right: Right, link: Link) -> None:
+        """Raises Refused if the link's login is of the wrong kind, is locked out, or lacks the required role."""
+        login = link.login
+        if login.kind not in right.logins:
+            raise Refused("login", f"a {login.kind} login may not call this")
+        if login.kind == MEMBER and login.node is not None and self._is_expelled(login.node):
+            raise Refused("login", "the calling node was locked out of the mesh")
+        if login.kind in (OP, MESH) and right.role is not None:
+            require_role(login, right.role)
+
+    def _is_other_node(self, node: object) -> bool:
+        """Returns True if `node` is the hexadecimal id of another node. Case and leading zeros don't matter."""
         try:
             return isinstance(node, str) and int(node, 16) != self._node
         except ValueError:
             return False
 
 
-async def _redacted(response: Awaitable[object], redact: Redact) -> object:
+async def _redact_response(response: Awaitable[object], redact: Redact) -> object:
     return redact(await response)
 
 
-async def _each_redacted(items: AsyncGenerator[object, None], redact: Redact) -> AsyncIterator[object]:
+async def _redact_stream(items: AsyncGenerator[object, None], redact: Redact) -> AsyncIterator[object]:
     async with contextlib.aclosing(items):
         async for item in items:
             yield redact(item)

@@ -1,7 +1,8 @@
-"""Decides whether an unused invitation is still backed by its author and by the mesh key."""
+"""Decides whether an unused invitation is still valid after keys have been revoked or rotated."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 
 from agent.chain.admin.admin_state import AdminState
@@ -12,9 +13,15 @@ from agent.mesh.admission.keyring import Ring
 from agent.process.event_log import wall_ms
 from discovery.errors import Refused
 
+logger = logging.getLogger(__name__)
+
 
 class InvitationRules:
-    """`ring()` returns the mesh's current keys. `is_locking_out()` returns True while a lock-out limits the members."""
+    """Withdraws an invitation during a lock-out, once its mesh key has retired, or if its author is no longer an admin.
+
+    `ring()` returns the mesh's current keys. `is_locking_out()` returns True while a stolen machine is being locked
+    out.
+    """
 
     def __init__(
         self,
@@ -49,11 +56,13 @@ class InvitationRules:
         return invitation.mesh_key in map(key_checksum, ring.secrets())
 
     def _has_valid_author(self, invitation: Invitation) -> bool:
-        if (
-            invitation.author is None
-        ):  # issued by a version up to 0.6.0: any later revocation may be the author's
-            return all(cut.at.wall_ms < invitation.made_ms for cut in self._state().cuts.values())
+        if invitation.author is None:
+            # Versions up to 0.6.0 didn't store the author, so any later revocation may be the author's.
+            revocations = self._state().cuts.values()
+            return all(revocation.at.wall_ms < invitation.made_ms for revocation in revocations)
         try:
-            return role_suffices(self._authority.judge_for_peer(invitation.author, wall_ms()).role, "admin")
-        except Refused:
+            author = self._authority.judge_for_peer(invitation.author, wall_ms())
+            return role_suffices(author.role, "admin")
+        except Refused as error:
+            logger.debug("the author of an invitation is refused: %s", error.code)
             return False

@@ -1,7 +1,6 @@
-"""Decides which operator keys a host accepts. Logins, commands, `qd operators`, `qd doctor` and `qd deploy` all use
-`accepted_keys`. Pure.
+"""Decides which operator keys a host accepts. Pure.
 
-A host accepts:
+Logins, commands, `qd operators`, `qd doctor` and `qd deploy` all use `accepted_keys`. A host accepts:
 
 - the mesh's operators (the roster), with the role and the limits of their grants;
 - its own key, while its `authorized_operators` file lists that key and the roster doesn't;
@@ -23,7 +22,7 @@ from discovery.errors import Refused
 
 
 class AcceptedKeys(NamedTuple):
-    """The lines that can give access to one host."""
+    """The operator keys that one host accepts, as parsed lines in the `authorized_keys` format."""
 
     roster: list[Line]
     """The lines of the mesh's operators."""
@@ -40,7 +39,7 @@ class AcceptedKeys(NamedTuple):
             except Refused as error:
                 refusals.append(error)
         if not matches:
-            # An expiry or an address limit tells the operator more than "unknown key".
+            # An expiry or an address limit is a more useful error than "unknown key".
             specific = [error for error in refusals if error.code != "unknown_key"]
             raise (specific or refusals)[-1]
         best = max(matches, key=lambda operator: ROLES.index(operator.role))
@@ -48,7 +47,9 @@ class AcceptedKeys(NamedTuple):
         return replace(best, without=matches[0].without)
 
     def highest_role(self, fingerprint: str, now_ms: int) -> str | None:
-        """Returns the role that a key or certificate authority has from its best address, or None."""
+        """Returns the highest unexpired role of a key or CA, ignoring address restrictions. Returns None if it has
+        none.
+        """
         role = None
         for line in (*self.local, *self.roster):
             if line.key.fingerprint == fingerprint and not line.has_expired(now_ms):

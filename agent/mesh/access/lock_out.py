@@ -27,6 +27,7 @@ from discovery.gossip_pool import GossipPool
 from discovery.identity import id_text
 from discovery.levels import LOCK_OUTS, supports
 from discovery.links import Handler, Link
+from discovery.member import Member
 from discovery.rpc import Empty
 from discovery.wording import some_names
 
@@ -60,8 +61,11 @@ class LockOutGuard:
             self._expel(lambda node: not self.admits(node))
 
     def expel_all(self) -> None:
-        """Removes every member. Used when this node gets a key that shares nothing with its previous keys: the members
-        have only shown a retired key, and must not be sent the new one."""
+        """Removes every member from this node's view, and closes their links.
+
+        Called when this node receives a ring that shares no key with its previous ring. The current members have only
+        proven that they have a retired key, so they must not be sent the new one.
+        """
         self._expel(lambda node: True)
 
     def active(self) -> LockOut | None:
@@ -82,7 +86,10 @@ class LockOutGuard:
         return lock_out is None or node_id in lock_out.hosts
 
     def is_expelled(self, node: int) -> bool:
-        """Returns True if a node was removed and hasn't joined again. A login that began earlier can still complete."""
+        """Returns True if a node was expelled and hasn't joined again.
+
+        Each call needs this check, because a login that began before the expulsion can still complete.
+        """
         return node in self._expelled and node not in self._pool.swim.members
 
     def _expel(self, is_selected: Callable[[int], bool]) -> None:
@@ -106,29 +113,42 @@ class LockOutGuard:
         deadline = time.monotonic() + CONFIRM_TIMEOUT_S
         while unconfirmed := await self._unconfirmed_hosts(op_id, generation):
             if time.monotonic() >= deadline:
+                logger.debug("lock-out %s: %s hosts didn't confirm in time", op_id, len(unconfirmed))
                 names = some_names(sorted(unconfirmed))
                 problem = f"{names}: didn't confirm the lock-out, so the key wasn't replaced"
                 raise Refused("no_answer", f"{problem}; check with `qd doctor`")
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _unconfirmed_hosts(self, op_id: str, generation: int) -> list[str]:
+        """Returns the names of the remaining hosts that don't enforce the lock-out yet. Raises Refused `superseded`."""
         lock_out = self.active()
         if lock_out is None or lock_out.op_id != op_id:
             raise Refused("superseded", "another lock-out was started in the meantime")
-        others = [int(host, 16) for host in lock_out.hosts if host != self._own_id]
+
         present = self._pool.swim.present
-        unconfirmed = [self._name_of(node) for node in others if node not in present]
-        # An older host can't confirm. `qd` names that host, and asks for an upgrade.
-        asked = [
-            present[node] for node in others if node in present and supports(present[node].record, LOCK_OUTS)
-        ]
-        responses = await self._fanout.ask(asked, OWN_LOCK_OUT, Empty(), CALL_TIMEOUT_S)
+        absent_names = []
+        members = []
+        for host in lock_out.hosts:
+            if host == self._own_id:
+                continue
+            node = int(host, 16)
+            if node not in present:
+                absent_names.append(self._name_of(node))
+            # An older host can't confirm. `qd` names that host, and recommends an upgrade.
+            elif supports(present[node].record, LOCK_OUTS):
+                members.append(present[node])
+
+        confirmed = await self._request_confirmations(members, op_id, generation)
+        return absent_names + [member.record.name for member in members if member.id not in confirmed]
+
+    async def _request_confirmations(self, members: list[Member], op_id: str, generation: int) -> set[int]:
+        """Returns the ids of the members that enforce the lock-out `op_id`. Raises Refused `superseded`."""
+        responses = await self._fanout.ask(members, OWN_LOCK_OUT, Empty(), CALL_TIMEOUT_S)
         statuses = [self._status(), *(status for _, status in responses.given)]
         # The spreading ring has the generation before the requested one, and must win against every existing ring.
         if any(status.generation >= generation - 1 for status in statuses):
             raise Refused("superseded", "the mesh key was changed in the meantime")
-        confirmed = {member.id for member, status in responses.given if status.op_id == op_id}
-        return [*unconfirmed, *(member.record.name for member in asked if member.id not in confirmed)]
+        return {member.id for member, status in responses.given if status.op_id == op_id}
 
     def _name_of(self, node: int) -> str:
         return self._fanout.inventory.last_name(node) or id_text(node)

@@ -1,10 +1,10 @@
-"""Processes the ops that operators send to this node: authorise, record, apply once, respond.
+"""Authorizes, records and applies the signed ops that operators send to this node. Each op is applied at most once.
 
-`agent.mesh.access.authorization` has the checks.
+An accepted op is written to disk, and then applied in its own task. A caller that disconnects therefore doesn't
+interrupt the op, and a retry waits for the result of the first attempt.
 
-An accepted op is on disk before it is applied, in a task of its own. So a caller that disconnects doesn't
-interrupt it, and a second copy waits for the result of the first. The login that delivered an op doesn't
-matter, except for the option `from`, which is checked against its address.
+Only the signature grants rights; see `agent.mesh.access.authorization`. The login that delivered the op matters only
+for the key option `from`, which is checked against the login's address.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import os
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import TypeVar, cast
 
 from agent.chain import Gated, OpEntry
 from agent.context.node_context import NodeContext
@@ -40,6 +40,7 @@ from agent.mesh.access.authorization import (
     verify_sshsig,
 )
 from agent.mesh.access.nonces import Nonces, RefusalLimit
+from agent.mesh.access.op_interfaces import Applier, ApplyResult, Carrier, Ledger
 from agent.process.event_log import wall_ms
 from agent.process.system.boottime import boottime_s
 from discovery.error_log import log_error
@@ -55,66 +56,15 @@ T = TypeVar("T")
 UNVERIFIED_SIGNER_CODES = frozenset(
     {"unknown_key", "bad_signature", "wrong_namespace", "malformed_signature"}
 )
+"""Refusal codes that anyone can cause without an operator's key. Their audit records are rate-limited."""
 
 DONE = "done"
 REFUSED = "refused"
 UNKNOWN = "unknown"
 
 
-class Carrier(Protocol):
-    """The login that delivered the op."""
-
-    @property
-    def kind(self) -> str: ...
-    @property
-    def fingerprint(self) -> str: ...
-
-
-class ApplyResult(NamedTuple):
-    """Result of an applied op: one of the four results, the name of the node's new state, and a message if
-    needed.
-
-    `after_answer`, if given, is called after the result is stored and the caller has the answer or has
-    disconnected.
-    """
-
-    result: str
-    state: str
-    reason: str | None = None
-    after_answer: Callable[[], None] | None = None
-
-
-class Applier(Protocol):
-    """Applies ops to the node."""
-
-    @property
-    def state(self) -> State: ...
-
-    def check(self, op: Op) -> None:
-        """Refused if the op can't be applied now. It is called again when the op is applied."""
-
-    async def look(self, op: Op, content: bytes | None) -> None:
-        """Refused as by `check`, after a slower look at the host, and at the data that the op names by its hash."""
-
-    async def apply(self, op: Op, by: str) -> ApplyResult | tuple[str, str, str | None]:
-        """Applies the op for the operator `by`. Refused `bad_state`, `unsupported`, …."""
-
-
-class Ledger(Protocol):
-    """The mesh's admin chain: `agent.programs.node_chains.NodeChains`."""
-
-    async def commit(
-        self, op: Op, message: bytes, signature: str, by: str, content: bytes | None = None
-    ) -> Any:
-        """Commits an op; `recorded` of the result says where it is stored. Refused if the chain does not accept
-        the op."""
-
-    async def result(self, op_id: str, verb: str, result: str, reason: str | None, *, last: bool) -> None:
-        """Commits the result of an op."""
-
-
 def command_of(message: bytes) -> str | None:
-    """Returns the program or file path in a refused `run` or `copy`, or None."""
+    """Returns the command line of a `run` op or the path of a `copy` op. Returns None for any other message."""
     try:
         args = decode_op(message).args
     except Refused:
@@ -123,16 +73,19 @@ def command_of(message: bytes) -> str | None:
 
 
 _Outcome = tuple[OpAnswer, Callable[[], None] | None]
-"""An answer, and the function to call after it was sent."""
+"""The response to an op, and an optional callback to run after the response is sent."""
 
 
-def _run_after_answer(task: asyncio.Task[_Outcome]) -> None:
-    if not task.cancelled() and task.exception() is None and (then := task.result()[1]) is not None:
-        then()
+def _run_response_callback(task: asyncio.Task[_Outcome]) -> None:
+    if task.cancelled() or task.exception() is not None:
+        return
+    _, callback = task.result()
+    if callback is not None:
+        callback()
 
 
 class OpProcessor:
-    """Processes the ops of one node. Each op also becomes an event."""
+    """Authorizes, records and applies the signed ops for one node, and emits an event for each result."""
 
     def __init__(
         self,
@@ -147,10 +100,11 @@ class OpProcessor:
         max_role: str = ADMIN,
         check: Callable[[Op], None] = lambda op: None,
     ) -> None:
-        """`check` may refuse any op that is authorised."""
+        """`check` is called for each new op after authorization, and can raise Refused to reject the op."""
         self.counters: Counter[str] = Counter()
-        """Number of ops by result (`done`, …) and by refusal code (`refused.role`, …), and
-        `refused.unrecorded`."""
+        """Number of ops by result (`done`) and by code (`refused.role`). `refused.unrecorded` counts rate-limited
+        refusals.
+        """
         self._target = id_text(context.id)
         self._mesh = context.mesh
         self._max_role = max_role
@@ -163,14 +117,15 @@ class OpProcessor:
         self._verify = verify_signature
         self._wall_ms = wall_ms
         self._nonces = Nonces(monotonic, os.urandom)
-        self._limit = RefusalLimit(monotonic)
+        self._refusal_limit = RefusalLimit(monotonic)
         self._applying: dict[str, tuple[bytes, asyncio.Task[_Outcome]]] = {}
+        """(message digest, task) of each op in progress, by op id."""
         self._accepting: dict[str, AuthorizedOp] = {}
-        """The ops that wait for the disk, by id. No other op may use their ids or nonces meanwhile."""
+        """The ops that are being written to disk, by id. No other op may use their ids or nonces meanwhile."""
 
     @property
     def applier(self) -> Applier:
-        """Applies ops that were authorised elsewhere, such as orders."""
+        """The node's `Applier`, for callers with an op that was authorized elsewhere, such as a queued order."""
         return self._applier
 
     def challenge(self, carrier: Carrier | None = None) -> Challenge:
@@ -181,10 +136,10 @@ class OpProcessor:
         }
 
     def spend_nonce(self, nonce: str) -> bool:
-        """Returns True if this node issued the nonce and it was unused. The nonce is then used."""
-        known = self._is_nonce_unused(nonce)
+        """Marks a nonce as used. Returns True if this node issued the nonce and it was still valid."""
+        was_unused = self._is_nonce_unused(nonce)
         self._nonces.spend(nonce)
-        return known
+        return was_unused
 
     async def submit(
         self,
@@ -194,29 +149,31 @@ class OpProcessor:
         peer_addr: str | None = None,
         content: bytes | None = None,
     ) -> OpAnswer:
-        """Returns the answer to a signed op: `{op_id, target, op, result, state, reason, code, recorded}`.
-        Never raises.
+        """Processes a signed op, and returns its result. A refusal is returned too, not raised.
 
-        `reason` and `code` are None if there is nothing to report. `peer_addr` is the address that delivered
-        the op. `content` is the data that the op names by its hash. `recorded` is `replicated` if another node
-        has the op too, else `local`.
+        `peer_addr` is the address that delivered the op. `content` is attached data whose hash is part of the op.
+
+        In the result, `reason` and `code` are None if there is nothing to report. `recorded` is `replicated` if another
+        node has a copy of the op, or else `local`.
         """
         signer: Signer | None = None
         try:
             signer = check_signature(message, signature, self._verify)
             authorized = self._authorize(message, signer, peer_addr)
             if authorized.recorded is not None:
-                return await self._repeated_answer(authorized, authorized.recorded)
-            return await self._start_apply(authorized, message, signature, carrier, content)
+                return await self._respond_to_retry(authorized, authorized.recorded)
+            return await self._accept_and_apply(authorized, message, signature, carrier, content)
         except Refused as error:
-            return self._refused_answer(error, message, signer, carrier)
+            return self._refuse(error, message, signer, carrier)
 
     async def begin_attended(
         self, message: bytes, signature: str, carrier: Carrier, peer_addr: str
     ) -> AuthorizedOp:
-        """Authorises and records an op that runs while its caller waits; `finish_attended` records the result.
-        A refusal is recorded and raised. A repeated op is refused too, because no caller waits for the first
-        one any more."""
+        """Authorizes and records an op that runs only while its client stays connected.
+
+        The caller runs the op, and passes the result to `finish_attended`. A refusal is recorded and raised as Refused.
+        A retry is refused too, because the client of the first attempt is no longer waiting.
+        """
         signer: Signer | None = None
         try:
             signer = check_signature(message, signature, self._verify)
@@ -233,13 +190,13 @@ class OpProcessor:
                 raise
             return authorized
         except Refused as error:
-            self._refused_answer(error, message, signer, carrier)
+            self._refuse(error, message, signer, carrier)
             raise
 
     def _finish_abandoned(
         self, authorized: AuthorizedOp, carrier: Carrier, accepting: asyncio.Task[None]
     ) -> None:
-        """Records the result of an attended op whose caller left while the disk stored it."""
+        """Records an op as not started, because its client disconnected while the op was being written to disk."""
         if not accepting.cancelled() and accepting.exception() is None:
             self.finish_attended(
                 authorized, carrier, REFUSED, "not started: the client disconnected", "interrupted"
@@ -256,7 +213,7 @@ class OpProcessor:
         """Records and emits the result of an op that was begun with `begin_attended`."""
         op = authorized.op
         operator = authorized.operator
-        op_result = self._result(op.op_id, op.verb, result, reason, code)
+        op_result = self._build_result(op.op_id, op.verb, result, reason, code)
         self._journal.finish_op(op.op_id, {**op_result}, at_ms=self._wall_ms())
         self._emit_result(op_result, operator.comment, carrier, operator.fingerprint)
 
@@ -271,16 +228,21 @@ class OpProcessor:
         by: str,
         fingerprint: str,
     ) -> None:
-        """Records and emits the end of a `run`, which may have begun under an earlier agent."""
-        op_result = self._result(op_id, "run", result, reason, code)
+        """Records and emits the result of a `run` op, which a previous agent process may have started."""
+        op_result = self._build_result(op_id, "run", result, reason, code)
         self._journal.finish_op(op_id, {**op_result, "status": status}, at_ms=self._wall_ms())
         self._emit_result(op_result, by, None, fingerprint, status=status)
 
     def _authorize(self, message: bytes, signer: Signer, peer_addr: str | None) -> AuthorizedOp:
         state = self._applier.state
-        known = self._is_nonce_unused
         context = AuthorizationContext(
-            self._mesh, self._target, self._authority, self._find_op, known, state, self._max_role
+            self._mesh,
+            self._target,
+            self._authority,
+            self._find_op,
+            self._is_nonce_unused,
+            state,
+            self._max_role,
         )
         authorized = authorize(message, signer, peer_addr=peer_addr, now_ms=self._wall_ms(), context=context)
         if authorized.recorded is None:
@@ -292,26 +254,31 @@ class OpProcessor:
         return not is_claimed and self._nonces.is_valid(nonce)
 
     def _find_op(self, op_id: str) -> OpEntry | None:
-        applying = self._applying.get(op_id)
-        if applying is not None:
-            return OpEntry(op_id, applying[0], "", "", "", 0, None, None)
-        if (accepting := self._accepting.get(op_id)) is not None:
-            return OpEntry(op_id, accepting.content, "", "", "", 0, None, None)
-        return self._journal.find_op(op_id)
+        """Returns the journal entry of an op, a placeholder if the op is in progress, or None if its id is new."""
+        if op_id in self._applying:
+            digest, _ = self._applying[op_id]
+        elif op_id in self._accepting:
+            digest = self._accepting[op_id].content
+        else:
+            return self._journal.find_op(op_id)
+        return OpEntry(op_id, digest, "", "", "", 0, None, None)
 
-    async def _repeated_answer(self, authorized: AuthorizedOp, entry: OpEntry) -> OpAnswer:
+    async def _respond_to_retry(self, authorized: AuthorizedOp, entry: OpEntry) -> OpAnswer:
+        """Returns the result of an op that was received before, and waits for it if the op is still in progress."""
+        logger.debug("operation %s was received before: not applied again", entry.op_id)
         self.counters["repeated"] += 1
-        applying = self._applying.get(entry.op_id)
-        if applying is not None:
-            return (await asyncio.shield(applying[1]))[0]
+        if entry.op_id in self._applying:
+            _, task = self._applying[entry.op_id]
+            response, _ = await asyncio.shield(task)
+            return response
         if entry.result is not None:
             return cast(OpAnswer, entry.result)
         reason = (
             "the node accepted the command, but stopped before the result was known; check the node's state"
         )
-        return self._result(authorized.op.op_id, authorized.op.verb, UNKNOWN, reason, "interrupted")
+        return self._build_result(authorized.op.op_id, authorized.op.verb, UNKNOWN, reason, "interrupted")
 
-    async def _start_apply(
+    async def _accept_and_apply(
         self,
         authorized: AuthorizedOp,
         message: bytes,
@@ -319,6 +286,7 @@ class OpProcessor:
         carrier: Carrier | None,
         content: bytes | None,
     ) -> OpAnswer:
+        """Stores and applies a new op in a task that survives the caller's cancellation, and returns the result."""
         op = authorized.op
         operator = authorized.operator
         accepting = self._start_accept(authorized, message, signature, carrier)
@@ -332,15 +300,19 @@ class OpProcessor:
         self._applying[op.op_id] = (authorized.content, task)
         task.add_done_callback(lambda _: self._applying.pop(op.op_id, None))
         try:
-            return (await asyncio.shield(task))[0]
+            response, _ = await asyncio.shield(task)
+            return response
         finally:
-            task.add_done_callback(_run_after_answer)
+            task.add_done_callback(_run_response_callback)
 
     def _start_accept(
         self, authorized: AuthorizedOp, message: bytes, signature: str | bytes, carrier: Carrier | None
     ) -> asyncio.Task[None]:
-        """Returns the task that records a new op on disk and spends its nonce. The task raises Refused `journal_full`, and
-        as `check_again` does."""
+        """Starts and returns a task that writes a new op to disk and marks its nonce as used.
+
+        The task raises Refused if the journal is full, or if the op has expired or lost its authorization during the
+        write.
+        """
         op_id = authorized.op.op_id
         self._accepting[op_id] = authorized
         task = asyncio.get_running_loop().create_task(
@@ -379,9 +351,9 @@ class OpProcessor:
         try:
             check_again(authorized, self._authority, self._wall_ms())
         except Refused as error:
-            # A stuck disk can hold an op for hours. By then nobody expects it to take effect.
+            # A stuck disk can hold an op for hours. The operator no longer expects it to take effect.
             logger.debug("operation %s %s is no longer valid after its write", op.verb, op.op_id)
-            result = self._result(op.op_id, op.verb, REFUSED, error.sentence, error.code)
+            result = self._build_result(op.op_id, op.verb, REFUSED, error.sentence, error.code)
             self._journal.finish_op(op.op_id, {**result}, at_ms=self._wall_ms())
             raise
 
@@ -394,6 +366,7 @@ class OpProcessor:
         signature: str,
         content: bytes | None,
     ) -> _Outcome:
+        """Commits an accepted op to the admin chain, applies it, and stores and emits its result."""
         code: str | None = None
         recorded: str | None = None
         try:
@@ -404,10 +377,11 @@ class OpProcessor:
                 await self._applier.look(op, content)
                 if self._ledger is not None:
                     commit = partial(self._ledger.commit, op, message, signature, operator.comment, content)
-                    recorded = (await self._with_reserve(op, commit)).recorded
+                    recorded = (await self._write_with_reserve(op, commit)).recorded
                 applied = ApplyResult(*await self._applier.apply(op, operator.comment))
         except Refused as error:
-            applied, code = ApplyResult(REFUSED, self._applier.state.word, error.sentence), error.code
+            applied = ApplyResult(REFUSED, self._applier.state.word, error.sentence)
+            code = error.code
         except asyncio.CancelledError:
             applied = ApplyResult(
                 UNKNOWN, self._applier.state.word, "the node stopped while running this command"
@@ -417,31 +391,45 @@ class OpProcessor:
             log_error(logger, f"operation {op.verb}", error)
             applied = ApplyResult(REFUSED, self._applier.state.word, _failure_reason(error))
             code = "failed"
+
         logger.debug("operation %s %s: %s", op.verb, op.op_id, code or applied.result)
-        result = self._result(op.op_id, op.verb, applied.result, applied.reason or None, code, applied.state)
+        result = self._build_result(
+            op.op_id, op.verb, applied.result, applied.reason or None, code, applied.state
+        )
         result["recorded"] = recorded
+        await self._store_result(op, result)
+        reason = "; ".join(filter(None, (op.reason, result["reason"]))) or None
+        self._emit_result({**result, "reason": reason}, operator.comment, carrier, operator.fingerprint)
+        return result, applied.after_answer
+
+    async def _store_result(self, op: Op, result: OpAnswer) -> None:
+        """Writes an op's result to the journal, and to the admin chain if the op was committed there.
+
+        If the journal write fails for an op that ends the agent process, the error is appended to `result["reason"]`.
+        """
         ends_process = VERBS[op.verb].ends_process
         self._journal.finish_op(op.op_id, {**result}, at_ms=self._wall_ms(), durable=ends_process)
         try:
-            await self._journal.commit()  # also of the facts that the op has changed
+            await self._journal.commit()  # This also stores the facts that the op has changed.
         except Refused as error:
+            logger.debug("operation %s: the result isn't on disk: %s", op.op_id, error.code)
             if ends_process:
                 self.counters["result_not_durable"] += 1
                 result["reason"] = "; ".join(filter(None, (result["reason"], error.sentence)))
-        if self._ledger is not None and recorded is not None:
-            await self._ledger.result(op.op_id, op.verb, applied.result, result["reason"], last=ends_process)
-        explained = "; ".join(filter(None, (op.reason, result["reason"]))) or None
-        self._emit_result({**result, "reason": explained}, operator.comment, carrier, operator.fingerprint)
-        return result, applied.after_answer
+        if self._ledger is not None and result["recorded"] is not None:
+            await self._ledger.result(
+                op.op_id, op.verb, str(result["result"]), result["reason"], last=ends_process
+            )
 
-    async def _with_reserve(self, op: Op, write: Callable[[], Awaitable[T]]) -> T:
-        """Writes. If the disk is full and the op relieves it, writes again with a piece of the reserve."""
+    async def _write_with_reserve(self, op: Op, write: Callable[[], Awaitable[T]]) -> T:
+        """Calls `write`. If the disk is full and the op can free space, releases reserved disk space and retries once."""
         try:
             return await write()
         except Refused as error:
-            relieving = error.code == "journal_full" and VERBS[op.verb].relieves_disk
-            if not relieving or not await self._journal.release_reserve():
+            may_use_reserve = error.code == "journal_full" and VERBS[op.verb].relieves_disk
+            if not may_use_reserve or not await self._journal.release_reserve():
                 raise
+            logger.debug("operation %s: the disk is full, retrying with reserved space", op.op_id)
         return await write()
 
     def record_refused_op(
@@ -452,15 +440,14 @@ class OpProcessor:
         verb: str | None = None,
         target: str | None = None,
     ) -> None:
-        """Records and emits the refusal of an op by another part of the node, or of one that could not be sent
-        on to its target."""
+        """Records and emits a refusal for an op that another component rejected, or that couldn't be forwarded."""
         try:
             signer = check_signature(message, signature, self._verify)
         except Refused:
             signer = None
-        self._refused_answer(error, message, signer, None, verb, target)
+        self._refuse(error, message, signer, None, verb, target)
 
-    def _refused_answer(
+    def _refuse(
         self,
         error: Refused,
         message: object,
@@ -469,26 +456,34 @@ class OpProcessor:
         verb: str | None = None,
         target: str | None = None,
     ) -> OpAnswer:
+        """Records and emits the refusal of an op, and returns the response. `signer` is None for an invalid signature."""
         op_id = None
         if signer is not None and isinstance(message, bytes):
-            op_id, seen = peek_op(message)
-            verb = verb or seen
-        result = self._result(op_id, verb, REFUSED, error.sentence, error.code)
+            op_id, signed_verb = peek_op(message)
+            verb = verb or signed_verb
+        result = self._build_result(op_id, verb, REFUSED, error.sentence, error.code)
         result["target"] = target or self._target
-        proven = signer is not None and error.code not in UNVERIFIED_SIGNER_CODES
-        key = signer.fingerprint if signer else f"by {carrier.fingerprint if carrier else ''}"
-        by = self._name(signer) if signer else None
-        self._record_refusal(
-            *(result, by, signer.fingerprint if signer else None, carrier, None if proven else key),
-            command=command_of(message) if proven and isinstance(message, bytes) else None,
-        )
+
+        if signer is None:
+            login_fingerprint = carrier.fingerprint if carrier else ""
+            self._record_refusal(result, None, None, carrier, rate_limit_key=f"by {login_fingerprint}")
+            return result
+
+        by = self._authority.name_of(signer.blob) or signer.fingerprint
+        if error.code in UNVERIFIED_SIGNER_CODES:
+            self._record_refusal(result, by, signer.fingerprint, carrier, rate_limit_key=signer.fingerprint)
+        else:
+            command = command_of(message) if isinstance(message, bytes) else None
+            self._record_refusal(
+                result, by, signer.fingerprint, carrier, rate_limit_key=None, command=command
+            )
         return result
 
-    def record_refused_login(self, error: Refused, what: str, target: str, login: Carrier, by: str) -> None:
-        """Records and emits that a login was refused `what`, which needs no signature, at the node `target`."""
-        result = self._result(None, what, REFUSED, error.sentence, error.code) | {"target": target}
-        limited = None if login.kind == "op" else f"by {login.fingerprint}"
-        self._record_refusal(result, by, login.fingerprint, login, limited)
+    def record_refused_login(self, error: Refused, action: str, target: str, login: Carrier, by: str) -> None:
+        """Records and emits the refusal of an unsigned request: `login` wasn't allowed `action` on the node `target`."""
+        result = self._build_result(None, action, REFUSED, error.sentence, error.code) | {"target": target}
+        rate_limit_key = None if login.kind == "op" else f"by {login.fingerprint}"
+        self._record_refusal(result, by, login.fingerprint, login, rate_limit_key)
 
     def _record_refusal(
         self,
@@ -496,15 +491,17 @@ class OpProcessor:
         by: str | None,
         fingerprint: str | None,
         carrier: Carrier | None,
-        limited: str | None,
+        rate_limit_key: str | None,
         command: str | None = None,
     ) -> None:
-        """Records a refusal. `limited` is the key whose refusals are limited, or None."""
-        if limited is not None and not self._limit.allows(limited):
+        """Writes a refusal to the journal and emits it, unless `rate_limit_key` is over its limit. None means no limit."""
+        if rate_limit_key is not None and not self._refusal_limit.allows(rate_limit_key):
             self.counters["refused"] += 1
             self.counters[f"refused.{result['code']}"] += 1
             self.counters["refused.unrecorded"] += 1
             return
+
+        logger.debug("request refused: %s", result["code"])
         body = {**result, "by": by, "fingerprint": fingerprint, "carrier": carrier.kind if carrier else None}
         if command is not None:
             body["command"] = command
@@ -516,16 +513,13 @@ class OpProcessor:
         """Returns the operator's name for a key, or None if the key is not listed."""
         return self._authority.name_of(blob_of(key_line)) if key_line else None
 
-    def _name(self, signer: Signer) -> str:
-        return self._authority.name_of(signer.blob) or signer.fingerprint
-
     def _emit_result(
         self,
         result: OpAnswer,
         by: str | None,
         carrier: Carrier | None,
         fingerprint: str | None,
-        **more: object,
+        **extra_fields: object,
     ) -> None:
         self.counters[str(result["result"])] += 1
         if result["code"]:
@@ -545,13 +539,13 @@ class OpProcessor:
                 code=result["code"],
                 carrier=carrier.kind if carrier else None,
                 fingerprint=fingerprint,
-                **more,
+                **extra_fields,
             )
         except Exception as error:
             log_error(logger, "operation event", error)
             self.counters["emit_failed"] += 1
 
-    def _result(
+    def _build_result(
         self,
         op_id: str | None,
         verb: str | None,

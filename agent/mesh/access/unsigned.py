@@ -1,4 +1,4 @@
-"""Puts into the audit what a login had this host do without a signed op."""
+"""Writes audit records for actions that a client requested without a signed op."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from agent.process.event_log import wall_ms
 from discovery.identity import id_text
 
 
-def record_unsigned(context: NodeContext, what: str, by: str, detail: str) -> None:
-    """Writes the two records that a finished op has in the journal."""
+def record_unsigned(context: NodeContext, action: str, by: str, detail: str) -> None:
+    """Records an action in the journal as an accepted and completed op, so that it appears in the audit log."""
     at_ms = wall_ms()
-    about = {
+    op_fields = {
         "op_id": new_ulid(at_ms, os.urandom(10)),
-        "op": what,
+        "op": action,
         "target": id_text(context.id),
         "operator": by,
     }
-    context.journal.append(ACCEPTED_KIND, {**about, "command": detail}, at_ms=at_ms)
-    context.journal.append("control.result", {**about, "result": "done", "reason": None}, at_ms=at_ms)
+    context.journal.append(ACCEPTED_KIND, {**op_fields, "command": detail}, at_ms=at_ms)
+    context.journal.append("control.result", {**op_fields, "result": "done", "reason": None}, at_ms=at_ms)

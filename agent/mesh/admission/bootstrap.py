@@ -1,7 +1,7 @@
-"""Creates a mesh in a home, or joins one with the data of an invitation.
+"""Creates the key files of a new mesh on this machine, or stores the files received through an invitation.
 
-All functions here can be repeated safely: existing files are read and checked, and missing ones are created. A
-home with the keys of a mesh may run nodes of it; nothing is registered elsewhere.
+All functions are idempotent: existing files are validated, and missing files are created. Having a mesh's keys is all
+that a machine needs to run nodes of that mesh; there is no central registry.
 """
 
 from __future__ import annotations
@@ -9,6 +9,8 @@ from __future__ import annotations
 import base64
 import contextlib
 import getpass
+import itertools
+import logging
 import socket
 from collections.abc import Sequence
 from pathlib import Path
@@ -34,10 +36,13 @@ from agent.process.home import (
 )
 from agent.process.host_text import host_text
 from agent.process.system.textfiles import decode_text
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused
 from discovery.identity import Identity, check_mesh, openssh_line, verify
 from discovery.member import Addr, addr_text
 from discovery.sshkey import pub_fingerprint
+
+logger = logging.getLogger(__name__)
 
 
 class BootstrapPlan(msgspec.Struct, frozen=True):
@@ -45,64 +50,65 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
 
     mesh: str
     existed: bool
-    """True if this home already had the key of the mesh."""
+    """True if the configuration folder already had the mesh key."""
     made: tuple[Path, ...]
     operator_fingerprint: str
-    """Fingerprint of the home's operator key: `SHA256:…`; empty without `with_operator`."""
+    """Fingerprint of the machine's operator key (`SHA256:…`); empty if `with_operator` was False."""
 
 
 def create_mesh(
     home: Home, mesh: str, operator_name: str = "", *, with_operator: bool = True
 ) -> BootstrapPlan:
-    """Creates the missing parts of a mesh in this home: keys, client key, operator key and its admin line.
-    `with_operator=False` leaves out the last two, for a home that has the mesh already.
+    """Creates the missing files of a mesh: its keys, the client key, the operator key and that key's admin entry.
 
-    Raises LocalError if the name is invalid or an existing key can't be used; files created before stay.
+    `with_operator=False` omits the operator key and its entry, for a machine that already has the mesh. Raises
+    LocalError if the name is invalid or an existing key is unusable. Files created before the error are kept.
     """
     check_mesh(mesh)
     for directory in (home.config, home.state, home.run):
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-    made: list[Path] = []
+    new_files: list[Path] = []
     existed = home.mesh_key_file(mesh).exists()
 
-    def secret(path: Path) -> None:
-        fresh = not path.exists()
+    def ensure_secret(path: Path) -> None:
+        is_new = not path.exists()
         make_secret(path)
-        if fresh:
-            made.append(path)
+        if is_new:
+            new_files.append(path)
 
-    def identity(path: Path, comment: str) -> Identity:
-        fresh = not path.exists()
+    def ensure_identity(path: Path, comment: str) -> Identity:
+        is_new = not path.exists()
         key = make_identity(path, comment)
-        if fresh:
-            made.append(path)
+        if is_new:
+            new_files.append(path)
         return key
 
-    secret(home.backbone_key_file)
+    ensure_secret(home.backbone_key_file)
     if existed:
         KeyFile(home.mesh_key_file(mesh), mesh).read(wall_ms())
     else:
-        secret(home.mesh_key_file(mesh))
-    identity(home.mesh_identity_file(mesh), f"mesh {mesh}")
-    identity(home.client_key_file, CLIENT_KEY_COMMENT)
+        ensure_secret(home.mesh_key_file(mesh))
+    ensure_identity(home.mesh_identity_file(mesh), f"mesh {mesh}")
+    ensure_identity(home.client_key_file, CLIENT_KEY_COMMENT)
     if not with_operator:
-        return BootstrapPlan(mesh, existed, tuple(made), "")
+        return BootstrapPlan(mesh, existed, tuple(new_files), "")
+
     operator_name = operator_name or key_comment()
-    operator = identity(home.operator_key_file, operator_name)
-    # A person may have removed the line of an existing key, and joining a mesh again must not restore it.
-    needs_line = not existed or home.operator_key_file in made or not home.operators_file.exists()
+    operator = ensure_identity(home.operator_key_file, operator_name)
+    # The user may have removed the line of an existing key, and joining a mesh again must not restore it.
+    needs_line = not existed or home.operator_key_file in new_files or not home.operators_file.exists()
     if needs_line and add_operator(home, openssh_line(operator.pub), "admin", operator_name):
-        made.append(home.operators_file)
+        new_files.append(home.operators_file)
     genesis = home.mesh_genesis_file(mesh)
     if not existed and not genesis.exists():
         line = f'environment="QD_ROLE=admin" {openssh_line(operator.pub)} {operator_name}\n'
         write_private(genesis, line.encode())
-        made.append(genesis)
-    return BootstrapPlan(mesh, existed, tuple(made), pub_fingerprint(operator.pub))
+        new_files.append(genesis)
+    return BootstrapPlan(mesh, existed, tuple(new_files), pub_fingerprint(operator.pub))
 
 
 def add_operator(home: Home, key_line: str, role: str, comment: str) -> bool:
-    """Adds an operator's key to `authorized_operators` of this home. Returns False if the key is there already."""
+    """Adds a key to this machine's `authorized_operators`. Returns False if the file already lists the key."""
     path = home.operators_file
     text = decode_text(path.read_bytes(), "surrogateescape") if path.exists() else ""
     blob = key_line.split()[1]
@@ -121,12 +127,14 @@ def add_operator(home: Home, key_line: str, role: str, comment: str) -> bool:
 
 
 def make_join_bundle(home: Home, mesh: str, ring: bytes, seeds: Sequence[Addr]) -> JoinBundle:
-    """Returns the data that this home gives to a new host. `ring` holds the packed current keys of the mesh.
-    Raises LocalError if a key is missing here."""
+    """Returns the keys, seed addresses and first operators that a joining host needs.
+
+    `ring` is the mesh's current key ring, from `pack_ring`. Raises LocalError if a key file is missing.
+    """
     identity = read_identity(home.mesh_identity_file(mesh), f"identity of mesh {mesh}")
-    backbone = (
-        read_secret(home.backbone_key_file, "backbone key") if home.backbone_key_file.exists() else None
-    )
+    backbone = None
+    if home.backbone_key_file.exists():
+        backbone = read_secret(home.backbone_key_file, "backbone key")
     return JoinBundle(
         ring=ring,
         identity=identity.to_openssh(),
@@ -138,11 +146,11 @@ def make_join_bundle(home: Home, mesh: str, ring: bytes, seeds: Sequence[Addr]) 
 
 
 class JoinPlan(msgspec.Struct, frozen=True):
-    """Result of `join_mesh`. `made` lists new files, `changed` those with new contents."""
+    """Result of `join_mesh`. `made` lists the files that were created, and `changed` the files that were overwritten."""
 
     mesh: str
     created: bool
-    """True if this home did not have the mesh before."""
+    """True if the configuration folder didn't have the mesh before."""
     generation: int
     made: tuple[Path, ...]
     changed: tuple[Path, ...]
@@ -150,104 +158,121 @@ class JoinPlan(msgspec.Struct, frozen=True):
     operator_fingerprint: str
 
 
-def has_same_mesh(home: Home, glance: MeshPreview) -> bool:
-    """Returns True if this home has the mesh with the same keys as the inviter. Refused `other_mesh`,
-    `other_key` or `other_backbone` if it can't join without losing something. Raises LocalError if a key here
-    can't be read."""
-    mesh, folder = glance.mesh, home.mesh_dir(glance.mesh)
-    key, identity = home.mesh_key_file(mesh), home.mesh_identity_file(mesh)
-    if identity.exists():
-        other = read_identity(identity, f"identity of mesh {mesh}").pub != glance.mesh_pub
+def has_same_mesh(home: Home, preview: MeshPreview) -> bool:
+    """Returns True if this machine already has the inviter's mesh, with the same keys.
+
+    Raises Refused `other_mesh`, `other_key` or `other_backbone` if joining would overwrite keys that may still be
+    needed. Raises LocalError if a local key is unreadable.
+    """
+    mesh = preview.mesh
+    folder = home.mesh_dir(preview.mesh)
+    key_file = home.mesh_key_file(mesh)
+    identity_file = home.mesh_identity_file(mesh)
+    if identity_file.exists():
+        is_other_mesh = read_identity(identity_file, f"identity of mesh {mesh}").pub != preview.mesh_pub
     else:
-        other = key.exists()
-    if other:
+        is_other_mesh = key_file.exists()
+    if is_other_mesh:
         raise Refused(
             "other_mesh",
             f"mesh {mesh}: this configuration folder has another mesh of that name ({folder}); join "
             f"with another folder, --home DIR",
         )
-    backbone = (
-        key_checksum(read_secret(home.backbone_key_file, "key")) if home.backbone_key_file.exists() else None
-    )
-    others = [name for name in home.meshes() if name != mesh]
-    if others and None not in (backbone, glance.backbone) and backbone != glance.backbone:
+
+    backbone = None
+    if home.backbone_key_file.exists():
+        backbone = key_checksum(read_secret(home.backbone_key_file, "key"))
+    other_meshes = [name for name in home.meshes() if name != mesh]
+    backbones_differ = None not in (backbone, preview.backbone) and backbone != preview.backbone
+    if other_meshes and backbones_differ:
         raise Refused(
             "other_backbone",
-            f"mesh {mesh}: uses a different backbone than {', '.join(others)} of this configuration "
+            f"mesh {mesh}: uses a different backbone than {', '.join(other_meshes)} of this configuration "
             f"folder, which can use only one; join with another folder, --home DIR",
         )
-    if not key.exists():
+
+    if not key_file.exists():
         return False
-    mine = KeyFile(key, mesh).read(wall_ms()).ring.order
-    if mine != glance.ring and mine[0] >= glance.ring[0]:
+    local_order = KeyFile(key_file, mesh).read(wall_ms()).ring.order
+    local_generation, _ = local_order
+    inviter_generation, _ = preview.ring
+    if local_order != preview.ring and local_generation >= inviter_generation:
         raise Refused(
             "other_key",
-            f"mesh {mesh}: this configuration folder has a different key for it, generation {mine[0]}, "
-            f"the inviting node has {glance.ring[0]}; if that node has the right key, move {key} "
+            f"mesh {mesh}: this configuration folder has a different key for it, generation {local_generation}, "
+            f"the inviting node has {inviter_generation}; if that node has the right key, move {key_file} "
             f"away and join again",
         )
-    return mine == glance.ring and glance.backbone in (None, backbone)
+    return local_order == preview.ring and preview.backbone in (None, backbone)
 
 
 def join_mesh(
-    home: Home, mesh: str, bundle: JoinBundle, met: Sequence[Addr], *, with_operator: bool = True
+    home: Home, mesh: str, bundle: JoinBundle, inviter_addrs: Sequence[Addr], *, with_operator: bool = True
 ) -> JoinPlan:
-    """Stores the data of an invitation, and creates what else a home needs: client key and, `with_operator`,
-    operator key.
+    """Stores the keys received from an inviter, and creates the client key and, if `with_operator`, the operator key.
 
-    `met` are the addresses at which the inviter answered, best first. The key of the mesh is written last, so
-    no node starts with incomplete data. The operators of the mesh come from its genesis and its admin chain, so
-    `bundle.operators` is ignored. Raises LocalError if a file can't be written, and RemoteError or
-    Refused if the data is invalid.
+    `inviter_addrs` are the addresses at which the inviter responded, best first. The mesh key is the last received file
+    to be written, so that no node starts with incomplete data. `bundle.operators` is ignored, because the mesh's
+    operators come from its genesis and its admin chain.
+
+    Raises LocalError if a file can't be written, and RemoteError or Refused if the bundle is invalid.
     """
     check_mesh(mesh)
     make_folders(home, mesh)
     identity = Identity.from_openssh(bundle.identity)
-    kept = unpack_ring(bundle.ring, mesh, identity.pub, verify, wall_ms())
+    keys = unpack_ring(bundle.ring, mesh, identity.pub, verify, wall_ms())
     key_file = home.mesh_key_file(mesh)
     created = not key_file.exists()
-    made: list[Path] = []
-    changed: list[Path] = []
+    new_files: list[Path] = []
+    changed_files: list[Path] = []
 
-    def put(path: Path, data: bytes) -> None:
-        there = path.read_bytes() if path.exists() else None
-        if there != data:
+    def write_if_changed(path: Path, data: bytes) -> None:
+        old_data = path.read_bytes() if path.exists() else None
+        if old_data != data:
             _write(path, data)
-            (made if there is None else changed).append(path)
+            files = new_files if old_data is None else changed_files
+            files.append(path)
 
     identity_file = home.mesh_identity_file(mesh)
     if not identity_file.exists():
-        put(identity_file, bundle.identity)
-        public = identity_file.with_name(identity_file.name + ".pub")
-        put(public, (identity.pub_openssh(f"mesh {mesh}") + "\n").encode())
+        write_if_changed(identity_file, bundle.identity)
+        public_file = identity_file.with_name(identity_file.name + ".pub")
+        write_if_changed(public_file, (identity.pub_openssh(f"mesh {mesh}") + "\n").encode())
     elif read_identity(identity_file, f"identity of mesh {mesh}").pub != identity.pub:
         raise Refused("other_mesh", f"mesh {mesh}: this configuration folder has another mesh of that name")
     if bundle.backbone is not None:
-        put(home.backbone_key_file, base64.b64encode(bundle.backbone) + b"\n")
+        write_if_changed(home.backbone_key_file, base64.b64encode(bundle.backbone) + b"\n")
     genesis = home.mesh_genesis_file(mesh)
     if bundle.genesis and not load_genesis(home, mesh):
-        put(genesis, bundle.genesis.encode())
-    seeds = tuple(dict.fromkeys([*met, *map(_addr, bundle.seeds), *read_seeds(home, mesh)]))[:SEEDS_MAX]
-    put(home.mesh_seeds_file(mesh), "".join(f"{addr_text(addr)}\n" for addr in seeds).encode())
-    before = key_file.read_bytes() if not created else None
-    KeyFile(key_file, mesh).advance(kept, wall_ms())
-    if key_file.read_bytes() != before:
-        (made if created else changed).append(key_file)
-    founding = create_mesh(home, mesh, with_operator=with_operator)
-    made += [path for path in founding.made if path not in (*made, *changed)]
+        write_if_changed(genesis, bundle.genesis.encode())
+
+    seeds = _merge_seeds(inviter_addrs, bundle.seeds, read_seeds(home, mesh))
+    write_if_changed(home.mesh_seeds_file(mesh), _format_seeds(seeds))
+
+    old_key_data = None if created else key_file.read_bytes()
+    KeyFile(key_file, mesh).advance(keys, wall_ms())
+    if key_file.read_bytes() != old_key_data:
+        files = new_files if created else changed_files
+        files.append(key_file)
+
+    local_setup = create_mesh(home, mesh, with_operator=with_operator)
+    new_files += [path for path in local_setup.made if path not in (*new_files, *changed_files)]
     return JoinPlan(
         mesh,
         created,
-        kept.ring.generation,
-        tuple(made),
-        tuple(changed),
+        keys.ring.generation,
+        tuple(new_files),
+        tuple(changed_files),
         seeds,
-        founding.operator_fingerprint,
+        local_setup.operator_fingerprint,
     )
 
 
 def make_folders(home: Home, mesh: str) -> None:
-    """Creates the folders of a home for `mesh`, before an invitation is used. Raises LocalError."""
+    """Creates the configuration, state and runtime folders for a mesh. Raises LocalError on failure.
+
+    Call this before redeeming an invitation, which works only once.
+    """
     for directory in (home.config, home.state, home.run, home.mesh_dir(mesh)):
         try:
             directory.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -258,15 +283,14 @@ def make_folders(home: Home, mesh: str) -> None:
 
 
 def read_seeds(home: Home, mesh: str) -> list[Addr]:
-    """Returns the addresses of members that were stored when this home joined. Lines without an address are
-    skipped."""
-    found: list[Addr] = []
-    with contextlib.suppress(OSError):
+    """Returns the member addresses that were stored when this machine joined the mesh. Skips invalid lines."""
+    seeds: list[Addr] = []
+    with log_and_ignore(logger, "reading the seeds file", OSError):
         text = decode_text(home.mesh_seeds_file(mesh).read_bytes(), "replace")
         for line in text.splitlines():
             with contextlib.suppress(ValueError):
-                found.append(host_port(line.strip()))
-    return found[:SEEDS_MAX]
+                seeds.append(host_port(line.strip()))
+    return seeds[:SEEDS_MAX]
 
 
 def _write(path: Path, data: bytes) -> None:
@@ -276,8 +300,14 @@ def _write(path: Path, data: bytes) -> None:
         raise LocalError(f"{path}: {error.strerror}; it needs a writable disk with free space") from error
 
 
-def _addr(pair: tuple[str, int]) -> Addr:
-    return pair[0], pair[1]
+def _merge_seeds(*sources: Sequence[Addr]) -> tuple[Addr, ...]:
+    """Returns the first SEEDS_MAX distinct addresses of the sources, in order."""
+    addrs = ((host, port) for host, port in itertools.chain(*sources))
+    return tuple(dict.fromkeys(addrs))[:SEEDS_MAX]
+
+
+def _format_seeds(seeds: Sequence[Addr]) -> bytes:
+    return "".join(f"{addr_text(addr)}\n" for addr in seeds).encode()
 
 
 def key_comment() -> str:

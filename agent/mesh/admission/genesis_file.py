@@ -17,14 +17,16 @@ from discovery.errors import LocalError, Refused
 logger = logging.getLogger(__name__)
 
 GENESIS_FACT = "genesis"
-"""Journal fact with the node's copy of the file."""
+"""Journal key under which a node stores a backup of `genesis_operators`."""
 KEY_HASH_BYTES = 16
 REPAIR = "run `qd deploy` for this host, or copy the file from another host of the mesh"
 
 
 def load_genesis(home: Home, mesh: str) -> str:
-    """Returns the text of the file; an empty string if the file is missing or lists no key. Raises LocalError if the
-    file is unreadable or invalid."""
+    """Returns the text of `genesis_operators`, or an empty string if the file is missing or lists no key.
+
+    Raises LocalError if the file is unreadable or invalid.
+    """
     path = home.mesh_genesis_file(mesh)
     try:
         text = decode_text(path.read_bytes())
@@ -38,7 +40,7 @@ def load_genesis(home: Home, mesh: str) -> str:
 
 
 def require_genesis(home: Home, mesh: str) -> str:
-    """Returns the text of the file. Raises LocalError unless the file lists a key."""
+    """Returns the text of `genesis_operators`. Raises LocalError unless the file lists a key."""
     text = load_genesis(home, mesh)
     if not text:
         raise LocalError(f"{home.mesh_genesis_file(mesh)}: empty or missing; {REPAIR}")
@@ -46,30 +48,36 @@ def require_genesis(home: Home, mesh: str) -> str:
 
 
 def restore_genesis(home: Home, mesh: str, journal: Journal) -> tuple[str, str | None]:
-    """Returns the genesis for a starting node, and a message if the file was lost. The file is then restored from the
-    node's journal. Without that copy the node knows no operators of the mesh."""
+    """Loads `genesis_operators` for a starting node, and restores a lost file from the backup in the node's journal.
+
+    Returns (text, warning), where the warning is None if the file was intact. If there is no backup either, the text is
+    empty and the node has no list of the mesh's operators.
+    """
     path = home.mesh_genesis_file(mesh)
     text = load_genesis(home, mesh)
     if text:
         journal.set_urgently({GENESIS_FACT: text})
         return text, None
-    copy = str(journal.get(GENESIS_FACT, ""))
-    if not copy:
+    backup = str(journal.get(GENESIS_FACT, ""))
+    logger.debug("mesh %s: the genesis file is lost; backup in the journal: %s", mesh, bool(backup))
+    if not backup:
         return "", f"{path}: empty or missing, so this node knows none of the mesh's operators; {REPAIR}"
     try:
-        write_private(path, copy.encode())
+        write_private(path, backup.encode())
     except OSError as error:
         raise LocalError(f"{path}: {error.strerror}; it needs a writable disk with free space") from error
-    return copy, f"{path}: empty or missing; restored from this node's own copy"
+    return backup, f"{path}: empty or missing; restored from this node's own copy"
 
 
 def first_operators(home: Home, mesh: str) -> dict[str, Grant]:
-    """Returns the first operators of a mesh by fingerprint; none if this machine has no valid file."""
+    """Returns the operators that a mesh was created with, by fingerprint. Empty if this machine has no valid genesis
+    file.
+    """
     return _first_state(home, mesh).roster
 
 
 def saved_revocations(home: Home, mesh: str) -> set[str]:
-    """Returns the fingerprints of the keys that were revoked from this machine."""
+    """Returns the fingerprints of the revoked keys that this machine's genesis file lists."""
     return set(_first_state(home, mesh).cuts)
 
 
@@ -77,7 +85,7 @@ def _first_state(home: Home, mesh: str) -> FoldState:
     try:
         return initial_state(load_genesis(home, mesh))
     except LocalError as error:
-        logger.debug("mesh %s: first operators unknown: %s", mesh, error)
+        logger.debug("mesh %s: first operators unknown: %s", mesh, type(error).__name__)
         return FoldState()
 
 
@@ -87,30 +95,38 @@ def first_operator_lines(home: Home) -> set[str]:
 
 
 def save_revocation(home: Home, mesh: str, revocation: SavedRevocation, admin_line: str | None) -> None:
-    """Adds a revocation to this machine's file, so that a rebuild keeps it. Raises LocalError or OSError."""
+    """Adds a revocation to this machine's genesis file, so that the key stays revoked if the mesh is rebuilt.
+
+    Raises LocalError or OSError if the file can't be read or written.
+    """
     with locked_folder(home.mesh_dir(mesh)):
         text = require_genesis(home, mesh)
         write_private(home.mesh_genesis_file(mesh), with_revocation(text, revocation, admin_line).encode())
 
 
 def trusted_first_keys(home: Home, mesh: str, signer: str) -> list[bytes]:
-    """Returns the hashes of the keys that a new host may get as first operators: those in this machine's file, and the
-    fingerprint `signer`. Returns none if this machine has no file to compare with.
+    """Returns the hashes of the keys that a joining host may accept as the mesh's first operators.
 
-    The signer is trusted because the procedure for a lost key adds that key on the hosts.
+    These are the keys in this machine's genesis file, plus the key with the fingerprint `signer`. The signer is trusted
+    because the recovery procedure for a lost key adds that key on the hosts. Returns an empty list if this machine has
+    no genesis file.
     """
-    known = first_operators(home, mesh)
-    return _key_hashes({*known, signer}) if known else []
+    operators = first_operators(home, mesh)
+    return _key_hashes({*operators, signer}) if operators else []
 
 
 def check_first_keys(genesis: str, trusted: Collection[bytes], mesh: str, inviter: str) -> None:
-    """Raises Refused `other_operators` if a genesis from an inviter has a key that isn't trusted. Without this check,
-    root on the inviting host could become an admin of the new host."""
+    """Raises Refused `other_operators` if the genesis sent by an inviter lists a key that isn't in `trusted`.
+
+    Without this check, root on the inviting host could become an admin of the new host. An empty `trusted` skips the
+    check.
+    """
     if not trusted:
         return
     roster = initial_state(genesis).roster
     unknown = [grant for key, grant in roster.items() if _key_hashes([key])[0] not in trusted]
     if unknown:
+        logger.debug("mesh %s: the inviter's genesis has %s untrusted keys", mesh, len(unknown))
         names = ", ".join(f"{grant.comment} ({grant.fingerprint})" for grant in unknown)
         raise Refused(
             "other_operators",

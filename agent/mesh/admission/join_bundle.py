@@ -1,4 +1,4 @@
-"""The data that a new host gets from this one: the keys of the mesh, and addresses of members."""
+"""Builds the bundle that this node sends to a joining host: the mesh's keys and the addresses of members."""
 
 from __future__ import annotations
 
@@ -21,28 +21,36 @@ from discovery.swim import Swim
 
 
 class JoinBundles:
-    """Builds the data for each new host. `whereabouts()` returns the current addresses of this node.
-    `has_signed(fingerprint)` returns True if that key has a valid record in the admin chain."""
+    """Builds the preview and the key bundle for a joining host.
+
+    `own_addrs()` returns this node's current addresses. `has_signed(fingerprint)` returns True if that key has signed a
+    valid record in the admin chain.
+    """
 
     def __init__(
         self,
         context: NodeContext,
         swim: Swim,
         keys: KeyRotation,
-        whereabouts: Callable[[], list[Addr]],
+        own_addrs: Callable[[], list[Addr]],
         has_signed: Callable[[str], bool],
     ) -> None:
         self._context = context
         self._swim = swim
         self._keys = keys
-        self._whereabouts = whereabouts
+        self._own_addrs = own_addrs
         self._has_signed = has_signed
 
     def preview(self) -> MeshFacts:
-        """Returns the facts that let a new host check whether it can join. Refused `incomplete`."""
-        backbone = self._context.home.backbone_key_file
+        """Returns the names and key checksums with which a host checks whether it can join.
+
+        Raises Refused `incomplete` if a key file is unreadable.
+        """
+        backbone_file = self._context.home.backbone_key_file
         try:
-            mark = key_checksum(read_secret(backbone, "backbone key")) if backbone.exists() else None
+            backbone_checksum = None
+            if backbone_file.exists():
+                backbone_checksum = key_checksum(read_secret(backbone_file, "backbone key"))
             pub = self._context.mesh_identity().pub
         except LocalError as error:
             raise Refused("incomplete", str(error)) from error
@@ -51,11 +59,11 @@ class JoinBundles:
             "node": self._context.name,
             "mesh_pub": pub,
             "ring": self._keys.ring.order,
-            "backbone": mark,
+            "backbone": backbone_checksum,
         }
 
     def bundle(self) -> JoinBundle:
-        """Returns the data for a new host. Refused `incomplete` if this host lacks a part of it."""
+        """Returns the keys, seeds and first operators for a new host. Raises Refused `incomplete` if a file is missing."""
         try:
             bundle = make_join_bundle(
                 self._context.home, self._context.mesh, self._keys.packed_ring(), self.seeds()
@@ -67,13 +75,18 @@ class JoinBundles:
         return msgspec.structs.replace(bundle, genesis=genesis)
 
     def seeds(self) -> list[Addr]:
-        """Returns addresses of members, in case this node is down later. Loopback addresses are included only
-        if this node has no other."""
-        found = self._whereabouts()
-        local = all(map(is_loopback, found))
-        found = [addr for addr in found if local or not is_loopback(addr)]
+        """Returns this node's addresses and one address of each running member, in case this node is down later.
+
+        Loopback addresses are included only if this node has no other address.
+        """
+        own_addrs = self._own_addrs()
+        allow_loopback = all(map(is_loopback, own_addrs))
+        seeds = [addr for addr in own_addrs if allow_loopback or not is_loopback(addr)]
         for member in self._swim.members.values():
-            where = [member.addr] if member.addr else []
-            where += [(host, port) for host, port in member.record.addrs]
-            found += [a for a in where if member.present and (local or not is_loopback(a))][:1]
-        return list(dict.fromkeys(found))[:SEEDS_MAX]
+            if not member.present:
+                continue
+            addrs = [member.addr] if member.addr else []
+            addrs += [(host, port) for host, port in member.record.addrs]
+            usable = [addr for addr in addrs if allow_loopback or not is_loopback(addr)]
+            seeds += usable[:1]
+        return list(dict.fromkeys(seeds))[:SEEDS_MAX]

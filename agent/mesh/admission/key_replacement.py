@@ -18,8 +18,10 @@ CLIENT_KEY_COMMENT = "quarterdeck client of this home"
 
 
 def replace_client_key(home: Home) -> Path | None:
-    """Gives the folder a new client key. Returns the backup of the old key, or None if the folder has no client key.
-    Raises OSError."""
+    """Generates a new client key, if the configuration folder has one.
+
+    Returns the path of the old key's backup, or None if there is no client key. Raises OSError if a write fails.
+    """
     path = home.client_key_file
     if not path.exists():
         return None
@@ -27,10 +29,12 @@ def replace_client_key(home: Home) -> Path | None:
 
 
 def replace_operator_key(home: Home, new_key: Identity, comment: str) -> Path | None:
-    """Makes `new_key` the folder's operator key, also in `authorized_operators`. Returns the backup of the old key, or
-    None if there was none. Raises OSError."""
+    """Installs `new_key` as the machine's operator key, and updates `authorized_operators`.
+
+    Returns the path of the old key's backup, or None if there was no key. Raises OSError if a write fails.
+    """
     old_fingerprint = key_fingerprint(home.operator_key_file)
-    # The line goes first. Once the key file is replaced, a leftover line would look like one that a person added.
+    # Update the line first. Once the key file is replaced, a leftover line would look like one that the user added.
     with locked_folder(home.config):
         _replace_lines(home.operators_file, old_fingerprint, new_key.pub_openssh(comment))
     return _install(home.operator_key_file, new_key, comment)
@@ -38,8 +42,12 @@ def replace_operator_key(home: Home, new_key: Identity, comment: str) -> Path | 
 
 def former_operator_keys(home: Home) -> dict[str, Path]:
     """Returns the backups of the folder's earlier operator keys, by fingerprint."""
-    backups = home.config.glob(f"{home.operator_key_file.name}.former-*")
-    return {fingerprint: path for path in backups if (fingerprint := key_fingerprint(path))}
+    backups = {}
+    for path in home.config.glob(f"{home.operator_key_file.name}.former-*"):
+        fingerprint = key_fingerprint(path)
+        if fingerprint:
+            backups[fingerprint] = path
+    return backups
 
 
 def _install(path: Path, key: Identity, comment: str) -> Path | None:
@@ -51,7 +59,7 @@ def _install(path: Path, key: Identity, comment: str) -> Path | None:
 
 
 def _replace_lines(path: Path, old_fingerprint: str | None, new_key_text: str) -> None:
-    """Puts the new key into each line of the old key. The options of those lines stay."""
+    """Replaces the old key with the new key in an operators file, and keeps each line's options."""
     if not path.exists():
         return
     text = decode_text(path.read_bytes(), "surrogateescape")

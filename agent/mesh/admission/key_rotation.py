@@ -1,17 +1,21 @@
-"""Rotates the key of the mesh: sends a new key to all members over SSH, switches to it when every present
-member has it, and later drops the old one.
+"""Rotates the mesh key, which encrypts gossip.
 
-The node that received the operator's op drives the rotation. If it stops, other members take over, ordered by
-id. Several drivers do no harm, because each of them builds the same ring. A node that receives a packet under
-the next key switches at once, since the sender knew that all members have it.
+The new key is sent to all members over SSH. Nodes switch to the new key when every running member has it, and later
+retire the old key.
 
-A member that missed both steps gets answers under the key that it uses (`Opener.key_for`), and the new ring as
-soon as there is a link, until the old key retires. After that it needs a new invitation.
+The node that received the operator's op is the driver, which distributes the key. If the driver stops, other members
+replace it in the order of their ids. Concurrent drivers are harmless, because each builds the same ring. A node that
+receives a packet encrypted with the next key switches immediately, since the sender has established that all members
+have that key.
+
+A member that missed both steps gets responses encrypted with its old key (`Opener.key_for`), and receives the new ring
+as soon as there is a link. Once the old key has retired, that member needs a new invitation.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
@@ -49,26 +53,28 @@ from discovery.wording import counted
 if TYPE_CHECKING:
     from discovery.links import Handler, Link
 
+logger = logging.getLogger(__name__)
+
+
 TAKE_OVER_S = 5.0
-"""Time without progress after which the member with the lowest id takes over; each further one waits as long
-again."""
+"""Time after which the member with the lowest id continues a stalled rotation. The nth member waits n times as long."""
 RETRY_S = 1.0
 SWITCH_NOTICE_S = 30.0
-"""Time in which the driver sends the switched ring to members that did not answer. They also learn of it by
-gossip."""
+"""Time after a key switch during which the new ring is resent to unresponsive members. Gossip also reveals the switch."""
 FILE_CHECK_S = 5.0
-"""Interval between checks of the key file, which another node of this home or `qd join` may have changed."""
+"""Interval between checks of the key file, which another node on this machine or `qd join` may have changed."""
 EXCHANGE_SPACING_S = 1.0
 CALL_TIMEOUT_S = 5.0
 PARALLEL_CALLS = 16
 DEFAULT_RETIRE_MS = 3_600_000
 FILE_SLACK_MS = 5_000
-"""Extra time before an old key is removed from the file, because the nodes of a home drop it at slightly
-different moments."""
+"""A key that retires within this time is removed from the file too, because the nodes that share the file retire it at
+slightly different moments.
+"""
 
 
 class SealedPool(Protocol):
-    """The part of the connection pool that seals and opens packets."""
+    """The part of the gossip pool that encrypts and decrypts packets."""
 
     opener: Opener
 
@@ -76,13 +82,16 @@ class SealedPool(Protocol):
 
 
 class KeyRotation:
-    """The key ring of one node. `call` asks a member over its link; `identity()` is
-    the mesh's own key, which signs what is handed on."""
+    """Holds one node's key ring, and keeps it in sync with the key file and the other members.
+
+    `call` makes an RPC call to a member. `identity()` returns the mesh's identity key, which signs the rings that are
+    sent.
+    """
 
     def __init__(
         self,
         file: KeyFile,
-        kept: KeptKeys,
+        keys: KeptKeys,
         *,
         me: int,
         identity: Callable[[], Identity],
@@ -91,31 +100,31 @@ class KeyRotation:
         emit: Callable[..., Any],
     ) -> None:
         self._file = file
-        self._me = me
+        self._own_id = me
         self._identity = identity
         self._members = members
         self._call = call
         self._emit = emit
         self.replaced: Topic[[]] = Topic()
-        """This node was given a ring that shares no key with its previous one, because it had missed a rotation."""
+        """Published when this node, having missed a rotation, gets a ring that shares no key with its previous ring."""
         self._pool: SealedPool | None = None
         self._member_rings: dict[int, RingOrder] = {}
-        """The newest ring that each member is known to have."""
+        """The version of the ring that each member last reported, by node id."""
         self._exchange_errors: dict[int, str] = {}
         """Error of the last exchange with each member."""
-        self._asked_at: dict[int, float] = {}
+        self._last_exchange_at: dict[int, float] = {}
         self._tasks = Tasks("keys", PEER_ERRORS)
         self._timer_event = asyncio.Event()
-        """Set when the ring changed, and with it the deadlines."""
+        """Set when the ring changes, so that the retirement timer is recomputed."""
         self._driver_event = asyncio.Event()
-        """Set when the ring changed or a member received it, to wake the driver."""
+        """Wakes the task that distributes the ring. Set when this node's ring or a member's ring changes."""
         self._writing = asyncio.Lock()
-        """Held while this node changes the file."""
+        """Held while this node writes the key file."""
         self._storing_switch: asyncio.Task[None] | None = None
         self._drives_until = 0.0
-        self._version = file.version()
+        self._file_version = file.version()
         self._file_checked_at = boottime_s()
-        self._adopt(kept)
+        self._adopt(keys)
 
     # --- the ring
 
@@ -127,45 +136,51 @@ class KeyRotation:
         return self._ring.keyring()
 
     def secrets(self) -> list[bytes]:
-        """Returns all keys that open packets, the sealing one first."""
+        """Returns all keys that can decrypt packets, starting with the key that is used for encryption."""
         return self._ring.secrets()
 
     def has_retired_keys_before(self, generation: int) -> bool:
-        """Returns True if no key from before this generation's switch opens packets any more."""
+        """Returns True if the keys that were replaced in `generation` are no longer accepted, or a later rotation has
+        begun.
+        """
         ring = self._ring
         # A later rotation shortens the older keys' time, and is sent only to members.
         return ring.generation > generation or (ring.generation == generation and not ring.old)
 
     def bind(self, pool: SealedPool) -> None:
-        """Sets the pool that seals and opens with this ring from now on."""
+        """Installs the current keys in the gossip pool, and keeps the pool updated from now on."""
         self._pool = pool
         pool.opener.other_key.subscribe(self._on_other_key)
         pool.rotate(self.keyring())
 
     def packed_ring(self) -> bytes:
-        """Returns the signed ring for a member or a new host. Refused `no_identity` without the mesh's identity
-        key."""
-        return pack_ring(self._kept(), self._signer().sign, wall_ms())
+        """Returns the serialized, signed ring for a member or a new host.
 
-    def _signer(self) -> Identity:
+        Raises Refused `no_identity` if the mesh's identity key is unreadable.
+        """
+        return pack_ring(self._stored_form(), self._require_identity().sign, wall_ms())
+
+    def _require_identity(self) -> Identity:
         try:
             return self._identity()
         except LocalError as error:
             raise Refused("no_identity", str(error)) from error
 
-    def _kept(self) -> KeptKeys:
+    def _stored_form(self) -> KeptKeys:
+        """Returns the current ring with its retirement times converted to the wall clock."""
         now = boottime_s()
         until = {raw: wall_ms() + round((at - now) * 1000) for raw, at in self._retires_at.items()}
         return KeptKeys(self._ring, until)
 
-    def _adopt(self, kept: KeptKeys) -> None:
-        """Makes a ring the current one of this node."""
+    def _adopt(self, keys: KeptKeys) -> None:
+        """Starts using a ring on this node, without writing it to disk."""
         now = boottime_s()
-        left = zip(kept.ring.old, kept.remaining_ms(wall_ms()), strict=True)
-        self._ring = kept.ring
-        self._since = now
-        self._retires_at = {key.raw: now + ms / 1000 for key, ms in left}
-        if not kept.ring.spreading:
+        remaining = zip(keys.ring.old, keys.remaining_ms(wall_ms()), strict=True)
+        self._ring = keys.ring
+        self._adopted_at = now
+        logger.debug("using key generation %s, with %s old keys", keys.ring.generation, len(keys.ring.old))
+        self._retires_at = {key.raw: now + ms / 1000 for key, ms in remaining}
+        if not keys.ring.spreading:
             self._drives_until = min(self._drives_until, now + SWITCH_NOTICE_S)
         if self._pool is not None:
             self._pool.rotate(self.keyring())
@@ -177,42 +192,49 @@ class KeyRotation:
     async def rotate(
         self, retire_ms: int | None = None, by: str | None = None, op_id: str | None = None
     ) -> str:
-        """Starts a rotation that this node drives, and returns a sentence about it. Refused if one is in
-        progress or the key can't be stored."""
+        """Starts a key rotation, and returns a status message for the operator.
+
+        `retire_ms` is how long the old key stays valid. Raises Refused if a rotation is in progress or the key can't be
+        stored.
+        """
         retire_ms = DEFAULT_RETIRE_MS if retire_ms is None else retire_ms
         if not RETIRE_MIN_MS <= retire_ms <= RETIRE_MAX_MS:
             raise Refused("bad_retire", "an old key can stay valid for 1 s to 7 days")
-        self._signer()
-        self._check_file(at_once=True)
+        self._require_identity()
+        self._check_file(force=True)
         async with self._writing:
-            return await self._start(start_rotation(self._ring, os.urandom(KEY_BYTES), retire_ms), by, op_id)
+            ring = start_rotation(self._ring, os.urandom(KEY_BYTES), retire_ms)
+            return await self._start(ring, by, op_id)
 
     async def rotate_for_lock_out(self, generation: int, by: str, op_id: str) -> str:
-        """Starts the rotation that ends a lock-out, and returns a sentence about it. Refused as by `rotate`."""
-        self._signer()
+        """Starts the rotation that completes a lock-out, and returns a status message for the operator.
+
+        Raises Refused if the key can't be stored, or the key file already has a newer ring.
+        """
+        self._require_identity()
         async with self._writing:
-            return await self._start(start_lock_out(self._ring, os.urandom(KEY_BYTES), generation), by, op_id)
+            ring = start_lock_out(self._ring, os.urandom(KEY_BYTES), generation)
+            return await self._start(ring, by, op_id)
 
     async def _start(self, ring: Ring, by: str | None, op_id: str | None) -> str:
-        await self._store_and_adopt(advance_keys(self._kept(), ring, wall_ms()))
+        await self._store_and_adopt(advance_keys(self._stored_form(), ring, wall_ms()))
         if self._ring.order != ring.order:
             raise Refused("rotating", f"the key of mesh {ring.mesh} is already being rotated")
         self._drives_until = float("inf")
         self._emit_stage("spreading", by=by, op_id=op_id)
-        count = len(self._present())
+        count = len(self._present_members())
         return f"generation {ring.generation}: sending the new key to {counted(count, 'other member')}"
 
     async def run(self) -> None:
-        """Drives rotations, retires keys and checks the file, until it is cancelled."""
-        async with asyncio.TaskGroup() as both:
-            both.create_task(self._keep_times())
-            both.create_task(self._keep_driving())
+        """Distributes new keys, retires old keys and polls the key file, until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._run_timers())
+            group.create_task(self._run_driver())
 
     async def close(self) -> None:
-        """Ends the background work."""
         await self._tasks.close()
 
-    async def _keep_times(self) -> None:
+    async def _run_timers(self) -> None:
         while True:
             self._timer_event.clear()
             self._retire()
@@ -223,47 +245,57 @@ class KeyRotation:
             else:
                 await tick_or_event(longer_when_idle(FILE_CHECK_S), self._timer_event)
 
-    async def _keep_driving(self) -> None:
+    async def _run_driver(self) -> None:
         while True:
             self._driver_event.clear()
             if self._should_drive():
                 await self._drive()
-            await _wait(self._driver_event, RETRY_S if self._ring.spreading or self._should_drive() else None)
+            needs_retry = self._ring.spreading or self._should_drive()
+            await _wait(self._driver_event, RETRY_S if needs_retry else None)
 
     def _should_drive(self) -> bool:
+        """Returns True if this node should send its ring to the members, as the rotation's driver or after a failover."""
         now = boottime_s()
         if not self._ring.spreading:
-            return now < self._drives_until and bool(self._lacking())
-        ranked = sorted([self._me, *(m.id for m in self._present())])
-        return now < self._drives_until or now - self._since >= TAKE_OVER_S * (1 + ranked.index(self._me))
+            return now < self._drives_until and bool(self._outdated_members())
+        ranked = sorted([self._own_id, *(member.id for member in self._present_members())])
+        failover_delay_s = TAKE_OVER_S * (1 + ranked.index(self._own_id))
+        return now < self._drives_until or now - self._adopted_at >= failover_delay_s
 
     async def _drive(self) -> None:
-        """Sends the ring to the present members that lack it, and switches when none does."""
+        """Sends the ring to the running members that lack it, and switches to the new key once all of them have it."""
         slots = asyncio.Semaphore(PARALLEL_CALLS)
 
-        async def give(member: Member) -> None:
+        async def send_ring(member: Member) -> None:
             async with slots:
                 await self._exchange(member)
 
-        await asyncio.gather(*(give(m) for m in self._lacking()))
-        if self._ring.spreading and not self._lacking():
+        await asyncio.gather(*(send_ring(outdated) for outdated in self._outdated_members()))
+        if self._ring.spreading and not self._outdated_members():
             self._switch("every running member has it")
             self._drives_until = boottime_s() + SWITCH_NOTICE_S
 
-    def _present(self) -> list[Member]:
-        return [m for m in self._members().values() if m.present]
+    def _present_members(self) -> list[Member]:
+        return [member for member in self._members().values() if member.present]
 
-    def _lacking(self) -> list[Member]:
-        return [m for m in self._present() if self._member_rings.get(m.id, (-1, b"")) < self._ring.order]
+    def _outdated_members(self) -> list[Member]:
+        """Returns the running members that aren't known to have this node's ring or a newer one."""
+        return [
+            member
+            for member in self._present_members()
+            if self._member_rings.get(member.id, (-1, b"")) < self._ring.order
+        ]
 
     def _switch(self, reason: str) -> None:
-        self._adopt_and_store(advance_keys(self._kept(), switch_ring(self._ring), wall_ms()), reason=reason)
+        self._adopt_and_store(
+            advance_keys(self._stored_form(), switch_ring(self._ring), wall_ms()), reason=reason
+        )
 
     def _retire(self) -> None:
         now = boottime_s()
         if all(at > now for at in self._retires_at.values()):
             return
-        self._adopt(self._kept().without_retired(wall_ms()))
+        self._adopt(self._stored_form().without_retired(wall_ms()))
         self._tasks.spawn(self._retire_in_file())
 
     async def _retire_in_file(self) -> None:
@@ -275,55 +307,61 @@ class KeyRotation:
         else:
             self._emit_stage("retired")
 
-    def _check_file(self, *, at_once: bool = False) -> None:
+    def _check_file(self, *, force: bool = False) -> None:
         """Adopts a newer ring that another process wrote to the file."""
         now = boottime_s()
-        if self._writing.locked() or (now - self._file_checked_at < FILE_CHECK_S and not at_once):
+        is_due = force or now - self._file_checked_at >= FILE_CHECK_S
+        if self._writing.locked() or not is_due:
             return
         self._file_checked_at = now
         version = self._file.version()
-        if version in (None, self._version):
+        if version in (None, self._file_version):
             return
-        self._version = version
+        self._file_version = version
         try:
-            kept = self._file.read(wall_ms())
+            keys = self._file.read(wall_ms())
         except LocalError as error:
             self._emit("keys.problem", reason=str(error))
             return
-        if kept.ring.order > self._ring.order:
-            shares_a_key = not set(kept.ring.secrets()).isdisjoint(self._ring.secrets())
-            self._adopt(kept)
-            self._emit_stage(_stage(kept.ring), source="file")
+        if keys.ring.order > self._ring.order:
+            shares_a_key = not set(keys.ring.secrets()).isdisjoint(self._ring.secrets())
+            self._adopt(keys)
+            self._emit_stage(_stage(keys.ring), source="file")
             if not shares_a_key:
                 self.replaced.publish()
 
-    async def _store_and_adopt(self, kept: KeptKeys) -> None:
-        """Stores and then adopts a ring, or adopts a newer one that the file already has. Refused `not_kept`. The caller
-        holds `_writing`."""
+    async def _store_and_adopt(self, keys: KeptKeys) -> None:
+        """Writes a ring to the key file, and then starts using it. If the file has a newer ring, uses that ring
+        instead.
+
+        The caller must hold `_writing`. Raises Refused `not_kept` if the write fails.
+        """
         try:
-            kept = await write_in_order(self._file.advance, kept, wall_ms())
+            keys = await write_in_order(self._file.advance, keys, wall_ms())
         except LocalError as error:
             raise Refused("not_kept", str(error)) from error
-        if kept.ring.order > self._ring.order:  # else a switch has overtaken the write
-            self._adopt(kept)
+        if keys.ring.order > self._ring.order:  # A key switch may have happened during the write.
+            self._adopt(keys)
 
-    def _adopt_and_store(self, kept: KeptKeys, **fields: object) -> None:
-        """Adopts a switch without waiting for the disk, and emits its event with `fields` after the write. Until then the
-        file has the previous step, which opens the same packets."""
+    def _adopt_and_store(self, keys: KeptKeys, **fields: object) -> None:
+        """Switches to a ring immediately, writes it in the background, and then emits `keys.rotated` with `fields`.
+
+        Not waiting for the disk is safe, because the previous generation in the file decrypts the same packets.
+        """
 
         async def store() -> None:
             try:
                 async with self._writing:
-                    await self._store_and_adopt(kept)
+                    await self._store_and_adopt(keys)
             except Refused as error:
                 self._emit("keys.problem", reason=error.sentence)
-            self._emit("keys.rotated", generation=kept.ring.generation, stage=_stage(kept.ring), **fields)
+            self._emit("keys.rotated", generation=keys.ring.generation, stage=_stage(keys.ring), **fields)
 
-        self._adopt(kept)
+        self._adopt(keys)
         self._storing_switch = self._tasks.spawn(store())
 
     async def _wait_for_stored_switch(self) -> None:
-        """Lets a response follow the write of the last switch, unless the disk is stalled."""
+        """Waits until the last key switch is on disk. Returns immediately if the disk is stalled."""
         if self._storing_switch is not None and not self._storing_switch.done() and not is_stalled():
             await asyncio.wait([self._storing_switch])
 
@@ -333,11 +371,11 @@ class KeyRotation:
     # --- between members
 
     def note(self) -> list[int | bytes]:
-        """Returns the version of this node's ring, for a push/pull."""
+        """Returns the [generation, checksum] of this node's ring, which members compare during a push/pull."""
         return list(self._ring.order)
 
     def heard(self, node: int, note: object, *, act: bool = False) -> None:
-        """Handles the ring version of a member. With `act`, the two exchange rings if the versions differ."""
+        """Records the ring version that a member reported. If `act` is set and the versions differ, exchanges rings."""
         order = _parse_order(note)
         if order is None:
             return
@@ -355,74 +393,83 @@ class KeyRotation:
         return await self.respond(node, request)
 
     async def respond(self, node: int, request: KeyringMessage) -> KeyringMessage:
-        """Returns this node's side of a key exchange. Raises Refused if the member's ring can't be accepted."""
-        if isinstance(ring := request.get("ring"), bytes):
+        """Handles a member's key exchange request. The response includes this node's ring if that ring is newer.
+
+        Raises Refused if the member's ring can't be accepted.
+        """
+        ring = request.get("ring")
+        if isinstance(ring, bytes):
             await self._receive(ring)
         await self._wait_for_stored_switch()
-        theirs = _parse_order(request.get("note"))
-        if theirs is not None:
-            self._set_member_ring(node, theirs)
-        newer = theirs is None or theirs < self._ring.order
-        return {"note": self.note(), "ring": self.packed_ring() if newer else None}
+        member_order = _parse_order(request.get("note"))
+        if member_order is not None:
+            self._set_member_ring(node, member_order)
+        has_newer_ring = member_order is None or member_order < self._ring.order
+        return {"note": self.note(), "ring": self.packed_ring() if has_newer_ring else None}
 
     async def _exchange(self, member: Member) -> None:
         """Exchanges rings with a member, so that both have the newer one."""
         if member.id not in self._members():
             return  # the member was locked out while this exchange waited for its turn
-        self._asked_at[member.id] = boottime_s()
-        known = self._member_rings.get(member.id)
+        self._last_exchange_at[member.id] = boottime_s()
+        member_order = self._member_rings.get(member.id)
         try:
-            newer = known is None or known < self._ring.order
-            request = KeyringMessage(note=self.note(), ring=self.packed_ring() if newer else None)
+            has_newer_ring = member_order is None or member_order < self._ring.order
+            request = KeyringMessage(note=self.note(), ring=self.packed_ring() if has_newer_ring else None)
             response = await self._call(member, KEYRING, request, CALL_TIMEOUT_S)
             order = _parse_order(response.get("note"))
             if order is None:
                 raise RemoteError("invalid response to the mesh key exchange")
-            if isinstance(ring := response.get("ring"), bytes):
+            ring = response.get("ring")
+            if isinstance(ring, bytes):
                 await self._receive(ring)
         except QuarterdeckError as error:
+            logger.debug("key exchange with %s failed: %s", member.record.name, type(error).__name__)
             self._exchange_errors[member.id] = str(error)
             return
         self._exchange_errors.pop(member.id, None)
         self._set_member_ring(member.id, order)
 
     def _exchange_soon(self, node: int) -> None:
-        """Does the same in the background, at most once a second per member."""
+        """Exchanges rings with a member in the background, at most once per EXCHANGE_SPACING_S."""
         member = self._members().get(node)
         now = boottime_s()
-        if member is None or now - self._asked_at.get(node, -EXCHANGE_SPACING_S) < EXCHANGE_SPACING_S:
+        if member is None or now - self._last_exchange_at.get(node, -EXCHANGE_SPACING_S) < EXCHANGE_SPACING_S:
             return
-        self._asked_at[node] = now
+        self._last_exchange_at[node] = now
         self._tasks.spawn(self._exchange(member))
 
     async def _receive(self, data: bytes) -> None:
-        """Adopts the ring of a member if it is newer. A next key is on disk before this node reports that it
-        has it."""
-        kept = unpack_ring(data, self._ring.mesh, self._signer().pub, verify, wall_ms())
-        if kept.ring.order <= self._ring.order:
+        """Adopts a ring received from a member, if it is newer than this node's ring.
+
+        A key that is still being distributed is written to disk before this node confirms it.
+        """
+        keys = unpack_ring(data, self._ring.mesh, self._require_identity().pub, verify, wall_ms())
+        if keys.ring.order <= self._ring.order:
             return
-        if kept.ring.spreading:
+        if keys.ring.spreading:
             refuse_if_stalled("not_kept")
             async with self._writing:
-                if kept.ring.order <= self._ring.order:
+                if keys.ring.order <= self._ring.order:
                     return  # another member sent it first
-                await self._store_and_adopt(kept)
-            self._emit_stage(_stage(kept.ring), source="member")
+                await self._store_and_adopt(keys)
+            self._emit_stage(_stage(keys.ring), source="member")
         else:
-            self._adopt_and_store(kept, source="member")
+            self._adopt_and_store(keys, source="member")
 
     def _set_member_ring(self, node: int, order: RingOrder) -> None:
         if self._member_rings.get(node) != order:
             self._member_rings[node] = order
             self._driver_event.set()
+        # Occasionally drop the entries of nodes that are no longer members.
         if len(self._member_rings) > 2 * len(self._members()) + 64:
-            gone = self._member_rings.keys() - self._members().keys()
-            for each in (self._member_rings, self._exchange_errors, self._asked_at):
-                for member in gone:
-                    each.pop(member, None)
+            former_members = self._member_rings.keys() - self._members().keys()
+            for table in (self._member_rings, self._exchange_errors, self._last_exchange_at):
+                for member in former_members:
+                    table.pop(member, None)
 
     def _on_other_key(self, sender: int, raw: bytes) -> None:
-        """Handles a packet sealed with another key than this node's current one."""
+        """Handles a packet that was encrypted with a key other than this node's primary key."""
         asyncio.get_running_loop().call_soon(self._react_to_key, sender, raw)
 
     def _react_to_key(self, sender: int, raw: bytes) -> None:
@@ -434,18 +481,12 @@ class KeyRotation:
     # --- status
 
     def status(self) -> KeysResponse:
-        """Returns the progress of the rotation as this node knows it."""
-        waiting = {m.id for m in self._lacking()} if self._ring.spreading or self._retires_at else set()
-        members: list[MemberKeyStatus] = [
-            {
-                "id": id_text(m.id),
-                "name": m.record.name,
-                "state": m.state.word,
-                "generation": self._member_rings[m.id][0] if m.id in self._member_rings else None,
-                "reason": self._exchange_errors.get(m.id) if m.id in waiting else None,
-            }
-            for m in sorted(self._members().values(), key=lambda m: m.record.name)
-        ]
+        """Returns this node's view of the rotation's progress."""
+        waiting: set[int] = set()
+        if self._ring.spreading or self._retires_at:
+            waiting = {member.id for member in self._outdated_members()}
+        by_name = sorted(self._members().values(), key=lambda member: member.record.name)
+        members = [self._member_status(member, is_waiting=member.id in waiting) for member in by_name]
         now = boottime_s()
         return {
             "mesh": self._ring.mesh,
@@ -455,8 +496,18 @@ class KeyRotation:
                 (round((at - now) * 1000) for at in self._retires_at.values()), default=None
             ),
             "members": members,
-            "waiting_for": [m.record.name for m in self._present() if m.id in waiting],
-            "away": [m.record.name for m in self._members().values() if m.state is State.DEAD],
+            "waiting_for": [member.record.name for member in self._present_members() if member.id in waiting],
+            "away": [member.record.name for member in self._members().values() if member.state is State.DEAD],
+        }
+
+    def _member_status(self, member: Member, *, is_waiting: bool) -> MemberKeyStatus:
+        generation, _ = self._member_rings.get(member.id, (None, b""))
+        return {
+            "id": id_text(member.id),
+            "name": member.record.name,
+            "state": member.state.word,
+            "generation": generation,
+            "reason": self._exchange_errors.get(member.id) if is_waiting else None,
         }
 
     async def _serve_status(self, link: Link, request: Empty) -> KeysResponse:
@@ -481,6 +532,6 @@ def _stage(ring: Ring) -> str:
 
 def _parse_order(note: object) -> RingOrder | None:
     match note:
-        case [int(generation), bytes(mark)]:
-            return generation, mark
+        case [int(generation), bytes(checksum)]:
+            return generation, checksum
     return None

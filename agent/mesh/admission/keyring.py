@@ -1,18 +1,19 @@
-"""The key ring of one mesh: which key seals, which ones open, how it moves on, and the file that keeps it.
+"""The keys that encrypt a mesh's gossip: the key ring, its rotation steps, its wire format and its file.
 
-A rotation takes two steps, each a new generation of the ring. Odd: the next key is handed round and opens, while the
-old one still seals. Even: everybody had it, so it seals, and the old one only opens until it retires. The second step
-follows from the first alone, so whoever takes it makes the very same ring.
+A rotation takes two steps, and each creates a new generation of the ring. In an odd generation, the next key is
+distributed and can decrypt, while the primary key still encrypts. In the following even generation, the next key has
+become the primary key, and the old key only decrypts until it retires. The second step is deterministic, so every node
+that takes it builds the same ring.
 
-`config/meshes/<mesh>/mesh.key`, text, mode 0600. The first line alone is the whole file of a mesh whose key was never
-rotated::
+The ring is stored in the text file `config/meshes/<mesh>/mesh.key`, with mode 0600. If the key was never rotated, the
+file has only the first line::
 
-    BASE64                              the key that seals
+    BASE64                              the primary key
     generation N
-    next BASE64 RETIRE_MS               opens; how long the first key will open once this one seals
-    old BASE64 RETIRE_MS UNTIL_MS       opens, until then (Unix ms of this host), RETIRE_MS at the longest
+    next BASE64 RETIRE_MS               the next key, and how long the primary key stays valid after the switch
+    old BASE64 RETIRE_MS UNTIL_MS       an old key, valid until UNTIL_MS (Unix time), but for at most RETIRE_MS
 
-Nodes of one home share the file: it is changed under a lock on its folder, and its generation only grows.
+Nodes with the same configuration folder share the file. Writers lock the folder, and never lower the generation.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import base64
 import binascii
 import contextlib
 import hashlib
+import logging
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Annotated
@@ -36,20 +38,23 @@ from agent.process.system.small_files import locked_folder
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.seal import KEY_BYTES, Keyring
 
+logger = logging.getLogger(__name__)
+
+
 RETIRE_MAX_MS = DEADLINE_MAX_MS
 OLD_KEYS_MAX = 6
-"""Maximum number of old keys that still open packets. A ring with so many is not rotated."""
+"""Maximum number of old keys that are still valid. At this limit, further rotations are refused."""
 RING_CONTEXT = b"quarterdeck/ring/1\0"
 RING_MAX_BYTES = 1024
 
 Key = Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
 RetireMs = Annotated[int, Meta(ge=0, le=RETIRE_MAX_MS)]
 RingOrder = tuple[int, bytes]
-"""Generation and checksum of a ring. They identify the ring, and the greater one counts."""
+"""The version of a ring: (generation, checksum). If two rings differ, the one with the greater version wins."""
 
 
 class OldKey(msgspec.Struct, frozen=True, array_like=True):
-    """A key that no longer seals. It opens packets for `retire_ms` after a node learned of the change."""
+    """A replaced key, which still decrypts packets for `retire_ms` after a node has switched to the new key."""
 
     raw: Key
     retire_ms: RetireMs
@@ -63,33 +68,38 @@ class Ring(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     primary: Key
     next: Key | None = None
     retire_ms: RetireMs = 0
-    """Time for which `primary` still opens packets after `next` seals."""
+    """Time for which `primary` still decrypts packets after the switch to `next`."""
     old: Annotated[tuple[OldKey, ...], Meta(max_length=OLD_KEYS_MAX + 1)] = ()
 
     @property
     def spreading(self) -> bool:
-        """True while the next key is being distributed and does not seal yet."""
+        """True while the next key is being distributed, and isn't used for encryption yet."""
         return self.next is not None
 
     @property
     def order(self) -> RingOrder:
-        """Generation and checksum; of two rings the greater one counts. Old keys are not included, because each
-        node drops them by itself."""
+        """The ring's version: (generation, checksum). If two rings differ, the one with the greater version wins.
+
+        The checksum excludes the old keys, because each node retires them independently.
+        """
         parts = (str(self.generation).encode(), self.primary, self.next or b"")
         return self.generation, hashlib.sha256(RING_CONTEXT + b"|".join(parts)).digest()[:8]
 
     def secrets(self) -> list[bytes]:
-        """Returns all keys that open packets, the sealing one first."""
+        """Returns all keys that can decrypt packets, starting with the key that is used for encryption."""
         return [self.primary, *([self.next] if self.next else []), *(key.raw for key in self.old)]
 
     def keyring(self) -> Keyring:
-        """Returns the keys in the form that seals and opens packets."""
+        """Returns the keys as a `Keyring`, which encrypts and decrypts gossip packets."""
         return Keyring(self.secrets())
 
 
-def start_rotation(ring: Ring, new: bytes, retire_ms: int) -> Ring:
-    """Returns the ring that distributes the key `new`. No older key may open packets for longer than the
-    current one, because an excluded host could return with it. Refused `rotating` or `too_many_keys`."""
+def start_rotation(ring: Ring, new_key: bytes, retire_ms: int) -> Ring:
+    """Returns the next generation of the ring, in which `new_key` is distributed.
+
+    Older keys are limited to `retire_ms` too, because an excluded host could otherwise rejoin with one of them. Raises
+    Refused `rotating` or `too_many_keys`.
+    """
     if ring.spreading:
         raise Refused("rotating", f"the key of mesh {ring.mesh} is already being rotated")
     if len(ring.old) >= OLD_KEYS_MAX:
@@ -99,16 +109,15 @@ def start_rotation(ring: Ring, new: bytes, retire_ms: int) -> Ring:
         )
     old = tuple(OldKey(key.raw, min(key.retire_ms, retire_ms)) for key in ring.old)
     return msgspec.structs.replace(
-        ring, generation=ring.generation + 1, next=new, retire_ms=retire_ms, old=old
+        ring, generation=ring.generation + 1, next=new_key, retire_ms=retire_ms, old=old
     )
 
 
-def start_lock_out(ring: Ring, new: bytes, generation: int) -> Ring:
-    """Returns the ring that distributes the key `new`, and has the given generation after its switch. All other keys
-    retire as early as possible.
+def start_lock_out(ring: Ring, new_key: bytes, generation: int) -> Ring:
+    """Returns a ring that distributes `new_key`, and retires all other keys as early as possible.
 
-    A thief could block an ordinary rotation, by keeping one in progress or by filling the ring with old keys. This ring
-    overrides both.
+    `generation` is the generation after the switch to the new key. A thief could block an ordinary rotation, by keeping
+    one in progress or by filling the ring with old keys. This ring overrides both.
     """
     # Some members may already seal with the next key of an unfinished rotation.
     old = (OldKey(ring.next, RETIRE_MIN_MS),) if ring.next else ()
@@ -116,14 +125,14 @@ def start_lock_out(ring: Ring, new: bytes, generation: int) -> Ring:
         mesh=ring.mesh,
         generation=generation - 1,
         primary=ring.primary,
-        next=new,
+        next=new_key,
         retire_ms=RETIRE_MIN_MS,
         old=old,
     )
 
 
 def switch_ring(ring: Ring) -> Ring:
-    """Returns the ring in which the next key seals. It is the same on every node."""
+    """Returns the generation in which the next key has become the primary key. The result is the same on every node."""
     if ring.next is None:
         raise LocalError("this ring has no next key")
     old = (*ring.old, OldKey(ring.primary, ring.retire_ms))
@@ -131,47 +140,53 @@ def switch_ring(ring: Ring) -> Ring:
 
 
 class KeptKeys(msgspec.Struct, frozen=True):
-    """A ring as one home stores it. `until_ms` is the time at which each old key retires, by this host's wall
-    clock."""
+    """A key ring with local retirement times. `until_ms` maps each old key to a time on this host's wall clock."""
 
     ring: Ring
     until_ms: dict[bytes, int]
 
     def remaining_ms(self, now_ms: int) -> list[int]:
-        """Returns the remaining time of each old key, in the order of the ring. A clock that was set back
-        extends none of them."""
+        """Returns the time until each old key retires, in the ring's order.
+
+        Each time is capped at the key's `retire_ms`, in case the clock was set back.
+        """
         return [min(key.retire_ms, max(0, self.until_ms[key.raw] - now_ms)) for key in self.ring.old]
 
     def without_retired(self, now_ms: int) -> KeptKeys:
-        """Returns the ring without the keys whose time is over."""
-        left = zip(self.ring.old, self.remaining_ms(now_ms), strict=True)
-        old = tuple(key for key, ms in left if ms > 0)
+        """Returns the ring without the old keys that have expired."""
+        remaining = zip(self.ring.old, self.remaining_ms(now_ms), strict=True)
+        old = tuple(key for key, ms in remaining if ms > 0)
         if len(old) == len(self.ring.old):
             return self
         return KeptKeys(
-            msgspec.structs.replace(self.ring, old=old), {k.raw: self.until_ms[k.raw] for k in old}
+            msgspec.structs.replace(self.ring, old=old), {key.raw: self.until_ms[key.raw] for key in old}
         )
 
 
 def received_keys(ring: Ring, left_ms: list[int], now_ms: int) -> KeptKeys:
-    """Returns a received ring with the remaining times on this host's clock."""
-    until = {k.raw: now_ms + min(k.retire_ms, max(0, ms)) for k, ms in zip(ring.old, left_ms, strict=True)}
+    """Converts the remaining lifetimes of a received ring's old keys to retirement times on this host's clock."""
+    until = {
+        key.raw: now_ms + min(key.retire_ms, max(0, ms)) for key, ms in zip(ring.old, left_ms, strict=True)
+    }
     return KeptKeys(ring, until)
 
 
-def advance_keys(kept: KeptKeys, ring: Ring, now_ms: int) -> KeptKeys:
-    """Returns the next generation of a stored ring. Its old keys keep their remaining time, and a new old key
-    gets its full time."""
-    whole = {k.raw: now_ms + k.retire_ms for k in ring.old}
-    return KeptKeys(ring, {raw: min(until, kept.until_ms.get(raw, until)) for raw, until in whole.items()})
+def advance_keys(stored: KeptKeys, ring: Ring, now_ms: int) -> KeptKeys:
+    """Returns `ring`, the generation after `stored`, with the retirement times of its old keys.
+
+    A newly replaced key gets its full `retire_ms`. The existing retirement times are never extended.
+    """
+    latest_ms = {key.raw: now_ms + key.retire_ms for key in ring.old}
+    return KeptKeys(
+        ring, {raw: min(until, stored.until_ms.get(raw, until)) for raw, until in latest_ms.items()}
+    )
 
 
 # --- between members
 
 
-class SharedKeys(msgspec.Struct, frozen=True, array_like=True):
-    """A ring on its way to another member: its exact bytes, the signature of the mesh identity, and the
-    remaining time of each old key."""
+class SignedRing(msgspec.Struct, frozen=True, array_like=True):
+    """The wire format of a ring: its encoded bytes, the mesh identity's signature, and each old key's remaining time."""
 
     blob: Annotated[bytes, Meta(max_length=RING_MAX_BYTES)]
     sig: Annotated[bytes, Meta(min_length=64, max_length=64)]
@@ -179,37 +194,41 @@ class SharedKeys(msgspec.Struct, frozen=True, array_like=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_parcel = msgspec.msgpack.Decoder(SharedKeys)
-_ring = msgspec.msgpack.Decoder(Ring)
+_signed_ring_decoder = msgspec.msgpack.Decoder(SignedRing)
+_ring_decoder = msgspec.msgpack.Decoder(Ring)
 
 
-def pack_ring(kept: KeptKeys, sign: Callable[[bytes], bytes], now_ms: int) -> bytes:
-    """Returns the signed ring for a link. It must never go into gossip, because it contains the keys."""
-    blob = _encode(kept.ring)
-    return _encode(SharedKeys(blob, sign(RING_CONTEXT + blob), kept.remaining_ms(now_ms)))
+def pack_ring(stored: KeptKeys, sign: Callable[[bytes], bytes], now_ms: int) -> bytes:
+    """Serializes and signs a ring. The result contains the secret keys, so send it only over SSH, never by gossip."""
+    blob = _encode(stored.ring)
+    return _encode(SignedRing(blob, sign(RING_CONTEXT + blob), stored.remaining_ms(now_ms)))
 
 
 def unpack_ring(
     data: bytes, mesh: str, mesh_pub: bytes, verify: Callable[[bytes, bytes, bytes], bool], now_ms: int
 ) -> KeptKeys:
-    """Returns the ring in these bytes. Raises RemoteError, or Refused `wrong_mesh` or `other_identity`."""
+    """Decodes and verifies the result of `pack_ring`.
+
+    Raises RemoteError if the data is malformed, and Refused `wrong_mesh` or `other_identity` if it is from another
+    mesh.
+    """
     try:
-        parcel = _parcel.decode(data)
-        ring = _ring.decode(parcel.blob)
+        signed = _signed_ring_decoder.decode(data)
+        ring = _ring_decoder.decode(signed.blob)
     except (msgspec.MsgspecError, ValueError) as error:
         raise RemoteError(f"key ring can't be decoded: {error}") from error
     if ring.mesh != mesh:
         raise Refused("wrong_mesh", f"a key ring of mesh {ascii(ring.mesh)[:66]}, but this is mesh {mesh}")
-    if not verify(mesh_pub, RING_CONTEXT + parcel.blob, parcel.sig):
+    if not verify(mesh_pub, RING_CONTEXT + signed.blob, signed.sig):
         raise Refused("other_identity", f"a key ring that the identity key of mesh {mesh} did not sign")
     _check_ring(ring)
-    if len(parcel.left_ms) != len(ring.old):
+    if len(signed.left_ms) != len(ring.old):
         raise RemoteError("key ring: the number of expiry times differs from the number of old keys")
-    return received_keys(ring, parcel.left_ms, now_ms)
+    return received_keys(ring, signed.left_ms, now_ms)
 
 
 def _check_ring(ring: Ring) -> None:
-    """Raises RemoteError unless the generation matches the contents of the ring."""
+    """Raises RemoteError unless the keys are distinct, and the ring has a next key exactly if its generation is odd."""
     if ring.spreading != bool(ring.generation % 2):
         raise RemoteError(f"key ring: generation {ring.generation} does not follow this node's")
     keys = [ring.primary, ring.next, *(key.raw for key in ring.old)]
@@ -221,7 +240,7 @@ def _check_ring(ring: Ring) -> None:
 
 
 class KeyFile:
-    """The file `mesh.key` of one mesh in one home."""
+    """Reads and writes `mesh.key`, the file with a mesh's key ring."""
 
     def __init__(self, path: Path, mesh: str) -> None:
         self.path = path
@@ -229,39 +248,44 @@ class KeyFile:
 
     def read(self, now_ms: int) -> KeptKeys:
         """Returns the stored ring without retired keys. Raises LocalError if the file can't be used."""
-        what = f"key of mesh {self.mesh}"
-        data = read_private(self.path, what)
+        description = f"key of mesh {self.mesh}"
+        data = read_private(self.path, description)
         try:
             return parse_key_file(data.decode("ascii"), self.mesh).without_retired(now_ms)
         except (ValueError, RemoteError) as error:
-            cure = "restore it from a copy, run `qd deploy` for this host, or move it away and join again"
-            raise LocalError(f"{what} {self.path}: {error}; {cure}") from error
+            fix = "restore it from a copy, run `qd deploy` for this host, or move it away and join again"
+            raise LocalError(f"{description} {self.path}: {error}; {fix}") from error
 
     def version(self) -> tuple[int, ...] | None:
         """Returns a value that differs after every change of the file, or None if there is no file."""
         return file_version(self.path)
 
-    def advance(self, kept: KeptKeys, now_ms: int) -> KeptKeys:
-        """Writes `kept` unless the file has a ring at least as new, and returns the ring in the file. Raises
-        LocalError on failure."""
+    def advance(self, stored: KeptKeys, now_ms: int) -> KeptKeys:
+        """Writes a ring, unless the file has one that is at least as new. Returns the ring that the file then holds.
+
+        Raises LocalError if the file can't be read or written.
+        """
         with self._locked():
-            there = self.read(now_ms) if self.path.exists() else None
-            if there is not None and there.ring.order >= kept.ring.order:
-                return there
-            self._write(kept)
-            return kept
+            on_disk = self.read(now_ms) if self.path.exists() else None
+            if on_disk is not None and on_disk.ring.order >= stored.ring.order:
+                logger.debug(
+                    "mesh %s: the key file already has generation %s", self.mesh, on_disk.ring.generation
+                )
+                return on_disk
+            self._write(stored)
+            return stored
 
     def retire(self, now_ms: int) -> None:
-        """Removes the keys whose time is over."""
+        """Removes the expired old keys from the file."""
         with self._locked():
             data = read_private(self.path, f"key of mesh {self.mesh}")
-            there = self.read(now_ms)
-            if format_key_file(there).encode() != data:
-                self._write(there)
+            on_disk = self.read(now_ms)
+            if format_key_file(on_disk).encode() != data:
+                self._write(on_disk)
 
-    def _write(self, kept: KeptKeys) -> None:
+    def _write(self, stored: KeptKeys) -> None:
         try:
-            write_private(self.path, format_key_file(kept).encode())
+            write_private(self.path, format_key_file(stored).encode())
         except OSError as error:
             raise LocalError(
                 f"key of mesh {self.mesh} {self.path}: {error.strerror}; it needs a writable disk "
@@ -280,23 +304,25 @@ class KeyFile:
             yield
 
 
-def format_key_file(kept: KeptKeys) -> str:
-    """Returns the text of the file."""
-    ring = kept.ring
+def format_key_file(stored: KeptKeys) -> str:
+    """Returns the text of `mesh.key` for a ring."""
+    ring = stored.ring
     lines = [_b64(ring.primary)]
     if ring.generation:
         lines.append(f"generation {ring.generation}")
     if ring.next is not None:
         lines.append(f"next {_b64(ring.next)} {ring.retire_ms}")
-    lines += [f"old {_b64(key.raw)} {key.retire_ms} {kept.until_ms[key.raw]}" for key in ring.old]
+    lines += [f"old {_b64(key.raw)} {key.retire_ms} {stored.until_ms[key.raw]}" for key in ring.old]
     return "\n".join(lines) + "\n"
 
 
 def parse_key_file(source: str, mesh: str) -> KeptKeys:
-    """Returns the ring in such a text. Raises ValueError or RemoteError if it is malformed."""
+    """Parses the text of `mesh.key`. Raises ValueError or RemoteError if the text is malformed."""
     first, *rest = source.strip().split("\n")
-    primary = _raw(first.strip())
-    generation, upcoming, retire_ms = 0, None, 0
+    primary = _parse_key(first.strip())
+    generation = 0
+    next_key = None
+    retire_ms = 0
     old: list[OldKey] = []
     until: dict[bytes, int] = {}
     for line in rest:
@@ -304,24 +330,26 @@ def parse_key_file(source: str, mesh: str) -> KeptKeys:
             case []:
                 continue
             case ["generation", number]:
-                generation = _number(number)
+                generation = _parse_number(number)
             case ["next", key, ms]:
-                upcoming, retire_ms = _raw(key), _number(ms)
+                next_key = _parse_key(key)
+                retire_ms = _parse_number(ms)
             case ["old", key, ms, at]:
-                old.append(OldKey(_raw(key), _number(ms)))
-                until[old[-1].raw] = _number(at)
+                old.append(OldKey(_parse_key(key), _parse_number(ms)))
+                until[old[-1].raw] = _parse_number(at)
             case [word, *_]:
                 raise ValueError(f"{ascii(word)[:40]} is not a line of a key ring")
-    fields = Ring(
+    unvalidated = Ring(
         mesh=mesh,
         generation=generation,
         primary=primary,
-        next=upcoming,
+        next=next_key,
         retire_ms=retire_ms,
         old=tuple(old),
     )
     try:
-        ring = _ring.decode(_encode(fields))
+        # msgspec checks the field constraints only when it decodes.
+        ring = _ring_decoder.decode(_encode(unvalidated))
     except msgspec.ValidationError as error:
         raise ValueError(str(error)) from error
     _check_ring(ring)
@@ -332,7 +360,7 @@ def _b64(raw: bytes) -> str:
     return base64.b64encode(raw).decode()
 
 
-def _raw(word: str) -> bytes:
+def _parse_key(word: str) -> bytes:
     try:
         raw = base64.b64decode(word, validate=True)
     except (binascii.Error, ValueError) as error:
@@ -342,7 +370,7 @@ def _raw(word: str) -> bytes:
     return raw
 
 
-def _number(word: str) -> int:
+def _parse_number(word: str) -> int:
     if not (word.isascii() and word.isdigit() and len(word) <= 18):
         raise ValueError(f"{ascii(word)[:24]} is not a number")
     return int(word)

@@ -1,8 +1,8 @@
 """Replaces the keys that a cloned machine shares with its original.
 
-With the same node key, two hosts write the same chains, and other nodes can't tell whose records count. With a new key,
-the node is another node with the same name, and loses the settings that operators made for it. With the same operator key
-and client key, root on either machine can command the other.
+Two hosts with the same node key write conflicting records to the same chains. With a new key, the clone becomes a
+different node with the same name, and loses the settings that operators made for the original. A shared operator key
+and client key would let root on either machine command the other.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from agent.mesh.admission.key_replacement import replace_client_key, replace_ope
 from agent.process.event_log import wall_ms
 from agent.process.home import Home, read_identity, write_private
 from agent.process.home.own_keys import key_fingerprint
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused
 from discovery.identity import Identity, id_text
 
@@ -31,17 +32,19 @@ logger = logging.getLogger(__name__)
 
 
 class Rekeyed(NamedTuple):
-    """Ids of the node before (None: its key was lost) and after."""
+    """A node's id before and after its key was replaced. `before` is None if the old key was lost."""
 
     before: str | None
     after: str
 
 
 def replace_node_key(home: Home, mesh: str, node: str) -> Rekeyed:
-    """Replaces the key of the node in `state/<mesh>/<node>`. Refused `runs` while it runs. Raises LocalError if
-    its files can't be written. The old journal and key stay beside the new ones."""
+    """Gives the node in `state/<mesh>/<node>` a new key and a new journal, and keeps backups of the old ones.
+
+    Raises Refused `runs` if the node is running, and LocalError if its files can't be written.
+    """
     folder = home.node_dir(mesh, node)
-    key = folder / "identity_ed25519"
+    key_file = folder / "identity_ed25519"
     try:
         lock = (folder / "lock").open("a")
     except OSError as error:
@@ -53,43 +56,46 @@ def replace_node_key(home: Home, mesh: str, node: str) -> Rekeyed:
             raise Refused(
                 "runs", f"{node}: still running; stop its service, or `qd kill {node}`, and try again"
             ) from error
-        before, new = None, Identity.generate()
-        with contextlib.suppress(LocalError):
-            before = id_text(read_identity(key, "node key").id)
+
+        old_id = None
+        new_identity = Identity.generate()
+        with log_and_ignore(logger, "reading the old node key", LocalError):
+            old_id = id_text(read_identity(key_file, "node key").id)
+
         facts = read_facts(folder / "journal.db")
-        aside = f"former-{wall_ms()}"
+        backup_suffix = f"former-{wall_ms()}"
         next_journal = folder / "journal.next"
         next_journal.unlink(missing_ok=True)
-        with Journal(next_journal, new) as journal:
+        with Journal(next_journal, new_identity) as journal:
             for fact in FACTS_KEPT_ON_REKEY:
                 journal.set(fact, facts.get(fact))
-            journal.append_blocking("node.rekeyed", {"before": before})
+            journal.append_blocking("node.rekeyed", {"before": old_id})
         try:
-            if key.exists():
-                write_private(folder / f"identity_ed25519.{aside}", key.read_bytes())
+            if key_file.exists():
+                write_private(folder / f"identity_ed25519.{backup_suffix}", key_file.read_bytes())
             # A crash, or a copy of a running disk, leaves a WAL. SQLite would apply it to the new journal.
             for suffix in ("", "-wal", "-shm"):
                 with contextlib.suppress(FileNotFoundError):
-                    (folder / f"journal.db{suffix}").rename(folder / f"journal.db.{aside}{suffix}")
+                    (folder / f"journal.db{suffix}").rename(folder / f"journal.db.{backup_suffix}{suffix}")
             next_journal.rename(folder / "journal.db")
-            write_private(key, new.to_openssh())
+            write_private(key_file, new_identity.to_openssh())
             (folder / REFUSED_COPY).unlink(missing_ok=True)
-            (folder / "identity_ed25519.pub").write_text(new.pub_openssh(f"node of {mesh}") + "\n")
+            (folder / "identity_ed25519.pub").write_text(new_identity.pub_openssh(f"node of {mesh}") + "\n")
         except OSError as error:
             raise LocalError(
                 f"{folder}: {error.strerror}; it needs a writable disk with free space"
             ) from error
-    return Rekeyed(before, id_text(new.id))
+    return Rekeyed(old_id, id_text(new_identity.id))
 
 
 class SharedKeys(NamedTuple):
-    """The result of `replace_shared_keys`."""
+    """The result of replacing a cloned machine's client key and operator key."""
 
     backups: list[Path]
     kept: str | None
-    """Fingerprint of the operator key, if it was kept."""
+    """Fingerprint of the operator key if it wasn't replaced, because a mesh lists it; otherwise None."""
     listed_by: list[str]
-    """The meshes that list the kept key."""
+    """The meshes that list the operator key, which prevented its replacement."""
 
 
 async def replace_shared_keys(home: Home) -> SharedKeys:
@@ -121,7 +127,7 @@ async def _is_listed(home: Home, mesh: str, fingerprint: str) -> bool:
             identity = read_identity(chains.with_name("identity_ed25519"), "node key")
             state = await read_stored_state(chains, identity, mesh, genesis)
         except (LocalError, sqlite3.Error) as error:
-            logger.debug("%s: not read, so its grants are unknown: %s", chains, error)
+            logger.debug("%s: not read, so its grants are unknown: %s", chains, type(error).__name__)
             continue
         granted.update(state.roster)
         revoked.update(state.cuts)
@@ -129,9 +135,10 @@ async def _is_listed(home: Home, mesh: str, fingerprint: str) -> bool:
 
 
 def local_nodes(home: Home, mesh: str) -> dict[str, str]:
-    """Returns the folder name of each node of a mesh in this home, by node id."""
+    """Returns the folder name of each of the mesh's nodes on this machine, by node id."""
     nodes = {}
     for key_file in sorted((home.state / mesh).glob("*/identity_ed25519")):
-        with contextlib.suppress(LocalError):  # a node with a damaged key can't be a member
+        # A node with a damaged key can't be a member.
+        with log_and_ignore(logger, "reading a node key", LocalError):
             nodes[id_text(read_identity(key_file, "node key").id)] = key_file.parent.name
     return nodes

@@ -7,7 +7,7 @@ from typing import cast
 
 from agent.context.node_context import NodeContext
 from agent.core.ops.message import Op, Service
-from agent.mesh.access.processor import ApplyResult
+from agent.mesh.access.op_interfaces import ApplyResult
 from agent.programs.assignments import Assignments
 from agent.programs.engine import Engine
 from agent.programs.reconciler.inputs import AdminOp, AdminVerb

@@ -16,7 +16,7 @@ from agent.core.ops.message import VERBS, Forget, Invite, Op, Retire
 from agent.core.ops.order_args import OrderArgs
 from agent.core.ops.order_op import check_order
 from agent.mesh.access.lock_out import LockOutGuard
-from agent.mesh.access.processor import ApplyResult
+from agent.mesh.access.op_interfaces import ApplyResult
 from agent.mesh.admission.invitations import Invitations
 from agent.mesh.admission.key_rotation import KeyRotation
 from agent.process import build_id

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
 from agent.core.ops.message import VERBS, Op
-from agent.mesh.access.processor import ApplyResult
+from agent.mesh.access.op_interfaces import ApplyResult
 from agent.process.shutdown import Shutdown
 from agent.programs.engine import Engine
 from discovery.errors import LocalError, Refused

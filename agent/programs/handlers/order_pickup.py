@@ -17,7 +17,7 @@ from agent.context.node_context import NodeContext
 from agent.core.ops.message import VERBS, role_suffices
 from agent.core.ops.order_op import op_of_order
 from agent.core.rights import max_role_for, require_max_role
-from agent.mesh.access.processor import Applier, ApplyResult
+from agent.mesh.access.op_interfaces import Applier, ApplyResult
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
 from agent.programs.assignments import Assignments

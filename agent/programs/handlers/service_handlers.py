@@ -5,7 +5,7 @@ from __future__ import annotations
 from agent.core.ops.message import Op, Service
 from agent.host.services.host_services import HostServices, UnknownService
 from agent.host.services.service import FoundService
-from agent.mesh.access.processor import ApplyResult
+from agent.mesh.access.op_interfaces import ApplyResult
 from agent.programs.engine import Engine
 from agent.programs.handlers.daemon_handlers import DaemonHandlers
 from agent.programs.handlers.op_handlers import Handler

@@ -16,7 +16,8 @@ import pytest
 from agent.chain import Journal
 from agent.core.ops.message import NAMESPACE, Op, build_op, new_ulid
 from agent.core.ops.operators_file import Operators
-from agent.mesh.access.processor import ApplyResult, OpProcessor
+from agent.mesh.access.op_interfaces import ApplyResult
+from agent.mesh.access.processor import OpProcessor
 from discovery.errors import Refused, RemoteError
 from discovery.identity import Identity, id_text
 from discovery.lifecycle import State

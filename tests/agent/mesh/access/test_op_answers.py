@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from agent.core.ops.message import Op, decode_op
 from agent.mesh.access.nonces import REFUSALS_PER_MINUTE
-from agent.mesh.access.processor import ApplyResult
+from agent.mesh.access.op_interfaces import ApplyResult
 from agent.mesh.access.unsigned import record_unsigned
 from discovery.errors import LocalError, Refused
 from discovery.lifecycle import State

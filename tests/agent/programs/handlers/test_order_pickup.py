@@ -10,7 +10,7 @@ from agent.chain.admin.admin_state import AdminState, genesis_roster
 from agent.chain.admin.orders import Order, with_result
 from agent.core.ops.order_args import OrderArgs
 from agent.mesh.access.authority import Authority
-from agent.mesh.access.processor import ApplyResult
+from agent.mesh.access.op_interfaces import ApplyResult
 from agent.process.event_log import wall_ms
 from agent.programs.handlers.order_pickup import ORDERS_WAIT_S, OrderPickup
 from discovery.errors import Refused, Unreachable

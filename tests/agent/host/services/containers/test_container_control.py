@@ -17,7 +17,7 @@ from agent.host.services.containers import container_control, container_owner
 from agent.host.services.host_services import HostServices
 from agent.host.services.service import FoundService
 from agent.host.services.systemd import unit_control
-from agent.mesh.access.processor import ApplyResult
+from agent.mesh.access.op_interfaces import ApplyResult
 from agent.programs.handlers.service_handlers import ServiceHandlers
 from discovery.errors import Refused, Unreachable
 from tests.agent.host.services.fake_engine import ID, FakeEngine, container_engine

@@ -19,7 +19,8 @@ import pytest
 from agent.chain.journal.journal import Journal
 from agent.core.ops.message import NAMESPACE, Op, decode_op
 from agent.core.ops.operators_file import Operators
-from agent.mesh.access.processor import ApplyResult, OpProcessor
+from agent.mesh.access.op_interfaces import ApplyResult
+from agent.mesh.access.processor import OpProcessor
 from agent.process.home import Home, make_identity
 from agent.spec.parser import read_spec
 from discovery import sshsig
