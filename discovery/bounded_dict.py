@@ -1,4 +1,4 @@
-"""A dict that can't grow without end."""
+"""A dict with a maximum size, which evicts its oldest entries."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ Key = TypeVar("Key")
 Value = TypeVar("Value")
 
 NOTES_MAX = 10_000
-"""Limit of a dict with a note on each node or daemon: the most members of a mesh. So only notes on former ones are lost."""
+"""Default capacity. It equals the maximum size of a mesh, so a dict keyed by node evicts only former members."""
 
 
 class BoundedDict(OrderedDict[Key, Value]):
-    """Keeps the `most` keys that were set last, the oldest first."""
+    """An ordered dict that keeps the `max_size` most recently assigned keys, oldest first."""
 
-    def __init__(self, most: int = NOTES_MAX) -> None:
+    def __init__(self, max_size: int = NOTES_MAX) -> None:
         super().__init__()
-        self._most = most
+        self._max_size = max_size
 
     def __setitem__(self, key: Key, value: Value) -> None:
         super().__setitem__(key, value)
         self.move_to_end(key)
-        if len(self) > self._most:
+        if len(self) > self._max_size:
             self.popitem(last=False)
 
     def drop_oldest_while(self, is_outdated: Callable[[Value], bool]) -> None:

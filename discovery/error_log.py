@@ -1,4 +1,4 @@
-"""Logs a caught exception at the level that its type deserves, where a caller has to survive any exception."""
+"""Logs caught exceptions at a level that depends on their type, for callers that must survive any exception."""
 
 from __future__ import annotations
 

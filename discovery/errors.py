@@ -1,22 +1,22 @@
-"""Base errors. Each type tells who caused the error, and whether anything changed."""
+"""Base exceptions. The type identifies the source of an error, and whether any state has changed."""
 
 from __future__ import annotations
 
 
 class QuarterdeckError(Exception):
-    """Base of all errors of this project; the text is one line for people."""
+    """Base class of all Quarterdeck errors. The message is a single line for the user."""
 
 
 class LocalError(QuarterdeckError):
-    """Invalid use of our own code, or unusable input from a person. Nothing changed."""
+    """Invalid user input, or incorrect use of an API on this host. No state has changed."""
 
 
 class RemoteError(QuarterdeckError):
-    """Invalid data from the other side. Nothing changed here."""
+    """A peer sent invalid data. No local state has changed."""
 
 
 class Refused(QuarterdeckError):
-    """A rule refused the request. `code` is stable (`unknown_key`, `expired`, …); the text is the sentence for people."""
+    """A rule denied the request. `code` is stable (`unknown_key`, `expired`, …), and `sentence` is the user's message."""
 
     def __init__(self, code: str, sentence: str) -> None:
         super().__init__(sentence)
@@ -25,7 +25,7 @@ class Refused(QuarterdeckError):
 
 
 class Unreachable(QuarterdeckError):
-    """No answer came. `maybe_arrived` is True if the message may have been received all the same."""
+    """The peer didn't respond. `maybe_arrived` is True if it may still have received the request."""
 
     def __init__(self, sentence: str, *, maybe_arrived: bool = False) -> None:
         super().__init__(sentence)
@@ -33,4 +33,4 @@ class Unreachable(QuarterdeckError):
 
 
 class LinkClosed(Unreachable):
-    """This process's own link has closed. Sent over another link, it arrives as a plain Unreachable."""
+    """A link of this process has closed. When forwarded to a peer, this error becomes a plain Unreachable."""

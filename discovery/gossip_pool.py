@@ -1,12 +1,13 @@
-"""One gossip pool: connects the engine `swim` and the encryption `seal` to a port and a clock.
+"""Runs one gossip pool, by connecting the SWIM engine to encryption, a UDP port and the event loop.
 
-This layer is thin: it passes opened datagrams to `swim` and carries out its effects. A refused datagram is only a hint,
-which `swim` checks by a new TCP connection that is made here.
+This layer passes decrypted datagrams to the engine and executes its effects, including the TCP checks that confirm that
+a process has exited.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import socket
 import time
 from collections import Counter
@@ -19,16 +20,18 @@ from discovery.swim.effects import Effect
 from discovery.topic import Topic
 from discovery.udp_mux import UdpMux
 
+logger = logging.getLogger(__name__)
+
 CONNECT_TIMEOUT_S = 1.0
 FIRST_BYTE_TIMEOUT_S = 0.2
-"""Time for the first byte of an SSH server, which speaks first and at once."""
+"""Time to wait for the first byte of the SSH banner, which a server sends as soon as it accepts."""
 MAX_CONNECT_CHECKS = 64
 
 
 class GossipPool:
     """Runs one `Swim` on a port that it may share. All calls and callbacks happen on the event loop's thread.
 
-    `on_effect` receives what the pool doesn't do itself (joins, changes, evictions, push/pulls, sentinels …);
+    `on_effect` receives the effects that the pool doesn't execute (joins, changes, evictions, push/pulls, sentinels …);
     `on_persist` starts to store the incarnation, and must not wait for the disk.
     """
 
@@ -46,9 +49,9 @@ class GossipPool:
         self.swim = swim
         self.counters: Counter[str] = Counter()
         self.link_messages: Topic[[SendOverLink]] = Topic()
-        """Gets messages to send over a link; the connection pool subscribes."""
+        """Publishes gossip that must be sent over an SSH link. The connection pool subscribes."""
         self.ssh_hellos: Topic[[SshHello]] = Topic()
-        """Gets hellos to send over SSH."""
+        """Publishes join requests that must be sent over SSH."""
         self._sealer = sealer
         self.opener = opener
         self.port = port
@@ -68,7 +71,7 @@ class GossipPool:
         self.flush()
 
     def close(self) -> None:
-        """Stops at once; nothing more is sent, and the port stays open. Call `Swim.leave` before, for a goodbye."""
+        """Stops the pool at once, and leaves the port open. For a graceful leave, call `Swim.leave` first."""
         if self._closed:
             return
         self._closed = True
@@ -79,17 +82,17 @@ class GossipPool:
         self.port.detach(self)
 
     def rotate(self, keyring: Keyring) -> None:
-        """Encrypts with this ring's first key from now on, and decrypts with any of its keys."""
+        """Encrypts with this keyring's first key from now on, and decrypts with any of its keys."""
         self._sealer.rotate(keyring)
         self.opener.rotate(keyring)
 
     def receive(self, body: bytes, sender: int, addr: Addr, now: float) -> None:
-        """Handles one opened datagram from the port. `flush` follows."""
+        """Passes a decrypted datagram to the engine. The caller must call `flush` afterwards."""
         if not self._closed:
             self.swim.receive(body, sender, addr, now)
 
     def on_refused(self, addr: Addr, now: float) -> None:
-        """Handles a closed port at `addr` that a datagram reached. `flush` follows."""
+        """Passes an ICMP "port unreachable" for `addr` to the engine. The caller must call `flush` afterwards."""
         if not self._closed:
             self.swim.datagram_refused(addr, now)
 
@@ -104,7 +107,7 @@ class GossipPool:
                     self._carry_out(effect)
         finally:
             self._flushing = False
-        self._arm()
+        self._schedule_wake()
 
     def _carry_out(self, effect: Effect) -> None:
         match effect:
@@ -112,6 +115,7 @@ class GossipPool:
                 self.port.send(self._sealer.seal(body, self.opener.key_for(addr)), addr)
             case Connect(node=node, incarnation=incarnation, addrs=addrs):
                 if len(self._checks) >= MAX_CONNECT_CHECKS:
+                    logger.debug("skipping the TCP check of %016x: too many in progress", node)
                     self.counters["connect_check_dropped"] += 1
                     return
                 task = self._loop.create_task(self._check_connects(node, incarnation, addrs))
@@ -127,45 +131,47 @@ class GossipPool:
             case _:
                 self._on_effect(effect)
 
-    def _arm(self) -> None:
-        at = self.swim.deadline()
-        if self._closed or at == self._timer_at:
+    def _schedule_wake(self) -> None:
+        deadline = self.swim.deadline()
+        if self._closed or deadline == self._timer_at:
             return
         if self._timer:
             self._timer.cancel()
-        self._timer_at = at
-        self._timer = self._loop.call_at(at, self._wake)
+        self._timer_at = deadline
+        self._timer = self._loop.call_at(deadline, self._wake)
 
     def _wake(self) -> None:
-        self._timer, self._timer_at = None, float("inf")
+        self._timer = None
+        self._timer_at = float("inf")
         self.swim.wake(self._clock())
         self.flush()
 
     async def _check_connects(self, node: int, incarnation: int, addrs: tuple[Addr, ...]) -> None:
         """Opens a new TCP connection to each address at once, and reports each result."""
 
-        async def one(addr: Addr) -> None:
+        async def check(addr: Addr) -> None:
             outcome = await connect_outcome(addr) if self.port.may_reach(addr) else "error"
+            logger.debug("TCP check of %016x at %s: %s", node, addr, outcome)
             self.swim.connect_result(node, incarnation, addr, outcome, self._clock())
 
-        await asyncio.gather(*(one(a) for a in addrs))
+        await asyncio.gather(*(check(addr) for addr in addrs))
         self.flush()
 
 
 async def connect_outcome(addr: Addr) -> str:
-    """Returns the result of a new TCP connection to `addr`: `open`, `refused`, or `error` (no answer in 1 s, no route).
+    """Returns the result of a new TCP connection to `addr`: `open`, `refused`, or `error` (no response in 1 s, no route).
 
     The links of an ending process may close a moment before its listening socket. Connections that the socket still
     accepts are reset without a byte. Such a connection proves nothing, and is tried once more.
     """
-    outcome, ended = await _connect_once(addr)
-    if ended:
+    outcome, closed_early = await _connect_once(addr)
+    if closed_early:
         outcome, _ = await _connect_once(addr)
     return outcome
 
 
 async def _connect_once(addr: Addr) -> tuple[str, bool]:
-    """Returns the result, and True if the other side closed the connection before its first byte."""
+    """Returns (outcome, closed_early), where `closed_early` is True if the peer closed before sending a byte."""
     loop = asyncio.get_running_loop()
     family = socket.AF_INET6 if ":" in addr[0] else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as sock:

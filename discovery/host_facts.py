@@ -12,8 +12,10 @@ OS_MAX = 96
 
 
 class HostFacts(msgspec.Struct, frozen=True, array_like=True):
-    """Host facts as reported by the node. The order of fields is the wire order, so only append fields, with a default
-    that is true for older senders."""
+    """Host facts as reported by the node.
+
+    Fields are encoded by position, so only append new ones, with a default that suits older senders.
+    """
 
     host: Annotated[str, Meta(max_length=HOSTNAME_MAX)] = ""
     """Hostname."""
@@ -23,16 +25,17 @@ class HostFacts(msgspec.Struct, frozen=True, array_like=True):
     """Uptime of the host at the time of the report."""
 
 
-def with_later_uptime(machine: HostFacts, by_ms: float) -> HostFacts:
+def with_later_uptime(facts: HostFacts, by_ms: float) -> HostFacts:
     """Returns the facts with the uptime increased by `by_ms`."""
-    if machine.up_ms is None:
-        return machine
-    return msgspec.structs.replace(machine, up_ms=machine.up_ms + max(0, round(by_ms)))
+    if facts.up_ms is None:
+        return facts
+    return msgspec.structs.replace(facts, up_ms=facts.up_ms + max(0, round(by_ms)))
 
 
-def matches_host(machine: HostFacts | None, text: str) -> bool:
+def matches_host(facts: HostFacts | None, text: str) -> bool:
     """Returns True if `text` is the hostname, or its part before the first dot."""
-    if machine is None or not machine.host or not text:
+    if facts is None or not facts.host or not text:
         return False
-    host, text = machine.host.lower(), text.lower()
+    host = facts.host.lower()
+    text = text.lower()
     return text in (host, host.partition(".")[0])

@@ -29,7 +29,7 @@ def node_id(pub: bytes) -> int:
 
 
 def id_text(node: int) -> str:
-    """Returns a node id as 16 hex digits, the form for people and JSON."""
+    """Returns a node id as 16 hex digits, the form for users and JSON."""
     return format(node, "016x")
 
 
@@ -89,8 +89,10 @@ class Identity(msgspec.Struct, frozen=True):
 
     @classmethod
     def from_openssh(cls, text: bytes) -> Identity:
-        """Returns the identity of an unencrypted OpenSSH private key. Raises LocalError if it isn't one, or isn't
-        ed25519."""
+        """Returns the identity of an unencrypted OpenSSH private key.
+
+        Raises LocalError if it isn't one, or isn't ed25519.
+        """
         try:
             key = serialization.load_ssh_private_key(text, None)
         except (ValueError, TypeError) as error:

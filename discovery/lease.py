@@ -1,13 +1,16 @@
-"""The soft lease: it decides which node publishes its mesh's summary.
+"""A lease without consensus, which elects the node that publishes the mesh's summary.
 
-A holder signs a claim and renews it. A node that gets no renewal in time considers the lease vacant, and the candidates
-claim it in the order of their rank. There is no consensus: for a moment there can be two holders (after a partition, or
-after a lost renewal). The rule `claim_weight` then makes every node that knows both claims choose the same one. Ages
-come from the notes and from this node's own monotonic clock, never from a wall clock.
+The holder signs a claim and renews it periodically. If no renewal arrives in time, the lease is vacant, and the
+candidates claim it in rank order. After a partition or a lost renewal there can briefly be two holders; `claim_weight`
+then makes all nodes choose the same claim. Only ages and monotonic clocks are used.
+
+Gateways and consoles are the regular candidates. In a mesh without them, a few other nodes are *stand-ins*. A holder
+*outbids* a competing claim by issuing a new claim with a higher epoch.
 """
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from math import inf
@@ -39,9 +42,10 @@ from discovery.lease_effects import (
     SendClaim,
 )
 
+logger = logging.getLogger(__name__)
+
 EPOCH_LEAP_MAX = 2**32
-"""Greatest step above the highest known epoch that a claim may take. Higher claims are refused, so that no single claim
-can use up the numbers."""
+"""Maximum amount by which a claim may exceed the highest known epoch, so that no claim can exhaust the range."""
 _MAX_HOLDERS = 1_024
 
 
@@ -54,7 +58,7 @@ class LeaseConfig(msgspec.Struct, frozen=True):
     direct_fresh_s: float = 3.0
     """Time after a claim received from the holder itself in which the holder counts as active and isn't replaced."""
     rank_step_s: float = 0.5
-    """Delay per rank: the candidate of rank k claims this × k after the lease became vacant."""
+    """Delay per rank before a candidate claims a vacant lease."""
     listen_s: float = 4.0
     """Time for which a new node listens before it may claim, unless a push/pull is done earlier."""
     stand_in_s: float = 3.0
@@ -62,24 +66,28 @@ class LeaseConfig(msgspec.Struct, frozen=True):
     demoted_s: float = 30.0
     """Time for which a node that could not publish has the last rank."""
     late_s: float = 0.25
-    """Delay of a wake-up after which this node first reads waiting messages."""
+    """Lateness of a timer above which this node assumes a pause, and reads pending messages before it claims or renews."""
     short_listen_s: float = 0.3
-    """Time for reading them after a short delay."""
+    """Time to read pending messages after a short pause of this process."""
     long_listen_s: float = 2.5
-    """Time for reading them after a long pause: enough to receive one renewal."""
+    """Time to read pending messages after a long pause of this process: enough to receive one renewal."""
     rebroadcast_s: float = 600.0
-    """Time after a competing claim for which all members pass on the holder's renewals, if its node has competed before: it
-    doesn't get them from the holder."""
+    """Time for which renewals are gossiped to all members after a node has competed for the lease repeatedly.
+
+    Such a node evidently doesn't receive the holder's direct renewals.
+    """
     first_rebroadcast_s: float = 20.0
-    """The same after the first competing claim of a node, such as one that has just started. Each broadcast costs every
-    member several datagrams."""
+    """Time for which renewals are gossiped after a node's first competing claim, which is common after its start.
+
+    It is short because each broadcast costs every member several datagrams.
+    """
     rebroadcast_renewals: int = 2
-    """Number of first renewals that all members pass on, because a broadcast may miss some of them."""
+    """Number of first renewals that all members forward, because a broadcast may miss some of them."""
     outbid_spacing_s: float = 0.2
-    """Least time between two claims of a holder."""
+    """Minimum time between two claims of a holder."""
 
 
-class _HeardClaim(msgspec.Struct):
+class _ReceivedClaim(msgspec.Struct):
     """A received claim, with times of this node's clock."""
 
     claim: Claim
@@ -91,12 +99,13 @@ class _HeardClaim(msgspec.Struct):
 
 
 class Lease:
-    """One node's view of its mesh's lease, and its own part in it. No I/O: inputs take the time in monotonic seconds,
-    `drain` returns effects in order, and `deadline` the time of the next `wake`.
+    """One node's state machine for the publisher lease of its mesh. It does no I/O.
 
-    `candidate` is True if this node's kind may hold the lease; other nodes become candidates when they stand in. Only
-    candidates get renewals, so only they can judge a claim by its age. Any other node considers the current claim live,
-    however old it is, as long as its holder is a candidate (`set_candidates`), and gets the next claim by gossip.
+    Inputs take the time in monotonic seconds, `drain` returns the effects, and `deadline` is the time to call `wake`.
+
+    `candidate` is True if this node's kind may hold the lease. Other nodes become candidates only as stand-ins. Only
+    candidates receive renewals, so only they expire claims. For any other node, the current claim is valid as long as
+    its holder is a candidate (`set_candidates`), and the next claim arrives by gossip.
     """
 
     def __init__(
@@ -110,23 +119,28 @@ class Lease:
         config: LeaseConfig,
         now: float,
     ) -> None:
-        self.mesh, self.pub, self.id = mesh, pub, node_id(pub)
-        self._regular = candidate
+        self.mesh = mesh
+        self.pub = pub
+        self.id = node_id(pub)
+        self._is_regular_candidate = candidate
         self.config = config
         self.counters: Counter[str] = Counter()
         """Numbers of refused claims by reason code."""
-        self._sign, self._verify = sign, verify
+        self._sign = sign
+        self._verify = verify
         self._candidates: dict[int, int] = {}
         """Candidates' tiers by node id."""
         self._former_candidates = BoundedDict[int, float](_MAX_HOLDERS)
-        """Former candidates, and since when; see `_is_void`. A node that never was a candidate may just be unknown still,
-        so its claims are valid until they expire."""
+        """Time at which each former candidate lost that status, by node id. See `_is_void`.
+
+        A node that never was a candidate may just not be known yet, so its claims are valid until they expire.
+        """
         self._newest_orders = BoundedDict[int, tuple[int, int]](_MAX_HOLDERS)
         """Newest (epoch, renewal) of each holder; anything not newer is a repetition."""
         self._highest_epoch = 0
-        self._current: _HeardClaim | None = None
-        self._runner_up: _HeardClaim | None = None
-        """Newest claim that lost against the current one. It becomes current if that one ends."""
+        self._current: _ReceivedClaim | None = None
+        self._runner_up: _ReceivedClaim | None = None
+        """The newest losing claim, which takes over if the current claim ends."""
         self._is_holder = False
         self._resigned = False
         self._vacant_at: float | None = now
@@ -142,6 +156,7 @@ class Lease:
         """Nodes whose claims this node has outbid, and the time of the first one."""
         self._published_at = now
         self._reported: tuple[int, int] | None = None
+        """The (holder id, epoch) of the last `LeaseChanged` effect, or None while the lease is vacant."""
         self._pending_reason: Reason | None = None
         self._effects: list[Effect] = []
         self._expected_wake_at = self.deadline()
@@ -155,15 +170,17 @@ class Lease:
 
     @property
     def last_holder(self) -> int | None:
-        """Id of the holder of the current claim, even if that has expired here; None after a release. A node that gets
-        no renewals may only ever see old claims."""
-        held = self._current
-        return None if held is None or held.claim.released else held.claim.holder_id
+        """Id of the holder of the current claim, even if that has expired here; None after a release.
+
+        A node that gets no renewals may only ever see old claims.
+        """
+        current = self._current
+        return None if current is None or current.claim.released else current.claim.holder_id
 
     @property
     def candidate(self) -> bool:
         """True if this node may hold the lease, and therefore gets every renewal."""
-        return self._regular or self.id in self._candidates
+        return self._is_regular_candidate or self.id in self._candidates
 
     @property
     def held_by_stand_in(self) -> bool:
@@ -185,97 +202,113 @@ class Lease:
         return self._is_holder
 
     def expires_in_s(self, now: float) -> float | None:
-        """Returns the remaining time of the current claim. None if the lease is vacant, or if this node gets no
-        renewals and can't know."""
-        held = self._current
-        if held is None or not self.candidate or not self._is_live(held, now):
+        """Returns the remaining time of the current claim.
+
+        None if the lease is vacant, or if this node gets no renewals and can't know.
+        """
+        current = self._current
+        if current is None or not self.candidate or not self._is_live(current, now):
             return None
-        return held.claim.ttl_ms / 1000 if held.claim.resting else max(0.0, held.expires - now)
+        return current.claim.ttl_ms / 1000 if current.claim.resting else max(0.0, current.expires - now)
 
     def current_claim(self, now: float) -> tuple[bytes, float] | None:
-        """Returns the claim for a push/pull and its age in seconds. A dead claim is included, because it carries the
-        epoch."""
-        held = self._current
-        return None if held is None else (held.body, max(0.0, now - held.made_at))
+        """Returns (encoded claim, age in seconds) for a push/pull. An expired claim is returned too, for its epoch."""
+        current = self._current
+        return None if current is None else (current.body, max(0.0, now - current.made_at))
 
     # inputs
 
     def set_candidates(self, kinds: Mapping[int, str], now: float) -> None:
-        """Sets the kinds by id of all nodes that are present and not Updating, this node included if it may hold the
-        lease. Call this on every change, also of `last_holder`. If the holder is no longer a candidate, the lease is vacant
-        at once."""
+        """Recomputes the candidates. The lease becomes vacant at once if its holder is no longer one of them.
+
+        `kinds` has the kind of each present node that isn't Updating, including this node if it may hold the lease.
+        Call this whenever these nodes or `last_holder` change.
+        """
         self._set_time(now)
-        ids = eligible_holders(kinds, self.last_holder)
-        for node in self._candidates.keys() - ids.keys():
+        candidates = eligible_holders(kinds, self.last_holder)
+        for node in self._candidates.keys() - candidates.keys():
             self._former_candidates[node] = now
-        for node in ids:
+        for node in candidates:
             self._former_candidates.pop(node, None)
-        was, was_candidate = self._is_eligible(), self.candidate
-        if self.id not in ids:
-            self._candidates |= ids  # the next holder gets the release too
+        was_eligible = self._is_eligible()
+        was_candidate = self.candidate
+        if self.id not in candidates:
+            self._candidates |= candidates  # the next holder gets the release too
             self._release(now, "resigned")
             self._resigned = False
-        self._candidates = ids
-        held = self._current
-        if self.candidate and not was_candidate and held is not None and held.claim.holder_id in ids:
-            # the holder renews its claim, but this node didn't get the renewals
-            held.expires = max(held.expires, now + self.config.ttl_s)
-        if self._is_eligible() and not was:
+        self._candidates = candidates
+        current = self._current
+        if (
+            self.candidate
+            and not was_candidate
+            and current is not None
+            and current.claim.holder_id in candidates
+        ):
+            # This node received no renewals until now, so the claim only appears to be old.
+            current.expires = max(current.expires, now + self.config.ttl_s)
+        if self._is_eligible() and not was_eligible:
             self._eligible_at = now
         self._report_change(now)
 
     def merge_claim(self, body: bytes, age_s: float, sender: int, now: float) -> bool:
-        """Merges a claim that member `sender` passed on `age_s` after its creation. Returns True if the claim is new
-        and should be broadcast. Never raises: an invalid claim is counted."""
+        """Merges a claim that member `sender` forwarded `age_s` after its creation.
+
+        Returns True if the claim is new and should be broadcast. Never raises: an invalid claim is counted.
+        """
         self._set_time(now)
         claim = self._decode_new_claim(body)
         if claim is None:
             return False
-        holder, age_s = claim.holder_id, max(0.0, age_s)
+        holder = claim.holder_id
+        age_s = max(0.0, age_s)
         self._newest_orders[holder] = claim.order
         self._highest_epoch = max(self._highest_epoch, claim.epoch)
-        born = now - age_s
-        entry = _HeardClaim(claim, body, born, inf if claim.resting else born + claim.ttl_ms / 1000)
+        created_at = now - age_s
+        entry = _ReceivedClaim(
+            claim, body, created_at, inf if claim.resting else created_at + claim.ttl_ms / 1000
+        )
         if sender == holder:
-            entry.direct_at = born
-        news = self._compare_claims(entry, sender, now)
+            entry.direct_at = created_at
+        should_broadcast = self._compare_claims(entry, sender, now)
         self._report_change(now)
-        return news
+        return should_broadcast
 
     def mark_synced(self, now: float) -> None:
-        """Ends the listening time of a new node, because a push/pull gave it what another node knew."""
+        """Lets a new node claim without further waiting, because a push/pull has delivered any existing claim."""
         self._set_time(now)
         self._listen_until = min(self._listen_until, now)
         self._report_change(now)
 
     def raise_epoch(self, epoch: int, now: float) -> None:
-        """Raises the least epoch of future claims above one that was in use, as known from disk or from the backbone. A
-        claim that this node holds stays unchanged."""
+        """Makes future claims use an epoch above `epoch`, which was read from disk or from the backbone.
+
+        A claim that this node already holds is unchanged.
+        """
         self._set_time(now)
         if epoch > self._highest_epoch + EPOCH_LEAP_MAX:
-            self.counters["lease_leap"] += 1
+            self._count_refusal("lease_leap")
         else:
             self._highest_epoch = max(self._highest_epoch, epoch)
         self._report_change(now)
 
     def on_publish_result(self, ok: bool, now: float) -> None:
-        """Handles the result of a `PublishSummary`. After one ttl without success, this node releases the lease if
-        there is another candidate, and has the last rank for a while. It doesn't do so twice within that time."""
+        """Handles the result of a `PublishSummary` effect.
+
+        If publishing has failed for a whole TTL and another candidate exists, this node releases the lease and ranks
+        last for `demoted_s`. It releases at most once in that time.
+        """
         self._set_time(now)
+        is_failing = self._is_holder and now - self._published_at >= self.config.ttl_s
+        can_hand_over = now >= self._demoted_until and len(self._candidates) > 1
         if ok:
             self._published_at = now
-        elif (
-            self._is_holder
-            and now - self._published_at >= self.config.ttl_s
-            and now >= self._demoted_until
-            and len(self._candidates) > 1
-        ):
+        elif is_failing and can_hand_over:
             self._demoted_until = now + self.config.demoted_s
             self._release(now, "unpublished")
         self._report_change(now)
 
     def allow_rest(self, may_rest: bool, now: float) -> None:
-        """Lets a stand-in keep the lease without renewals, as long as no other mesh reads its summaries."""
+        """Sets whether a stand-in holder may stop renewing, which is safe while no other mesh reads its summaries."""
         self._set_time(now)
         self._may_rest = may_rest
         if self._is_holder and not may_rest:
@@ -283,15 +316,17 @@ class Lease:
         self._report_change(now)
 
     def resign(self, now: float) -> None:
-        """Releases the lease at once and makes no more claims, because this node leaves or restarts. To undo this, call
-        `set_candidates` without this node and then with it."""
+        """Releases the lease at once and makes no more claims, because this node leaves or restarts.
+
+        To undo this, call `set_candidates` without this node and then with it.
+        """
         self._set_time(now)
         self._resigned = True
         self._release(now, "resigned")
         self._report_change(now)
 
     def wake(self, now: float) -> None:
-        """Runs what is due. Calls at any time are harmless."""
+        """Expires, renews or claims the lease if that is due. It is safe to call at any time."""
         self._set_time(now)
         self._report_change(now)
         if now < self.deadline():
@@ -306,33 +341,37 @@ class Lease:
         """Returns the time of the next `wake` call; infinity if only a new message can change anything."""
         if self._is_holder:
             return max(self._renew_at, self._listen_until)
-        held = self._current
-        if self._reported is not None and held is not None:
-            return held.expires if self.candidate or self._reported[0] not in self._candidates else inf
+        current = self._current
+        if self._reported is not None and current is not None:
+            can_expire = self.candidate or self.holder not in self._candidates
+            return current.expires if can_expire else inf
         if self._is_eligible():
-            return self._claimable_since() + self._delay_s()
+            return self._claimable_since() + self._claim_delay_s()
         return inf
 
     def drain(self) -> list[Effect]:
         """Returns the effects since the last call, in the order in which they must be carried out."""
-        out, self._effects = self._effects, []
-        return out
+        effects = self._effects
+        self._effects = []
+        return effects
 
     # time
 
     def _set_time(self, now: float) -> None:
-        """Sets the time. After a late wake-up this node slept, so it first reads waiting messages before it claims or
-        renews."""
-        late, config, held = now - self._expected_wake_at, self.config, self._current
-        lapsed = self._is_holder and held is not None and now >= held.expires
-        if late > config.late_s and now - self._listened_at > config.ttl_s:
-            long = late > config.renew_s and (lapsed or not self._is_holder)
+        """Detects a pause of this process, after which pending messages must be read before any claim or renewal."""
+        late_s = now - self._expected_wake_at
+        config = self.config
+        current = self._current
+        has_lapsed = self._is_holder and current is not None and now >= current.expires
+        if late_s > config.late_s and now - self._listened_at > config.ttl_s:
+            is_long_pause = late_s > config.renew_s and (has_lapsed or not self._is_holder)
+            listen_s = config.long_listen_s if is_long_pause else config.short_listen_s
+            logger.debug("lease timer was %.1f s late: listening for %s s", late_s, listen_s)
             self._listened_at = now
-            self._listen_until = max(
-                self._listen_until, now + (config.long_listen_s if long else config.short_listen_s)
-            )
-        if lapsed:
-            self._is_holder, self._renew_at = False, inf
+            self._listen_until = max(self._listen_until, now + listen_s)
+        if has_lapsed:
+            self._is_holder = False
+            self._renew_at = inf
             self._report_change(now, "paused")
 
     # received claims
@@ -344,105 +383,127 @@ class Lease:
             signed = unpack_claim(body)
             claim = decode_claim(signed)
         except RemoteError:
-            self.counters["lease_malformed"] += 1
+            self._count_refusal("lease_malformed")
             return None
         if claim.mesh != self.mesh:
-            self.counters["lease_foreign"] += 1
+            self._count_refusal("lease_foreign")
             return None
         last = self._newest_orders.get(claim.holder_id)
         if last is not None and claim.order <= last:
             return None
         if claim.epoch > self._highest_epoch + EPOCH_LEAP_MAX:
-            self.counters["lease_leap"] += 1
+            self._count_refusal("lease_leap")
             return None
         if not is_signed_by_holder(signed, claim, self._verify):
-            self.counters["lease_forged"] += 1
+            self._count_refusal("lease_forged")
             return None
         return claim
 
-    def _is_live(self, entry: _HeardClaim, now: float) -> bool:
-        """Returns True if this claim makes its holder the holder of the lease. A claim of this node does so only while
-        it holds the lease; any other is from an earlier process."""
-        claim, holder = entry.claim, entry.claim.holder_id
+    def _count_refusal(self, code: str) -> None:
+        logger.debug("refused a lease claim or epoch: %s", code)
+        self.counters[code] += 1
+
+    def _is_live(self, entry: _ReceivedClaim, now: float) -> bool:
+        """Returns True if the claim is currently valid.
+
+        This node's own claim is valid only while this process holds the lease, because it may date from before a
+        restart.
+        """
+        claim = entry.claim
+        holder = entry.claim.holder_id
         if holder == self.id:
             return self._is_holder
         if claim.released or self._is_void(entry):
             return False
         return now < entry.expires or (not self.candidate and holder in self._candidates)
 
-    def _is_void(self, entry: _HeardClaim) -> bool:
+    def _is_void(self, entry: _ReceivedClaim) -> bool:
         """Returns True for a claim of a node that is no candidate any more.
 
-        Later claims of a stand-in count again: it may be alive and only have lost its place among the few candidates. Two
-        such holders would otherwise ignore and outbid each other for ever."""
+        Later claims of a stand-in count again: it may be alive and only have lost its place among the few candidates.
+        Two such holders would otherwise ignore and outbid each other for ever.
+        """
         since = self._former_candidates.get(entry.claim.holder_id)
         if since is None:
             return False
         return entry.claim.tier < STAND_IN or entry.made_at < since + self.config.direct_fresh_s
 
-    def _weight(self, entry: _HeardClaim, at: float, now: float) -> Weight:
-        """Returns the weight of a claim whose holder was last known to be active at `at`. A node that gets no renewals
-        can't judge activity, so it compares by precedence alone; then all such nodes choose the same claim."""
-        if not self.candidate:
-            return claim_weight(entry.claim, live=True, stands=False)
-        fresh = entry.claim.renewal > 0 and now - at < self.config.direct_fresh_s
-        return claim_weight(entry.claim, live=self._is_live(entry, now), stands=fresh)
+    def _weight(self, entry: _ReceivedClaim, active_at: float, now: float) -> Weight:
+        """Returns the sort key of a claim whose holder was last known to be active at `active_at`.
 
-    def _compare_claims(self, entry: _HeardClaim, sender: int, now: float) -> bool:
-        held = self._current
-        if held is None:
+        Nodes that receive no renewals compare by precedence alone, so that they all choose the same claim.
+        """
+        if not self.candidate:
+            return claim_weight(entry.claim, live=True, is_active=False)
+        is_active = entry.claim.renewal > 0 and now - active_at < self.config.direct_fresh_s
+        return claim_weight(entry.claim, live=self._is_live(entry, now), is_active=is_active)
+
+    def _compare_claims(self, entry: _ReceivedClaim, sender: int, now: float) -> bool:
+        """Resolves a received claim against the current claim. Returns True if it should be rebroadcast."""
+        current = self._current
+        if current is None:
             return self._adopt(entry, now)
-        if held.claim.holder == entry.claim.holder:
+        if current.claim.holder == entry.claim.holder:
             if self._is_holder:
+                # A newer claim under this node's own key comes from an earlier process.
                 self._outbid(now, self.id)
                 return False
             return self._adopt(entry, now)
-        working_at = held.made_at if self._is_holder else held.direct_at
-        if self._weight(entry, entry.made_at, now) > self._weight(held, working_at, now):
-            was_mine = self._is_holder
-            if was_mine:
-                self._is_holder, self._pending_reason = False, "yielded"
-            news = self._adopt(entry, now)
-            self._exchange_claims(entry, held, () if was_mine else (held.claim.holder_id,), now)
-            return news
+        active_at = current.made_at if self._is_holder else current.direct_at
+        if self._weight(entry, entry.made_at, now) > self._weight(current, active_at, now):
+            was_holder = self._is_holder
+            if was_holder:
+                self._is_holder = False
+                self._pending_reason = "yielded"
+            should_broadcast = self._adopt(entry, now)
+            self._exchange_claims(entry, current, () if was_holder else (current.claim.holder_id,), now)
+            return should_broadcast
         if self.candidate:
             self._runner_up = entry
-        self._exchange_claims(held, entry, (entry.claim.holder_id, sender), now)
+        self._exchange_claims(current, entry, (entry.claim.holder_id, sender), now)
         return False
 
-    def _adopt(self, entry: _HeardClaim, now: float) -> bool:
+    def _adopt(self, entry: _ReceivedClaim, now: float) -> bool:
         """Makes this the current claim. Returns True if other members should get it."""
-        held, claim = self._current, entry.claim
-        renewed = held is not None and held.claim.holder == claim.holder and held.claim.epoch == claim.epoch
-        if held is not None and renewed and not claim.released:
-            if not held.claim.resting:  # a resting claim never expires
-                entry.expires = max(entry.expires, held.expires)
-            entry.direct_at = max(entry.direct_at, held.direct_at)
+        current = self._current
+        claim = entry.claim
+        is_renewal = (
+            current is not None
+            and current.claim.holder == claim.holder
+            and current.claim.epoch == claim.epoch
+        )
+        if current is not None and is_renewal and not claim.released:
+            if not current.claim.resting:  # a resting claim never expires
+                entry.expires = max(entry.expires, current.expires)
+            entry.direct_at = max(entry.direct_at, current.direct_at)
         self._current = entry
         if claim.released:
             return True
-        return self._is_live(entry, now) and (not renewed or claim.aloud)
+        return self._is_live(entry, now) and (not is_renewal or claim.aloud)
 
     def _exchange_claims(
-        self, winner: _HeardClaim, loser: _HeardClaim, losers: Iterable[int], now: float
+        self, winner: _ReceivedClaim, loser: _ReceivedClaim, losers: Iterable[int], now: float
     ) -> None:
-        """Sends claims to those who may not know them, after this node compared two. The losing side gets the winner.
-        The winner gets a loser that others may still follow: one with higher precedence (the winner then claims above
-        it), or this node's own former claim."""
+        """Sends the outcome of a conflict between two claims to the nodes involved.
+
+        `losers` get the winning claim. The winner gets the losing claim if other nodes may still follow it: if it has
+        the higher precedence, so that the winner must outbid it, or if it is this node's former claim.
+        """
         if not self.candidate or not self._is_live(winner, now):
             return
-        holder, outbid = winner.claim.holder_id, loser.claim.precedence > winner.claim.precedence
+        holder = winner.claim.holder_id
+        must_outbid = loser.claim.precedence > winner.claim.precedence
         if self._is_holder:
             self._rebroadcast_until = max(self._rebroadcast_until, now + self.config.ttl_s)
-            if outbid:
+            if must_outbid:
                 self._outbid(now, loser.claim.holder_id)
                 return
         if loser.claim.holder_id != self.id and not loser.claim.released and now < loser.expires:
             self._send_claim({node for node in losers if node != holder}, winner, now)
-        if outbid or loser.claim.holder_id == self.id:
+        if must_outbid or loser.claim.holder_id == self.id:
             self._send_claim({holder}, loser, now)
 
-    def _send_claim(self, nodes: set[int], entry: _HeardClaim, now: float) -> None:
+    def _send_claim(self, nodes: set[int], entry: _ReceivedClaim, now: float) -> None:
         nodes -= {self.id}
         if nodes:
             age_s = max(0.0, now - entry.made_at)
@@ -459,25 +520,32 @@ class Lease:
         """Returns the earliest time at which this node may claim if it has the first rank."""
         return max(self._vacant_at or -inf, self._listen_until, self._eligible_at)
 
-    def _delay_s(self) -> float:
-        """Returns the time for which this node leaves a vacant lease to those with a better rank. The last holder,
-        which let the lease expire, ranks last. A node that finds its own valid claim from before a restart doesn't
-        wait."""
-        held, last = self._current, None
-        if held is not None:
-            last = held.claim.holder_id
-            if last == self.id and not held.claim.released and (self._vacant_at or 0.0) < held.expires:
+    def _claim_delay_s(self) -> float:
+        """Returns how long this node waits before it claims a vacant lease, according to its rank.
+
+        The previous holder ranks last. A node that finds its own valid claim from before a restart doesn't wait.
+        """
+        current = self._current
+        last_holder = None
+        if current is not None:
+            last_holder = current.claim.holder_id
+            if (
+                last_holder == self.id
+                and not current.claim.released
+                and (self._vacant_at or 0.0) < current.expires
+            ):
                 return 0.0
-        ranks = sorted((node == last, tier, node) for node, tier in self._candidates.items())
-        rank = next((k for k, (_, _, node) in enumerate(ranks) if node == self.id), len(ranks))
+        ranks = sorted((node == last_holder, tier, node) for node, tier in self._candidates.items())
+        rank = next((index for index, (_, _, node) in enumerate(ranks) if node == self.id), len(ranks))
         if self._claimable_since() < self._demoted_until:
             rank += len(ranks)
-        patience = self.config.stand_in_s if self._candidates.get(self.id) == STAND_IN else 0.0
-        return patience + rank * self.config.rank_step_s
+        base_delay_s = self.config.stand_in_s if self._candidates.get(self.id) == STAND_IN else 0.0
+        return base_delay_s + rank * self.config.rank_step_s
 
     def _claim(self, now: float) -> None:
         """Claims the vacant lease."""
-        self._is_holder, self._pending_reason = True, "claimed"
+        self._is_holder = True
+        self._pending_reason = "claimed"
         self._published_at = now
         self._rebroadcast_until = -inf
         self._issue_claim(self._highest_epoch + 1, 0, now)
@@ -485,28 +553,30 @@ class Lease:
     def _renew(self, now: float) -> None:
         assert self._current is not None
         claim = self._current.claim
+        epoch = claim.epoch
         if self._outbidding:
             self._pending_reason = "kept"
-        self._issue_claim(
-            self._highest_epoch + 1 if self._outbidding else claim.epoch, claim.renewal + 1, now
-        )
+            epoch = self._highest_epoch + 1
+        self._issue_claim(epoch, claim.renewal + 1, now)
 
     def _outbid(self, now: float, competitor: int) -> None:
         """Claims again with an epoch above all known ones, because some nodes may follow a claim that lost."""
+        logger.debug("outbidding the lease claim of %016x", competitor)
         self._outbidding = True
         first_s = self.config.first_rebroadcast_s
-        again = now - self._competitors.setdefault(competitor, now) >= first_s
-        for_s = self.config.rebroadcast_s if again else first_s
-        self._rebroadcast_until = max(self._rebroadcast_until, now + for_s)
-        held = self._current
-        assert held is not None
-        self._renew_at = min(self._renew_at, max(now, held.made_at + self.config.outbid_spacing_s))
+        is_repeated = now - self._competitors.setdefault(competitor, now) >= first_s
+        duration_s = self.config.rebroadcast_s if is_repeated else first_s
+        self._rebroadcast_until = max(self._rebroadcast_until, now + duration_s)
+        current = self._current
+        assert current is not None
+        self._renew_at = min(self._renew_at, max(now, current.made_at + self.config.outbid_spacing_s))
         if now >= self.deadline():
             self._renew(now)
 
     def _issue_claim(self, epoch: int, renewal: int, now: float, *, released: bool = False) -> None:
         """Creates a claim of this node, and sends it to all other candidates; to all members if its epoch is new."""
-        config, old = self.config, self._current
+        config = self.config
+        old = self._current
         tier = self._candidates.get(self.id, 1)
         is_settled = renewal > config.rebroadcast_renewals and now >= self._rebroadcast_until
         resting = self._may_rest and tier >= STAND_IN and is_settled and not released
@@ -522,15 +592,16 @@ class Lease:
             resting=resting,
         )
         body = pack_claim(seal_claim(claim, self._sign))
-        fresh = old is None or old.claim.holder != self.pub or old.claim.epoch != epoch
-        self._current = _HeardClaim(claim, body, now, inf if resting else now + config.ttl_s, now)
+        is_new_epoch = old is None or old.claim.holder != self.pub or old.claim.epoch != epoch
+        self._current = _ReceivedClaim(claim, body, now, inf if resting else now + config.ttl_s, now)
         self._newest_orders[self.id] = claim.order
         self._highest_epoch = max(self._highest_epoch, epoch)
-        self._outbidding, self._renew_at = False, inf if resting else now + config.renew_s
-        if fresh:
+        self._outbidding = False
+        self._renew_at = inf if resting else now + config.renew_s
+        if is_new_epoch:
             self._effects.append(PersistEpoch(epoch))
         self._send_claim(set(self._candidates), self._current, now)
-        if claim.aloud or fresh:
+        if claim.aloud or is_new_epoch:
             self._effects.append(BroadcastClaim(body, 0.0, claim.tier >= STAND_IN))
         if not released:
             self._report_change(now)
@@ -542,27 +613,39 @@ class Lease:
             return
         claim = self._current.claim
         self._issue_claim(claim.epoch, claim.renewal + 1, now, released=True)
-        self._is_holder, self._renew_at = False, inf
+        self._is_holder = False
+        self._renew_at = inf
         self._report_change(now, reason)
 
     def _report_change(self, now: float, reason: Reason | None = None) -> None:
         """Emits `LeaseChanged` if the holder or epoch differs from the last report."""
-        held, other = self._current, self._runner_up
-        live = held is not None and self._is_live(held, now)
-        if other is not None and not live and self._is_live(other, now):
-            self._current, self._runner_up, held, live = other, None, other, True
-        state = (held.claim.holder_id, held.claim.epoch) if held is not None and live else None
-        reason, self._pending_reason = reason or self._pending_reason, None
-        if held is not None and state != self._reported:
-            self._reported = state
-            pub: bytes | None = None
-            if state is not None:
-                self._vacant_at, pub = None, held.claim.holder
-                self._listen_until = min(self._listen_until, now)
-                reason = reason or "heard"
-            else:
-                self._vacant_at = now
-                gone = self._is_void(held)
-                reason = reason or ("released" if held.claim.released else "gone" if gone else "expired")
-            self._effects.append(LeaseChanged(state and state[0], pub, self.epoch, reason, self._is_holder))
+        current = self._current
+        is_live = current is not None and self._is_live(current, now)
+        if not is_live and self._runner_up is not None and self._is_live(self._runner_up, now):
+            current = self._current = self._runner_up
+            self._runner_up = None
+            is_live = True
+
+        reason = reason or self._pending_reason
+        self._pending_reason = None
+        if current is not None:
+            state = (current.claim.holder_id, current.claim.epoch) if is_live else None
+            if state != self._reported:
+                self._reported = state
+                self._emit_change(current, is_live, now, reason)
         self._expected_wake_at = max(now, self.deadline())
+
+    def _emit_change(self, entry: _ReceivedClaim, is_live: bool, now: float, reason: Reason | None) -> None:
+        if is_live:
+            self._vacant_at = None
+            self._listen_until = min(self._listen_until, now)
+            reason = reason or "heard"
+        else:
+            self._vacant_at = now
+            if entry.claim.released:
+                reason = reason or "released"
+            elif reason is None:
+                reason = "gone" if self._is_void(entry) else "expired"
+        logger.debug("lease of %016x, epoch %s: %s", entry.claim.holder_id, self.epoch, reason)
+        pub = entry.claim.holder if is_live else None
+        self._effects.append(LeaseChanged(self.holder, pub, self.epoch, reason, self._is_holder))

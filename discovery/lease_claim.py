@@ -1,6 +1,6 @@
-"""Claims on the lease of a mesh: format, signature, and the rule that compares two of them.
+"""The wire format of lease claims, and the rule that decides between two claims.
 
-A claim's signature proves its holder, so it doesn't matter who passes it on.
+A claim is signed by its holder, so any node can forward it.
 """
 
 from __future__ import annotations
@@ -21,13 +21,16 @@ CLAIM_CONTEXT = b"quarterdeck/lease/1\0"
 Verify = Callable[[bytes, bytes, bytes], bool]
 TIERS = {"gateway": 0, "console": 1}
 STAND_IN = 2
-"""Tier of stand-in nodes, which are all other kinds."""
+"""Tier of the fallback candidates, which hold the lease only if the mesh has no gateway or console."""
 STAND_INS = 3
+"""Number of fallback candidates."""
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """One claim of a holder. The order of fields is the wire order, so only append fields, with a default that is true
-    for older senders."""
+    """One claim of a holder.
+
+    Fields are encoded by position, so only append new ones, with a default that suits older senders.
+    """
 
     mesh: Annotated[str, Meta(max_length=64)]
     epoch: U64
@@ -38,11 +41,11 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     tier: Annotated[int, Meta(ge=0, le=255)] = 1
     """Tier of the holder, the first half of its rank: 0 for a gateway, 1 for a console, 2 for a stand-in node."""
     aloud: bool = False
-    """True if all members should pass on this claim, because some may not get it directly."""
+    """True if all members should forward this claim, because some may not get it directly."""
     released: bool = False
     """True if the holder releases the lease with this claim."""
     resting: bool = False
-    """True if it isn't renewed, and is valid as long as its holder is a candidate."""
+    """True if the claim isn't renewed, and stays valid as long as its holder is a candidate."""
 
     @property
     def holder_id(self) -> int:
@@ -75,25 +78,28 @@ _signed = msgspec.msgpack.Decoder(SignedClaim)
 
 
 def eligible_holders(kinds: Mapping[int, str], holder: int | None) -> dict[int, int]:
-    """Returns the tiers by id of the nodes that may hold the lease: gateways and consoles. If there are none, a few
-    other nodes stand in, the holder among them, so that every mesh is published without messages to all members."""
+    """Returns the tier of each lease candidate, by node id.
+
+    The candidates are the gateways and consoles. Without any, a few other nodes stand in, including the current holder.
+    They are few so that renewals needn't be sent to all members.
+    """
     regular = {node: TIERS[kind] for node, kind in kinds.items() if kind in TIERS}
     if regular:
         return regular
-    few = nsmallest(STAND_INS, kinds)
-    if holder is not None and holder in kinds and holder not in few:
-        few = [holder, *few[: STAND_INS - 1]]
-    return dict.fromkeys(few, STAND_IN)
+    stand_ins = nsmallest(STAND_INS, kinds)
+    if holder is not None and holder in kinds and holder not in stand_ins:
+        stand_ins = [holder, *stand_ins[: STAND_INS - 1]]
+    return dict.fromkeys(stand_ins, STAND_IN)
 
 
-def claim_weight(claim: Claim, *, live: bool, stands: bool) -> Weight:
-    """Returns the weight of a claim; of two holders, the one with the greater weight has the lease.
+def claim_weight(claim: Claim, *, live: bool, is_active: bool) -> Weight:
+    """Returns the sort key of a claim. The claim with the greater key wins the lease.
 
-    First, a live claim beats a dead one. Then a claim that was renewed recently beats a new one, so that no active
-    holder is replaced. Then the higher epoch wins, then the lower rank, which decides after a partition, when both were
-    renewed.
+    A valid claim beats an expired claim. Next, a recently renewed claim (`is_active`) beats a new claim, so that an
+    active holder isn't replaced. After a partition both are active: then the higher epoch wins, and finally the lower
+    rank.
     """
-    return live, live and stands, *claim.precedence
+    return live, live and is_active, *claim.precedence
 
 
 def seal_claim(claim: Claim, sign: Callable[[bytes], bytes]) -> SignedClaim:
@@ -105,7 +111,7 @@ def seal_claim(claim: Claim, sign: Callable[[bytes], bytes]) -> SignedClaim:
 
 
 def decode_claim(signed: SignedClaim) -> Claim:
-    """Returns the claim without a check of its signature. Raises RemoteError if it is invalid."""
+    """Returns the claim without verifying its signature. Raises RemoteError if it is invalid."""
     try:
         claim = _claim.decode(signed.blob)
     except (msgspec.MsgspecError, ValueError) as error:

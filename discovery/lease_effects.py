@@ -1,4 +1,4 @@
-"""Effects of the soft lease: each one tells the caller of `Lease.drain` what to do."""
+"""Effects of the publisher lease: the actions and events that `Lease.drain` returns to its caller."""
 
 from __future__ import annotations
 
@@ -9,11 +9,19 @@ import msgspec
 Reason = Literal[
     "claimed", "kept", "heard", "yielded", "expired", "gone", "released", "resigned", "unpublished", "paused"
 ]
-"""Reason for a change of the lease, as known to this node. With a holder: `claimed` (it was vacant and this node took
-it), `kept` (this node holds it and outbid another), `heard` (another node holds it), `yielded` (this node gave way to
-another). Without a holder: `expired` (no renewal in time), `gone` (the holder left, died or is updating), `released`
-(the holder gave it up). For this node's own lease: `resigned`, `unpublished` (it could not publish), `paused` (it slept
-longer than its claim is valid)."""
+"""The reason for a change of the lease, from this node's perspective.
+
+- `claimed`: this node took the vacant lease.
+- `kept`: this node holds the lease, and raised its epoch above a competing claim.
+- `heard`: another node holds the lease.
+- `yielded`: this node lost the lease to another node.
+- `expired`: no renewal arrived in time.
+- `gone`: the holder left, died or is updating.
+- `released`: the holder gave up the lease.
+- `resigned`: this node gave up the lease.
+- `unpublished`: this node gave up the lease because it couldn't publish.
+- `paused`: this node's claim expired while its process was paused.
+"""
 
 
 class BroadcastClaim(msgspec.Struct, frozen=True):
@@ -35,15 +43,20 @@ class SendClaim(msgspec.Struct, frozen=True):
 
 
 class PersistEpoch(msgspec.Struct, frozen=True):
-    """Store this epoch, and pass it to `Lease.raise_epoch` at the next start. Later effects don't wait for the disk: a node
-    that has lost an epoch learns it from the claims of other nodes, or from the backbone."""
+    """Store this epoch, and pass it to `Lease.raise_epoch` at the next start.
+
+    Later effects don't wait for the disk: a node that has lost an epoch learns it from the claims of other nodes, or
+    from the backbone.
+    """
 
     epoch: int
 
 
 class PublishSummary(msgspec.Struct, frozen=True):
-    """Publish the summary, because this node has just claimed or renewed the lease. Report the result by
-    `on_publish_result`."""
+    """Publish the summary, because this node has just claimed or renewed the lease.
+
+    Report the result by `on_publish_result`.
+    """
 
     epoch: int
     renewal: int

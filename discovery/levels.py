@@ -1,4 +1,7 @@
-"""Levels say what a node's version can do: 1 is 0.1.0, 2 is 0.2.0, and so on. A feature is the level that brought it."""
+"""Feature levels, for detecting what another node's version supports: 1 is 0.1.0, 2 is 0.2.0, and so on.
+
+Each feature constant is the level that introduced the feature.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +15,15 @@ if TYPE_CHECKING:
     from discovery.member import Record
 
 LEVEL = 7
-"""Level of this version. Raise it with a release that can do something which others have to know of."""
+"""Feature level of this version. Raise it in a release with a feature that other nodes must detect."""
 JOBS = ORDERS = ROLE_APPEND = WORKSTATIONS = PLANNED_ENDS = ABSENCE = UNDOING = KEEPING_COPIES = 3
 STANDING_IN = 2
 """A node of any kind may hold the lease of its mesh."""
 BOUND_CERTIFICATES = 2
 REDACTION = 4
-"""Before it, a node's hits in a search have logs and command lines, whatever role the searcher has."""
+"""A node redacts search results by role. Older nodes return logs and command lines to every role."""
 STAYING_DAEMONS = 3
-"""Before it, a node takes the daemons that it ranks first for from the nodes that run them."""
+"""A running daemon stays on its node. An older node takes over every daemon for which it ranks first."""
 SKIPPED_CHANGES = 4
 SECRETS = 4
 PATCHING = 4
@@ -30,24 +33,23 @@ SETTLING = 4
 """Jobs have `--settle` and `--retry`."""
 CHECKS = 4
 ANNOUNCING = 4
-"""A node publishes its record again when something changes that the built-in alerts look at."""
+"""A node republishes its record whenever an input of the built-in alerts changes."""
 RELAYING = 4
-"""A node of any kind relays; before it, only gateways and consoles."""
+"""A node of any kind can relay connections. Below this level, only gateways and consoles can."""
 CALM = 5
-"""A node watches the hosts of its sentinels while it sends few probes, and knows a lease that rests."""
+"""A node supports idle mode: fewer probes, TCP keepalives to its neighbours, and leases without renewals."""
 REPORTS = 5
-"""A node knows contacts that get reports. An older one ignores such a contact altogether."""
+"""A node supports contacts that receive reports. Older nodes ignore such a contact entirely."""
 NEWER_CONDITIONS = 5
-"""A node reads `10GB` and `sunday`, the views, columns and states that alerts have got since 0.4.0, and the keys that
-checks have."""
+"""A node parses `10GB`, `sunday`, and the alert views, columns, states and check keys added after 0.4.0."""
 SPEC_0_6 = 6
 """A node reads `[[host]]`, `[[route]]`, `[[silence]]`, `severity`, and command checks and disabled checks."""
 MESH_WATCH = 6
-"""A node remembers other meshes, and knows the alert `mesh down` and the op `forget_mesh`."""
+"""A node remembers other meshes, and supports the alert `mesh down` and the op `forget_mesh`."""
 COMPOSE_PROJECTS = 6
-"""A node reports `project` and `image` of containers, and knows these columns in conditions."""
+"""A node reports `project` and `image` of containers, and supports these columns in conditions."""
 HOST_FILTERS = 6
-"""A node's filters know wildcards, lists of tag values, and the tags of a row's host."""
+"""A node's filters support wildcards, lists of tag values, and the tags of a row's host."""
 HOST_JOURNAL = 6
 """A node serves the log `journal`."""
 SPEC_0_7 = 7
@@ -61,19 +63,24 @@ LOCK_OUTS = 7
 
 
 def level_of(node: Record | Mapping[str, object]) -> int:
-    """Returns the level of a node, by its record, row or challenge. Up to 0.3.0 nodes report none: there it follows from
-    the fields that each version added. The row from such an agent shows no more than that agent's own level."""
+    """Returns a node's feature level, from its record, its row or its challenge.
+
+    Versions up to 0.3.0 report no level, so it is inferred from the fields that each version added. A row produced by
+    such an agent never shows a higher level than the agent's own.
+    """
     if isinstance(node, Mapping):
-        level, since_3, since_2 = (
-            node.get("level"),
-            node.get("workstation", node.get("features")),
-            node.get("fresh"),
-        )
+        level = node.get("level")
+        level_3_field = node.get("workstation", node.get("features"))
+        level_2_field = node.get("fresh")
     else:
-        level, since_3, since_2 = node.level, node.back_within_s, node.fresh
+        level = node.level
+        level_3_field = node.back_within_s
+        level_2_field = node.fresh
     if isinstance(level, int) and level > 0:
         return level
-    return 3 if since_3 is not None else 2 if since_2 is not None else 1
+    if level_3_field is not None:
+        return 3
+    return 2 if level_2_field is not None else 1
 
 
 def supports(node: Record | Mapping[str, object], feature: int) -> bool:
@@ -81,12 +88,13 @@ def supports(node: Record | Mapping[str, object], feature: int) -> bool:
 
 
 def too_old(*names: str, to: str = "do this") -> str:
-    """Returns the sentence for nodes whose version lacks something. Without names it begins with its verb."""
-    runs, hosts = ("run", "their hosts") if len(names) > 1 else ("runs", "its host")
-    who = some_names(sorted(names))
-    return f"{who} {runs} an older version that can't {to}; upgrade {hosts} with `qd deploy`".lstrip()
+    """Returns the error message for nodes whose version lacks a feature. Without `names`, it starts with "runs"."""
+    runs = "run" if len(names) > 1 else "runs"
+    hosts = "their hosts" if len(names) > 1 else "its host"
+    subject = some_names(sorted(names))
+    return f"{subject} {runs} an older version that can't {to}; upgrade {hosts} with `qd deploy`".lstrip()
 
 
-def if_old(why: Refused, name: str, code: str = "old_build") -> Refused:
-    """Returns the refusal of the node `name`; with that sentence and `code` if the node doesn't know the method."""
-    return Refused(code, too_old(name)) if why.code == "unknown_method" else why
+def if_old(refusal: Refused, name: str, code: str = "old_build") -> Refused:
+    """Converts an `unknown_method` refusal into advice to upgrade the node `name`. Returns other refusals unchanged."""
+    return Refused(code, too_old(name)) if refusal.code == "unknown_method" else refusal

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 
 class State(IntEnum):
-    """State of a node. The number is sent on the wire; people and JSON see `.word`."""
+    """State of a node. The wire format uses the number, and output and JSON use `.word`."""
 
     JOINING = 0
     ALIVE = 1
@@ -34,7 +34,7 @@ class Actor(StrEnum):
 
 
 class Evidence(StrEnum):
-    """Evidence for the absence of a node."""
+    """How a node disappeared: it left gracefully, its process exited, or it stopped responding."""
 
     LEFT = "left"
     EXITED = "exited"
@@ -42,7 +42,7 @@ class Evidence(StrEnum):
 
 
 class CauseCode(StrEnum):
-    """Codes of the causes behind the reason that a node gives for its state."""
+    """Machine-readable reasons for a node's state."""
 
     DAEMON_DOWN = "daemon_down"
     DAEMON_UNHEALTHY = "daemon_unhealthy"
@@ -61,16 +61,16 @@ class CauseCode(StrEnum):
 
 
 BUSY_CODES = frozenset({CauseCode.CPU, CauseCode.LOOP})
-"""Causes that mean a high load, which passes by itself."""
+"""Causes that indicate temporary high load."""
 
 
 class Cause(NamedTuple):
-    """One cause of a node's state or trouble. Code decides by this, and people read the reason."""
+    """One machine-readable cause of a node's state or problem. `Record.reason` is the text for users."""
 
     code: str
     """A `CauseCode`, or one of a later version."""
     detail: str = ""
-    """Name of the daemon; for a clock, how wrong it is in words."""
+    """The daemon's name, or for a clock problem a description of the offset."""
 
 
 THERE_BEFORE = "was there before this node"
@@ -81,30 +81,26 @@ EVIDENCE_TEXT = {
     Evidence.SILENT: "no answer: the host is down, suspended or unreachable",
 }
 
-_J, _A, _D, _U, _R, _L, _X = State
+_SERVING = (State.ALIVE, State.DEGRADED)
+_STARTED = (*_SERVING, State.DRAINING)
+_PRESENT = (State.JOINING, State.ALIVE, State.DEGRADED, State.UPDATING, State.DRAINING)
 MOVES: dict[tuple[State, State], Actor] = {
-    (_J, _A): Actor.NODE,
-    (_J, _D): Actor.NODE,
-    (_J, _R): Actor.NODE,
-    (_A, _D): Actor.NODE,
-    (_D, _A): Actor.NODE,
-    (_A, _R): Actor.OPERATOR,
-    (_D, _R): Actor.OPERATOR,
-    (_A, _U): Actor.OPERATOR,
-    (_D, _U): Actor.OPERATOR,
-    (_R, _U): Actor.OPERATOR,
-    (_R, _A): Actor.OPERATOR,
-    (_R, _D): Actor.OPERATOR,
-    (_U, _J): Actor.NODE,
-    (_U, _A): Actor.NODE,
-    (_U, _D): Actor.NODE,
-    (_U, _R): Actor.NODE,
-    **{(s, _L): Actor.NODE for s in (_J, _A, _D, _U, _R)},
-    **{(s, _X): Actor.OBSERVER for s in (_J, _A, _D, _U, _R, _L)},
-    **{(_X, s): Actor.NODE for s in (_J, _A, _D, _U, _R, _L)},
+    **{(State.JOINING, new): Actor.NODE for new in _STARTED},
+    (State.ALIVE, State.DEGRADED): Actor.NODE,
+    (State.DEGRADED, State.ALIVE): Actor.NODE,
+    **{(old, State.DRAINING): Actor.OPERATOR for old in _SERVING},
+    **{(old, State.UPDATING): Actor.OPERATOR for old in _STARTED},
+    **{(State.DRAINING, new): Actor.OPERATOR for new in _SERVING},
+    **{(State.UPDATING, new): Actor.NODE for new in (State.JOINING, *_STARTED)},
+    **{(old, State.LEAVING): Actor.NODE for old in _PRESENT},
+    **{(old, State.DEAD): Actor.OBSERVER for old in (*_PRESENT, State.LEAVING)},
+    **{(State.DEAD, new): Actor.NODE for new in (*_PRESENT, State.LEAVING)},
 }
-"""Legal transitions, with their origin. From Updating back to Alive, Degraded or Draining is a failed update. From Dead
-to any state needs a higher incarnation, which `swim` checks."""
+"""Legal transitions, with their origin.
+
+From Updating back to Alive, Degraded or Draining is a failed update. From Dead to any state needs a higher incarnation,
+which `swim` checks.
+"""
 
 
 def may_move(old: State, new: State) -> bool:

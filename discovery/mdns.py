@@ -1,4 +1,4 @@
-"""mDNS on the LAN: advertises this node and finds others. A find is a hint for joining, never a proof.
+"""Advertises this node by mDNS, and discovers other nodes on the LAN to use as join seeds.
 
 An announcement is as trustworthy as any packet on the LAN: it only gives addresses for hellos, which are encrypted.
 Multicast uses the interfaces of this node's addresses, and loopback only if there is no other; a loopback address is
@@ -28,7 +28,10 @@ logger = logging.getLogger(__name__)
 SERVICE = "_quarterdeck._udp.local."
 REQUEST_TIMEOUT_MS = 3000
 MAX_REQUESTS = 64
-"""Most parallel requests for details. Further services are ignored for now, because they announce themselves again."""
+"""Maximum number of parallel requests for details.
+
+Further services are ignored for now, because they announce themselves again.
+"""
 MAX_REMEMBERED = 1024
 
 _ID = re.compile(r"[0-9a-f]{16}")
@@ -39,8 +42,10 @@ OnFound = Callable[[str, int, list[Addr]], None]
 
 
 class Mdns:
-    """Advertises one node and browses for others, on the running event loop. With `interface`, which has `addrs`,
-    nothing is sent or received on any other one."""
+    """Advertises one node and browses for others, on the running event loop.
+
+    If `interface` is set, all traffic is restricted to that interface, and `addrs` must belong to it.
+    """
 
     def __init__(
         self,
@@ -71,24 +76,25 @@ class Mdns:
         loop = asyncio.get_running_loop()
         try:
             library = await loop.run_in_executor(None, importlib.import_module, "zeroconf.asyncio")
-            _silence()
+            _disable_zeroconf_log()
             advertised, interfaces = await loop.run_in_executor(None, plan_advertising, self._addrs)
-            if self._interface is not None:  # no other one, even if these addresses have just gone
+            if self._interface is not None:  # Never fall back to another interface.
                 interfaces = [host for host, _ in self._addrs]
             self._zeroconf = library.AsyncZeroconf(interfaces=interfaces)
             if self._interface is not None:
-                await self._keep_on(self._interface)
+                await self._bind_to_interface(self._interface)
             await self.browse(True)
             if advertised and self._announce:
                 self._info = self._service_info(advertised)
                 # No check that the name is free: it is the node's key.
                 register = self._zeroconf.async_register_service
-                await (await register(self._info, cooperating_responders=True))
+                announcing = await register(self._info, cooperating_responders=True)
+                await announcing
         except Exception as error:
             self._report_problem("mDNS does not work here", error)
 
     async def browse(self, on: bool) -> None:
-        """Starts or stops looking for others. This node is announced, and answers, either way."""
+        """Starts or stops browsing for other nodes. This doesn't affect the advertisement of this node."""
         if self._zeroconf is None:
             return
         if on and self._browser is None:
@@ -98,11 +104,13 @@ class Mdns:
                 self._zeroconf.zeroconf, [SERVICE], handlers=[self._on_service]
             )
         elif not on and self._browser is not None:
-            browser, self._browser = self._browser, None
+            browser = self._browser
+            self._browser = None
             await browser.async_cancel()
 
-    async def _keep_on(self, interface: str) -> None:
-        """Ties all sockets to one interface. zeroconf listens at every address, and would answer a direct query there."""
+    async def _bind_to_interface(self, interface: str) -> None:
+        """Ties all sockets to one interface. zeroconf listens at every address, and would respond to a direct query
+        there."""
         await self._zeroconf.zeroconf.async_wait_for_start()
         for reader in self._zeroconf.zeroconf.engine.readers:
             reader.sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
@@ -122,12 +130,14 @@ class Mdns:
         """Sends one goodbye and stops, within half a second."""
         for task in self._requests.values():
             task.cancel()
-        zeroconf, self._zeroconf = self._zeroconf, None
+        zeroconf = self._zeroconf
+        self._zeroconf = None
         if zeroconf is None:
             return
         with ignore_library_errors(logger, "closing mDNS"):
             async with asyncio.timeout(_CLOSE_TIMEOUT_S):
-                if (goodbye := zeroconf.zeroconf.generate_unregister_all_services()) is not None:
+                goodbye = zeroconf.zeroconf.generate_unregister_all_services()
+                if goodbye is not None:
                     zeroconf.zeroconf.async_send(goodbye)
                 zeroconf.zeroconf.registry.async_remove(zeroconf.zeroconf.registry.async_get_service_infos())
                 if self._browser is not None:
@@ -161,6 +171,7 @@ class Mdns:
         if not addrs or not MESH_NAME.fullmatch(mesh) or self._reported.get(node) == (mesh, addrs):
             return
         self._reported[node] = (mesh, addrs)
+        logger.debug("mDNS found %016x of mesh %s", node, mesh)
         self._on_found(mesh, node, addrs)
 
     def _service_info(self, addrs: Sequence[Addr]) -> Any:
@@ -176,9 +187,10 @@ class Mdns:
             server=f"qd-{node}.local.",
         )
 
-    def _report_problem(self, what: str, why: Exception) -> None:
-        text = str(why).partition("\n")[0]
-        self._on_problem(f"{what}: {text or type(why).__name__}")
+    def _report_problem(self, summary: str, error: Exception) -> None:
+        logger.debug("%s: %s", summary, type(error).__name__)
+        text = str(error).partition("\n")[0]
+        self._on_problem(f"{summary}: {text or type(error).__name__}")
 
 
 def plan_advertising(addrs: Sequence[Addr]) -> tuple[list[Addr], list[str]]:
@@ -188,34 +200,50 @@ def plan_advertising(addrs: Sequence[Addr]) -> tuple[list[Addr], list[str]]:
     address nothing is advertised, and browsing uses all interfaces. All addresses have the port of the first one,
     because one service has one port.
     """
+    local_ips = _local_ips()
+    external = [(host, port) for host, port in addrs if not ipaddress.ip_address(host).is_loopback]
+    advertised = external or list(addrs)
+    if advertised:
+        _, first_port = advertised[0]
+        advertised = [(host, port) for host, port in advertised if port == first_port][:MAX_ADDRS]
+
+    interfaces = [host for host, _ in advertised if host in local_ips]
+    if not interfaces and (external or not addrs):
+        interfaces = _routable_ips(local_ips)
+    return advertised, interfaces or ["127.0.0.1"]
+
+
+def _local_ips() -> set[str]:
     import ifaddr
 
-    found = [ip.ip for adapter in ifaddr.get_adapters() for ip in adapter.ips]
-    ours = {str(ip) if isinstance(ip, str) else ip[0] for ip in found}
-    outside = [addr for addr in addrs if not ipaddress.ip_address(addr[0]).is_loopback]
-    announced = outside or list(addrs)
-    announced = [addr for addr in announced if addr[1] == announced[0][1]][:MAX_ADDRS]
-    here = [host for host, _ in announced if host in ours]
-    if not here and (outside or not addrs):
-        away = [ipaddress.ip_address(host) for host in ours]
-        here = sorted(str(ip) for ip in away if not (ip.is_loopback or ip.is_link_local))
-    return announced, here or ["127.0.0.1"]
+    ips: set[str] = set()
+    for adapter in ifaddr.get_adapters():
+        # ifaddr reports an IPv6 address as (address, flow info, scope id).
+        ips.update(entry.ip if isinstance(entry.ip, str) else entry.ip[0] for entry in adapter.ips)
+    return ips
+
+
+def _routable_ips(hosts: Iterable[str]) -> list[str]:
+    ips = map(ipaddress.ip_address, hosts)
+    return sorted(str(ip) for ip in ips if not (ip.is_loopback or ip.is_link_local))
 
 
 def usable_addrs(hosts: Iterable[str], port: int) -> list[Addr]:
     """Returns the addresses that packets can be sent to; none without a port."""
-    found = []
+    addrs = []
     for host in hosts:
         with contextlib.suppress(ValueError):
             ip = ipaddress.ip_address(host)
             if not (ip.is_link_local or ip.is_multicast or ip.is_unspecified or ip.is_reserved):
-                found.append((str(ip), port))
-    return sorted(found)[:MAX_ADDRS] if port else []
+                addrs.append((str(ip), port))
+    return sorted(addrs)[:MAX_ADDRS] if port else []
 
 
-def _silence() -> None:
-    """Turns off zeroconf's log, which reports strangers' packets and network errors. Problems are reported by
-    `on_problem`."""
+def _disable_zeroconf_log() -> None:
+    """Turns off zeroconf's log, which reports strangers' packets and network errors.
+
+    Problems are reported by `on_problem`.
+    """
     library_logger = logging.getLogger("zeroconf")
     library_logger.setLevel(logging.CRITICAL)
     library_logger.propagate = False

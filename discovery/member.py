@@ -1,8 +1,7 @@
-"""Member records (what a node says about itself) and member rows (what another node knows about it).
+"""Defines `Record`, a node's signed description of itself, and `Member`, another node's view of that node.
 
-A record is signed by its subject, so no node can speak for another, and it doesn't matter who passes a record on. Only
-`supersedes` decides which of two records of one node is valid. Everything that is known beyond the record (dead, last
-answer, round trip) is in `Member` and is never sent as the node's own statement.
+Records are signed, so any node can forward them, and none can forge them. `supersedes` decides which of a node's
+records is current. Local observations, such as a death or the round-trip time, are only in `Member`.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ MOUNT_MAX_BYTES = 128
 MAX_ROLES = ("observe", "operate", "admin")
 """Values of the setting `max_role`."""
 LONGEST_INT = 2**62
-MOST_VERSIONS = 2**32 - 1
+VERSION_MAX = 2**32 - 1
 """Highest record version; no node reaches it between two starts."""
 
 Addr = tuple[str, int]
@@ -48,8 +47,10 @@ def addr_text(addr: Addr) -> str:
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A node's statement about itself. The order of fields is the wire order, so only append fields, with a default
-    that is true for older senders."""
+    """A node's signed description of itself.
+
+    Fields are encoded by position, so only append new ones, with a default that suits older senders.
+    """
 
     pub: Annotated[bytes, Meta(min_length=32, max_length=32)]
     mesh: Annotated[str, Meta(max_length=64)]
@@ -64,43 +65,49 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     host: Annotated[bytes, Meta(max_length=8)] = b""
     """Hash of boot id and network namespace: equal for processes that share a loopback interface."""
     deadline_ms: U64 | None = None
-    """Longest time for Updating or Draining, counted from the arrival of this record at a viewer."""
+    """Maximum time for Updating or Draining, counted from the arrival of this record at a viewer."""
     maintenance: Annotated[str, Meta(max_length=MAX_MAINTENANCE)] = "active"
     cordoned: bool = False
-    """True also for a workstation and for a limited or restricted node, so that versions which don't know these expect no
-    daemon there."""
+    """True if the node is cordoned.
+
+    Workstations and limited or restricted nodes set it too, so that older versions assign no daemons to them.
+    """
     tags: Annotated[dict[Short, Short], Meta(max_length=MAX_TAGS)] = {}
     reason: Annotated[str, Meta(max_length=96)] = ""
-    """Reason for the node's state, in a few words for people (`cpu over 95 % for 15 s`)."""
+    """Reason for the node's state, in a few words for users (`cpu over 95 % for 15 s`)."""
     keeps: Annotated[bytes, Meta(max_length=MAX_KEEPS_BYTES)] = b""
-    """Daemons that stay on this node (`agent.spec.assignment_bits`): those with resources that it has accepted; while
-    it is cordoned, all that still run there. Also those that run there and could run elsewhere."""
+    """Encoded set of the daemons that stay on this node (`agent.spec.assignment_bits`).
+
+    It has the accepted daemons that reserve resources, and the running daemons that could also run elsewhere. While the
+    node is cordoned, it has all daemons that still run there.
+    """
     millicores: Annotated[int, Meta(ge=0, le=2**31)] | None = None
     """Processor capacity for daemons in thousandths of a core, measured at the node's start; None if unknown."""
     memory_mib: Annotated[int, Meta(ge=0, le=2**42)] | None = None
     """Memory for daemons in MiB, measured at the node's start; None if unknown."""
     fresh: bool | None = None
-    """True if the node runs the code that its disk holds; None if its version doesn't report that."""
+    """True if the running code matches the code installed on disk. None if the node's version doesn't report this."""
     holds: bool | None = None
-    """True if the node stores data of which replicas are placed; other nodes need not be asked for it. None if its
-    version doesn't report that."""
+    """True if the node stores replicated data, so that lookups must query it. None if its version doesn't report this."""
     tells: Annotated[bytes, Meta(max_length=MAX_TELLS_BYTES)] = b""
     """Alerts that the node can send, and its start time (`agent.alerts.election.notifier_election`)."""
     back_within_s: Annotated[int, Meta(ge=0, le=2**31)] | None = None
-    """Seconds after its goodbye from which the node counts as dead; 0 if it is not missed. None if its version doesn't
-    report that: then it is not missed either."""
+    """Seconds after a graceful leave until the node counts as dead.
+
+    With 0, or None from older versions, the node isn't expected to return.
+    """
     workstation: bool = False
     """True for an operator's own machine, which commands and specs leave out unless they name it."""
     level: Annotated[int, Meta(ge=0, le=255)] = 0
     """Level of the node's version; 0 up to 0.3.0. Read it through `discovery.levels`."""
     causes: list[Cause] | None = None
-    """Causes of which `reason` speaks. None up to 0.3.0, and if the record has no room for them."""
+    """Machine-readable form of `reason`. None up to 0.3.0, or if the record would be too long."""
     limit: Annotated[int, Meta(ge=0, le=127)] = 0
-    """Number of roles that the node's `max_role` is below admin."""
+    """The node's `max_role`, as the number of steps below admin."""
     limited_and_cordoned: bool = False
     """True if an operator has cordoned a limited or restricted node, whose `cordoned` is always True."""
     outside: Annotated[bytes, Meta(max_length=4)] = b""
-    """IPv4 address of the NAT router that the node is behind, as a member outside saw it; empty if it knows of none."""
+    """Public IPv4 address of the node's NAT router, as observed by an external member. Empty if there is none."""
     watched: bool = False
     """True while a console is attached to the node."""
     restriction: Annotated[str, Meta(max_length=16)] = ""
@@ -122,7 +129,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     @property
     def has_wrong_clock(self) -> bool:
-        """True if its node has found that its clock differs from those of the others."""
+        """True if the node reports that its clock differs from the other members' clocks."""
         return any(cause.code == CauseCode.CLOCK for cause in self.causes or ())
 
     @property
@@ -137,12 +144,15 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     @property
     def takes_no_work(self) -> bool:
-        """True if the node is cordoned, limited or restricted. A workstation takes the daemons that name it."""
+        """True if the node is cordoned, limited or restricted.
+
+        A workstation still runs daemons that target it by name.
+        """
         return self.runs_no_programs or (self.cordoned and not self.workstation)
 
 
 class SignedRecord(msgspec.Struct, frozen=True, array_like=True):
-    """The exact bytes of a record and their 64-byte signature. Nodes pass on these bytes unchanged."""
+    """The exact bytes of a record and their 64-byte signature. Nodes forward these bytes unchanged."""
 
     blob: Annotated[bytes, Meta(max_length=RECORD_MAX_BYTES)]
     sig: Annotated[bytes, Meta(min_length=64, max_length=64)]
@@ -162,12 +172,12 @@ class Vitals(msgspec.Struct, frozen=True, array_like=True):
     cpu: Permille | None = None
     mem: Permille | None = None
     disk: Permille | None = None
-    """Use of the file system with the node's state, which decides whether it takes copies."""
+    """Usage of the file system with the node's state directory. It determines whether the node accepts replicas."""
     daemons_running: Annotated[int, Meta(ge=0, le=65535)] = 0
     daemons_total: Annotated[int, Meta(ge=0, le=65535)] = 0
     failures: Annotated[int, Meta(ge=0, le=2**31)] = 0
     disk_budget: Permille | None = None
-    """Disk use above which the node takes no copies; None if its version doesn't report that."""
+    """Disk usage above which the node accepts no replicas. None if its version doesn't report this."""
     patches: PatchCounts | None = None
     fullest_disk: Permille | None = None
     """Use of the fullest local file system. This and all further fields are None up to 0.3.0."""
@@ -185,13 +195,13 @@ class Vitals(msgspec.Struct, frozen=True, array_like=True):
     write_bytes_s: U64 | None = None
 
 
-_encode = msgspec.msgpack.Encoder()
+_encoder = msgspec.msgpack.Encoder()
 _decode_record = msgspec.msgpack.Decoder(Record)
 
 
 LONGEST: dict[str, object] = {
     "incarnation": LONGEST_INT,
-    "version": MOST_VERSIONS,
+    "version": VERSION_MAX,
     "deadline_ms": LONGEST_INT,
     "maintenance": "m" * MAX_MAINTENANCE,
     "cordoned": True,
@@ -202,49 +212,58 @@ LONGEST: dict[str, object] = {
     "back_within_s": 2**31,
     "outside": bytes(4),
 }
-"""Fields that change, with their longest values. The tags of a node have to leave room for these."""
+"""The longest possible value of each record field that changes at runtime. Tags must leave room for these."""
 NEWER_BYTES = 12
-"""Bytes of the fields that 0.2.0 didn't have. `keeps` makes room for them, so that no node has to give up tags."""
+"""Encoded size of the record fields added after 0.2.0. It is taken from `keeps`, so that existing tags still fit."""
 DROPPABLE = ("tells", "keeps")
-"""Fields that are left out of a record that is too long, after it has lost its causes and its reason was cut."""
+"""Fields that are emptied if a record is still too long without its causes and its reason."""
 
 
 def truncate_to_fit(record: Record) -> Record:
-    """Returns the record with a reason short enough for RECORD_MAX_BYTES. If that isn't enough, the fields of DROPPABLE
-    are removed one after the other."""
-    if len(_encode.encode(record)) > RECORD_MAX_BYTES:
-        record = msgspec.structs.replace(record, causes=None)
-        excess = max(0, len(_encode.encode(record)) - RECORD_MAX_BYTES)
-        reason = record.reason.encode()[: max(0, len(record.reason.encode()) - excess)]
-        record = msgspec.structs.replace(record, reason=reason.decode("utf-8", "ignore"))
-        for name in DROPPABLE:
-            if len(_encode.encode(record)) > RECORD_MAX_BYTES:
-                record = msgspec.structs.replace(record, **{name: b""})
+    """Returns the record with a reason short enough for RECORD_MAX_BYTES.
+
+    If that isn't enough, the fields of DROPPABLE are removed one after the other.
+    """
+    if len(_encoder.encode(record)) <= RECORD_MAX_BYTES:
+        return record
+
+    record = msgspec.structs.replace(record, causes=None)
+    excess = max(0, len(_encoder.encode(record)) - RECORD_MAX_BYTES)
+    reason = record.reason.encode()
+    reason = reason[: max(0, len(reason) - excess)]
+    record = msgspec.structs.replace(record, reason=reason.decode("utf-8", "ignore"))
+    for name in DROPPABLE:
+        if len(_encoder.encode(record)) > RECORD_MAX_BYTES:
+            record = msgspec.structs.replace(record, **{name: b""})
     return record
 
 
 def tags_excess(record: Record) -> int:
-    """Returns by how many bytes the record's tags are too long; 0 or less if they fit. This assumes the longest values
-    that the other fields can get during the node's life."""
+    """Returns by how many bytes the record's tags are too long; 0 or less if they fit.
+
+    This assumes the longest values that the other fields can get during the node's life.
+    """
     # A restricted node runs no daemons, so the name of its restriction fits into the room of `keeps`.
     longest = msgspec.structs.replace(record, reason="", causes=None, restriction="", **LONGEST)
     # The fields of 0.4.0 fit into the room of `maintenance`, whose longest word has 20 letters.
     # An empty `restriction` takes one of the bytes that `incarnation` needs only after four billion starts.
     latest_bytes = 5
-    return len(_encode.encode(longest)) - NEWER_BYTES - latest_bytes - RECORD_MAX_BYTES
+    return len(_encoder.encode(longest)) - NEWER_BYTES - latest_bytes - RECORD_MAX_BYTES
 
 
 def seal_record(record: Record, sign: Callable[[bytes], bytes]) -> SignedRecord:
     """Returns the encoded and signed record. Raises ValueError if it exceeds RECORD_MAX_BYTES."""
-    blob = _encode.encode(record)
+    blob = _encoder.encode(record)
     if len(blob) > RECORD_MAX_BYTES:
         raise ValueError(f"member record of {len(blob)} bytes exceeds {RECORD_MAX_BYTES}")
     return SignedRecord(blob, sign(RECORD_CONTEXT + blob))
 
 
 def open_record(signed: SignedRecord, verify: Callable[[bytes, bytes, bytes], bool]) -> Record:
-    """Returns the record after a check of its form, names and signature. Raises RemoteError if one is wrong.
-    `verify(pub, data, sig)` checks a signature."""
+    """Returns the record after validating its form, names and signature.
+
+    Raises RemoteError if one is wrong. `verify(pub, data, sig)` checks a signature.
+    """
     try:
         record = _decode_record.decode(signed.blob)
     except (msgspec.MsgspecError, ValueError) as error:
@@ -270,7 +289,7 @@ def supersedes(new: Record, old: Record) -> bool:
 
 @dataclass(slots=True)
 class Member:
-    """One node's row about another. Times are monotonic seconds of the node that has the row."""
+    """A member as this node sees it: its record, and local observations. Times are local monotonic seconds."""
 
     record: Record
     signed: SignedRecord
@@ -279,7 +298,7 @@ class Member:
     since: float
     """Time of the last change of `state` in this view."""
     last_seen: float
-    """Time of the last proof of life: an answer, or a newer record."""
+    """Time of the last proof of life: a response, or a newer record."""
     received: float
     """Arrival time of the current record; its deadline counts from here."""
     evidence: Evidence | None = None
@@ -287,9 +306,9 @@ class Member:
     suspect_since: float | None = None
     rtt_s: float | None = None
     rtt_rough: bool = False
-    """True if the round trip was measured while all members were slow, so it says little about this one."""
+    """True if `rtt_s` was measured during an overload, and is therefore unreliable."""
     addr: Addr | None = None
-    """The address that answered last, if any."""
+    """The address from which the member last responded, if any."""
     vitals: Vitals | None = None
     vitals_at: float | None = None
     id: int = field(init=False)
@@ -300,12 +319,15 @@ class Member:
 
     @property
     def heard_at(self) -> float:
-        """Time of its last report: a proof of life, or its load."""
+        """Time of the member's latest response, record or load report."""
         return max(self.last_seen, self.vitals_at or self.last_seen)
 
     @property
     def change_key(self) -> tuple[object, ...]:
-        """Returns the values whose change is reported to watchers at once, for a comparison with earlier ones."""
+        """A snapshot of the fields whose changes must reach watchers at once.
+
+        Compare two snapshots to detect a change.
+        """
         record = self.record
         suspected = self.suspect_since is not None
         return record.incarnation, record.version, self.state, self.evidence, suspected, self.addr
@@ -331,5 +353,5 @@ def placeholder_member(
         addrs=addrs[:MAX_ADDRS],
         host=host,
     )
-    nothing = SignedRecord(b"", bytes(64))
-    return Member(record, nothing, State.JOINING, since=now, last_seen=now, received=now)
+    unsigned = SignedRecord(b"", bytes(64))
+    return Member(record, unsigned, State.JOINING, since=now, last_seen=now, received=now)

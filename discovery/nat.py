@@ -1,4 +1,4 @@
-"""NAT between members: who is behind it, and which members can be dialled from anywhere. Pure."""
+"""Determines which members are behind NAT, and which are publicly reachable. Pure."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _NOT_PUBLIC = re.compile(
 
 
 def is_public(host: str) -> bool:
-    """Returns True for a numeric address that means the same in every network."""
+    """Returns True if an IP address is neither private, link-local nor loopback."""
     return _NOT_PUBLIC.match(host) is None
 
 
@@ -26,11 +26,15 @@ def has_only_private_ipv4(record: Record) -> bool:
 
 
 def is_behind_nat(member: Member) -> bool:
-    """Returns True if the member says so, or has private addresses and answers from a public one. Versions up to 0.3.0
-    don't say it."""
+    """Returns True if the member reports a NAT router, or has only private addresses and responds from a public one.
+
+    Versions up to 0.3.0 don't report their router.
+    """
     if member.record.outside:
         return True
-    host = member.addr[0] if member.addr else ":"
+    if not member.addr:
+        return False
+    host, _ = member.addr
     return ":" not in host and is_public(host) and has_only_private_ipv4(member.record)
 
 
@@ -40,14 +44,13 @@ def is_across_nat(member: Member, viewer: Record) -> bool:
 
 
 def public_hosts(members: Iterable[Member]) -> list[Member]:
-    """Returns the present hosts with a public address, in an order on which members agree: those that have answered
-    there come first, and of these the ones without NAT."""
-    found = [
-        member
-        for member in members
-        if any(is_public(host) for host, _ in ([member.addr] if member.addr else member.record.addrs))
-        and member.present
-        and member.record.kind != "console"
-        and not member.record.workstation
-    ]
-    return sorted(found, key=lambda member: (member.addr is None, is_behind_nat(member), member.id))
+    """Returns the present hosts that have a public address, in a deterministic order.
+
+    Hosts that have responded come first, and among them the hosts without NAT.
+    """
+    hosts = []
+    for member in members:
+        addrs = [member.addr] if member.addr else member.record.addrs
+        if member.present and member.record.is_host and any(is_public(host) for host, _ in addrs):
+            hosts.append(member)
+    return sorted(hosts, key=lambda member: (member.addr is None, is_behind_nat(member), member.id))

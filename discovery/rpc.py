@@ -121,8 +121,10 @@ class TunnelHandler(Generic[Caller, TunnelEnd]):
 
 
 class TunnelMethod(Declaration[Request, Response]):
-    """An RPC method that opens a byte stream in both directions. `response` is the type of the value that the handler
-    passes to `tunnel.accept`, or `type(None)`."""
+    """An RPC method that opens a byte stream in both directions.
+
+    `response` is the type of the value that the handler passes to `tunnel.accept`, or `type(None)`.
+    """
 
     __slots__ = ()
 

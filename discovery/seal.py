@@ -1,4 +1,4 @@
-"""Encryption of gossip packets with the pool's key: without the key, no membership.
+"""Encrypts (seals) and decrypts (opens) gossip packets with the pool's shared key, which every member needs.
 
 Layout, big-endian::
 
@@ -45,9 +45,9 @@ WINDOW = 1024
 QUIET_S = 10.0
 SALTS_A_SENDER = 4
 MAX_SENDERS = 16_384
-"""Most senders with stored windows; beyond that, the one silent for longest is removed."""
-MAX_ADDRS_BEHIND = 4096
-"""Most addresses that are answered under another key than the primary one; beyond that, the oldest is removed."""
+"""Maximum number of senders with stored windows; beyond that, the one silent for longest is removed."""
+MAX_NON_PRIMARY_ADDRS = 4096
+"""Maximum number of peer addresses that are tracked as using a non-primary key. The oldest is evicted."""
 
 _HEADER = struct.Struct(">BBQ16sQ")
 _TAG_BYTES = 16
@@ -57,7 +57,7 @@ OVERHEAD = _HEADER.size + _TAG_BYTES
 
 
 class SealError(RemoteError):
-    """A packet that could not be opened. `code` is stable; nothing changed here."""
+    """A packet couldn't be decrypted. `code` is stable, and no state has changed."""
 
     code = "seal"
 
@@ -92,7 +92,7 @@ class Forged(SealError):
 
 
 class Replayed(SealError):
-    """The packet was opened before, or is too old to tell."""
+    """The packet is a duplicate, or is older than the replay window."""
 
     code = "replayed"
 
@@ -117,7 +117,11 @@ class Keyring:
         self._primary = next(k for k in self._by_id[self.primary_id] if k.raw == keys[0])
 
     def _find(self, raw: bytes) -> _PoolKey | None:
-        return next((k for keys in self._by_id.values() for k in keys if k.raw == raw), None)
+        for keys in self._by_id.values():
+            for key in keys:
+                if key.raw == raw:
+                    return key
+        return None
 
     def __contains__(self, key_id: int) -> bool:
         return key_id in self._by_id
@@ -128,7 +132,7 @@ class Keyring:
 
 
 class _PoolKey:
-    """One key with the extracted half of its HKDF, so that the key of a sender costs one HMAC."""
+    """A pool key with its cached HKDF-Extract result, so that deriving a sender's key costs one HMAC."""
 
     __slots__ = ("_extracted", "id", "raw")
 
@@ -150,8 +154,10 @@ def packet_key_id(packet: bytes) -> int | None:
 
 
 class Sealer:
-    """Encrypts the packets of one process of one sender. `now_ms` is the Unix time of its start in ms; `salt8` are
-    random bytes."""
+    """Encrypts the packets of one process of one sender.
+
+    `now_ms` is the Unix time of its start in ms; `salt8` are random bytes.
+    """
 
     def __init__(self, keyring: Keyring, pool: str, sender: int, now_ms: int, salt8: bytes) -> None:
         if len(salt8) != SALT_RANDOM_BYTES:
@@ -163,7 +169,7 @@ class Sealer:
         self.rotate(keyring)
 
     def rotate(self, keyring: Keyring) -> None:
-        """Encrypts with this ring's primary key from now on. The counter continues, so openers see no gap."""
+        """Encrypts with this keyring's primary key from now on. The counter continues, so openers see no gap."""
         self._keyring = keyring
         key = keyring._primary
         self._key_id = key.id
@@ -171,8 +177,11 @@ class Sealer:
         self._other_aeads: dict[bytes, tuple[int, AESGCM]] = {}
 
     def seal(self, body: bytes, key: bytes | None = None) -> bytes:
-        """Returns the packet, `OVERHEAD` bytes longer than the body. `key` is another key of the ring, for a node that
-        has only that one yet (`Opener.key_for`); a key no longer in the ring is ignored."""
+        """Encrypts `body`, and returns a packet that is `OVERHEAD` bytes longer.
+
+        `key` selects a non-primary key, for a peer that lacks the new primary key (see `Opener.key_for`). It is ignored
+        if it is no longer in the keyring.
+        """
         counter = self._counter
         self._counter = counter + 1
         key_id, aead = (self._key_id, self._aead) if key is None else self._aead_for(key)
@@ -186,10 +195,10 @@ class Sealer:
         return self._other_aeads[raw]
 
 
-class _Salt:
-    """State of one process of a sender: its keys, its window, and the time of its last packet."""
+class _SaltState:
+    """The ciphers and the replay window for one process of a sender."""
 
-    __slots__ = ("admitted", "aeads", "heard_at", "opened_bits", "start_ms", "top")
+    __slots__ = ("admitted", "aeads", "opened_bits", "received_at", "start_ms", "top")
 
     def __init__(self, start_ms: int) -> None:
         self.start_ms = start_ms
@@ -199,7 +208,7 @@ class _Salt:
         """Highest counter opened so far."""
         self.opened_bits = 0
         """Bitmap of opened packets; bit i stands for counter `top - i`."""
-        self.heard_at = 0.0
+        self.received_at = 0.0
         self.admitted = True
 
     def is_new(self, counter: int) -> bool:
@@ -209,19 +218,22 @@ class _Salt:
     def add(self, counter: int, now: float) -> None:
         ahead = counter - self.top
         if ahead > 0:
-            self.opened_bits = (self.opened_bits << ahead | 1) & _WINDOW_MASK if ahead < WINDOW else 1
+            if ahead < WINDOW:
+                self.opened_bits = (self.opened_bits << ahead | 1) & _WINDOW_MASK
+            else:
+                self.opened_bits = 1
             self.top = counter
         else:
             self.opened_bits |= 1 << -ahead
-        self.heard_at = now
+        self.received_at = now
 
 
 class _Sender:
-    """Salts of one sender, `newest` among them."""
+    """The replay state of one sender's recent processes, by salt."""
 
     __slots__ = ("newest", "salts")
 
-    def __init__(self, salt: bytes, state: _Salt) -> None:
+    def __init__(self, salt: bytes, state: _SaltState) -> None:
         self.salts = {salt: state}
         self.newest = state
 
@@ -233,12 +245,12 @@ class Opener:
         self._keyring = keyring
         self._pool = pool.encode()
         self._senders = BoundedDict[int, _Sender](MAX_SENDERS)
-        self._other_keys = BoundedDict[Hashable, bytes](MAX_ADDRS_BEHIND)
+        self._other_keys = BoundedDict[Hashable, bytes](MAX_NON_PRIMARY_ADDRS)
         self.other_key: Topic[[int, bytes]] = Topic()
-        """Packets opened by another key than the primary one: sender and raw key."""
+        """Publishes (sender, key) for each packet that was encrypted with a non-primary key."""
 
     def rotate(self, keyring: Keyring) -> None:
-        """Decrypts with this ring from now on. Windows are kept; ciphers of removed keys are dropped."""
+        """Decrypts with this keyring from now on. Windows are kept; ciphers of removed keys are dropped."""
         self._keyring = keyring
         for sender in self._senders.values():
             for state in sender.salts.values():
@@ -248,8 +260,10 @@ class Opener:
                 del self._other_keys[addr]
 
     def key_for(self, addr: Hashable) -> bytes | None:
-        """Returns the key for answers to `addr` if it isn't the primary one. The last packet from there used this other
-        key, so that node may not have a newer one yet."""
+        """Returns the non-primary key that `addr` last used, or None if it used the primary key.
+
+        Replies should use the same key, because that peer may not have the new key yet.
+        """
         return self._other_keys.get(addr) if self._other_keys else None
 
     def has_key_id(self, key_id: int) -> bool:
@@ -257,8 +271,11 @@ class Opener:
         return key_id in self._keyring
 
     def open(self, packet: bytes, now: float, addr: Hashable = None) -> tuple[int, bytes]:
-        """Returns the sender's id and the body. Raises SealError otherwise. `now` is in monotonic seconds; `addr` is
-        the source address, for `key_for`."""
+        """Decrypts a packet, and returns (sender id, body). Raises SealError if the packet is invalid or replayed.
+
+        `now` is in monotonic seconds. `addr` is the source address, which is recorded for `key_for`.
+        """
+        # This runs for every packet, so it is one function to avoid call overhead.
         if len(packet) < OVERHEAD:
             if packet and packet[0] != WIRE_VERSION:
                 raise IncompatibleVersion(packet[0])
@@ -272,22 +289,27 @@ class Opener:
 
         sender = self._senders.get(sender_id)
         state = sender.salts.get(salt) if sender else None
+        # Check for a replay first, which is cheaper than decrypting.
         if state is not None and not state.is_new(counter):
             raise Replayed("a replayed packet")
 
-        header, nonce, sealed = packet[: _HEADER.size], counter.to_bytes(12, "big"), packet[_HEADER.size :]
+        header = packet[: _HEADER.size]
+        nonce = counter.to_bytes(12, "big")
+        ciphertext = packet[_HEADER.size :]
         for key in candidates:
             aead = state.aeads.get(key.raw) if state else None
-            known = aead is not None
+            is_cached = aead is not None
             if aead is None:
                 aead = key.aead(self._pool, sender_id, salt)
             try:
-                body = aead.decrypt(nonce, sealed, header)
+                body = aead.decrypt(nonce, ciphertext, header)
             except InvalidTag:
-                continue
+                continue  # Another key may have the same one-byte id.
+
+            # The packet is authentic, so it may change the state.
             if state is None or not state.admitted:
                 state = self._admit(sender_id, sender, salt, state, now)
-            if not known:
+            if not is_cached:
                 state.aeads[key.raw] = aead
             state.add(counter, now)
             self._senders.move_to_end(sender_id)
@@ -304,31 +326,34 @@ class Opener:
         self.other_key.publish(sender, raw)
 
     def _admit(
-        self, sender_id: int, sender: _Sender | None, salt: bytes, state: _Salt | None, now: float
-    ) -> _Salt:
-        """Admits a salt after its first authentic packet. Raises OldSalt, without a change, if a newer process replaced
-        it."""
+        self, sender_id: int, sender: _Sender | None, salt: bytes, state: _SaltState | None, now: float
+    ) -> _SaltState:
+        """Admits a salt after its first authentic packet.
+
+        Raises OldSalt, without a change, if a newer process replaced it.
+        """
         if sender is None:
-            state = _Salt(int.from_bytes(salt[:8], "big"))
+            state = _SaltState(int.from_bytes(salt[:8], "big"))
             self._senders[sender_id] = _Sender(salt, state)
             return state
-        newer = False
+        is_newer = False
         if state is None:
-            state = _Salt(int.from_bytes(salt[:8], "big"))
-            newer = state.start_ms > sender.newest.start_ms
-        if newer:
+            state = _SaltState(int.from_bytes(salt[:8], "big"))
+            is_newer = state.start_ms > sender.newest.start_ms
+        if is_newer:
             for other in sender.salts.values():
                 other.admitted = False
             sender.newest = state
-        elif now - sender.newest.heard_at < QUIET_S:
+        elif now - sender.newest.received_at < QUIET_S:
             raise OldSalt("a packet of a process that a newer one replaced")
         state.admitted = True
         sender.salts[salt] = state
         if len(sender.salts) > SALTS_A_SENDER:
-            rest = [
-                (s.heard_at, key)
-                for key, s in sender.salts.items()
-                if s is not sender.newest and s is not state
+            evictable = [
+                (other.received_at, other_salt)
+                for other_salt, other in sender.salts.items()
+                if other is not sender.newest and other is not state
             ]
-            del sender.salts[min(rest)[1]]
+            _, oldest_salt = min(evictable)
+            del sender.salts[oldest_salt]
         return state

@@ -15,14 +15,14 @@ _PRIME = 2**255 - 19
 
 
 class SharedKeys:
-    """The keys that one node shares with others."""
+    """Derives the pairwise secret keys between this node and its peers."""
 
     def __init__(self, key: Ed25519PrivateKey) -> None:
         self._key = X25519PrivateKey.from_private_bytes(hashlib.sha512(key.private_bytes_raw()).digest()[:32])
 
     def key_for(self, pub: bytes) -> bytes | None:
-        """Returns the 32 bytes that only this node and the owner of the ed25519 key `pub` can compute. None for the few
-        values of `pub` with which anybody could."""
+        """Returns the 32-byte secret shared with the owner of the ed25519 key `pub`, or None if `pub` is a low-order
+        point."""
         y = int.from_bytes(pub, "little") & ((1 << 255) - 1)
         try:
             u = (1 + y) * pow(1 - y, -1, _PRIME) % _PRIME

@@ -1,6 +1,6 @@
 """Strict parser for SSH public keys and OpenSSH user certificates.
 
-It decides who may stop a machine, so nothing is left to a library: every field of a certificate is read, its CA's
+Access to hosts depends on this parser, so nothing is left to a library: every field of a certificate is read, its CA's
 signature is checked with an algorithm that fits the CA's key, and anything unknown is refused. Formats: OpenSSH
 PROTOCOL, PROTOCOL.certkeys and PROTOCOL.u2f.
 """
@@ -24,9 +24,9 @@ RSA_MIN_BITS = 2048
 CERT_SUFFIX = "-cert-v01@openssh.com"
 USER_CERT = 1
 TOUCHED = 0x01
-"""Flag in a hardware key's signature: a person touched the key."""
+"""Flag in a hardware key's signature: the user touched the key."""
 VERIFIED = 0x04
-"""Flag in a hardware key's signature: the key verified the person by PIN or fingerprint."""
+"""Flag in a hardware key's signature: the key verified the user by PIN or fingerprint."""
 
 _CURVES: dict[str, tuple[ec.EllipticCurve, hashes.HashAlgorithm]] = {
     "nistp256": (ec.SECP256R1(), hashes.SHA256()),
@@ -95,7 +95,7 @@ def strings(*parts: bytes) -> bytes:
 
 
 class PublicKey(msgspec.Struct, frozen=True):
-    """A plain public key: its type, and its strings."""
+    """An SSH public key that isn't a certificate: its type name, and its fields in wire format."""
 
     type: str
     parts: tuple[bytes, ...]
@@ -115,17 +115,17 @@ class PublicKey(msgspec.Struct, frozen=True):
     @classmethod
     def certified(cls, blob: bytes) -> PublicKey:
         """Returns the key in a certificate, without reading the rest. Raises RemoteError as `parse` does."""
-        key = cls._certified(Reader(blob))
+        key = cls._read_certified_key(Reader(blob))
         key._load()
         return key
 
     @classmethod
-    def _certified(cls, reader: Reader) -> PublicKey:
+    def _read_certified_key(cls, reader: Reader) -> PublicKey:
         name = reader.text()
         if name not in CERT_TYPES:
             raise RemoteError(f"certificate type {ascii(name)[:64]} is not supported")
         plain = name.removesuffix(CERT_SUFFIX)
-        reader.string()
+        reader.string()  # nonce
         return cls._read(reader, f"{plain}@openssh.com" if plain.startswith("sk-") else plain)
 
     @classmethod
@@ -142,7 +142,7 @@ class PublicKey(msgspec.Struct, frozen=True):
 
     @property
     def hardware(self) -> bool:
-        """True for a FIDO key, whose signatures tell whether a person touched it and was verified."""
+        """True for a FIDO key, whose signatures include flags for user presence and user verification."""
         return self.type.startswith("sk-")
 
     def _load(self) -> Ed25519PublicKey | ec.EllipticCurvePublicKey | rsa.RSAPublicKey:
@@ -162,13 +162,17 @@ class PublicKey(msgspec.Struct, frozen=True):
             raise RemoteError(f"a broken {self.type} key") from error
 
     def verify(self, signature: bytes, data: bytes) -> int | None:
-        """Verifies an SSH signature. Returns the flags that a hardware key signed, else None. Raises RemoteError if the
-        signature is wrong."""
+        """Verifies an SSH signature.
+
+        Returns the flags that a hardware key signed, else None. Raises RemoteError if the signature is wrong.
+        """
         reader = Reader(signature)
-        algorithm, raw = reader.text(), reader.string()
+        algorithm = reader.text()
+        raw = reader.string()
         flags = None
         if self.hardware:
-            flags, counter = reader.number(1), reader.take(4)
+            flags = reader.number(1)
+            counter = reader.take(4)
             application = hashlib.sha256(self.parts[-1]).digest()
             data = application + bytes([flags]) + counter + hashlib.sha256(data).digest()
         reader.end()
@@ -186,7 +190,8 @@ class PublicKey(msgspec.Struct, frozen=True):
                 pair = Reader(raw)
                 r, s = (int.from_bytes(pair.string(), "big") for _ in range(2))
                 pair.end()
-                key.verify(encode_dss_signature(r, s), data, ec.ECDSA(_CURVES[self.parts[0].decode()][1]))
+                _, curve_hash = _CURVES[self.parts[0].decode()]
+                key.verify(encode_dss_signature(r, s), data, ec.ECDSA(curve_hash))
         except (InvalidSignature, ValueError) as error:
             raise RemoteError("the signature doesn't match") from error
         return flags
@@ -211,17 +216,22 @@ class Certificate(msgspec.Struct, frozen=True):
 
     @classmethod
     def parse(cls, blob: bytes) -> Certificate:
-        """Returns the certificate of these bytes; its signature isn't checked yet. Raises RemoteError if they aren't
-        one."""
+        """Returns the certificate of these bytes; its signature isn't checked yet.
+
+        Raises RemoteError if they aren't one.
+        """
         reader = Reader(blob)
-        key = PublicKey._certified(reader)
+        key = PublicKey._read_certified_key(reader)
         key._load()
-        serial, usage, key_id = reader.number(8), reader.number(4), reader.text()
-        principals = _texts(reader.string())
-        after, before = reader.number(8), reader.number(8)
-        critical = _options(reader.string())
-        extensions = frozenset(_options(reader.string()))
-        reader.string()
+        serial = reader.number(8)
+        usage = reader.number(4)
+        key_id = reader.text()
+        principals = _parse_strings(reader.string())
+        after = reader.number(8)
+        before = reader.number(8)
+        critical = _parse_options(reader.string())
+        extensions = frozenset(_parse_options(reader.string()))
+        reader.string()  # reserved
         ca = PublicKey.parse(reader.string())
         signed = blob[: reader.position]
         signature = reader.string()
@@ -235,24 +245,27 @@ class Certificate(msgspec.Struct, frozen=True):
         self.ca.verify(self.signature, self.signed)
 
 
-def _texts(data: bytes) -> tuple[str, ...]:
-    reader, found = Reader(data), []
+def _parse_strings(data: bytes) -> tuple[str, ...]:
+    reader = Reader(data)
+    texts = []
     while reader.more():
-        found.append(reader.text())
-    return tuple(found)
+        texts.append(reader.text())
+    return tuple(texts)
 
 
-def _options(data: bytes) -> dict[str, str]:
-    reader, found = Reader(data), {}
+def _parse_options(data: bytes) -> dict[str, str]:
+    reader = Reader(data)
+    options = {}
     while reader.more():
-        name, value = reader.text(), reader.string()
-        if name in found:
+        name = reader.text()
+        value = reader.string()
+        if name in options:
             raise RemoteError("a certificate option appears twice")
         inner = Reader(value)
-        found[name] = inner.text() if value else ""
+        options[name] = inner.text() if value else ""
         if value:
             inner.end()
-    return found
+    return options
 
 
 def fingerprint(blob: bytes) -> str:
@@ -267,13 +280,13 @@ def pub_fingerprint(pub: bytes) -> str:
 
 def blob_of(line: str) -> bytes:
     """Returns the key blob of `type base64 [comment]`. Raises RemoteError if it isn't base64, or of another type."""
-    words = line.split(None, 2)
-    if len(words) < 2:
+    fields = line.split(None, 2)
+    if len(fields) < 2:
         raise RemoteError("no key here")
     try:
-        blob = base64.b64decode(words[1], validate=True)
+        blob = base64.b64decode(fields[1], validate=True)
     except (binascii.Error, ValueError) as error:
         raise RemoteError("a key that is not base64") from error
-    if Reader(blob).text() != words[0]:
+    if Reader(blob).text() != fields[0]:
         raise RemoteError("the key doesn't match its declared type")
     return blob

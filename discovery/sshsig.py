@@ -1,7 +1,7 @@
 """Detached signatures in OpenSSH's SSHSIG format, as made by `ssh-keygen -Y sign` and checked by `-Y verify`.
 
 A signature covers the namespace and the hash of the message, so one made for another purpose is never valid here. It
-carries the signer's public key or certificate; the caller must judge who that is. Formats: OpenSSH PROTOCOL.sshsig,
+carries the signer's public key or certificate; the caller must authorize that key. Formats: OpenSSH PROTOCOL.sshsig,
 PROTOCOL.u2f (hardware keys) and PROTOCOL.certkeys. SHA-1 is refused everywhere.
 """
 
@@ -21,7 +21,8 @@ MAGIC = b"SSHSIG"
 VERSION = 1
 MAX_ARMORED_CHARS = 32_768
 
-_BEGIN, _END = "-----BEGIN SSH SIGNATURE-----", "-----END SSH SIGNATURE-----"
+_BEGIN = "-----BEGIN SSH SIGNATURE-----"
+_END = "-----END SSH SIGNATURE-----"
 _LINE_CHARS = 70
 _HASHES = {"sha512": hashlib.sha512, "sha256": hashlib.sha256}
 
@@ -61,8 +62,11 @@ def signed_data(message: bytes, namespace: str) -> bytes:
 
 
 def armor(blob: bytes, namespace: str, signature: bytes) -> str:
-    """Returns the armored text of a signature. `blob` is the signer's public key or certificate; `signature` is the SSH
-    signature blob of `signed_data(…)`, as an ssh-agent returns it: algorithm and signature, each a string."""
+    """Returns the armored text of a signature.
+
+    `blob` is the signer's public key or certificate; `signature` is the SSH signature blob of `signed_data(…)`, as an
+    ssh-agent returns it: algorithm and signature, each a string.
+    """
     data = MAGIC + VERSION.to_bytes(4, "big") + strings(blob, namespace.encode(), b"", b"sha512", signature)
     text = base64.b64encode(data).decode()
     lines = [text[i : i + _LINE_CHARS] for i in range(0, len(text), _LINE_CHARS)]
@@ -78,8 +82,11 @@ def sign(message: bytes, signer: Ed25519Signer, namespace: str) -> str:
 
 
 def verify(message: bytes, armored: str, namespace: str) -> SignerKey:
-    """Returns the key that signed `message`. Raises Refused `wrong_namespace` if the signature was made for another
-    purpose, and `bad_signature` if it is wrong, unreadable or not accepted."""
+    """Returns the key that signed `message`.
+
+    Raises Refused `wrong_namespace` if the signature was made for another purpose, and `bad_signature` if it is wrong,
+    unreadable or not accepted.
+    """
     try:
         return _verify(message, armored, namespace)
     except RemoteError as error:
@@ -90,26 +97,27 @@ def _verify(message: bytes, armored: str, namespace: str) -> SignerKey:
     reader = Reader(_dearmor(armored))
     if reader.take(len(MAGIC)) != MAGIC:
         raise RemoteError("it is not an SSH signature")
-    if (version := reader.number()) != VERSION:
+    version = reader.number()
+    if version != VERSION:
         raise RemoteError(f"it is of version {version}, not {VERSION}")
-    blob, made_for, reserved, hash_name, signature = (
-        reader.string(),
-        reader.string(),
-        reader.string(),
-        reader.string(),
-        reader.string(),
-    )
+    blob = reader.string()
+    signed_namespace = reader.string()
+    reserved = reader.string()
+    hash_name = reader.string()
+    signature = reader.string()
     reader.end()
-    if made_for != namespace.encode():
+    if signed_namespace != namespace.encode():
         raise Refused(
-            "wrong_namespace", f"the signature was made for {ascii(made_for)[2:66]}, not {namespace}"
+            "wrong_namespace", f"the signature was made for {ascii(signed_namespace)[2:66]}, not {namespace}"
         )
     digest = _HASHES.get(hash_name.decode(errors="replace"))
     if digest is None:
         raise RemoteError("its hash is neither sha512 nor sha256")
     name = Reader(blob).text()
     key = PublicKey.certified(blob) if name.endswith(CERT_SUFFIX) else PublicKey.parse(blob)
-    flags = key.verify(signature, MAGIC + strings(made_for, reserved, hash_name, digest(message).digest()))
+    flags = key.verify(
+        signature, MAGIC + strings(signed_namespace, reserved, hash_name, digest(message).digest())
+    )
     line = f"{name} {base64.b64encode(blob).decode()}"
     return SignerKey(line, blob, key.blob, key.fingerprint, flags)
 

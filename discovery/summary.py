@@ -1,7 +1,7 @@
 """Summary of a mesh in one message: its publisher, its nodes by state, and its load, signed with the mesh's own key.
 
 A summary is soft state. It is valid for `ttl_ms` from its creation, and a newer one (by epoch, then renewal) replaces
-it. Its signature proves the mesh, so it doesn't matter who passes it on.
+it. It is signed, so any node can forward it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ GRACE_MAX_S = 2**31
 
 
 class HostReport(msgspec.Struct, frozen=True, array_like=True):
-    """The hosts of a mesh, without consoles and workstations. Only append fields."""
+    """Host counts of a mesh, excluding consoles and workstations. This is a wire format, so only append fields."""
 
     running: Count
     total: Count
@@ -42,8 +42,10 @@ class HostReport(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A mesh's statement about itself. The order of fields is the wire order, so only append fields, with a default
-    that is true for older senders."""
+    """A mesh's signed description of itself.
+
+    Fields are encoded by position, so only append new ones, with a default that suits older senders.
+    """
 
     mesh: Annotated[str, Meta(max_length=64)]
     mesh_pub: Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -88,8 +90,10 @@ _signed = msgspec.msgpack.Decoder(SignedSummary)
 
 
 def seal_summary(summary: Summary, sign: Callable[[bytes], bytes]) -> SignedSummary:
-    """Returns the summary encoded and signed with the mesh's identity key. Raises ValueError if it exceeds
-    SUMMARY_MAX_BYTES."""
+    """Returns the summary encoded and signed with the mesh's identity key.
+
+    Raises ValueError if it exceeds SUMMARY_MAX_BYTES.
+    """
     blob = _encode(summary)
     if len(blob) > SUMMARY_MAX_BYTES:
         raise ValueError(f"summary of {len(blob)} bytes exceeds {SUMMARY_MAX_BYTES}")
@@ -97,8 +101,10 @@ def seal_summary(summary: Summary, sign: Callable[[bytes], bytes]) -> SignedSumm
 
 
 def open_summary(signed: SignedSummary, verify: Callable[[bytes, bytes, bytes], bool]) -> Summary:
-    """Returns the summary after a check of its form, names and signature. Raises RemoteError if one is wrong.
-    `verify(pub, data, sig)` checks a signature."""
+    """Returns the summary after validating its form, names and signature.
+
+    Raises RemoteError if one is wrong. `verify(pub, data, sig)` checks a signature.
+    """
     try:
         summary = _summary.decode(signed.blob)
     except (msgspec.MsgspecError, ValueError) as error:

@@ -1,4 +1,4 @@
-"""Asks Linux when a TCP connection last received something."""
+"""Reads from Linux's TCP_INFO how long ago a connection last received a packet."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ class LastReceived(NamedTuple):
 
 
 def last_received(sock: socket.socket) -> LastReceived:
-    """Raises OSError for a closed socket, and on a system that doesn't tell."""
+    """Returns the socket's idle times. Raises OSError if the socket is closed or the system lacks TCP_INFO."""
     try:
-        facts = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_RECEIVED.size)
-        return LastReceived(*_LAST_RECEIVED.unpack(facts))
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_RECEIVED.size)
+        return LastReceived(*_LAST_RECEIVED.unpack(info))
     except (AttributeError, struct.error) as error:
         raise OSError("this system has no tcp_info") from error

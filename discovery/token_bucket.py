@@ -1,20 +1,21 @@
-"""A token bucket: allows a burst, and after it a lasting rate. The caller passes the time in seconds."""
+"""A token bucket, which allows a burst and then a sustained rate. The caller passes the time in seconds."""
 
 from __future__ import annotations
 
 
 class TokenBucket:
-    """Begins full, with `burst` tokens."""
+    """A rate limiter that holds up to `burst` tokens, and starts full."""
 
     __slots__ = ("_burst", "_filled_at", "tokens")
 
     def __init__(self, burst: float, now: float) -> None:
-        self._burst, self._filled_at = burst, now
+        self._burst = burst
+        self._filled_at = now
         self.tokens = burst
-        """Negative if the owner has spent more than there was."""
+        """Number of available tokens. It is negative if the caller has overdrawn the bucket."""
 
     def fill(self, per_s: float, now: float) -> None:
-        """Adds the tokens of the time since the last call."""
+        """Adds the tokens that have accrued since the last call, at `per_s` per second."""
         self.tokens = min(self._burst, self.tokens + (now - self._filled_at) * per_s)
         self._filled_at = now
 

@@ -1,4 +1,4 @@
-"""Publish and subscribe within one process: parts tell news to subscribers that they don't know."""
+"""In-process publish/subscribe, which lets a component emit events without depending on their consumers."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ P = ParamSpec("P")
 
 
 class Topic(Generic[P]):
-    """News of one kind, told to each subscriber in the order of subscription."""
+    """An event source that calls its subscribers synchronously, in the order of subscription."""
 
     def __init__(self) -> None:
         self._subscribers: tuple[Callable[P, object], ...] = ()
 
     def subscribe(self, *subscribers: Callable[P, object]) -> None:
-        """Calls these at each `publish` from now on."""
+        """Registers callbacks for all future `publish` calls."""
         self._subscribers += subscribers
 
     def publish(self, *args: P.args, **kwargs: P.kwargs) -> None:
-        """Calls every subscriber now. An exception of one goes to the publisher, and the rest are not called."""
+        """Calls every subscriber. If a subscriber raises, the exception propagates and the rest aren't called."""
         for subscriber in self._subscribers:
             subscriber(*args, **kwargs)

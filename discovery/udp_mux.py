@@ -9,8 +9,8 @@ informed. A refusal is only a hint, which `swim` checks.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
+import logging
 import socket
 import struct
 import time
@@ -18,13 +18,17 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Protocol
 
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError
 from discovery.ip_mapping import ANY_ADDRESS, map_ipv4, unmap_ipv4
 from discovery.member import Addr
 from discovery.seal import OVERHEAD, Forged, IncompatibleVersion, Opener, SealError, UnknownKey, packet_key_id
 
+logger = logging.getLogger(__name__)
+
 RECEIVE_BATCH = 64
 SOCKET_BUFFER_BYTES = 1 << 20
+_BIND_ATTEMPTS = 32
 
 _IP_RECVERR = 11
 _IP_FREEBIND = 15
@@ -40,14 +44,14 @@ def bind_pair(host: str, port: int, *, early: bool = False) -> tuple[socket.sock
     or port isn't available. With `early` the host needn't have the address yet: the sockets work once it has.
     """
     if host in ANY_ADDRESS:
-        with contextlib.suppress(_FamilyMissing):
+        with log_and_ignore(logger, "binding to IPv6", _FamilyMissing):
             return _bind_pair("::", port)
         host = "0.0.0.0"
     return _bind_pair(host, port, early)
 
 
 class _FamilyMissing(LocalError):
-    """This host has no address of that family."""
+    """The host doesn't support the requested address family, or doesn't have the address."""
 
 
 def _bind_pair(host: str, port: int, early: bool = False) -> tuple[socket.socket, socket.socket]:
@@ -55,73 +59,80 @@ def _bind_pair(host: str, port: int, early: bool = False) -> tuple[socket.socket
         info = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
     except socket.gaierror as error:
         raise LocalError(f"bind {host}: {error.strerror or error}; use an address of this host") from error
-    family, target = info[0], info[4]
-    for _ in range(32):
-        opened: list[socket.socket] = []
+    family, _, _, _, target = info
+    for _ in range(_BIND_ATTEMPTS):
+        sockets: list[socket.socket] = []
         try:
             for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
-                opened.append(socket.socket(family, kind))
+                sock = socket.socket(family, kind)
+                sockets.append(sock)
                 if early:
-                    with contextlib.suppress(OSError):
-                        opened[-1].setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
+                    with log_and_ignore(logger, "setting IP_FREEBIND", OSError):
+                        sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
                 if family == socket.AF_INET6:
-                    opened[-1].setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, host not in ANY_ADDRESS)
-            tcp, udp = opened
+                    sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, host not in ANY_ADDRESS)
+            tcp, udp = sockets
             tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             tcp.bind(target)
             udp.bind((target[0], tcp.getsockname()[1], *target[2:]))
         except OSError as error:
-            for sock in opened:
+            for sock in sockets:
                 sock.close()
             if error.errno == errno.EADDRINUSE and port == 0:
-                continue
-            if error.errno == errno.EADDRINUSE:
-                raise LocalError(
-                    f"port {port}: already in use; stop the program that uses it, or choose another "
-                    f"port with --port"
-                ) from error
-            error_type = (
-                _FamilyMissing if error.errno in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL) else LocalError
-            )
-            raise error_type(
-                f"bind {host} port {port}: {error.strerror}; use an address and port that this user may bind"
-            ) from error
-        for sock in (tcp, udp):
-            sock.setblocking(False)
-        with contextlib.suppress(OSError):
-            udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SOCKET_BUFFER_BYTES)
-        with contextlib.suppress(OSError):
-            udp.setsockopt(socket.IPPROTO_IP, _IP_RECVERR, 1)
-        if family == socket.AF_INET6:
-            with contextlib.suppress(OSError):
-                udp.setsockopt(socket.IPPROTO_IPV6, _IPV6_RECVERR, 1)
+                continue  # The kernel chose a TCP port whose UDP counterpart is in use.
+            raise _bind_error(error, host, port) from error
+
+        tcp.setblocking(False)
+        _configure_udp(udp)
         return udp, tcp
     raise LocalError("no port is free for both UDP and TCP; choose one with --port")
 
 
+def _bind_error(error: OSError, host: str, port: int) -> LocalError:
+    if error.errno == errno.EADDRINUSE:
+        return LocalError(
+            f"port {port}: already in use; stop the program that uses it, or choose another port with --port"
+        )
+    error_type = _FamilyMissing if error.errno in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL) else LocalError
+    return error_type(
+        f"bind {host} port {port}: {error.strerror}; use an address and port that this user may bind"
+    )
+
+
+def _configure_udp(udp: socket.socket) -> None:
+    udp.setblocking(False)
+    with log_and_ignore(logger, "setting SO_RCVBUF", OSError):
+        udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SOCKET_BUFFER_BYTES)
+    with log_and_ignore(logger, "setting IP_RECVERR", OSError):
+        udp.setsockopt(socket.IPPROTO_IP, _IP_RECVERR, 1)
+    if udp.family == socket.AF_INET6:
+        with log_and_ignore(logger, "setting IPV6_RECVERR", OSError):
+            udp.setsockopt(socket.IPPROTO_IPV6, _IPV6_RECVERR, 1)
+
+
 class Receiver(Protocol):
-    """The interface of a pool for its port."""
+    """The interface through which `UdpMux` delivers datagrams to a gossip pool."""
 
     opener: Opener
 
     def receive(self, body: bytes, sender: int, addr: Addr, now: float) -> None:
-        """Handles one opened datagram of this pool. `flush` follows after the batch."""
+        """Handles one decrypted datagram of this pool. `flush` follows after the batch."""
 
     def on_refused(self, addr: Addr, now: float) -> None:
-        """Handles a closed port at `addr` that a datagram reached. `flush` follows."""
+        """Handles an ICMP "port unreachable" for `addr`. `flush` is called afterwards."""
 
     def flush(self) -> None:
-        """Carries out the effects of the inputs before."""
+        """Executes the effects of all inputs since the last call."""
 
 
 class UdpMux:
-    """Reads its sockets while a pool is attached. All calls and callbacks happen on the event loop's thread.
+    """Shares one UDP port among gossip pools. All calls and callbacks happen on the event loop's thread.
 
     `on_incompatible(addr, theirs, ours)` reports a datagram of another wire version, once for all pools. `counters` has
     the datagrams that no pool could open, by reason code, and failed sends.
 
-    A node that is kept on some addresses has a socket for each (`add_socket`). `source_for(host)` then returns the address
-    from which to send to a host, or None for a host to which this node must not talk.
+    A node that is bound to specific addresses has a socket for each (`add_socket`). `source_for(host)` then returns the
+    address from which to send to a host, or None for a host to which this node must not talk.
     """
 
     def __init__(
@@ -160,13 +171,13 @@ class UdpMux:
         """Stops the delivery to this pool. Datagrams that only its key opens then count as sealed with an unknown key."""
         if pool not in self._pools:
             return
-        self._pools = tuple(p for p in self._pools if p is not pool)
+        self._pools = tuple(other for other in self._pools if other is not pool)
         if not self._pools:
             for sock in self._sockets.values():
                 self._loop.remove_reader(sock.fileno())
 
     def add_socket(self, sock: socket.socket) -> None:
-        """Takes a socket that is bound to a further address."""
+        """Takes ownership of a UDP socket that is bound to an additional local address."""
         self._sockets[sock.getsockname()[0]] = sock
         if self._pools:
             self._loop.add_reader(sock.fileno(), self._on_readable, sock)
@@ -194,7 +205,9 @@ class UdpMux:
         """Sends one datagram. A failure is counted and otherwise ignored, because any datagram may be lost."""
         if self._closed:
             return
-        sock = self._sock if self._source_for is None else self._sockets.get(self._source_for(addr[0]) or "")
+        sock: socket.socket | None = self._sock
+        if self._source_for is not None:
+            sock = self._sockets.get(self._source_for(addr[0]) or "")
         if sock is None:
             return
         target = (map_ipv4(addr[0]), addr[1]) if sock.family == socket.AF_INET6 else addr
@@ -209,13 +222,14 @@ class UdpMux:
                 # this error belongs to an earlier datagram; the present one is still unsent
                 self._read_errors_soon(sock)
             except OSError as error:
+                logger.debug("sending to %s failed: errno %s", addr, error.errno)
                 self.counters[f"send_{errno.errorcode.get(error.errno or 0, 'error').lower()}"] += 1
                 self._read_errors_soon(sock)
                 return
 
     def _on_readable(self, sock: socket.socket) -> None:
         now = self._clock()
-        heard: list[Receiver] = []
+        pools_to_flush: list[Receiver] = []
         for _ in range(RECEIVE_BATCH):
             try:
                 packet, source = sock.recvfrom(2048)
@@ -238,27 +252,26 @@ class UdpMux:
                 self._on_incompatible(addr, error.theirs, error.ours)
             except SealError as error:
                 if not (isinstance(error, UnknownKey | Forged) and self.is_expected(packet)):
+                    logger.debug("dropped a datagram from %s: %s", addr, error.code)
                     self.counters[error.code] += 1
             else:
                 pool.receive(body, sender, addr, now)
-                if pool not in heard:
-                    heard.append(pool)
+                if pool not in pools_to_flush:
+                    pools_to_flush.append(pool)
             if not self._pools:
                 break
-        for pool in heard:
+        for pool in pools_to_flush:
             pool.flush()
 
     @staticmethod
     def _open(
         pools: tuple[Receiver, ...], packet: bytes, now: float, addr: Addr
     ) -> tuple[Receiver, tuple[int, bytes]]:
-        """Returns the pool of this packet, with the sender's id and the body. Otherwise raises the most informative
-        refusal."""
+        """Decrypts a packet, and returns (pool, (sender id, body)). Raises the most specific SealError if no pool can."""
         key_id = packet_key_id(packet)
         if key_id is None or len(packet) < OVERHEAD:
-            return pools[0], pools[0].opener.open(
-                packet, now
-            )  # another wire version, or too short: every pool gives the same error
+            # The packet has another wire version or is too short, so every pool raises the same error.
+            return pools[0], pools[0].opener.open(packet, now)
         refusal: SealError | None = None
         for pool in pools:
             if not pool.opener.has_key_id(key_id):
@@ -275,26 +288,26 @@ class UdpMux:
         if self._closed:
             return False
         refused: dict[Addr, None] = {}
-        found = False
+        has_entries = False
         for _ in range(RECEIVE_BATCH):
             try:
                 _, ancillary, _, addr = sock.recvmsg(0, 512, socket.MSG_ERRQUEUE)
             except OSError:
                 break
-            found = True
+            has_entries = True
             for _level, _kind, data in ancillary:
                 if len(data) < _EXTENDED_ERR.size:
                     continue
-                number, origin, *_ = _EXTENDED_ERR.unpack_from(data)
-                if number == errno.ECONNREFUSED and origin in _ORIGIN_ICMP and addr:
+                error_number, origin, *_ = _EXTENDED_ERR.unpack_from(data)
+                if error_number == errno.ECONNREFUSED and origin in _ORIGIN_ICMP and addr:
                     refused[unmap_ipv4(addr[0]), addr[1]] = None
         if refused:
             for pool in self._pools:
-                for where in refused:
-                    pool.on_refused(where, self._clock())
+                for refused_addr in refused:
+                    pool.on_refused(refused_addr, self._clock())
                 pool.flush()
-        return found
+        return has_entries
 
     def _read_errors_soon(self, sock: socket.socket) -> None:
-        """Reads the error queue after the present callback, because a pool may be sending inside another one's."""
+        """Schedules a read of the error queue. Reading it now could re-enter a pool that is in the middle of a send."""
         self._loop.call_soon(self._read_errors, sock)

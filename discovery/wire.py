@@ -2,7 +2,7 @@
 
 A datagram's body is a msgpack array of messages, and each message is an array that begins with its tag. Decoding checks
 types and limits. A message with an unknown tag is skipped and reported, so that newer versions can add messages; a body
-that isn't a list of messages is a `RemoteError`. Everything that a liar could profit from is signed: a record by its
+that isn't a list of messages is a `RemoteError`. Everything that is worth forging is signed: a record by its
 subject, an ack by its sender, an accusation by its accuser. The rest (vitals, wants, nacks) changes nothing important.
 """
 
@@ -25,7 +25,7 @@ MESSAGES_MAX: Final = 64
 SYNC_MAX_BYTES: Final = 1_000_000
 """Longest push/pull body that is accepted; a frame of a link holds 1 MiB."""
 SYNC_ENTRIES_MAX: Final = 20_100
-"""Most entries of a push/pull list: slightly more than the members and tombstones that a node stores."""
+"""Maximum number of entries of a push/pull list: slightly more than the members and tombstones that a node stores."""
 WANT_MAX: Final = 32
 NOTE_MAX_BYTES: Final = 1_000
 NOTES_MAX: Final = 512
@@ -40,13 +40,17 @@ MacOrSignature = Annotated[bytes, Meta(min_length=MAC_BYTES, max_length=64)]
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True):
-    """Base of all messages. The order of fields is the wire order, so only append fields, with a default that is true
-    for older senders."""
+    """Base of all messages.
+
+    Fields are encoded by position, so only append new ones, with a default that suits older senders.
+    """
 
 
 class Ping(Message, frozen=True, tag=1):
-    """Asks `target` for an ack. The id is needed because an address may have a new owner. The other fields tell the
-    sender's newest record and view hash, so that either side notices missed updates at the next probe."""
+    """Requests an ack from `target`, which is named because its address may now belong to another node.
+
+    `incarnation`, `version` and the hash `view` describe the sender, so that every probe can reveal missed updates.
+    """
 
     nonce: Nonce
     target: NodeId
@@ -55,16 +59,19 @@ class Ping(Message, frozen=True, tag=1):
     view: Annotated[int, Meta(ge=0)] = 0
     vitals: Vitals | None = None
     looks: bool = False
-    """True for a load request: answer with `Load`, not with an ack."""
+    """True if this is a load request, whose response is `Load` instead of `Ack`."""
     accepts_mac: bool = False
     """True if the ack may have a MAC in place of the signature."""
     mac_bytes: Annotated[int, Meta(ge=MAC_BYTES, le=64)] = 64
-    """Length of that MAC. Version 0.3.0 ignores this, and answers with 64 bytes."""
+    """Requested length of the ack's MAC. Version 0.3.0 ignores this, and sends 64 bytes."""
 
 
 class Ack(Message, frozen=True, tag=2):
-    """Answers a ping. `sig` covers the nonce, so it proves life to the creator of the nonce, even if the ack is relayed.
-    It is a MAC if the ping accepts one (`swim.ack_proof`)."""
+    """The response to a ping.
+
+    `sig` covers the nonce, so even a relayed ack proves that the node is alive. It is a MAC if the ping accepts one
+    (`swim.ack_proof`).
+    """
 
     nonce: Nonce
     node: NodeId
@@ -76,27 +83,27 @@ class Ack(Message, frozen=True, tag=2):
 
 
 class PingRequest(Message, frozen=True, tag=3):
-    """Asks the receiver to ping `target` with this nonce, and to pass on the ack."""
+    """SWIM's ping-req: the receiver pings `target` with this nonce, and forwards the ack."""
 
     nonce: Nonce
     target: NodeId
 
 
 class Nack(Message, frozen=True, tag=4):
-    """Answers a ping request if `target` hasn't answered yet: so the sender's own network works."""
+    """Reports that an indirect ping got no ack. It shows the requester that its own network works (Lifeguard)."""
 
     nonce: Nonce
 
 
 class Hello(Message, frozen=True, tag=5):
-    """Introduces the sender by its record. The answer is bound to this nonce."""
+    """A join request with the sender's record. The response must sign the nonce."""
 
     nonce: Nonce
     record: SignedRecord
 
 
 class HelloAck(Message, frozen=True, tag=6):
-    """Answers a hello. `members` is the number of other members that the sender knows; some follow as updates."""
+    """The response to a join request. `members` counts the sender's other members, some of which follow as updates."""
 
     nonce: Nonce
     record: SignedRecord
@@ -105,16 +112,15 @@ class HelloAck(Message, frozen=True, tag=6):
 
 
 class Update(Message, frozen=True, tag=7):
-    """Carries a member's record, passed on unchanged by any member."""
+    """Carries a member's record, forwarded unchanged by any member."""
 
     record: SignedRecord
 
 
 class Accuse(Message, frozen=True, tag=8):
-    """Reports that `accuser` got no answer from `target` (`refused` is empty), or that it had a connect refused at each
-    address in `refused`.
+    """A signed suspect message: `target` failed a probe, or refused TCP connections at all addresses in `refused`.
 
-    `stamp` grows with each accusation of one accuser.
+    `stamp` is the accuser's sequence number.
     """
 
     target: NodeId
@@ -126,7 +132,7 @@ class Accuse(Message, frozen=True, tag=8):
 
 
 class Retract(Message, frozen=True, tag=9):
-    """Retracts all accusations of `target` by this accuser up to `stamp`, because `target` has answered."""
+    """Retracts all accusations of `target` by this accuser up to `stamp`, because `target` has responded."""
 
     target: NodeId
     incarnation: U64
@@ -136,14 +142,14 @@ class Retract(Message, frozen=True, tag=9):
 
 
 class DeadNotice(Message, frozen=True, tag=10):
-    """Tells `target` that it is dead in the sender's view at this incarnation. Other receivers ignore the message."""
+    """Notifies `target` that the sender considers this incarnation dead, so that it can refute. Other nodes ignore it."""
 
     target: NodeId
     incarnation: U64
 
 
 class Goodbye(Message, frozen=True, tag=11):
-    """Announces that the sender leaves, by its signed record in state Leaving; answered with `GoodbyeAck`."""
+    """A leave message, with the sender's record in the state Leaving. The response is `GoodbyeAck`."""
 
     nonce: Nonce
     record: SignedRecord
@@ -156,26 +162,30 @@ class GoodbyeAck(Message, frozen=True, tag=12):
 
 
 class Want(Message, frozen=True, tag=13):
-    """Asks for the newest records of these nodes."""
+    """Requests the newest records of these nodes."""
 
     ids: Annotated[list[NodeId], Meta(max_length=WANT_MAX)]
 
 
 class Load(Message, frozen=True, tag=14):
-    """Carries a member's vitals, unsigned and for display only. `seq` grows within an incarnation. Answers a ping with
-    `looks` set; version 0.1.0 gossips it."""
+    """A member's load metrics, which are unsigned and only for display.
+
+    It is the response to a ping with `looks` set, and version 0.1.0 also gossips it. `seq` grows within an incarnation.
+    """
 
     node: NodeId
     incarnation: U64
     seq: U64
     vitals: Vitals
     past: Annotated[bytes, Meta(max_length=PAST_SAMPLES)] = b""
-    """Recent processor load: one byte per 5 seconds, the newest last, in units of 0.5 %; 255 is unknown."""
+    """Recent CPU load: one byte per 5 seconds, the newest last, in units of 0.5 %; 255 is unknown."""
 
 
 class Note(Message, frozen=True, tag=15):
-    """Carries soft state: a lease claim or a mesh's summary. `body` is signed, and the owner of the topic judges it.
-    `age_ms` is the time since its creation; each node that passes it on adds the time for which it kept the note."""
+    """A user message: a lease claim or a mesh summary. The topic's delegate verifies the signed `body`.
+
+    `age_ms` is the time since its creation. Each forwarding node adds the time for which it held the note.
+    """
 
     topic: Annotated[int, Meta(ge=0, le=255)]
     subject: Short
@@ -216,8 +226,11 @@ Digest = Annotated[list[tuple[NodeId, U64, U64]], Meta(max_length=SYNC_ENTRIES_M
 
 
 class SyncRequest(msgspec.Struct, frozen=True, array_like=True):
-    """The sender's table: (id, incarnation, version) of members and tombstones. `complete` is False if some tombstones
-    are left out; then absence from the list means nothing."""
+    """A push/pull request, with a digest of the sender's member table.
+
+    `members` has (id, incarnation, version), and `tombs` has (id, incarnation, has left). `complete` is False if some
+    tombstones were omitted.
+    """
 
     record: SignedRecord
     members: Digest
@@ -227,8 +240,10 @@ class SyncRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SyncAnswer(msgspec.Struct, frozen=True, array_like=True):
-    """Records that the requester lacks, and ids that the answering node wants. `more` is True if not everything fitted:
-    repeat the push/pull."""
+    """A push/pull response: the records that the requester lacks, and the ids whose records the responder needs.
+
+    If `more` is True, the response was truncated and the push/pull should be repeated.
+    """
 
     record: SignedRecord
     records: Annotated[list[SignedRecord], Meta(max_length=SYNC_ENTRIES_MAX)]
@@ -239,13 +254,13 @@ class SyncAnswer(msgspec.Struct, frozen=True, array_like=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_body = msgspec.msgpack.Decoder(Annotated[list[AnyMessage], Meta(max_length=MESSAGES_MAX)])
-_parts = msgspec.msgpack.Decoder(Annotated[list[msgspec.Raw], Meta(max_length=MESSAGES_MAX)])
-_one = msgspec.msgpack.Decoder(AnyMessage)
-_loose = msgspec.msgpack.Decoder()
-_request = msgspec.msgpack.Decoder(SyncRequest)
-_answer = msgspec.msgpack.Decoder(SyncAnswer)
-_BAD = (msgspec.MsgspecError, ValueError, RecursionError, OverflowError)
+_body_decoder = msgspec.msgpack.Decoder(Annotated[list[AnyMessage], Meta(max_length=MESSAGES_MAX)])
+_raw_parts_decoder = msgspec.msgpack.Decoder(Annotated[list[msgspec.Raw], Meta(max_length=MESSAGES_MAX)])
+_message_decoder = msgspec.msgpack.Decoder(AnyMessage)
+_untyped_decoder = msgspec.msgpack.Decoder()
+_request_decoder = msgspec.msgpack.Decoder(SyncRequest)
+_response_decoder = msgspec.msgpack.Decoder(SyncAnswer)
+_DECODE_ERRORS = (msgspec.MsgspecError, ValueError, RecursionError, OverflowError)
 HEADER_MAX_BYTES: Final = 3
 
 
@@ -258,43 +273,49 @@ def join(parts: Iterable[bytes]) -> bytes:
     """Returns a body of encoded messages. It is at most HEADER_MAX_BYTES longer than their sum."""
     parts = list(parts)
     count = len(parts)
+    # The header of a msgpack array: fixarray, or array 16.
     head = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
     return head + b"".join(parts)
 
 
 def decode(body: bytes) -> tuple[list[AnyMessage], dict[str, int]]:
-    """Returns the messages of a body, and the number of skipped ones by reason code. Raises RemoteError if it isn't a
-    body."""
+    """Returns the messages of a body, and the number of skipped ones by reason code.
+
+    Raises RemoteError if it isn't a body.
+    """
     if len(body) > BODY_MAX_BYTES:
         raise RemoteError(f"gossip body of {len(body)} bytes exceeds {BODY_MAX_BYTES}")
     try:
-        return _body.decode(body), {}
-    except _BAD:
+        return _body_decoder.decode(body), {}
+    except _DECODE_ERRORS:
         return _decode_singly(body)
 
 
 def _decode_singly(body: bytes) -> tuple[list[AnyMessage], dict[str, int]]:
+    """Decodes a body message by message, and skips the messages that are unknown or malformed."""
     try:
-        parts = _parts.decode(body)
-    except _BAD as error:
+        parts = _raw_parts_decoder.decode(body)
+    except _DECODE_ERRORS as error:
         raise RemoteError(f"gossip body can't be decoded: {error}") from None
     messages: list[AnyMessage] = []
     skipped: dict[str, int] = {}
     for part in parts:
         try:
-            messages.append(_one.decode(part))
-        except _BAD:
-            code = "unknown_message" if _is_unknown(part) else "malformed_message"
+            messages.append(_message_decoder.decode(part))
+        except _DECODE_ERRORS:
+            code = "unknown_message" if _has_unknown_tag(part) else "malformed_message"
             skipped[code] = skipped.get(code, 0) + 1
     return messages, skipped
 
 
-def _is_unknown(part: msgspec.Raw) -> bool:
+def _has_unknown_tag(part: msgspec.Raw) -> bool:
     try:
-        loose = _loose.decode(part)
-    except _BAD:
+        fields = _untyped_decoder.decode(part)
+    except _DECODE_ERRORS:
         return False
-    return isinstance(loose, list) and bool(loose) and type(loose[0]) is int and loose[0] not in KNOWN_TAGS
+    return (
+        isinstance(fields, list) and bool(fields) and type(fields[0]) is int and fields[0] not in KNOWN_TAGS
+    )
 
 
 def encode_sync(body: SyncRequest | SyncAnswer | Tomb | SignedRecord) -> bytes:
@@ -305,48 +326,55 @@ def encode_sync(body: SyncRequest | SyncAnswer | Tomb | SignedRecord) -> bytes:
 def decode_request(body: bytes) -> SyncRequest:
     """Returns the decoded push/pull request. Raises RemoteError if it isn't one."""
     try:
-        _refuse_long(body)
-        return _request.decode(body)
-    except _BAD as error:
+        _check_sync_size(body)
+        return _request_decoder.decode(body)
+    except _DECODE_ERRORS as error:
         raise RemoteError(f"push/pull request can't be decoded: {error}") from None
 
 
 def decode_answer(body: bytes) -> SyncAnswer:
-    """Returns the decoded push/pull answer. Raises RemoteError if it isn't one."""
+    """Returns the decoded push/pull response. Raises RemoteError if it isn't one."""
     try:
-        _refuse_long(body)
-        return _answer.decode(body)
-    except _BAD as error:
+        _check_sync_size(body)
+        return _response_decoder.decode(body)
+    except _DECODE_ERRORS as error:
         raise RemoteError(f"push/pull response can't be decoded: {error}") from None
 
 
-def _refuse_long(body: bytes) -> None:
+def _check_sync_size(body: bytes) -> None:
     if len(body) > SYNC_MAX_BYTES:
         raise ValueError(f"{len(body)} bytes exceed {SYNC_MAX_BYTES}")
 
 
-_QQQ = Pack(">QQQ")
-_QQQQ = Pack(">QQQQ")
+_THREE_U64 = Pack(">QQQ")
+_FOUR_U64 = Pack(">QQQQ")
 
 
 def ack_statement(mesh: str, nonce: int, node: int, incarnation: int) -> bytes:
     """Returns the bytes that an ack signs."""
-    return b"quarterdeck/ack/1\0" + mesh.encode() + b"\0" + _QQQ.pack(nonce, node, incarnation)
+    return b"quarterdeck/ack/1\0" + mesh.encode() + b"\0" + _THREE_U64.pack(nonce, node, incarnation)
 
 
-def hello_statement(mesh: str, nonce: int, asker: int, node: int) -> bytes:
-    """Returns the bytes that the answer to a hello signs. Its record has a signature of its own."""
-    return b"quarterdeck/hello/1\0" + mesh.encode() + b"\0" + _QQQ.pack(nonce, asker, node)
+def hello_statement(mesh: str, nonce: int, requester: int, node: int) -> bytes:
+    """Returns the bytes that the response to a hello signs. Its record has a signature of its own."""
+    return b"quarterdeck/hello/1\0" + mesh.encode() + b"\0" + _THREE_U64.pack(nonce, requester, node)
 
 
 def accuse_statement(
     mesh: str, target: int, incarnation: int, accuser: int, stamp: int, refused: list[Addr]
 ) -> bytes:
     """Returns the bytes that an accuser signs."""
-    head = b"quarterdeck/accuse/1\0" + mesh.encode() + b"\0" + _QQQQ.pack(target, incarnation, accuser, stamp)
+    head = (
+        b"quarterdeck/accuse/1\0"
+        + mesh.encode()
+        + b"\0"
+        + _FOUR_U64.pack(target, incarnation, accuser, stamp)
+    )
     return head + _encode(refused)
 
 
 def retract_statement(mesh: str, target: int, incarnation: int, accuser: int, stamp: int) -> bytes:
     """Returns the bytes that an accuser signs for a retraction."""
-    return b"quarterdeck/seen/1\0" + mesh.encode() + b"\0" + _QQQQ.pack(target, incarnation, accuser, stamp)
+    return (
+        b"quarterdeck/seen/1\0" + mesh.encode() + b"\0" + _FOUR_U64.pack(target, incarnation, accuser, stamp)
+    )

@@ -1,4 +1,4 @@
-"""Counts, lists of names, durations and advice as they stand in a sentence. Pure."""
+"""Formats counts, lists of names, durations and advice for use in messages. Pure."""
 
 from __future__ import annotations
 
@@ -15,21 +15,25 @@ def install_advice(extra: str) -> str:
 
 def counted(count: int, noun: str) -> str:
     """Returns `1 node` or `3 nodes`."""
-    return f"{count} {noun}{'s' * (count != 1)}"
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def some_names(names: Iterable[str], most: int = 8, total: int | None = None) -> str:
-    """Returns `a, b and 3 more`, with `most` names at most. `total` also counts those whose names aren't known."""
-    listed = list(names)
-    more = (len(listed) if total is None else total) - len(listed[:most])
-    return ", ".join(listed[:most]) + (f" and {more} more" if more > 0 else "")
+def some_names(names: Iterable[str], limit: int = 8, total: int | None = None) -> str:
+    """Joins up to `limit` names, as in `a, b and 3 more`. Pass `total` if `names` is already incomplete."""
+    all_names = list(names)
+    shown = all_names[:limit]
+    if total is None:
+        total = len(all_names)
+    text = ", ".join(shown)
+    return f"{text} and {total - len(shown)} more" if total > len(shown) else text
 
 
 def with_advice(error: str, advice: str, code: str | None = None) -> str:
-    """Returns an error in the form `what: why (code); what to do`. Advice that the error has already is kept, in place
-    of `advice`."""
-    why, _, own = error.partition("; ")
-    return f"{why} ({code}); {own or advice}" if code else f"{why}; {own or advice}"
+    """Formats an error as `problem (code); advice`. Any advice after a semicolon in `error` overrides `advice`."""
+    problem, _, existing_advice = error.partition("; ")
+    if code:
+        problem = f"{problem} ({code})"
+    return f"{problem}; {existing_advice or advice}"
 
 
 def span_text(ms: float) -> str:

@@ -1,6 +1,6 @@
 """The backbone carries one signed summary per mesh between meshes.
 
-It doesn't judge summaries: they are delivered unchanged with their age, and the directory checks the mesh's signature.
+It doesn't verify summaries: they are delivered unchanged with their age, and the directory checks the mesh's signature.
 New content is sent at once, and little is sent while nothing changes. The rows behind a summary come over SSH from its
 publisher.
 

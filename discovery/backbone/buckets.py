@@ -8,7 +8,7 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 
 from discovery.errors import LocalError, QuarterdeckError
-from discovery.member import Addr
+from discovery.member import Addr, addr_text
 
 DEFAULT_PORT = 4222
 SCHEMES = ("nats", "tls")
@@ -26,7 +26,7 @@ class BucketGone(NatsUnavailable):
 
 @dataclass(frozen=True)
 class ServerAddress:
-    """Address of one server with the credentials for it. Its text form, for people, has no secret."""
+    """The address of a NATS server, with its credentials. `str()` omits the credentials."""
 
     addr: Addr
     tls: bool = False
@@ -37,42 +37,53 @@ class ServerAddress:
     """Name in the server's certificate, if it isn't the host."""
 
     def __str__(self) -> str:
-        host, port = self.addr
-        return f"{'tls' if self.tls else 'nats'}://{f'[{host}]' if ':' in host else host}:{port}"
+        scheme = "tls" if self.tls else "nats"
+        return f"{scheme}://{addr_text(self.addr)}"
 
 
 def parse_servers(url: str) -> list[ServerAddress]:
     """Returns the servers of a URL in order: `nats://` or `tls://`, then `host[:port]`, with more hosts after commas.
+
     `user:password@` or `token@` before a host is valid for that host and those after it; `@`, `:`, `,` and `/` in them
-    are written as %40, %3A, %2C, %2F. Raises LocalError for anything else, without showing credentials."""
+    are written as %40, %3A, %2C, %2F. Raises LocalError for anything else, without showing credentials.
+    """
     scheme, sep, rest = url.partition("://")
     if not sep or scheme not in SCHEMES:
         raise LocalError("backbone: not a NATS address; write it as nats://HOST:PORT")
     login: dict[str, str | None] = {}
-    found = []
+    servers = []
     for part in rest.rstrip("/").split(","):
-        own, sep, part = part.strip().rpartition("://")
-        if sep and own != scheme:
+        part_scheme, sep, part = part.strip().rpartition("://")
+        if sep and part_scheme != scheme:
             raise LocalError(f"backbone {scheme}://…: two schemes in one address; write it as two addresses")
-        who, at, place = part.rpartition("@")
-        if at:
-            first, colon, second = who.partition(":")
-            if colon:
-                login = {"user": unquote(first), "password": unquote(second)}
-            else:
-                login = {"token": unquote(first)}
-        try:
-            split = urlsplit(f"//{place}")
-            host, port = split.hostname, split.port
-            if not host or port == 0 or split.path or split.query or split.fragment or place.endswith(":"):
-                raise ValueError
-        except ValueError:
-            shown = place if len(place) <= 80 else place[:79] + "…"
-            raise LocalError(
-                f"backbone {scheme}://{shown}: not HOST:PORT; write it as nats://HOST:PORT"
-            ) from None
-        found.append(ServerAddress((host, port or DEFAULT_PORT), scheme == "tls", **login))
-    return found
+        userinfo, at_sign, host_port = part.rpartition("@")
+        if at_sign:
+            login = _parse_userinfo(userinfo)
+        servers.append(ServerAddress(_parse_host_port(host_port, scheme), scheme == "tls", **login))
+    return servers
+
+
+def _parse_userinfo(userinfo: str) -> dict[str, str | None]:
+    user, colon, password = userinfo.partition(":")
+    if colon:
+        return {"user": unquote(user), "password": unquote(password)}
+    return {"token": unquote(userinfo)}
+
+
+def _parse_host_port(text: str, scheme: str) -> Addr:
+    try:
+        parts = urlsplit(f"//{text}")
+        host = parts.hostname
+        port = parts.port
+        has_suffix = parts.path or parts.query or parts.fragment or text.endswith(":")
+        if not host or port == 0 or has_suffix:
+            raise ValueError
+    except ValueError:
+        excerpt = text if len(text) <= 80 else text[:79] + "…"
+        raise LocalError(
+            f"backbone {scheme}://{excerpt}: not HOST:PORT; write it as nats://HOST:PORT"
+        ) from None
+    return host, port or DEFAULT_PORT
 
 
 class Bucket(msgspec.Struct, frozen=True):

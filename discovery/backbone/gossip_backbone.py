@@ -8,6 +8,7 @@ SSH.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import random
 import time
@@ -36,36 +37,38 @@ from discovery.swim.delegate import AGE_MAX_MS
 from discovery.swim.effects import Effect
 from discovery.udp_mux import UdpMux
 
+logger = logging.getLogger(__name__)
+
 RENEWAL_TOPIC = 3
-"""Topic of notes with a summary that is sent directly and never passed on."""
+"""Topic of notes with a summary that is sent directly and never forwarded."""
 DIRECT_RECIPIENTS = 32
 """Number of members that get a published summary from the publisher itself; the others get it by gossip."""
-HELD_MAX_BYTES = 90_000
-"""Most bytes of summaries in one push/pull, besides the 900 kB of records that it may have. If there are more, a random
-part is sent."""
+SYNC_SUMMARIES_MAX_BYTES = 90_000
+"""Maximum number of bytes of summaries in one push/pull, besides the 900 kB of records that it may have.
+
+If there are more, a random part is sent.
+"""
 _NOTE_OVERHEAD = 32
 
 
 class BackboneOwner(Protocol):
-    """Directory behind a member of the backbone. None of its methods may raise."""
+    """The callbacks through which the backbone reaches the mesh directory. None of them may raise."""
 
     def receive_summary(self, signed: SignedSummary, age_s: float, now: float, addr: Addr | None) -> bool:
-        """Takes a summary, unverified, from the member at `addr`. Returns True if it was news."""
+        """Merges an unverified summary from the member at `addr`. Returns True if it should be rebroadcast."""
 
     def live_summaries(self, now: float) -> Iterable[tuple[SignedSummary, float]]:
         """Returns the live summaries with their ages, for a push/pull."""
 
     def on_effect(self, effect: Effect) -> None:
-        """Gets what the pool doesn't do itself: joins, changes, evictions, and `PushPull`, which asks for one with that
-        member over SSH (`push_pull_request` → its `push_pull_answer` → `push_pull_merge`)."""
+        """Handles the effects that the pool doesn't execute itself: joins, changes, evictions and `PushPull`."""
 
 
 class GossipBackbone:
-    """One member of the backbone. All calls and callbacks happen on the event loop's thread.
+    """This node's membership in the gossip pool between meshes. Use it only on the event loop's thread.
 
-    `about` is a member record of this node in its own mesh, from which it takes name, kind, host, addresses and build. Its
-    incarnation, and `start_ms`, are higher than at any earlier start of this identity on the backbone, also one within
-    this process.
+    `about` is this node's record in its own mesh, and supplies the name, kind, host, addresses and build. Its
+    incarnation and `start_ms` must be higher than at any earlier start on the backbone, even within this process.
     """
 
     def __init__(
@@ -112,11 +115,11 @@ class GossipBackbone:
             shared_key=SharedKeys(identity.key).key_for,
         )
         self.swim.set_delegate(_SummaryDelegate(self))
-        ring = Keyring([key])
+        keyring = Keyring([key])
         self.pool = GossipPool(
             self.swim,
-            Sealer(ring, BACKBONE, identity.id, start_ms, os.urandom(8)),
-            Opener(ring, BACKBONE),
+            Sealer(keyring, BACKBONE, identity.id, start_ms, os.urandom(8)),
+            Opener(keyring, BACKBONE),
             port,
             on_effect=self._handle_effect,
             on_persist=on_persist,
@@ -129,7 +132,7 @@ class GossipBackbone:
         self.pool.start()
 
     def close(self) -> None:
-        """Stops at once; the port stays open. Call `leave` before, or the others look for a dead member."""
+        """Stops at once, and leaves the port open. Call `leave` first, or other members will detect a failure."""
         self.pool.close()
 
     def leave(self) -> None:
@@ -140,7 +143,7 @@ class GossipBackbone:
         self.pool.flush()
 
     def encode_goodbye(self) -> bytes:
-        """Returns the goodbye, to send it over links too; the other side passes it to `receive`. Call after `leave`."""
+        """Returns the encoded leave message, for sending over SSH links. Call this after `leave`."""
         return self.swim.encode_goodbye()
 
     def rotate(self, keys: Sequence[bytes]) -> None:
@@ -167,15 +170,18 @@ class GossipBackbone:
     # summaries
 
     def publish(self, signed: SignedSummary, age_s: float = 0.0) -> None:
-        """Sends this mesh's new summary to all members. Does nothing once this node has left. Raises RemoteError if it
-        isn't a summary."""
+        """Sends this mesh's new summary to all members.
+
+        Does nothing once this node has left. Raises RemoteError if it isn't a summary.
+        """
         body = self._store_own_summary(signed, age_s)
         now = time.monotonic()
-        present = [node for node, member in self.members.items() if member.present]
-        some = present if len(present) <= DIRECT_RECIPIENTS else self._rng.sample(present, DIRECT_RECIPIENTS)
+        recipients = [node for node, member in self.members.items() if member.present]
+        if len(recipients) > DIRECT_RECIPIENTS:
+            recipients = self._rng.sample(recipients, DIRECT_RECIPIENTS)
         if self._leaving:
             return
-        self.swim.send_note(some, SUMMARY_TOPIC, self.mesh, body, now, age_s)
+        self.swim.send_note(recipients, SUMMARY_TOPIC, self.mesh, body, now, age_s)
         self.swim.broadcast_note(SUMMARY_TOPIC, self.mesh, body, now, age_s)
         self.pool.flush()
 
@@ -188,26 +194,26 @@ class GossipBackbone:
         self.pool.flush()
 
     def send_summary(self, node: int, signed: SignedSummary, age_s: float = 0.0) -> None:
-        """Sends one member a summary of its own mesh that is newer than the one it seems to know."""
+        """Sends a publisher the newest known summary of its own mesh, so that it can continue with a higher epoch."""
         if not self._leaving:
             mesh = _decode_unverified(signed).mesh
             self.swim.send_note([node], RENEWAL_TOPIC, mesh, pack_summary(signed), time.monotonic(), age_s)
             self.pool.flush()
 
     def withdraw(self) -> None:
-        """Forgets this mesh's summary, because another node publishes now; new members get none from here."""
+        """Stops sending this mesh's summary to new members, because another node is now the publisher."""
         self._own_summary = None
 
     def _store_own_summary(self, signed: SignedSummary, age_s: float) -> bytes:
         summary = _decode_unverified(signed)
-        made = time.monotonic() - age_s
-        self._own_summary = signed, made, made + summary.ttl_ms / 1000
+        created_at = time.monotonic() - age_s
+        self._own_summary = signed, created_at, created_at + summary.ttl_ms / 1000
         return pack_summary(signed)
 
     # members
 
     def join(self, addrs: Iterable[Addr]) -> None:
-        """Sends hellos to these addresses, and repeats them until a member answers."""
+        """Sends hellos to these addresses, and repeats them until a member responds."""
         self.swim.join(list(addrs), time.monotonic())
         self.pool.flush()
 
@@ -222,17 +228,17 @@ class GossipBackbone:
         self.pool.flush()
 
     def link_opened(self, node: int, addr: Addr) -> None:
-        """Handles a new link that this node dialled at `addr`: the member lives."""
+        """Marks a member as alive, because this node has opened an SSH link to it at `addr`."""
         self.swim.link_opened(node, addr, time.monotonic())
         self.pool.flush()
 
     def link_answered(self, node: int) -> None:
-        """Handles an answer over a link: the member lives."""
+        """Marks a member as alive, because it has responded over an SSH link."""
         self.swim.link_answered(node, time.monotonic())
         self.pool.flush()
 
     def link_closed(self, node: int) -> None:
-        """Handles a link that the other side closed, or that broke: the member is checked now."""
+        """Handles a link that the peer closed, or that broke: the member is checked now."""
         self.swim.link_closed(node, time.monotonic())
         self.pool.flush()
 
@@ -246,13 +252,13 @@ class GossipBackbone:
         return self.swim.push_pull_request(time.monotonic())
 
     def push_pull_answer(self, body: bytes, sender: int) -> bytes:
-        """Returns the answer to a member's push/pull request. `sender` is the member at the other end of the link."""
-        answer = self.swim.push_pull_answer(body, sender, time.monotonic())
+        """Returns the response to a member's push/pull request. `sender` is the member at the other end of the link."""
+        response = self.swim.push_pull_answer(body, sender, time.monotonic())
         self.pool.flush()
-        return answer
+        return response
 
     def push_pull_merge(self, body: bytes, sender: int) -> None:
-        """Merges the push/pull answer of `sender`, which also proves that `sender` lives."""
+        """Merges the push/pull response of `sender`, and marks `sender` as alive."""
         self.swim.push_pull_merge(body, sender, time.monotonic())
         self.pool.flush()
 
@@ -275,15 +281,17 @@ class GossipBackbone:
             return
         self._informed[member.id] = incarnation
         if self._own_summary is not None:
-            signed, made, ends = self._own_summary
+            signed, created_at, expires_at = self._own_summary
             now = time.monotonic()
-            if now < ends:
+            if now < expires_at:
                 body = pack_summary(signed)
-                self.swim.send_note([member.id], RENEWAL_TOPIC, self.mesh, body, now, now - made)
+                self.swim.send_note([member.id], RENEWAL_TOPIC, self.mesh, body, now, now - created_at)
 
     def _merge_note(self, note: wire.Note, sender: int, now: float) -> bool:
-        """Passes a summary to the directory. Returns True if it should be broadcast. A node that isn't synced
-        broadcasts nothing, because the others know all of it."""
+        """Passes a summary to the directory. Returns True if it should be rebroadcast.
+
+        Nothing is rebroadcast during the initial sync, because the other members already have those summaries.
+        """
         if note.topic not in (SUMMARY_TOPIC, RENEWAL_TOPIC):
             return False
         try:
@@ -291,22 +299,24 @@ class GossipBackbone:
             if _decode_unverified(signed).mesh != note.subject:
                 raise RemoteError("summary sent for another mesh")
         except RemoteError:
+            logger.debug("dropped an invalid summary from %016x", sender)
             self.pool.counters["bad_summary"] += 1
             return False
         member = self.members.get(sender)
         addr = next(iter(_addrs(member)), None) if member is not None else None
-        news = self._owner.receive_summary(signed, note.age_ms / 1000, now, addr)
-        return news and note.topic == SUMMARY_TOPIC and self.swim.synced
+        is_new = self._owner.receive_summary(signed, note.age_ms / 1000, now, addr)
+        return is_new and note.topic == SUMMARY_TOPIC and self.swim.synced
 
     def _local_notes(self, now: float) -> list[wire.Note]:
         """Returns the live summaries as notes, as many as fit into one push/pull."""
-        notes, room = [], HELD_MAX_BYTES
+        notes = []
+        free_bytes = SYNC_SUMMARIES_MAX_BYTES
         live = list(self._owner.live_summaries(now))
         self._rng.shuffle(live)
         for signed, age_s in live[: wire.NOTES_MAX]:
             body = pack_summary(signed)
-            room -= len(body) + _NOTE_OVERHEAD
-            if room < 0:
+            free_bytes -= len(body) + _NOTE_OVERHEAD
+            if free_bytes < 0:
                 break
             age_ms = min(AGE_MAX_MS, max(0, round(age_s * 1000)))
             notes.append(wire.Note(SUMMARY_TOPIC, _decode_unverified(signed).mesh, body, age_ms))
@@ -314,7 +324,7 @@ class GossipBackbone:
 
 
 class _SummaryDelegate:
-    """The delegate of this pool for summaries."""
+    """Adapts `GossipBackbone` to the gossip engine's `Delegate` interface."""
 
     def __init__(self, backbone: GossipBackbone) -> None:
         self._backbone = backbone
@@ -327,11 +337,11 @@ class _SummaryDelegate:
 
 
 def _decode_unverified(signed: SignedSummary) -> Summary:
-    """Returns the summary without a check of its signature."""
+    """Returns the summary without verifying its signature."""
     return open_summary(signed, lambda pub, data, sig: True)
 
 
 def _addrs(member: Member) -> list[Addr]:
-    """Returns the addresses of a member, with the one that answered last in first place."""
+    """Returns a member's addresses, starting with the address of its last response."""
     advertised = [(host, port) for host, port in member.record.addrs]
     return advertised if member.addr is None else [member.addr, *advertised]

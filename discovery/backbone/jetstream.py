@@ -1,8 +1,8 @@
-"""One connection to one NATS server. Each call ends within its time limit, and reports a failure in one line.
+"""One connection to one NATS server. Each call ends within its timeout, and reports a failure in one line.
 
 `nats-py` is used for its connection only. Its own reconnecting stores unsent messages for later and accepts a server
 that hangs; here a failed connection is dropped, and the caller opens the next. JetStream is called by its JSON
-messages, with time limits of our own, so any nats-py 2.x works. The server needs JetStream as of 2.9, nothing newer.
+messages, with timeouts of our own, so any nats-py 2.x works. The server needs JetStream as of 2.9, nothing newer.
 """
 
 from __future__ import annotations
@@ -35,30 +35,34 @@ from discovery.error_log import ignore_library_errors
 logger = logging.getLogger(__name__)
 
 CONNECT_S = 1.5
-"""Time limit for TCP, TLS and the server's greeting together."""
+"""Timeout for TCP, TLS and the server's greeting together."""
 ANSWER_S = 1.0
-"""Time limit for one answer of a server, or of a bucket's leader."""
+"""Timeout for one response of a server, or of a bucket's leader."""
 CREATE_S = 3.0
-"""Time limit for making a bucket; on three servers it elects a leader before it answers."""
+"""Timeout for creating a bucket; on three servers it elects a leader before it responds."""
 SNAPSHOT_S = 3.0
-"""Time limit for the list of a bucket's keys."""
+"""Timeout for the list of a bucket's keys."""
 PARALLEL_READS = 64
 """Number of keys that are read in parallel."""
 MAX_KEYS = 2000
-"""Most keys that are read from a bucket: twice the meshes that a directory accepts, in case a stranger filled the
-bucket."""
+"""Maximum number of keys that are read from a bucket: twice the meshes that a directory accepts, in case a stranger
+filled the bucket."""
 CLOSE_S = 0.2
-"""Time limit for sending the rest, and again for the library's cleanup."""
-COPIES = 3
-"""Copies of a bucket in a cluster with three JetStream servers; else one. Two copies would need both servers alive,
-which is worse than one."""
+"""Timeout for flushing buffered data on close, and separately for the library's cleanup."""
+REPLICAS = 3
+"""Replicas of a bucket in a cluster with at least three JetStream servers. Smaller clusters use one.
 
-_NO_MESSAGE, _NO_STREAM, _OTHER_CONFIG = 10037, 10059, 10058
+Two replicas would need both servers for a quorum, and so be less available than one.
+"""
+
+_NO_MESSAGE = 10037
+_NO_STREAM = 10059
+_OTHER_CONFIG = 10058
 _UNAVAILABLE = 503
 """API code for a temporary failure."""
 _WRONG_REVISION = frozenset({10071, 10164})
 _JETSTREAM_OFF = frozenset({10039, 10076})
-_LOGIN = "login refused; correct user:password@ or token@ in the address, or --nats-credentials"
+_LOGIN_REFUSED = "login refused; correct user:password@ or token@ in the address, or --nats-credentials"
 _NS = 1_000_000_000
 
 logging.getLogger("nats").propagate = False
@@ -81,8 +85,8 @@ class _State(msgspec.Struct, frozen=True):
     subjects: dict[str, int] | None = None
 
 
-class _Answer(msgspec.Struct):
-    """The fields of a JetStream answer that are used here."""
+class _Response(msgspec.Struct):
+    """The fields of a JetStream response that are used here."""
 
     error: _Error | None = None
     seq: int = 0
@@ -92,20 +96,21 @@ class _Answer(msgspec.Struct):
     state: _State = _State()
 
 
-_answer = msgspec.json.Decoder(_Answer)
+_response_decoder = msgspec.json.Decoder(_Response)
 
 
 class _Client(Client):
-    """Sends credentials only over TLS if TLS was requested. nats-py before 2.17 treats `tls://` as a hint, and would
-    send a password unencrypted to any server that offers no TLS. Signs with NKeys itself: nats-py needs another library
-    for that."""
+    """A NATS client that enforces TLS for `tls://`, and signs with NKeys without an extra library.
+
+    nats-py before 2.17 treats `tls://` as a hint, and would send a password in clear text to a server without TLS.
+    """
 
     tls_wanted = False
     login: NatsLogin | None = None
 
     @property
     def ssl_context(self) -> ssl.SSLContext:
-        """Returns a context without the strict rules of Python 3.13, which refuse most home-made authorities."""
+        """Returns a context without the strict rules of Python 3.13, which refuse most private CAs."""
         context = super().ssl_context
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         return context
@@ -118,39 +123,39 @@ class _Client(Client):
         if self.login is None or not isinstance(nonce, str):
             return command
         verb, _, options = command.partition(b" ")
-        answered = msgspec.json.decode(options, type=dict[str, object]) | self.login.answer(nonce)
-        return verb + b" " + msgspec.json.encode(answered) + b"\r\n"
+        fields = msgspec.json.decode(options, type=dict[str, object]) | self.login.connect_fields(nonce)
+        return verb + b" " + msgspec.json.encode(fields) + b"\r\n"
 
 
 class Connection:
     """A live connection. `closed` is set when it ends for any reason; it never reconnects."""
 
-    def __init__(self, server: ServerAddress, client: Client, ended: Callable[[], None]) -> None:
+    def __init__(self, server: ServerAddress, client: Client, on_close: Callable[[], None]) -> None:
         self.server = server
         self.closed = asyncio.Event()
-        self.answered_at = 0.0
-        """Time of JetStream's last answer, in monotonic seconds."""
+        self.responded_at = 0.0
+        """Time of JetStream's last response, in monotonic seconds."""
         self._client = client
-        self._ended = ended
+        self._on_close = on_close
         self._open_timeouts: set[asyncio.Timeout] = set()
 
     @classmethod
     async def open(
-        cls, server: ServerAddress, ended: Callable[[], None], login: NatsLogin | None = None
+        cls, server: ServerAddress, on_close: Callable[[], None], login: NatsLogin | None = None
     ) -> Connection:
-        """Returns a connection after the login. Raises NatsUnavailable otherwise. `ended` is called after `closed` is
-        set."""
+        """Connects and logs in. Raises NatsUnavailable on failure. `on_close` is called when the connection closes."""
         client = _Client()
-        client.tls_wanted, client.login = server.tls, login
-        last: list[Exception] = []
+        client.tls_wanted = server.tls
+        client.login = login
+        last_errors: list[Exception] = []
 
-        async def on_error(why: Exception) -> None:
-            last[:] = [why]
+        async def on_error(error: Exception) -> None:
+            last_errors[:] = [error]
 
         async def on_closed() -> None:
-            connection._end()
+            connection._mark_closed()
 
-        connection = cls(server, client, ended)
+        connection = cls(server, client, on_close)
         options: dict[str, Any] = {"tls_hostname": server.tls_name} if server.tls_name else {}
         try:
             async with asyncio.timeout(CONNECT_S):
@@ -169,24 +174,26 @@ class Connection:
                     no_echo=True,
                     **options,
                 )
-                reading = getattr(client, "_reading_task", None)
-                if not client.is_connected or reading is None:
+                read_task = getattr(client, "_reading_task", None)
+                if not client.is_connected or read_task is None:
                     raise ConnectionResetError("connection reset by peer")
                 # Every version ends this task with the connection; some don't call `closed_cb` for a lost server.
-                reading.add_done_callback(lambda _: connection._end())
+                read_task.add_done_callback(lambda _: connection._mark_closed())
         except Exception as error:
-            cut = isinstance(error, ConnectionError) and connection._asks_for_login()
-            cause = _error_text(last[0] if last and isinstance(error, NoServersError) else error)
+            is_login_refused = isinstance(error, ConnectionError) and connection._requires_login()
+            cause = _error_text(
+                last_errors[0] if last_errors and isinstance(error, NoServersError) else error
+            )
             await connection.close()
-            raise NatsUnavailable(f"{server}: {_LOGIN if cut else cause}") from error
+            raise NatsUnavailable(f"{server}: {_LOGIN_REFUSED if is_login_refused else cause}") from error
         except BaseException:
             await connection.close()
             raise
         return connection
 
     async def close(self) -> None:
-        """Sends the rest, if the server accepts it, and disconnects. Never raises; takes less than 0.5 s."""
-        self._end()
+        """Flushes buffered data if possible, and disconnects. Never raises, and takes less than 0.5 s."""
+        self._mark_closed()
         try:
             if self._client.is_connected:
                 with ignore_library_errors(logger, "flushing to NATS"):
@@ -218,59 +225,66 @@ class Connection:
         ]
         return [task for task in tasks if task is not None and not task.done()]
 
-    def _end(self) -> None:
+    def _mark_closed(self) -> None:
         """Marks the connection as closed, and ends all waiting requests at once."""
         if self.closed.is_set():
             return
         self.closed.set()
-        self._ended()
-        for wait in self._open_timeouts:
+        self._on_close()
+        for timeout in self._open_timeouts:
             with contextlib.suppress(RuntimeError):
-                wait.reschedule(0.0)
+                timeout.reschedule(0.0)
 
     def discovered_servers(self) -> list[ServerAddress]:
-        """Returns the cluster's other servers that this one reported, with the same credentials."""
-        found = []
+        """Returns the other servers of the cluster that the connected server advertises, with the same credentials."""
+        servers = []
         for uri in self._client.discovered_servers:
             if uri.hostname and uri.port:
-                mine = self.server
-                name = (mine.tls_name or mine.addr[0]) if mine.tls else None
+                current = self.server
+                name = (current.tls_name or current.addr[0]) if current.tls else None
                 addr = (uri.hostname, uri.port)
-                found.append(ServerAddress(addr, mine.tls, mine.user, mine.password, mine.token, name))
-        return found
+                servers.append(
+                    ServerAddress(addr, current.tls, current.user, current.password, current.token, name)
+                )
+        return servers
 
-    def _asks_for_login(self) -> bool:
-        """Returns True if the server requires a login. Such a server disconnects unknown clients, sometimes before its
-        reason can be read."""
+    def _requires_login(self) -> bool:
+        """Returns True if the server requires a login.
+
+        Such a server disconnects unknown clients, sometimes before its reason can be read.
+        """
         return bool(getattr(self._client, "_server_info", {}).get("auth_required"))
 
     async def responds(self) -> bool:
-        """Returns True if the server itself answers, whatever its JetStream does."""
+        """Returns True if the server responds to a ping, regardless of the state of JetStream."""
         with ignore_library_errors(logger, "pinging NATS"):
-            async with self._within(ANSWER_S / 2):
+            async with self._timeout(ANSWER_S / 2):
                 await self._client.flush(timeout=1)
             return not self.closed.is_set()
         return False
 
-    async def subscribe(self, subject: str, heard: Callable[[str, bytes], None]) -> None:
-        """Subscribes to a subject. `heard` gets the last word of each message's subject, and the payload."""
+    async def subscribe(self, subject: str, callback: Callable[[str, bytes], None]) -> None:
+        """Subscribes to a subject. `callback` gets the last token of each message's subject, and the payload."""
 
         async def on_message(message: Msg) -> None:
-            heard(message.subject.rpartition(".")[2], message.data)
+            callback(message.subject.rpartition(".")[2], message.data)
 
         with self._as_unavailable():
-            async with self._within(ANSWER_S):
+            async with self._timeout(ANSWER_S):
                 await self._client.subscribe(subject, cb=on_message)
 
     async def publish(self, subject: str, payload: bytes) -> None:
         """Publishes a message to all subscribers, without an acknowledgement."""
         with self._as_unavailable():
-            async with self._within(ANSWER_S):
+            async with self._timeout(ANSWER_S):
                 await self._client.publish(subject, payload)
 
     async def put(self, bucket: Bucket, key: str, value: bytes, revision: int | None = None) -> int:
-        """Stores a value and returns its revision. With `revision`, only if that is the key's last revision (0: no
-        value); otherwise returns 0 and changes nothing. After NatsUnavailable the result is unknown."""
+        """Stores a value, and returns its new revision.
+
+        With `revision`, this is a compare-and-swap: it returns 0 and changes nothing unless that is the key's last
+        revision (0 for a missing key). After NatsUnavailable, the write may or may not have happened.
+        """
         return await self._put(bucket, key, value, revision, {})
 
     async def delete(self, bucket: Bucket, key: str, revision: int) -> bool:
@@ -279,42 +293,51 @@ class Connection:
 
     async def get(self, bucket: Bucket, key: str) -> StoredValue | None:
         """Returns the last value from the bucket's leader, never an older copy."""
-        ask = {"last_by_subj": bucket.subject(key)}
-        answer = await self._api(f"STREAM.MSG.GET.{bucket.stream}", ask, spare=_NO_MESSAGE)
-        found = answer.message
-        return StoredValue(key, found.data, found.seq, found.time.timestamp()) if found else None
+        request = {"last_by_subj": bucket.subject(key)}
+        response = await self._api(f"STREAM.MSG.GET.{bucket.stream}", request, allowed_code=_NO_MESSAGE)
+        message = response.message
+        return StoredValue(key, message.data, message.seq, message.time.timestamp()) if message else None
 
-    async def get_all(self, bucket: Bucket, wanted: Callable[[str], object]) -> list[StoredValue]:
-        """Returns the last value of each wanted key, deleted ones included, at most `MAX_KEYS`. Each key is read by a
-        request of its own, because a consumer for all of them could be placed on a server that has just died."""
-        ask = {"subjects_filter": bucket.subject("*")}
-        answer = await self._api(f"STREAM.INFO.{bucket.stream}", ask, within_s=SNAPSHOT_S)
-        named = (subject.removeprefix(bucket.subject("")) for subject in answer.state.subjects or ())
-        keys = [key for key in named if wanted(key)][:MAX_KEYS]
-        found: list[StoredValue | None] = []
+    async def get_all(self, bucket: Bucket, is_wanted: Callable[[str], object]) -> list[StoredValue]:
+        """Returns the last value of each wanted key, deleted ones included, at most `MAX_KEYS`.
+
+        Each key is read by a request of its own, because a consumer for all of them could be placed on a server that
+        has just died.
+        """
+        request = {"subjects_filter": bucket.subject("*")}
+        response = await self._api(f"STREAM.INFO.{bucket.stream}", request, timeout_s=SNAPSHOT_S)
+        all_keys = (subject.removeprefix(bucket.subject("")) for subject in response.state.subjects or ())
+        keys = [key for key in all_keys if is_wanted(key)][:MAX_KEYS]
+        values: list[StoredValue | None] = []
         for start in range(0, len(keys), PARALLEL_READS):
-            found += await asyncio.gather(
+            values += await asyncio.gather(
                 *(self.get(bucket, key) for key in keys[start : start + PARALLEL_READS])
             )
-        return [stored for stored in found if stored is not None]
+        return [stored for stored in values if stored is not None]
 
     async def ensure_bucket(self, bucket: Bucket) -> None:
-        """Makes the bucket if there is none. Corrects its ttl, and adds copies if the cluster has grown."""
-        answer = await self._api(f"STREAM.INFO.{bucket.stream}", None, spare=_NO_STREAM)
-        there, wanted = answer.config, _config(bucket, COPIES)
-        if there is None:
-            where = f"STREAM.CREATE.{bucket.stream}"
-            answer = await self._api(where, wanted, within_s=CREATE_S, refusable=True)
-            if answer.error and answer.error.code == _UNAVAILABLE:
-                self._check(answer)
-            elif answer.error and answer.error.err_code != _OTHER_CONFIG:
-                await self._api(where, _config(bucket, 1), within_s=CREATE_S, spare=_OTHER_CONFIG)
-        elif there.get("max_age") != wanted["max_age"]:
-            fixed = {**there, **{key: wanted[key] for key in ("max_age", "duplicate_window")}}
-            await self._api(f"STREAM.UPDATE.{bucket.stream}", fixed, within_s=CREATE_S)
-        elif answer.cluster and there.get("num_replicas", 1) in range(COPIES):
-            grown = {**there, "num_replicas": COPIES}
-            await self._api(f"STREAM.UPDATE.{bucket.stream}", grown, within_s=CREATE_S, refusable=True)
+        """Creates the bucket if it is missing. Otherwise corrects its TTL, or adds replicas if the cluster has grown."""
+        response = await self._api(f"STREAM.INFO.{bucket.stream}", None, allowed_code=_NO_STREAM)
+        existing = response.config
+        desired = _config(bucket, REPLICAS)
+        if existing is None:
+            endpoint = f"STREAM.CREATE.{bucket.stream}"
+            response = await self._api(endpoint, desired, timeout_s=CREATE_S, allow_errors=True)
+            if response.error and response.error.code == _UNAVAILABLE:
+                self._raise_for_error(response)
+            elif response.error and response.error.err_code != _OTHER_CONFIG:
+                logger.debug(
+                    "creating bucket %s with one replica, after error %s",
+                    bucket.name,
+                    response.error.err_code,
+                )
+                await self._api(endpoint, _config(bucket, 1), timeout_s=CREATE_S, allowed_code=_OTHER_CONFIG)
+        elif existing.get("max_age") != desired["max_age"]:
+            fixed = {**existing, **{key: desired[key] for key in ("max_age", "duplicate_window")}}
+            await self._api(f"STREAM.UPDATE.{bucket.stream}", fixed, timeout_s=CREATE_S)
+        elif response.cluster and existing.get("num_replicas", 1) in range(REPLICAS):
+            grown = {**existing, "num_replicas": REPLICAS}
+            await self._api(f"STREAM.UPDATE.{bucket.stream}", grown, timeout_s=CREATE_S, allow_errors=True)
 
     async def _put(
         self, bucket: Bucket, key: str, value: bytes, revision: int | None, headers: dict[str, str]
@@ -323,36 +346,38 @@ class Connection:
         if revision is not None:
             headers["Nats-Expected-Last-Subject-Sequence"] = str(revision)
         try:
-            answer = await self._request(bucket.subject(key), value, ANSWER_S, headers)
+            response = await self._request(bucket.subject(key), value, ANSWER_S, headers)
         except NoRespondersError as error:
             raise BucketGone(f"{self.server}: no server has the bucket {bucket.name}") from error
-        if answer.error and revision is not None and answer.error.err_code in _WRONG_REVISION:
+        if response.error and revision is not None and response.error.err_code in _WRONG_REVISION:
             return 0
-        self._check(answer)
-        return answer.seq
+        self._raise_for_error(response)
+        return response.seq
 
     async def _api(
         self,
-        what: str,
+        endpoint: str,
         body: Mapping[str, object] | None,
         *,
-        within_s: float = ANSWER_S,
-        spare: int = 0,
-        refusable: bool = False,
-    ) -> _Answer:
-        """Returns an answer of JetStream's API. Raises NatsUnavailable for an error, except for the code `spare`, or
-        for any error if `refusable`."""
+        timeout_s: float = ANSWER_S,
+        allowed_code: int = 0,
+        allow_errors: bool = False,
+    ) -> _Response:
+        """Calls the JetStream API, and returns the response.
+
+        Raises NatsUnavailable for an error response, unless its code is `allowed_code` or `allow_errors` is set.
+        """
         payload = msgspec.json.encode(body) if body is not None else b""
         try:
-            answer = await self._request(f"$JS.API.{what}", payload, within_s, None)
+            response = await self._request(f"$JS.API.{endpoint}", payload, timeout_s, None)
         except NoRespondersError as error:
             raise NatsUnavailable(f"{self.server}: JetStream is off; start nats-server with -js") from error
-        if not refusable and not (answer.error and answer.error.err_code == spare):
-            self._check(answer)
-        return answer
+        if not allow_errors and not (response.error and response.error.err_code == allowed_code):
+            self._raise_for_error(response)
+        return response
 
-    def _check(self, answer: _Answer) -> None:
-        error = answer.error
+    def _raise_for_error(self, response: _Response) -> None:
+        error = response.error
         if error is None:
             return
         if error.err_code == _NO_STREAM:
@@ -364,26 +389,28 @@ class Connection:
         raise NatsUnavailable(f"{self.server}: JetStream error: {error.description or error.code}")
 
     async def _request(
-        self, subject: str, payload: bytes, within_s: float, headers: dict[str, str] | None
-    ) -> _Answer:
-        """Returns the decoded answer to one request. Raises NoRespondersError if there is no receiver, NatsUnavailable
-        for other failures."""
+        self, subject: str, payload: bytes, timeout_s: float, headers: dict[str, str] | None
+    ) -> _Response:
+        """Returns the decoded response to one request.
+
+        Raises NoRespondersError if there is no receiver, NatsUnavailable for other failures.
+        """
         with self._as_unavailable():
-            async with self._within(within_s):
-                message = await self._client.request(subject, payload, timeout=within_s, headers=headers)
-            answer = _answer.decode(message.data)
-        self.answered_at = time.monotonic()
-        return answer
+            async with self._timeout(timeout_s):
+                message = await self._client.request(subject, payload, timeout=timeout_s, headers=headers)
+            response = _response_decoder.decode(message.data)
+        self.responded_at = time.monotonic()
+        return response
 
     @contextlib.asynccontextmanager
-    async def _within(self, timeout_s: float) -> Any:
+    async def _timeout(self, timeout_s: float) -> Any:
         """Raises TimeoutError when the time is up, or at once when the connection closes."""
-        async with asyncio.timeout(0 if self.closed.is_set() else timeout_s) as wait:
-            self._open_timeouts.add(wait)
+        async with asyncio.timeout(0 if self.closed.is_set() else timeout_s) as timeout:
+            self._open_timeouts.add(timeout)
             try:
                 yield
             finally:
-                self._open_timeouts.discard(wait)
+                self._open_timeouts.discard(timeout)
 
     @contextlib.contextmanager
     def _as_unavailable(self) -> Any:
@@ -393,14 +420,14 @@ class Connection:
             raise
         except Exception as error:  # any failure inside the library only means that the server is unavailable
             if self._client.is_closed:
-                self._end()
-            lost = self.closed.is_set()
+                self._mark_closed()
+            is_lost = self.closed.is_set()
             raise NatsUnavailable(
-                f"{self.server}: {'connection lost' if lost else _error_text(error)}"
+                f"{self.server}: {'connection lost' if is_lost else _error_text(error)}"
             ) from error
 
 
-def _config(bucket: Bucket, copies: int) -> dict[str, object]:
+def _config(bucket: Bucket, replicas: int) -> dict[str, object]:
     ttl_ns = bucket.ttl_s * _NS
     return {
         "name": bucket.stream,
@@ -417,25 +444,25 @@ def _config(bucket: Bucket, copies: int) -> dict[str, object]:
         "duplicate_window": min(ttl_ns, 120 * _NS),
         "allow_rollup_hdrs": True,
         "deny_delete": True,
-        "num_replicas": copies,
+        "num_replicas": replicas,
     }
 
 
-def _error_text(why: BaseException) -> str:
-    """Returns the error as text for people, in our own words where the library's are unclear."""
-    if isinstance(why, ssl.SSLCertVerificationError):
-        return f"its certificate is not trusted ({why.verify_message}); set SSL_CERT_FILE to its CA"
-    if isinstance(why, SecureConnWantedError):
+def _error_text(error: BaseException) -> str:
+    """Returns a message for the user, which replaces the library's text where that is unclear."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"its certificate is not trusted ({error.verify_message}); set SSL_CERT_FILE to its CA"
+    if isinstance(error, SecureConnWantedError):
         return "the server doesn't offer TLS; use nats://, or give the server a certificate"
-    if isinstance(why, TimeoutError):
+    if isinstance(error, TimeoutError):
         return "no response in time"
-    if isinstance(why, ConnectionRefusedError) or "Connect call failed" in str(why):
+    if isinstance(error, ConnectionRefusedError) or "Connect call failed" in str(error):
         return "connection refused; is nats-server running there?"
-    if isinstance(why, OSError):
-        return (why.strerror or str(why)).lower()
-    if isinstance(why, msgspec.MsgspecError):
-        return f"an invalid response ({why})"
-    text = str(why).removeprefix("nats: ").strip().strip("'")
+    if isinstance(error, OSError):
+        return (error.strerror or str(error)).lower()
+    if isinstance(error, msgspec.MsgspecError):
+        return f"an invalid response ({error})"
+    text = str(error).removeprefix("nats: ").strip().strip("'")
     if "authorization" in text.lower():
-        return _LOGIN
-    return text or type(why).__name__
+        return _LOGIN_REFUSED
+    return text or type(error).__name__

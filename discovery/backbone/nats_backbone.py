@@ -1,28 +1,27 @@
-"""The backbone on a NATS cluster: leases and summaries in JetStream key-value buckets, news on a subject.
+"""The backbone on a NATS cluster: leases and summaries in JetStream key-value buckets, urgent updates on a subject.
 
 =================  ====================  ==========================================================
 bucket or subject  key                   holds
 =================  ====================  ==========================================================
-``qd-leases``      ``MESH_PUB``          who publishes it and in which epoch, for 6 s after each hold
+``qd-leases``      ``MESH_PUB``          the mesh's publisher and epoch, for 6 s after each renewal
 ``qd-summaries``   ``MESH_PUB``          its last summary, for 11 min: longer than an expired mesh is shown
-``qd-summaries``   ``_clock``            nothing; when it was put tells the time by the servers' clock
+``qd-summaries``   ``_clock``            an empty value, whose timestamp reads the servers' clock
 ``qd.summary.*``   ``MESH_PUB``          a summary that must be seen at once, or while no bucket has a leader
 =================  ====================  ==========================================================
 
-A mesh is its name and its identity key (the first 8 bytes in hex): two meshes that chose one name have each their own
-lease and summary, and neither keeps the other from publishing. Who is meant by the name, followers judge by their pins.
+A key consists of the mesh's name and the first 8 bytes of its identity key in hex. Two meshes with the same name
+therefore can't block each other. Readers choose between them by their pinned keys.
 
-Every value is sealed with the backbone's key, for its mesh and its place: the cluster sees names and sizes.
-What doesn't open is dropped and counted. Someone on the cluster without the key can delete or replay, and can
-invent nothing; a replayed summary or lease is no newer than what it repeats.
+Values are encrypted with the backbone key, and bound to their mesh and purpose, so the cluster sees only names and
+sizes. A value that fails to decrypt is dropped and counted. An attacker on the cluster can delete or replay values but
+can't forge them, and a replayed value keeps its old epoch.
 
-**Age.** What arrives while connected has age 0: it is told when it is put. What is found on connecting is as old
-as the bucket's clock says: something is put, and the times at which the bucket stored the two are compared. No
-node's own clock has a say; the servers' have to agree among themselves, which their own expiry needs as well. A
-value that seems to come from the future has no known age and is not told: a live mesh renews it within 2 s.
+**Age.** A summary that arrives by subscription has age 0. For the summaries that exist on connecting, the node writes
+`_clock` and compares the two server timestamps. The nodes' clocks are irrelevant. The servers' clocks must agree, as
+they must for expiry anyway. A value with a future timestamp is skipped, because a live mesh renews it within 2 s.
 
-**Away.** `up` says that the buckets answer, not merely that a socket is open. While they don't, holding is refused
-and summaries still go out on the subject if the server passes it on. Nothing is kept to be sent later.
+**Outages.** `up` means that the buckets respond, not merely that a socket is open. While they don't, `hold` fails, and
+summaries are only published on the subject. Nothing is queued for later.
 """
 
 from __future__ import annotations
@@ -31,6 +30,7 @@ import asyncio
 import contextlib
 import hmac
 import importlib
+import logging
 import os
 import re
 import time
@@ -54,6 +54,7 @@ from discovery.backbone.buckets import (
 )
 from discovery.backbone.nats_login import NatsLogin
 from discovery.backoff import Backoff
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, RemoteError
 from discovery.identity import MESH_NAME, check_mesh
 from discovery.member import U64
@@ -63,10 +64,12 @@ from discovery.wording import install_advice
 if TYPE_CHECKING:
     from discovery.backbone.jetstream import Connection
 
+logger = logging.getLogger(__name__)
+
 LEASE_TTL_S = 6
 """Lifetime of a lease value, equal to that of a claim on the mesh's own pool."""
 SUMMARY_TTL_S = 660
-"""Lifetime of a summary value. An expired mesh is shown for 600 s; after that, nothing of it is left here either."""
+"""Lifetime of a stored summary: slightly more than the 600 s for which an expired mesh stays listed."""
 CLOCK = "_clock"
 SUBJECT = "qd.summary"
 KEY_BYTES = 32
@@ -75,24 +78,24 @@ PUB_BYTES = 8
 _MESH_KEY = re.compile(rf"{MESH_NAME.pattern}_[0-9a-f]{{{2 * PUB_BYTES}}}")
 
 CHECK_S = 1.0
-"""Interval at which the buckets are checked, if nothing else proves that they answer. An answer may take a second, so a
-server that hangs is noticed within 2 s."""
+"""Interval of the bucket health check on an idle connection. With the 1 s timeout, a hang is detected within 2 s."""
 BUCKETS_BACKOFF_S = Backoff(0.25, CHECK_S)
 """Interval of checks while the buckets are unusable; it doubles up to `CHECK_S` if the errors come at once."""
 SWITCH_SERVER_S = 3.0
 """Time without usable buckets after which another server is tried, because this one may be cut off from the rest."""
 REASON_SPACING_S = 5.0
-"""Least time between two reports of different reasons while the buckets are unusable."""
+"""Minimum time between two reports of different reasons while the buckets are unusable."""
 GRACE_S = 0.5
-"""Time after a lost connection in which another server may replace it without a report."""
+"""Time allowed for failing over to another server before a lost connection is reported."""
 RETRY_BACKOFF_S = Backoff(0.1, 1.0)
-"""First and longest pause after a round in which no server answered; the pause doubles."""
+"""First and longest pause after a round in which no server responded; the pause doubles."""
 MAX_SERVERS = 32
 MAX_SEEN = 4096
 
 _SEALED_VERSION = b"\x01"
 _NONCE_BYTES = 12
-_LEASE, _SUMMARY = b"lease", b"summary"
+_LEASE = b"lease"
+_SUMMARY = b"summary"
 
 
 class LeaseValue(msgspec.Struct, frozen=True, array_like=True):
@@ -103,7 +106,7 @@ class LeaseValue(msgspec.Struct, frozen=True, array_like=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_held = msgspec.msgpack.Decoder(LeaseValue)
+_lease_decoder = msgspec.msgpack.Decoder(LeaseValue)
 
 
 def mesh_key(mesh: str, mesh_pub: bytes) -> str:
@@ -112,17 +115,19 @@ def mesh_key(mesh: str, mesh_pub: bytes) -> str:
 
 
 class NatsBackbone:
-    """One node on the cluster. All calls and callbacks happen on the event loop's thread; no call raises because
-    of the network, and none takes longer than about a second.
+    """A node's client for the backbone on NATS. Use it only on the event loop's thread.
 
-    `urls`: each `nats://` or `tls://`, `[user:password@ or token@]host[:port]`, more hosts after commas. They are
-    tried in this order, then those that the cluster tells of. `key`: 32 bytes, the backbone's. `mesh_pub`: 32 bytes,
-    the mesh's identity key. `me`: this node's id. `on_summary(signed, age_s)`: a summary, unverified, of any mesh,
-    also of this one. `on_status(up, reason)`: told when it is first known, on each change, and when another server
-    took over; `reason` names the server, or says what is wrong, in one line. `may_take(holder, epoch)`: whether that
-    holder is known to be gone, so that its lease needn't be waited out. `read_login()`: the NKey or token to log in with,
-    read for each connection, because its file may be renewed. LocalError when an URL makes no sense, the login can't be
-    read, or nats-py is missing.
+    No method raises a network error or takes longer than about a second. The constructor raises LocalError if a URL is
+    invalid, the credentials can't be read, or nats-py is missing. Its arguments are:
+
+    - `urls`: see `parse_servers`. These servers are tried in order, and then the servers that the cluster advertises.
+    - `key`, `mesh_pub`: the backbone key and the mesh's identity key, 32 bytes each.
+    - `me`: this node's id.
+    - `on_summary(signed, age_s)`: receives the unverified summaries of all meshes, including this mesh.
+    - `on_status(up, reason)`: receives the first status, each change and each failover. `reason` is the server's
+      address, or a one-line error.
+    - `may_take(holder, epoch)`: returns True if the holder is known to be gone, so that its lease can be taken early.
+    - `read_login()`: returns the credentials. It is called for each connection, because their file may be renewed.
     """
 
     def __init__(
@@ -140,12 +145,12 @@ class NatsBackbone:
     ) -> None:
         if not urls:
             raise LocalError("backbone: no nats:// address; specify one")
-        given = [server for url in urls for server in parse_servers(url)]
+        servers = [server for url in urls for server in parse_servers(url)]
         try:
             self._jetstream: Any = importlib.import_module("discovery.backbone.jetstream")
         except ImportError as error:
             raise LocalError(
-                f"backbone {given[0]}: needs nats-py; {install_advice('nats')}, and deploy the hosts again"
+                f"backbone {servers[0]}: needs nats-py; {install_advice('nats')}, and deploy the hosts again"
             ) from error
         read_login()
         self._read_login = read_login
@@ -154,23 +159,22 @@ class NatsBackbone:
         self.lease: LeaseValue | None = None
         """Lease of this mesh as last read from the bucket, with any holder; None if there is none, or it is unknown."""
         self.counters: Counter[str] = Counter()
-        """`forged`: did not open; `malformed`: opened, and is no value of ours; `ageless`: from the future;
-        `lost`: connections that ended."""
-        self._box = _ValueSealer(key)
-        self._me = me
-        self._on_summary, self._on_status, self._may_take = on_summary, on_status, may_take
-        self._leases, self._summaries = (
-            Bucket("qd-leases", LEASE_TTL_S),
-            Bucket("qd-summaries", SUMMARY_TTL_S),
-        )
-        self._given = tuple(dict.fromkeys(given))
-        self._servers = deque(self._given)
+        """Error counts: `forged` (not decryptable), `malformed`, `ageless` (future timestamp) and `lost` (connections)."""
+        self._sealer = _ValueSealer(key)
+        self._node_id = me
+        self._on_summary = on_summary
+        self._on_status = on_status
+        self._may_take = may_take
+        self._leases = Bucket("qd-leases", LEASE_TTL_S)
+        self._summaries = Bucket("qd-summaries", SUMMARY_TTL_S)
+        self._configured_servers = tuple(dict.fromkeys(servers))
+        self._servers = deque(self._configured_servers)
         self._connection: Connection | None = None
         self._usable = self._was_usable = False
         """True if the buckets are usable now, and if they were at any time during this connection."""
         self._revision = 0
         """Revision of this mesh's lease while this node holds it, as far as this connection knows; else 0."""
-        self._leasing = asyncio.Lock()
+        self._lease_lock = asyncio.Lock()
         self._recheck = asyncio.Event()
         self._reported: tuple[bool, str] | None = None
         self._reported_at = 0.0
@@ -183,7 +187,7 @@ class NatsBackbone:
 
     @property
     def up(self) -> bool:
-        """True if leases and summaries can be stored, as of the last answer."""
+        """True if leases and summaries can be stored, as of the last response."""
         return self._usable and self._connection is not None and not self._connection.closed.is_set()
 
     @property
@@ -211,7 +215,7 @@ class NatsBackbone:
         Another node's lease can be taken after its expiry, or if its epoch is lower and `may_take` allows it. If
         several nodes try, one succeeds.
         """
-        async with self._leasing:
+        async with self._lease_lock:
             connection = self._connection
             if connection is not None and self.up:
                 with self._report_failure(connection):
@@ -220,7 +224,7 @@ class NatsBackbone:
 
     async def release(self) -> bool:
         """Releases the lease. Returns False if this node didn't hold it, or if the result is unknown."""
-        async with self._leasing:
+        async with self._lease_lock:
             connection = self._connection
             if connection is not None and self.up:
                 with self._report_failure(connection):
@@ -228,13 +232,15 @@ class NatsBackbone:
             return False
 
     async def publish(self, signed: SignedSummary, urgent: bool = False) -> bool:
-        """Stores this mesh's summary, which all connected nodes see at once. Urgent summaries are first sent on the
-        subject, so that they don't wait for the disks of a majority of the cluster. Returns True if the summary is
-        stored, or, while the buckets are unusable, if the server passed it on."""
+        """Stores this mesh's summary, which all connected nodes see at once.
+
+        Urgent summaries are first sent on the subject, so that they don't wait for the disks of a majority of the
+        cluster. Returns True if the summary is stored, or, while the buckets are unusable, if the server passed it on.
+        """
         connection = self._connection
         if connection is None:
             return False
-        value = self._box.seal(_SUMMARY, self._mesh_key, pack_summary(signed))
+        value = self._sealer.seal(_SUMMARY, self._mesh_key, pack_summary(signed))
         with self._report_failure(connection):
             if urgent or not self.up:
                 await connection.publish(f"{SUBJECT}.{self._mesh_key}", value)
@@ -244,33 +250,37 @@ class NatsBackbone:
         return False
 
     async def _hold(self, connection: Connection, epoch: int) -> bool:
-        value = self._box.seal(_LEASE, self._mesh_key, _encode(LeaseValue(self._me, epoch)))
+        value = self._sealer.seal(_LEASE, self._mesh_key, _encode(LeaseValue(self._node_id, epoch)))
         revision = self._revision
         for _ in range(3):  # the lease may expire or be taken between reading and writing
             revision = await connection.put(self._leases, self._mesh_key, value, revision)
             if revision:
-                self._revision, self.lease = revision, LeaseValue(self._me, epoch)
+                self._revision = revision
+                self.lease = LeaseValue(self._node_id, epoch)
                 return True
-            revision = await self._read(connection)
-            held = self.lease
-            if held is None or held.holder == self._me:
+            revision = await self._read_lease(connection)
+            lease = self.lease
+            if lease is None or lease.holder == self._node_id:
                 continue
-            if held.epoch >= epoch or not self._may_take(held.holder, held.epoch):
+            if lease.epoch >= epoch or not self._may_take(lease.holder, lease.epoch):
                 break
         self._revision = 0
         return False
 
     async def _release(self, connection: Connection) -> bool:
-        revision = await self._read(connection)
-        mine = self.lease is not None and self.lease.holder == self._me
+        revision = await self._read_lease(connection)
+        is_holder = self.lease is not None and self.lease.holder == self._node_id
         self._revision = 0
-        if not mine or not await connection.delete(self._leases, self._mesh_key, revision):
+        if not is_holder or not await connection.delete(self._leases, self._mesh_key, revision):
             return False
         self.lease = None
         return True
 
-    async def _read(self, connection: Connection) -> int:
-        """Reads this mesh's lease. Returns its revision, or that of the mark that a release left, or 0."""
+    async def _read_lease(self, connection: Connection) -> int:
+        """Refreshes `self.lease`.
+
+        Returns the revision of the lease or of its delete marker, or 0 if the key is missing.
+        """
         stored = await connection.get(self._leases, self._mesh_key)
         self.lease = None
         if stored is None:
@@ -278,16 +288,18 @@ class NatsBackbone:
         body = self._open(_LEASE, self._mesh_key, stored.value) if stored.value else None
         if body is not None:
             try:
-                self.lease = _held.decode(body)
+                self.lease = _lease_decoder.decode(body)
             except msgspec.MsgspecError:
+                logger.debug("the lease on NATS is malformed")
                 self.counters["malformed"] += 1
         return stored.revision
 
-    def _open(self, place: bytes, key: str, value: bytes) -> bytes | None:
-        """Returns the decrypted value for this mesh and place. Returns None, and counts it, if that fails."""
-        possible = len(value) <= VALUE_MAX_BYTES and _MESH_KEY.fullmatch(key)
-        body = self._box.open(place, key, value) if possible else None
+    def _open(self, purpose: bytes, key: str, value: bytes) -> bytes | None:
+        """Decrypts a stored value. Returns None, and counts the value as forged, if that fails."""
+        is_plausible = len(value) <= VALUE_MAX_BYTES and _MESH_KEY.fullmatch(key)
+        body = self._sealer.open(purpose, key, value) if is_plausible else None
         if body is None:
+            logger.debug("dropped a NATS value that can't be decrypted")
             self.counters["forged"] += 1
         return body
 
@@ -295,7 +307,7 @@ class NatsBackbone:
         """Handles a summary from the subject or from the bucket."""
         if not value or key == CLOCK:
             return
-        nonce = value[: _ValueSealer.HEAD]
+        nonce = value[: _ValueSealer.HEADER_BYTES]
         if self._seen_nonces.get(key) == nonce:
             return
         body = self._open(_SUMMARY, key, value)
@@ -304,6 +316,7 @@ class NatsBackbone:
         try:
             signed = unpack_summary(body)
         except RemoteError:
+            logger.debug("dropped a malformed summary from NATS")
             self.counters["malformed"] += 1
             return
         if len(self._seen_nonces) >= MAX_SEEN:
@@ -312,22 +325,26 @@ class NatsBackbone:
         self._run_callback(self._on_summary, signed, age_s)
 
     async def _connect_forever(self) -> None:
-        """Connects to one server after the other, for ever; `_use_server` stays with one while it works."""
-        failed, pause_s = 0, RETRY_BACKOFF_S.initial
+        """Tries the servers in rotation until `close`, with a backoff after each round without a stable connection."""
+        failures = 0
+        pause_s = RETRY_BACKOFF_S.initial
         while not self._closing:
-            began = time.monotonic()
-            good = await self._use_server(self._servers[0])
+            started_at = time.monotonic()
+            was_usable = await self._use_server(self._servers[0])
             self._servers.rotate(-1)
-            if good:
+            if was_usable:
                 pause_s = RETRY_BACKOFF_S.initial
-                if time.monotonic() - began >= RETRY_BACKOFF_S.maximum:
-                    failed = 0
+                # A short-lived connection counts as a failure, so that a flapping server can't cause a busy loop.
+                if time.monotonic() - started_at >= RETRY_BACKOFF_S.maximum:
+                    failures = 0
                     continue
-            failed += 1
-            if failed >= len(self._servers):
+            failures += 1
+            if failures >= len(self._servers):
+                logger.debug("no NATS server is usable: retrying in %s s", pause_s)
                 self._report_status(False, self._failure_reason())
                 await asyncio.sleep(pause_s)
-                failed, pause_s = 0, RETRY_BACKOFF_S.next_delay(pause_s)
+                failures = 0
+                pause_s = RETRY_BACKOFF_S.next_delay(pause_s)
 
     async def _use_server(self, server: ServerAddress) -> bool:
         """Opens one connection and uses it until it ends. Returns True if the buckets were usable through it."""
@@ -336,9 +353,11 @@ class NatsBackbone:
                 server, self._recheck.set, self._read_login()
             )
         except (NatsUnavailable, LocalError) as error:
+            logger.debug("connecting to NATS failed: %s", type(error).__name__)
             self._failures[server] = str(error)
             return False
-        self._connection, self._was_usable = connection, False
+        self._connection = connection
+        self._was_usable = False
         self._add_servers(connection.discovered_servers())
         try:
             await connection.subscribe(f"{SUBJECT}.*", self._on_summary_value)
@@ -349,39 +368,48 @@ class NatsBackbone:
             self._failures[server] = str(error)
         finally:
             self._add_servers(connection.discovered_servers())
-            self._connection, self._usable, self._revision, self.lease = None, False, 0, None
+            self._connection = None
+            self._usable = False
+            self._revision = 0
+            self.lease = None
             if self._reported and self._reported[0] and self._down_timer is None:
                 loop = asyncio.get_running_loop()
                 self._down_timer = loop.call_later(
                     GRACE_S, self._report_status, False, f"{server}: connection lost"
                 )
             await connection.close()
+        logger.debug("the NATS connection ended")
         self.counters["lost"] += 1
         return self._was_usable
 
     async def _monitor(self, connection: Connection) -> None:
-        """Prepares the buckets and checks them until the connection ends. Raises NatsUnavailable if another server
-        should be tried: this one hangs, or has had no usable buckets for `SWITCH_SERVER_S`."""
-        failing_since, again_s = None, BUCKETS_BACKOFF_S.initial
+        """Prepares the buckets and checks them until the connection ends.
+
+        Raises NatsUnavailable if another server should be tried: this one hangs, or has had no usable buckets for
+        `SWITCH_SERVER_S`.
+        """
+        failing_since = None
+        retry_s = BUCKETS_BACKOFF_S.initial
         while not connection.closed.is_set():
             now = time.monotonic()
             self._recheck.clear()
             try:
                 if not self._usable:
                     await self._prepare_buckets(connection)
-                    failing_since, again_s = None, BUCKETS_BACKOFF_S.initial
-                elif now - connection.answered_at >= CHECK_S:
-                    await self._read(connection)
+                    failing_since = None
+                    retry_s = BUCKETS_BACKOFF_S.initial
+                elif now - connection.responded_at >= CHECK_S:
+                    await self._read_lease(connection)
             except NatsUnavailable as error:
                 self._on_bucket_failure(connection, str(error))
                 failing_since = failing_since or now
-                hopeless = now - failing_since >= SWITCH_SERVER_S and len(self._servers) > 1
-                if hopeless or not await connection.responds():
+                should_fail_over = now - failing_since >= SWITCH_SERVER_S and len(self._servers) > 1
+                if should_fail_over or not await connection.responds():
                     raise
-                await self._pause(max(BUCKETS_BACKOFF_S.initial, now + again_s - time.monotonic()))
-                again_s = BUCKETS_BACKOFF_S.next_delay(again_s)
+                await self._pause(max(BUCKETS_BACKOFF_S.initial, now + retry_s - time.monotonic()))
+                retry_s = BUCKETS_BACKOFF_S.next_delay(retry_s)
             else:
-                await self._pause(connection.answered_at + CHECK_S - time.monotonic())
+                await self._pause(connection.responded_at + CHECK_S - time.monotonic())
 
     async def _pause(self, pause_s: float) -> None:
         """Waits for this long, or until the connection ends or a call finds the buckets unusable."""
@@ -390,21 +418,21 @@ class NatsBackbone:
                 await self._recheck.wait()
 
     async def _prepare_buckets(self, connection: Connection) -> None:
-        """Makes missing buckets, reports their summaries, and sets the status to up."""
+        """Creates missing buckets, reports their summaries, and sets the status to up."""
         await connection.ensure_bucket(self._leases)
         await connection.ensure_bucket(self._summaries)
         for pause_s in (0.05, 0.1, 0.2, 0.4):  # other servers learn of a new bucket a little later
-            with contextlib.suppress(BucketGone):
+            with log_and_ignore(logger, "writing the clock key", BucketGone):
                 await connection.put(self._summaries, CLOCK, b"")
                 break
             await asyncio.sleep(pause_s)
         read_at = time.monotonic()
         clock = await connection.get(self._summaries, CLOCK)
-        found = await connection.get_all(self._summaries, _MESH_KEY.fullmatch)
-        await self._read(connection)
+        summaries = await connection.get_all(self._summaries, _MESH_KEY.fullmatch)
+        await self._read_lease(connection)
         self._usable = self._was_usable = True
         self._report_status(True, str(connection.server))
-        for stored in found:
+        for stored in summaries:
             age_s = _age_s(stored, clock)
             if age_s is not None:
                 self._on_summary_value(stored.key, stored.value, age_s + time.monotonic() - read_at)
@@ -413,32 +441,37 @@ class NatsBackbone:
 
     def _add_servers(self, servers: Iterable[ServerAddress]) -> None:
         """Adds servers that the cluster reported; they are tried after the configured ones."""
-        known = {server.addr for server in self._servers}
+        known_addrs = {server.addr for server in self._servers}
         for server in servers:
-            if server.addr not in known and len(self._servers) < MAX_SERVERS:
+            if server.addr not in known_addrs and len(self._servers) < MAX_SERVERS:
                 self._servers.append(server)
-                known.add(server.addr)
+                known_addrs.add(server.addr)
 
     @contextlib.contextmanager
     def _report_failure(self, connection: Connection) -> Iterator[None]:
-        """Turns a failed call into a status instead of an error, and has the buckets checked again at once."""
+        """Catches NatsUnavailable, reports the backbone as down, and triggers an immediate bucket check."""
         try:
             yield
         except NatsUnavailable as error:
             self._on_bucket_failure(connection, str(error))
             self._recheck.set()
 
-    def _on_bucket_failure(self, connection: Connection, why: str) -> None:
-        """Marks this connection's buckets as unusable. The lease is then unknown, because a bucket that is made again
-        counts its revisions from 1."""
+    def _on_bucket_failure(self, connection: Connection, reason: str) -> None:
+        """Marks this connection's buckets as unusable.
+
+        The lease is then unknown, because a bucket that is made again counts its revisions from 1.
+        """
         if connection is self._connection:
-            self._usable, self._revision, self.lease = False, 0, None
+            logger.debug("the NATS buckets are unusable")
+            self._usable = False
+            self._revision = 0
+            self.lease = None
             if not connection.closed.is_set():
-                self._report_status(False, why)
+                self._report_status(False, reason)
 
     def _failure_reason(self) -> str:
         """Returns the reason why no server is usable, in one line: that of the first server."""
-        first, *others = self._given
+        first, *others = self._configured_servers
         more = f" ({len(others)} more tried)" if others else ""
         return self._failures.get(first, f"{first}: not usable") + more
 
@@ -452,9 +485,11 @@ class NatsBackbone:
         now = time.monotonic()
         if self._closing or self._reported == (up, reason):
             return
-        if not up and self._reported and not self._reported[0] and now - self._reported_at < REASON_SPACING_S:
+        was_down = self._reported is not None and not self._reported[0]
+        if not up and was_down and now - self._reported_at < REASON_SPACING_S:
             return
-        self._reported, self._reported_at = (up, reason), now
+        self._reported = (up, reason)
+        self._reported_at = now
         self._run_callback(self._on_status, up, reason)
 
     def _run_callback(self, callback: Callable[..., None], *args: Any) -> None:
@@ -478,37 +513,39 @@ def _age_s(stored: StoredValue, clock: StoredValue | None) -> float | None:
 
 
 class _ValueSealer:
-    """Encrypts a value for one mesh and one place: version (1), nonce (12), AES-256-GCM of the body with its tag (16).
+    """Encrypts a value for one mesh and one purpose: version (1), nonce (12), AES-256-GCM of the body with its tag (16).
 
-    The AES key is HKDF-SHA256 of the backbone's key with info `quarterdeck/1|nats|place|mesh`, which is the
-    authenticated data too. Nonces are random. Each mesh and place has a key of its own, so even ten years of nonces
+    The AES key is HKDF-SHA256 of the backbone's key with info `quarterdeck/1|nats|purpose|mesh`, which is the
+    authenticated data too. Nonces are random. Each mesh and purpose has a key of its own, so even ten years of nonces
     stay far below the safe limit of 2³².
     """
 
-    HEAD = 1 + 12
+    HEADER_BYTES = len(_SEALED_VERSION) + _NONCE_BYTES
 
     def __init__(self, key: bytes) -> None:
         if len(key) != KEY_BYTES:
             raise LocalError(f"a backbone key is {KEY_BYTES} bytes, not {len(key)}")
         self._extracted = hmac.digest(bytes(32), key, "sha256")
 
-    def seal(self, place: bytes, mesh_key: str, body: bytes) -> bytes:
-        about = self._about(place, mesh_key)
+    def seal(self, purpose: bytes, mesh_key: str, body: bytes) -> bytes:
+        context = self._context(purpose, mesh_key)
         head = _SEALED_VERSION + os.urandom(_NONCE_BYTES)
-        return head + self._aead(about).encrypt(head[1:], body, about)
+        return head + self._aead(context).encrypt(head[1:], body, context)
 
-    def open(self, place: bytes, mesh_key: str, value: bytes) -> bytes | None:
-        """Returns the body, or None if it wasn't encrypted with this key for this mesh and place."""
-        if not value.startswith(_SEALED_VERSION) or len(value) < self.HEAD:
+    def open(self, purpose: bytes, mesh_key: str, value: bytes) -> bytes | None:
+        """Returns the body, or None if it wasn't encrypted with this key for this mesh and purpose."""
+        if not value.startswith(_SEALED_VERSION) or len(value) < self.HEADER_BYTES:
             return None
-        about = self._about(place, mesh_key)
+        context = self._context(purpose, mesh_key)
         try:
-            return self._aead(about).decrypt(value[1 : self.HEAD], value[self.HEAD :], about)
+            return self._aead(context).decrypt(
+                value[1 : self.HEADER_BYTES], value[self.HEADER_BYTES :], context
+            )
         except InvalidTag:
             return None
 
-    def _about(self, place: bytes, mesh_key: str) -> bytes:
-        return b"quarterdeck/1|nats|" + place + b"|" + mesh_key.encode()
+    def _context(self, purpose: bytes, mesh_key: str) -> bytes:
+        return b"quarterdeck/1|nats|" + purpose + b"|" + mesh_key.encode()
 
-    def _aead(self, about: bytes) -> AESGCM:
-        return AESGCM(hmac.digest(self._extracted, about + b"\x01", "sha256"))
+    def _aead(self, context: bytes) -> AESGCM:
+        return AESGCM(hmac.digest(self._extracted, context + b"\x01", "sha256"))

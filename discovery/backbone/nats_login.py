@@ -1,6 +1,6 @@
-"""Login to a NATS server with an NKey, or with the token of a `.creds` file: the server's random text is signed.
+"""NATS authentication with an NKey or a `.creds` file, by signing the server's nonce. Pure.
 
-An NKey is an ed25519 key in base32, with a prefix for its kind and a checksum. Pure.
+An NKey is an ed25519 key in base32, with a type prefix and a checksum.
 """
 
 from __future__ import annotations
@@ -14,21 +14,22 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from discovery.errors import LocalError
 
-SEED, USER = 18 << 3, 20 << 3
-"""Prefixes: that of every seed, and that of a user's key. They make it begin with S and with U."""
+SEED = 18 << 3
+USER = 20 << 3
+"""NKey prefix bytes of seeds and of user keys. They encode as the letters S and U."""
 SEED_BYTES = 32
 _SECTION = re.compile(r"-+BEGIN ([A-Z ]+)-+\s+(\S+)\s+-+END")
 
 
 @dataclass(frozen=True)
 class NatsLogin:
-    """Login of a user of a NATS cluster: an NKey alone, or a token that names it."""
+    """The credentials of a NATS user: an NKey, and optionally a JWT for that key."""
 
     key: Ed25519PrivateKey = field(repr=False)
     token: str | None = field(default=None, repr=False)
 
-    def answer(self, nonce: str) -> dict[str, str]:
-        """Returns the fields of the login for the server's nonce."""
+    def connect_fields(self, nonce: str) -> dict[str, str]:
+        """Returns the authentication fields of the CONNECT command, which include the signed `nonce`."""
         signature = base64.b64encode(self.key.sign(nonce.encode())).decode()
         if self.token is not None:
             return {"jwt": self.token, "sig": signature}
@@ -56,12 +57,12 @@ def encode_nkey(data: bytes) -> str:
 
 def _parse_seed(text: str) -> bytes:
     """Returns the 32 bytes of a user's seed."""
-    wrong = "not the seed of a user's NKey, which begins with SU"
+    message = "not the seed of a user's NKey, which begins with SU"
     try:
         data = base64.b32decode(text + "=" * (-len(text) % 8))
     except ValueError as error:
-        raise LocalError(wrong) from error
+        raise LocalError(message) from error
     is_user = data[:2] == bytes([SEED | USER >> 5, USER << 3 & 0xFF])
     if not is_user or len(data) != SEED_BYTES + 4 or encode_nkey(data[:-2]) != text:
-        raise LocalError(wrong)
+        raise LocalError(message)
     return data[2:-2]

@@ -1,4 +1,4 @@
-"""Events of the directory, in the order in which they happened."""
+"""Events that `Directory.drain` returns."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class PublisherChanged(msgspec.Struct, frozen=True):
 
 
 class Expired(msgspec.Struct, frozen=True):
-    """A mesh expired: no newer summary arrived within the ttl. Its rows stay, but are no longer live."""
+    """A mesh expired: no newer summary arrived within the TTL. Its rows stay, but are no longer live."""
 
     mesh: str
     silent_s: float
@@ -45,7 +45,7 @@ class Dropped(msgspec.Struct, frozen=True):
 
 
 class Pinned(msgspec.Struct, frozen=True):
-    """A mesh was heard of for the first time, and its name is pinned to this key. Store `Directory.remembered`."""
+    """A new mesh name was pinned to this key (trust on first use). The caller should persist `Directory.remembered`."""
 
     mesh: str
     pub: bytes
@@ -59,13 +59,15 @@ class ImpostorSeen(msgspec.Struct, frozen=True):
     publisher: str
     """Claimed name of the publisher."""
     addr: Addr | None
-    """Address of the node that passed on the summary: the impostor, or a node that believed it."""
+    """Address of the node that forwarded the summary: the impostor, or a node that believed it."""
     count: int
 
 
 class PublisherBehind(msgspec.Struct, frozen=True):
-    """A node publishes an otherwise silent mesh with an old order: it lost its data, or the summary is a replay. Send
-    `newest` to that node. A live publisher then continues above it, and is accepted."""
+    """A silent mesh was published with an outdated epoch or renewal, after a data loss or in a replay.
+
+    Send `newest` to `node`. A real publisher then continues with a higher epoch, and is accepted again.
+    """
 
     mesh: str
     node: int

@@ -9,43 +9,44 @@ from discovery.member import Addr
 from discovery.summary import SignedSummary, Summary
 
 Rank = tuple[int, int, int, bytes]
+_LOAD_CHANGE_PERMILLE = 50
 
 
 class DirectoryConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Limits and durations of a directory."""
 
     ttl_max_s: float = 60.0
-    """Longest time for which a summary is valid, whatever its own ttl."""
+    """Maximum time for which a summary is valid, whatever its own TTL."""
     drop_after_s: float = 600.0
     """Time for which an expired mesh stays listed."""
     impostor_report_spacing_s: float = 60.0
-    """Least time between two reports of one impostor key, and before its place can go to another key."""
+    """Minimum interval between two reports of an impostor key, and its minimum idle time before eviction."""
     impostor_shown_s: float = 600.0
     """Time for which an impostor is shown after its last summary."""
     impostor_spacing_s: float = 1.0
-    """Least time between two checks of summaries from a known impostor; those in between are only counted."""
+    """Minimum time between two checks of summaries from a known impostor; those in between are only counted."""
     behind_spacing_s: float = 5.0
-    """Least time between two `PublisherBehind` events of one mesh."""
+    """Minimum time between two `PublisherBehind` events of one mesh."""
     wake_grid_s: float = 0.25
     """Grid to which `deadline` is rounded up, so that many meshes cause few wake-ups."""
     max_impostors: int = 8
-    """Most impostor keys of one mesh."""
+    """Maximum number of impostor keys of one mesh."""
     max_meshes: int = 1_000
-    """Most listed meshes, not counting those with a configured key."""
+    """Maximum number of listed meshes, not counting those with a configured key."""
     max_pins: int = 2_000
-    """Most pinned names, listed or not, not counting configured ones."""
+    """Maximum number of pinned names, listed or not, not counting configured ones."""
     max_rows: int = 20_000
-    """Most rows of all meshes together."""
+    """Maximum number of rows of all meshes together."""
     max_rows_of_mesh: int = 10_000
     max_bad_records: int = 8
-    """Most invalid records in one feed; with more, the whole feed is refused, because an honest publisher sends none.
-    """
+    """Maximum number of invalid records in one feed; with more, the whole feed is refused, because an honest publisher
+    sends none."""
     max_verified_records: int = 10_000
-    """Most verified records that are cached before they are merged: enough for a whole mesh."""
+    """Maximum number of verified records that are cached before they are merged: enough for a whole mesh."""
 
 
 class Impostor(msgspec.Struct):
-    """Another key under a pinned name, with its last summary."""
+    """A publisher that uses a pinned mesh name with a different key."""
 
     addr: Addr | None
     last_at: float
@@ -73,15 +74,15 @@ class MeshEntry(msgspec.Struct):
     pub: bytes
     summary: Summary
     signed: SignedSummary
-    first_heard_at: float
+    first_received_at: float
     """Time of the first arrival of the current summary."""
     made_at: float
     """Time of the summary's creation, computed from its age."""
     expires_at: float
     """Time until which the summary is valid."""
     impostors: dict[bytes, Impostor]
-    last_news: Summary
-    """Last summary that was passed on as news."""
+    last_broadcast: Summary
+    """The last summary that was rebroadcast."""
     owner_tuple: tuple[str, ...]
     """The tuple `(mesh,)`, shared by all rows that are in no other mesh, to save memory."""
     expired: bool = False
@@ -114,8 +115,10 @@ def summary_rank(summary: Summary, signed: SignedSummary) -> Rank:
 
 
 def is_material_change(old: Summary, new: Summary) -> bool:
-    """Returns True if a newer summary has a change for all nodes: another epoch, publisher, address or count, or a load
-    that moved by 5 points. Such a summary is broadcast; a plain renewal is only sent directly."""
+    """Returns True if `new` differs enough from `old` to be broadcast. A plain renewal is only sent directly.
+
+    That takes a different epoch, publisher, address or count, or a load that moved by 5 percentage points.
+    """
     return (
         (old.epoch, old.publisher, old.publisher_name, old.addrs, old.host, old.ttl_ms, old.counts)
         != (new.epoch, new.publisher, new.publisher_name, new.addrs, new.host, new.ttl_ms, new.counts)
@@ -127,4 +130,4 @@ def is_material_change(old: Summary, new: Summary) -> bool:
 def _load_changed(old: int | None, new: int | None) -> bool:
     if old is None or new is None:
         return old is not new
-    return abs(old - new) >= 50
+    return abs(old - new) >= _LOAD_CHANGE_PERMILLE

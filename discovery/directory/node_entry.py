@@ -1,8 +1,7 @@
-"""Wire format and row of a node in another mesh: its signed record, and its publisher's data about it.
+"""Nodes of other meshes: the wire format `NodeEntry`, and the stored form `RemoteNode`.
 
-Only the record is proven. The rest is the publisher's judgement and is shown as such: a holder of a mesh's key can be
-wrong about that mesh, but not about another. Entries carry ages instead of times, so no two clocks need to agree; an
-age counts from the entry's arrival.
+Only the node's record is signed by the node. The other fields are its publisher's observations, so a publisher can
+misreport its own mesh but no other. Entries carry ages instead of timestamps, so clocks needn't agree.
 """
 
 from __future__ import annotations
@@ -24,7 +23,8 @@ from discovery.lifecycle import Evidence, State
 from discovery.member import Addr, Member, Port, Record, Short, SignedRecord, Vitals
 
 ENTRIES_PER_CALL = 400
-"""Most entries that a caller encodes at once: a frame of a link holds 1 MiB, and an entry takes at most 2.3 KiB."""
+"""Maximum number of entries that a caller encodes at once: a frame of a link holds 1 MiB, and an entry takes at most
+2.3 KiB."""
 ENTRIES_MAX = 1_000
 ENTRIES_MAX_BYTES = 1_000_000
 NAMES_MAX = 8
@@ -35,14 +35,16 @@ Name = Annotated[str, Meta(max_length=128)]
 
 
 class NodeEntry(msgspec.Struct, frozen=True, array_like=True):
-    """One node as reported by its publisher. The order of fields is the wire order, so only append fields, with a
-    default that is true for older senders."""
+    """One node as reported by its publisher.
+
+    Fields are encoded by position, so only append new ones, with a default that suits older senders.
+    """
 
     record: SignedRecord
     state: State
     """State of the record, or Dead if the node's own mesh declared it dead."""
     since_ms: Age
-    """Time in that state in the publisher's view, like all ages here."""
+    """Time for which the node has been in `state`. All ages are measured by the publisher."""
     seen_ms: Age
     received_ms: Age
     suspect: bool = False
@@ -52,30 +54,32 @@ class NodeEntry(msgspec.Struct, frozen=True, array_like=True):
     vitals: Vitals | None = None
     vitals_age_ms: Age | None = None
     addr: tuple[Short, Port] | None = None
-    """Address that last answered the publisher; it may be valid only on the publisher's host."""
+    """Address at which the publisher last reached the node. It may be valid only on the publisher's host."""
     machine: HostFacts | None = None
     """Facts about the node's host, if the publisher knows them."""
 
 
 @dataclass(slots=True)
 class RemoteNode(Member):
-    """Row of a node in another mesh, as reported by its publisher, with times of this node's clock. `addr` answered the
-    publisher; the caller must decide whether the address is valid from here."""
+    """A node of another mesh, as reported by its publisher. Times are on this node's clock.
+
+    `addr` is where the publisher reached the node, and may not be reachable from here.
+    """
 
     by_names: tuple[str, ...] = ()
-    """Names of the members that declared the node dead. `evidence_by` is empty, because ids of another mesh mean
-    nothing here."""
+    """Names of the members that declared the node dead.
+
+    `evidence_by` is empty, because ids of another mesh mean nothing here.
+    """
     machine: HostFacts | None = None
     """Facts about the host, valid at `machine_reported_at`."""
     machine_reported_at: float = 0.0
 
     def machine_at(self, now: float) -> HostFacts | None:
         """Returns the facts about the host with the uptime at `now`."""
-        return (
-            None
-            if self.machine is None
-            else with_later_uptime(self.machine, (now - self.machine_reported_at) * 1000)
-        )
+        if self.machine is None:
+            return None
+        return with_later_uptime(self.machine, (now - self.machine_reported_at) * 1000)
 
 
 def entry_of(
@@ -86,23 +90,24 @@ def entry_of(
     mine: bool = False,
     machine: HostFacts | None = None,
 ) -> NodeEntry:
-    """Returns the entry of a member of this node's view, or of a row in a directory that is passed on. `name_of` gives
-    the names of observers; `mine` is True for this node's own row, which was always just seen; `machine` has the facts
-    about the host."""
-    dead = member.state is State.DEAD
+    """Converts a member or a `RemoteNode` to its wire format.
+
+    `name_of` resolves the ids of accusers. Set `mine` for the local node, which always counts as just seen.
+    """
+    is_dead = member.state is State.DEAD
     by = member.by_names if isinstance(member, RemoteNode) else [name_of(node) for node in member.evidence_by]
-    measured = member.vitals is not None and member.vitals_at is not None
+    has_vitals = member.vitals is not None and member.vitals_at is not None
     return NodeEntry(
         record=member.signed,
         state=member.state,
         since_ms=_age_ms(now, member.since),
         seen_ms=0 if mine else _age_ms(now, member.heard_at),
         received_ms=_age_ms(now, member.received),
-        suspect=member.suspect_since is not None and not dead,
-        evidence=member.evidence if dead else None,
-        by=list(by[:NAMES_MAX]) if dead else [],
-        vitals=member.vitals if measured else None,
-        vitals_age_ms=_age_ms(now, member.vitals_at) if measured and member.vitals_at is not None else None,
+        suspect=member.suspect_since is not None and not is_dead,
+        evidence=member.evidence if is_dead else None,
+        by=list(by[:NAMES_MAX]) if is_dead else [],
+        vitals=member.vitals if has_vitals else None,
+        vitals_age_ms=_age_ms(now, member.vitals_at) if has_vitals and member.vitals_at is not None else None,
         addr=member.addr,
         machine=member.machine_at(now) if isinstance(member, RemoteNode) else machine,
     )
@@ -122,8 +127,10 @@ def encode_entries(entries: list[NodeEntry]) -> bytes:
 
 
 def decode_entries(body: bytes) -> list[NodeEntry]:
-    """Returns the decoded entries; their records aren't verified yet. Raises RemoteError if `body` isn't a list of up
-    to ENTRIES_MAX entries."""
+    """Returns the decoded entries; their records aren't verified yet.
+
+    Raises RemoteError if `body` isn't a list of up to ENTRIES_MAX entries.
+    """
     if len(body) > ENTRIES_MAX_BYTES:
         raise RemoteError(f"directory entries of {len(body)} bytes exceed {ENTRIES_MAX_BYTES}")
     try:
@@ -138,10 +145,10 @@ def entry_refusal_code(entry: NodeEntry, record: Record, mesh: str) -> str | Non
     valid."""
     if record.mesh != mesh:
         return "wrong_mesh"
-    dead = entry.state is State.DEAD
-    if not dead and entry.state is not record.state:
+    is_dead = entry.state is State.DEAD
+    if not is_dead and entry.state is not record.state:
         return "impossible_state"
-    if dead != (entry.evidence in (Evidence.EXITED, Evidence.SILENT)) or (entry.by and not dead):
+    if is_dead != (entry.evidence in (Evidence.EXITED, Evidence.SILENT)) or (entry.by and not is_dead):
         return "impossible_evidence"
     if (entry.vitals is None) != (entry.vitals_age_ms is None):
         return "ageless_vitals"
@@ -164,8 +171,10 @@ def is_ip(host: str) -> bool:
 
 
 def intern_strings(record: Record) -> None:
-    """Replaces strings of a decoded record by shared ones, because thousands of records have them in common. This saves
-    a fifth of a row's memory."""
+    """Replaces strings of a decoded record by shared ones, because thousands of records have them in common.
+
+    This saves a fifth of a row's memory.
+    """
     for field in ("mesh", "kind", "build", "maintenance"):
         force_setattr(record, field, intern(getattr(record, field)))
     if record.tags:
@@ -173,7 +182,7 @@ def intern_strings(record: Record) -> None:
 
 
 def remote_of(entry: NodeEntry, record: Record, now: float) -> RemoteNode:
-    """Returns the row of a new node."""
+    """Creates a `RemoteNode` from a received entry and its verified record."""
     return RemoteNode(
         record=record,
         signed=entry.record,
@@ -183,7 +192,7 @@ def remote_of(entry: NodeEntry, record: Record, now: float) -> RemoteNode:
         received=_time_of_age(now, entry.received_ms),
         evidence=entry.evidence,
         suspect_since=now if entry.suspect else None,
-        addr=_same_addr(entry, record),
+        addr=_interned_addr(entry, record),
         vitals=entry.vitals,
         vitals_at=_vitals_at(entry, now),
         by_names=tuple(entry.by),
@@ -200,48 +209,56 @@ def update_row(row: RemoteNode, entry: NodeEntry, record: Record, now: float) ->
     """
     same_record = row.signed == entry.record
     same_state = same_record and row.state is entry.state
-    since, received = _time_of_age(now, entry.since_ms), _time_of_age(now, entry.received_ms)
-    last_seen, vitals_at = _time_of_age(now, entry.seen_ms), _vitals_at(entry, now)
+    since = _time_of_age(now, entry.since_ms)
+    received = _time_of_age(now, entry.received_ms)
+    last_seen = _time_of_age(now, entry.seen_ms)
+    vitals_at = _vitals_at(entry, now)
     reported = (
         entry.suspect,
         entry.evidence,
         tuple(entry.by),
         entry.vitals,
         entry.addr,
-        _host(entry.machine),
+        _static_facts(entry.machine),
     )
-    known = (
+    stored = (
         row.suspect_since is not None,
         row.evidence,
         row.by_names,
         row.vitals,
         row.addr,
-        _host(row.machine),
+        _static_facts(row.machine),
     )
-    new = not same_state or reported != known or _times_differ(row.last_seen, last_seen)
-    if not (new or _times_differ(row.vitals_at, vitals_at)):
+    has_changed = not same_state or reported != stored or _times_differ(row.last_seen, last_seen)
+    if not (has_changed or _times_differ(row.vitals_at, vitals_at)):
         return False
     row.since = min(row.since, since) if same_state else since
     row.received = min(row.received, received) if same_record else received
     if not same_record:
-        row.record, row.signed = record, entry.record
-    row.state, row.evidence, row.by_names = entry.state, entry.evidence, tuple(entry.by)
+        row.record = record
+        row.signed = entry.record
+    row.state = entry.state
+    row.evidence = entry.evidence
+    row.by_names = tuple(entry.by)
     if not entry.suspect:
         row.suspect_since = None
     elif row.suspect_since is None:
         row.suspect_since = now
-    row.last_seen, row.addr = last_seen, _same_addr(entry, row.record)
-    row.vitals, row.vitals_at = entry.vitals, vitals_at
-    row.machine, row.machine_reported_at = entry.machine, now
+    row.last_seen = last_seen
+    row.addr = _interned_addr(entry, row.record)
+    row.vitals = entry.vitals
+    row.vitals_at = vitals_at
+    row.machine = entry.machine
+    row.machine_reported_at = now
     return True
 
 
-def _host(machine: HostFacts | None) -> tuple[str, str] | None:
+def _static_facts(machine: HostFacts | None) -> tuple[str, str] | None:
     """Returns the facts that stay the same while the host is up."""
     return None if machine is None else (machine.host, machine.os)
 
 
-def _same_addr(entry: NodeEntry, record: Record) -> Addr | None:
+def _interned_addr(entry: NodeEntry, record: Record) -> Addr | None:
     """Returns the entry's address, as the record's own tuple if it is in the record, to save memory."""
     return next((addr for addr in record.addrs if addr == entry.addr), entry.addr)
 

@@ -1,5 +1,7 @@
-"""Links: SSH connections between processes of this project. Both sides prove their keys, and both can open calls,
-streams and tunnels."""
+"""Links: SSH connections between processes of this project.
+
+Both sides prove their keys, and both can open calls, streams and tunnels.
+"""
 
 import discovery.links.asyncssh_import  # noqa: F401  (before anything that imports asyncssh)
 from discovery.links.dialer import TOUCH_NOTICE_AFTER_S, dial, paused_timeout, wait_for_touch

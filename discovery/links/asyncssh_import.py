@@ -1,5 +1,7 @@
-"""Imports asyncssh without its deprecation warnings, its search for C libraries and X.509. Import this module before
-asyncssh."""
+"""Imports asyncssh without its deprecation warnings, its search for C libraries and X.509.
+
+Import this module before asyncssh.
+"""
 
 from __future__ import annotations
 

@@ -40,14 +40,14 @@ logger = logging.getLogger(__name__)
 
 DIAL_TIMEOUT_S = 5.0
 PERSON_TIMEOUT_S = 120.0
-"""Time for a person to touch a key or to type its PIN; no other time limit runs meanwhile."""
+"""Time allowed for the user to touch a hardware key or enter its PIN. Other timeouts are paused meanwhile."""
 TOUCH_NOTICE_AFTER_S = 0.7
-"""Time after which a pending signature means that the key waits for a person."""
+"""Time after which a pending signature means that the key waits for the user."""
 OnTouchNeeded = Callable[[str], None]
-"""Called with the name of the key that waits for a person: its comment, else its fingerprint."""
+"""Called with the name of the key that waits for the user: its comment, else its fingerprint."""
 
 _BANNER = re.compile(r"([a-z_]{1,32}): ([^\r\n]{1,300})")
-_REASONS = frozenset({"revoked", "key_expired", "from_address", "principal", "certificate"})
+_REFUSAL_CODES = frozenset({"revoked", "key_expired", "from_address", "principal", "certificate"})
 """Codes of the reasons why a node refuses a key that it knows."""
 
 
@@ -56,7 +56,7 @@ class _HostKeyClient(asyncssh.SSHClient):
 
     def __init__(self, expect: bytes | None) -> None:
         self.expect = expect
-        self.shown_key = b""
+        self.presented_key = b""
         self.lost: Exception | None = None
         self.refusal: Refused | None = None
         """Reason why the node refused a key, or why a key didn't sign."""
@@ -65,47 +65,52 @@ class _HostKeyClient(asyncssh.SSHClient):
 
     def auth_banner_received(self, msg: str, lang: str) -> None:
         banner = _BANNER.match(msg)
-        if banner is not None and banner[1] in _REASONS:
+        if banner is not None and banner[1] in _REFUSAL_CODES:
             self.refusal = Refused(banner[1], one_line(banner[2], 300))
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.lost = exc
 
     def validate_host_public_key(self, host: str, addr: str, port: int, key: asyncssh.SSHKey) -> bool:
-        self.shown_key = key.public_data
+        self.presented_key = key.public_data
         self.on_progress()
-        pub = raw_ed25519(self.shown_key)
+        pub = raw_ed25519(self.presented_key)
         return pub is not None and self.expect in (None, pub)
 
 
-def _restart_timeout(limit: asyncio.Timeout, seconds: float) -> None:
-    """Restarts a time limit with this many seconds. Does nothing if it is over, or if the link is open, because a host
-    shows its key again at each key exchange."""
+def _restart_timeout(timeout: asyncio.Timeout, seconds: float) -> None:
+    """Restarts a timeout, unless it has expired or its block has ended.
+
+    The latter happens when the host presents its key again, in a later key exchange of the open link.
+    """
     with contextlib.suppress(RuntimeError):
-        limit.reschedule(asyncio.get_running_loop().time() + seconds)
+        timeout.reschedule(asyncio.get_running_loop().time() + seconds)
 
 
 @contextlib.contextmanager
-def paused_timeout(limit: asyncio.Timeout) -> Iterator[None]:
-    """Pauses a time limit while a person acts."""
+def paused_timeout(timeout: asyncio.Timeout) -> Iterator[None]:
+    """Suspends an asyncio timeout for the duration of the block, such as while waiting for the user."""
     loop = asyncio.get_running_loop()
-    began, ends = loop.time(), limit.when()
-    limit.reschedule(None)
+    paused_at = loop.time()
+    deadline = timeout.when()
+    timeout.reschedule(None)
     try:
         yield
     finally:
-        limit.reschedule(None if ends is None else ends + loop.time() - began)
+        timeout.reschedule(None if deadline is None else deadline + loop.time() - paused_at)
 
 
-async def wait_for_touch(signing: Awaitable[bytes], what: str, on_person: OnTouchNeeded) -> bytes:
-    """Returns the signature of a key that a person may have to touch. `on_person` is called if it takes longer than a
-    key that signs by itself. Raises TimeoutError after PERSON_TIMEOUT_S."""
-    telling = asyncio.get_running_loop().call_later(TOUCH_NOTICE_AFTER_S, on_person, what)
+async def wait_for_touch(signing: Awaitable[bytes], key_name: str, on_person: OnTouchNeeded) -> bytes:
+    """Awaits a signature from a key that the user may have to touch.
+
+    Calls `on_person` with the key's name if signing isn't immediate. Raises TimeoutError after PERSON_TIMEOUT_S.
+    """
+    notice = asyncio.get_running_loop().call_later(TOUCH_NOTICE_AFTER_S, on_person, key_name)
     try:
         async with asyncio.timeout(PERSON_TIMEOUT_S):
             return await signing
     finally:
-        telling.cancel()
+        notice.cancel()
 
 
 def _key_name(key: Key) -> str:
@@ -115,21 +120,21 @@ def _key_name(key: Key) -> str:
 
 
 def _with_time_for_touch(
-    key: Key, limit: asyncio.Timeout, pin: _HostKeyClient, on_person: OnTouchNeeded
+    key: Key, timeout: asyncio.Timeout, client: _HostKeyClient, on_person: OnTouchNeeded
 ) -> asyncssh.SSHKeyPair:
-    """Returns the key pair, with the time limit paused while it signs."""
+    """Returns the key pair, with the timeout paused while it signs."""
     pair: Any = copy.copy(asyncssh.load_keypairs([key])[0])
-    by_itself = getattr(pair, "sign_async", None)
+    sign_async = getattr(pair, "sign_async", None)
 
     async def sign(data: bytes) -> bytes:
-        signing = by_itself(data) if by_itself else asyncio.to_thread(pair.sign, data)
-        what = _key_name(pair)
+        signing = sign_async(data) if sign_async else asyncio.to_thread(pair.sign, data)
+        key_name = _key_name(pair)
         try:
-            with paused_timeout(limit):
-                return await wait_for_touch(signing, what, on_person)
+            with paused_timeout(timeout):
+                return await wait_for_touch(signing, key_name, on_person)
         except (OSError, ValueError) as error:
-            pin.refusal = Refused(
-                "signing", f"{what} did not sign: {one_line(str(error) or 'it was not touched')}"
+            client.refusal = Refused(
+                "signing", f"{key_name} did not sign: {one_line(str(error) or 'it was not touched')}"
             )
             raise ValueError(str(error)) from error
 
@@ -155,51 +160,51 @@ async def dial(
 
     `expect_pub` is the node's 32-byte key; None accepts any (`link.login` has it). `sock` is a connected socket to use
     instead of dialling. With `by_steps`, the host key, the login and the channel have `timeout_s` each, so that a slow
-    host that makes progress isn't dropped. A person has extra time to touch a key (`on_person`).
+    host that makes progress isn't dropped. The user has extra time to touch a key (`on_person`).
 
-    Raises Unreachable if there is no answer in time; Refused with `host_key` for another node's key, `login` or a code
-    of _REASONS for a refused key, `signing` if the key doesn't sign, `busy` if the node has no room; RemoteError if it
-    isn't a node.
+    Raises Unreachable if there is no response in time; Refused with `host_key` for another node's key, `login` or a
+    code of _REFUSAL_CODES for a refused key, `signing` if the key doesn't sign, `busy` if the node has no room;
+    RemoteError if it isn't a node.
     """
-    pin = _HostKeyClient(expect_pub)
-    where = addr_text(addr)
+    client = _HostKeyClient(expect_pub)
+    peer = addr_text(addr)
     keys: list[Key] = [to_asyncssh_key(identity)] if isinstance(identity, Identity) else list(identity)
     if not keys:
         raise LocalError("no key to log in with; create one with `qd init` or add one to the ssh-agent")
-    logger.debug("connecting to %s", where)
+    logger.debug("connecting to %s", peer)
     try:
-        async with asyncio.timeout(timeout_s) as limit:
+        async with asyncio.timeout(timeout_s) as timeout:
             if by_steps:
-                pin.on_progress = lambda: _restart_timeout(limit, timeout_s)
+                client.on_progress = lambda: _restart_timeout(timeout, timeout_s)
             if not isinstance(identity, Identity):
-                keys = [_with_time_for_touch(key, limit, pin, on_person) for key in keys]
-            conn = await _connect(addr, sock, _options(pin, keys, username, addr))
-            pin.on_progress()
+                keys = [_with_time_for_touch(key, timeout, client, on_person) for key in keys]
+            conn = await _connect(addr, sock, _options(client, keys, username, addr))
+            client.on_progress()
             try:
-                return await _open(conn, pin, addr, methods or {}, limits or Limits(), counters)
+                return await _open_link(conn, client, addr, methods or {}, limits or Limits(), counters)
             except BaseException:
                 conn.abort()
                 raise
     except TimeoutError as error:
-        logger.debug("connection to %s timed out", where)
-        raise Unreachable(f"{where}: no response within {timeout_s:g} s") from error
+        logger.debug("connection to %s timed out", peer)
+        raise Unreachable(f"{peer}: no response within {timeout_s:g} s") from error
     except asyncssh.ChannelOpenError as error:
-        logger.debug("%s refused the channel", where)
-        raise _dial_error(pin.lost or error, where, pin, keys) from error
+        logger.debug("%s refused the channel", peer)
+        raise _dial_error(client.lost or error, peer, client, keys) from error
     except (OSError, asyncssh.Error) as error:
-        logger.debug("connection to %s failed: %s", where, type(error).__name__)
-        raise _dial_error(error, where, pin, keys) from error
+        logger.debug("connection to %s failed: %s", peer, type(error).__name__)
+        raise _dial_error(error, peer, client, keys) from error
 
 
 def _options(
-    pin: _HostKeyClient, keys: list[Key], username: str, addr: Addr
+    client: _HostKeyClient, keys: list[Key], username: str, addr: Addr
 ) -> asyncssh.SSHClientConnectionOptions:
     def make() -> asyncssh.SSHClientConnectionOptions:
         return asyncssh.SSHClientConnectionOptions(
             config=None,
             host=addr[0],
             port=addr[1],
-            client_factory=lambda: pin,
+            client_factory=lambda: client,
             known_hosts=([], [], []),
             server_host_key_algs=["ssh-ed25519"],
             client_keys=keys,
@@ -254,7 +259,8 @@ async def _connect(
 
 async def connect_tcp(loop: asyncio.AbstractEventLoop, addr: Addr) -> socket.socket:
     """Returns a TCP connection to an address, or to the first address of a name that accepts one."""
-    host, port = addr[0], addr[1]
+    host = addr[0]
+    port = addr[1]
     family = _ip_family(host)
     if family is not None:
         targets: list[tuple[socket.AddressFamily, Any]] = [(family, (host, port))]
@@ -285,21 +291,23 @@ def _ip_family(host: str) -> socket.AddressFamily | None:
     return None
 
 
-async def _open(
+async def _open_link(
     conn: asyncssh.SSHClientConnection,
-    pin: _HostKeyClient,
+    client: _HostKeyClient,
     addr: Addr,
     methods: Mapping[str, Handler],
     limits: Limits,
     counters: Counter[str] | None,
 ) -> Link:
-    pub = raw_ed25519(pin.shown_key)
+    pub = raw_ed25519(client.presented_key)
     assert pub is not None
     # The other end can call back over this link. A backbone member belongs to another mesh, so it must not get the
     # rights of a member just because this node dialled.
     is_backbone = conn.get_extra_info("username") == "backbone"
     kind: LoginKind = "backbone" if is_backbone else "member"
-    login = Login(kind, node_id(pub), pub, fingerprint(pin.shown_key), None, key_line(pin.shown_key))
+    login = Login(
+        kind, node_id(pub), pub, fingerprint(client.presented_key), None, key_line(client.presented_key)
+    )
     session = ClientSession()
     chan: Any
     chan, _ = await conn.create_session(lambda: session, subsystem=SUBSYSTEM, env={}, send_env=[], **CHANNEL)
@@ -318,29 +326,28 @@ async def _open(
     return link
 
 
-def _dial_error(why: Exception, where: str, pin: _HostKeyClient, keys: Sequence[Key]) -> QuarterdeckError:
-    match why:
-        case asyncssh.HostKeyNotVerifiable() if pin.shown_key:
+def _dial_error(error: Exception, peer: str, client: _HostKeyClient, keys: Sequence[Key]) -> QuarterdeckError:
+    match error:
+        case asyncssh.HostKeyNotVerifiable() if client.presented_key:
             return Refused(
                 "host_key",
-                f"{where} has a different host key ({fingerprint(pin.shown_key)}) than the expected node",
+                f"{peer} has a different host key ({fingerprint(client.presented_key)}) than the expected node",
             )
-        case asyncssh.PermissionDenied() if pin.refusal is not None:
-            return Refused(pin.refusal.code, f"{where}: {pin.refusal.sentence} ({pin.refusal.code})")
+        case asyncssh.PermissionDenied() if client.refusal is not None:
+            return Refused(client.refusal.code, f"{peer}: {client.refusal.sentence} ({client.refusal.code})")
         case asyncssh.PermissionDenied():
-            tried = some_names([_key_name(key) for key in keys])
-            return Refused("login", f"{where} does not accept the key used for this login ({tried})")
+            key_names = some_names([_key_name(key) for key in keys])
+            return Refused("login", f"{peer} does not accept the key used for this login ({key_names})")
         case asyncssh.DisconnectError(code=asyncssh.DISC_TOO_MANY_CONNECTIONS):
-            return Refused("busy", f"{where} is not accepting more connections")
+            return Refused("busy", f"{peer} is not accepting more connections")
         case asyncssh.ConnectionLost() | ConnectionResetError() | BrokenPipeError():
-            return Unreachable(f"{where}: closed the connection during the login")
+            return Unreachable(f"{peer}: closed the connection during the login")
         case ConnectionRefusedError():
-            return Unreachable(f"{where}: connection refused")
+            return Unreachable(f"{peer}: connection refused")
         case asyncssh.ChannelOpenError():
-            return Refused("login", f"{where} accepts the login, but opens no link: {one_line(why.reason)}")
+            return Refused("login", f"{peer} accepts the login, but opens no link: {one_line(error.reason)}")
         case asyncssh.Error():
-            return RemoteError(f"{where} did not respond as a Quarterdeck node: {one_line(reason_of(why))}")
+            return RemoteError(f"{peer} did not respond as a Quarterdeck node: {one_line(reason_of(error))}")
         case _:
-            return Unreachable(
-                f"{where}: {why.strerror if isinstance(why, OSError) and why.strerror else why}"
-            )
+            reason = error.strerror if isinstance(error, OSError) and error.strerror else error
+            return Unreachable(f"{peer}: {reason}")

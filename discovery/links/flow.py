@@ -10,17 +10,17 @@ from discovery.links.frames import BadFrame
 
 
 class StreamEnded(QuarterdeckError):
-    """The stream ended regularly."""
+    """Signals the normal end of a stream."""
 
 
 class Inbound:
-    """Items of a stream from the other side that have arrived and wait for the consumer."""
+    """Items of a stream from the peer that have arrived and wait for the consumer."""
 
     def __init__(self, window: int) -> None:
         self._window = window
         self._items: deque[tuple[object, int]] = deque()
-        self._ahead = 0
-        self._taken = 0
+        self._outstanding_bytes = 0
+        self._consumed_bytes = 0
         self._end: QuarterdeckError | None = None
         self._arrival = asyncio.Event()
 
@@ -29,29 +29,33 @@ class Inbound:
         return self._end is not None
 
     def put(self, item: object, cost: int) -> None:
-        if self._ahead >= self._window:
+        if self._outstanding_bytes >= self._window:
             raise BadFrame("overrun", "a stream sent beyond its window")
-        self._ahead += cost
+        self._outstanding_bytes += cost
         self._items.append((item, cost))
         self._arrival.set()
 
-    def end(self, why: QuarterdeckError) -> None:
-        self._end = self._end or why
+    def end(self, error: QuarterdeckError) -> None:
+        self._end = self._end or error
         self._arrival.set()
 
     async def next(self) -> tuple[object, int]:
-        """Returns the next item, and the credit to return now (0 if it isn't worth a frame yet)."""
+        """Returns (item, credit), where `credit` is the number of bytes to grant the sender now.
+
+        Credit is batched, so it is 0 until half the window has been consumed.
+        """
         while not self._items:
             if self._end is not None:
                 raise self._end
             self._arrival.clear()
             await self._arrival.wait()
         item, cost = self._items.popleft()
-        self._taken += cost
-        if self._taken < self._window // 2:
+        self._consumed_bytes += cost
+        if self._consumed_bytes < self._window // 2:
             return item, 0
-        credit, self._taken = self._taken, 0
-        self._ahead -= credit
+        credit = self._consumed_bytes
+        self._consumed_bytes = 0
+        self._outstanding_bytes -= credit
         return item, credit
 
 

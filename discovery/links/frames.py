@@ -47,8 +47,10 @@ class Kind(IntEnum):
 
 
 class Frame(msgspec.Struct, array_like=True, frozen=True):
-    """One frame. `body` has params, a result, an item, an error (None is possible in a SHUT), bytes, or a number of
-    bytes."""
+    """One frame.
+
+    `body` has params, a result, an item, an error (None is possible in a SHUT), bytes, or a number of bytes.
+    """
 
     kind: Annotated[int, Meta(ge=0, le=255)]
     id: Annotated[int, Meta(ge=0, le=2**53)]
@@ -69,12 +71,14 @@ _decoder = msgspec.msgpack.Decoder(Frame)
 
 
 def encode(kind: Kind, call: int, method: str = "", body: object = None) -> bytearray:
-    """Returns the encoded frame with its length in front. Raises TypeError, ValueError or OverflowError if the body
-    isn't a plain value."""
-    out = bytearray(LENGTH_BYTES)
-    _encoder.encode_into(Frame(kind, call, method, body), out, LENGTH_BYTES)
-    out[:LENGTH_BYTES] = (len(out) - LENGTH_BYTES).to_bytes(LENGTH_BYTES, "big")
-    return out
+    """Returns the encoded frame with its length in front.
+
+    Raises TypeError, ValueError or OverflowError if the body isn't a plain value.
+    """
+    encoded = bytearray(LENGTH_BYTES)
+    _encoder.encode_into(Frame(kind, call, method, body), encoded, LENGTH_BYTES)
+    encoded[:LENGTH_BYTES] = (len(encoded) - LENGTH_BYTES).to_bytes(LENGTH_BYTES, "big")
+    return encoded
 
 
 def decode(data: bytes | memoryview) -> Frame:
@@ -95,33 +99,34 @@ class FrameSplitter:
     def feed(self, data: bytes) -> Iterator[bytes]:
         """Yields the complete frames, without their lengths. Raises BadFrame if a frame is too large."""
         self._buffer += data
-        buffer, at = self._buffer, 0
+        buffer = self._buffer
+        offset = 0
         try:
-            while len(buffer) - at >= LENGTH_BYTES:
-                size = int.from_bytes(buffer[at : at + LENGTH_BYTES], "big")
+            while len(buffer) - offset >= LENGTH_BYTES:
+                size = int.from_bytes(buffer[offset : offset + LENGTH_BYTES], "big")
                 if size > self._max:
                     raise BadFrame("frame_too_large", f"a frame of {size} bytes; {self._max} are allowed")
-                end = at + LENGTH_BYTES + size
+                end = offset + LENGTH_BYTES + size
                 if len(buffer) < end:
                     break
-                frame = bytes(buffer[at + LENGTH_BYTES : end])
-                at = end
+                frame = bytes(buffer[offset + LENGTH_BYTES : end])
+                offset = end
                 yield frame
         finally:
-            del buffer[:at]
+            del buffer[:offset]
 
 
-def encode_error(why: BaseException) -> dict[str, str | bool]:
-    """Returns a handler's exception as the body for the caller: one line of text; for a bug of ours only the type."""
-    match why:
+def encode_error(error: BaseException) -> dict[str, str | bool]:
+    """Encodes a handler's exception as the body of an ERROR frame. Of an unexpected exception, only the type is sent."""
+    match error:
         case Refused():
-            return {"kind": "refused", "code": why.code, "text": one_line(why.sentence)}
+            return {"kind": "refused", "code": error.code, "text": one_line(error.sentence)}
         case Unreachable():
-            return {"kind": "unreachable", "maybe_arrived": why.maybe_arrived, "text": one_line(str(why))}
+            return {"kind": "unreachable", "maybe_arrived": error.maybe_arrived, "text": one_line(str(error))}
         case QuarterdeckError():
-            return {"kind": "remote", "text": one_line(str(why))}
+            return {"kind": "remote", "text": one_line(str(error))}
         case _:
-            return {"kind": "remote", "text": f"internal error ({type(why).__name__})"}
+            return {"kind": "remote", "text": f"internal error ({type(error).__name__})"}
 
 
 def decode_error(body: object) -> QuarterdeckError:
@@ -139,4 +144,4 @@ def decode_error(body: object) -> QuarterdeckError:
 
 def one_line(text: str, limit: int = 500) -> str:
     """Returns the text as one line without control characters."""
-    return "".join(c if c.isprintable() else " " for c in text[:limit])
+    return "".join(char if char.isprintable() else " " for char in text[:limit])

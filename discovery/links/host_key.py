@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import getpass
+import logging
 import os
 from typing import Any
 
@@ -12,6 +13,8 @@ import asyncssh
 from discovery.errors import Unreachable
 from discovery.links.ssh_channel import key_line
 from discovery.member import Addr, addr_text
+
+logger = logging.getLogger(__name__)
 
 PREFERRED = [
     "ssh-ed25519",
@@ -22,27 +25,29 @@ PREFERRED = [
 
 
 async def host_key_at(addr: Addr, timeout_s: float) -> str:
-    """Returns the server's key in OpenSSH form, `ssh-ed25519 AAAA…`, without a login. Raises Unreachable if no SSH
-    server answers."""
+    """Returns the server's key in OpenSSH form, `ssh-ed25519 AAAA…`, without a login.
+
+    Raises Unreachable if no SSH server responds.
+    """
     try:
         getpass.getuser()
     except (KeyError, OSError):
         os.environ["LOGNAME"] = "nobody"  # asyncssh needs the user's name, which a container may lack
-    about: dict[str, Any] = {"config": None, "server_host_key_algs": PREFERRED}
+    options: dict[str, Any] = {"config": None, "server_host_key_algs": PREFERRED}
     try:
         async with asyncio.timeout(timeout_s):
-            key = await asyncssh.get_server_host_key(addr[0], addr[1], **about)
+            key = await asyncssh.get_server_host_key(addr[0], addr[1], **options)
     except TimeoutError as error:
         raise Unreachable(f"{addr_text(addr)}: no response within {timeout_s:g} s") from error
-    except (
-        asyncssh.KeyExchangeFailed,
-        asyncssh.ConnectionLost,
-    ) as error:  # the latter if the server hangs up first
-        if (found := await _scanned(addr, timeout_s)) is None:
-            lost = isinstance(error, asyncssh.ConnectionLost)
-            reason = "no SSH server" if lost else "its SSH server offers no supported algorithm"
+    except (asyncssh.KeyExchangeFailed, asyncssh.ConnectionLost) as error:
+        # Without a common algorithm, the server may disconnect before asyncssh detects the mismatch.
+        logger.debug("falling back to ssh-keyscan after %s", type(error).__name__)
+        scanned_key = await _run_keyscan(addr, timeout_s)
+        if scanned_key is None:
+            is_disconnect = isinstance(error, asyncssh.ConnectionLost)
+            reason = "no SSH server" if is_disconnect else "its SSH server offers no supported algorithm"
             raise Unreachable(f"{addr_text(addr)}: {reason}") from error
-        return found
+        return scanned_key
     except (OSError, asyncssh.Error) as error:
         text = error.strerror if isinstance(error, OSError) and error.strerror else "no SSH server"
         raise Unreachable(f"{addr_text(addr)}: {text}") from error
@@ -51,8 +56,8 @@ async def host_key_at(addr: Addr, timeout_s: float) -> str:
     return key_line(key.public_data)
 
 
-async def _scanned(addr: Addr, timeout_s: float) -> str | None:
-    """Returns the server's key as OpenSSH's own program reads it, which knows more algorithms; None without an answer."""
+async def _run_keyscan(addr: Addr, timeout_s: float) -> str | None:
+    """Returns the host key from `ssh-keyscan`, which supports more algorithms than asyncssh, or None on failure."""
     try:
         scan = await asyncio.create_subprocess_exec(
             *("ssh-keyscan", "-T", str(max(1, round(timeout_s))), "-p", str(addr[1]), "--", addr[0]),
@@ -61,8 +66,11 @@ async def _scanned(addr: Addr, timeout_s: float) -> str | None:
             stderr=asyncio.subprocess.DEVNULL,
         )
     except OSError:
+        logger.debug("ssh-keyscan can't be started")
         return None
-    out, _ = await scan.communicate()
-    keys = [line.split()[1:3] for line in out.decode("ascii", "replace").splitlines() if line.count(" ") == 2]
+    output, _ = await scan.communicate()
+    keys = [
+        line.split()[1:3] for line in output.decode("ascii", "replace").splitlines() if line.count(" ") == 2
+    ]
     keys.sort(key=lambda key: PREFERRED.index(key[0]) if key[0] in PREFERRED else len(PREFERRED))
     return " ".join(keys[0]) if keys else None

@@ -1,4 +1,4 @@
-"""Limits of links and listeners, the login of the other side, and the rate of handshakes."""
+"""Resource limits of links and listeners, the peer's login identity, and handshake rate limiting."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ LoginKind = Literal["member", "home", "op", "mesh", "backbone", "join", "knock"]
 
 
 class Login(msgspec.Struct, frozen=True):
-    """The other side of a link, as proved by its key."""
+    """The authenticated identity and the permissions of a link's peer."""
 
     kind: LoginKind
     node: int | None
@@ -30,13 +30,13 @@ class Login(msgspec.Struct, frozen=True):
     need_verified: bool = False
     """True if the login's signature must show that a hardware key verified its user, by PIN or fingerprint."""
     need_touch: bool = True
-    """True if the signature of a hardware key must show that a person touched it."""
+    """True if the signature of a hardware key must show that the user touched it."""
     without: frozenset[str] = frozenset()
     """Features that a session with a stock ssh client doesn't get: `pty`, `agent-forwarding`."""
 
     @property
-    def person(self) -> bool:
-        """True if a person may have to touch the key, or to unlock it."""
+    def may_need_touch(self) -> bool:
+        """True for an operator's login, whose key may need a touch or a PIN."""
         return self.kind == "op"
 
 
@@ -44,17 +44,21 @@ class Limits(msgspec.Struct, frozen=True):
     """Limits of a listener and of its links; a dialled link uses the last four."""
 
     max_unauthenticated: int = 32
-    """Most connections without a link yet. Beyond that, the oldest is closed if it has waited a second, else the new
-    one is closed at once."""
+    """Maximum number of connections without a link yet.
+
+    Beyond that, the oldest is closed if it has waited a second, else the new one is closed at once.
+    """
     max_unauthenticated_per_addr: int = 8
-    """Most of these connections from one address (or IPv6 /64) that isn't loopback."""
+    """Maximum number of unauthenticated connections per address or IPv6 /64. Loopback is exempt."""
     login_timeout_s: float = 5.0
-    """Time limit from the accept to an open link."""
+    """Timeout from the accept to an open link."""
     max_touch_waits: int = 8
-    """Most logins that wait for a person to touch a key or to type a PIN, one per key, besides those above. A public
-    key is enough to start such a login."""
+    """Maximum number of logins that wait for a touch or a PIN, at most one per key.
+
+    They don't count towards `max_unauthenticated`. Knowing a public key is enough to start such a login.
+    """
     touch_timeout_s: float = 120.0
-    """Time limit for each of these, from the offer of the key."""
+    """Timeout of a login that waits for a touch or a PIN, counted from the offer of the key."""
     handshakes_per_s: float = 20.0
     """Handshakes per second that one address may make in the long run."""
     handshake_burst: int = 40
@@ -62,18 +66,18 @@ class Limits(msgspec.Struct, frozen=True):
     loopback_handshake_burst: int = 1000
     max_links: int = 1024
     max_offers: int = 20
-    """Most keys that a client may offer before it is disconnected."""
+    """Maximum number of keys that a client may offer before it is disconnected."""
     max_frame_bytes: int = 2**20
     max_calls: int = 256
-    """Most parallel calls and streams of the other side on one link."""
+    """Maximum number of parallel calls and streams of the peer on one link."""
     stream_window_bytes: int = 2**18
-    """Most bytes that a stream may send ahead of its consumer."""
+    """Maximum number of bytes that a stream may send ahead of its consumer."""
     max_unsent_bytes: int = 16 * 2**20
-    """Most unsent bytes for a side that doesn't read; beyond that, the link is closed."""
+    """Maximum number of unsent bytes for a side that doesn't read; beyond that, the link is closed."""
 
 
 def address_key(host: str) -> tuple[str, bool]:
-    """Returns the key for limits per address, and True for loopback. An IPv6 host owns its /64."""
+    """Returns (key, is_loopback), where `key` groups addresses for rate limiting. IPv6 is grouped by /64."""
     try:
         ip = ipaddress.ip_address(host.partition("%")[0])
     except ValueError:

@@ -1,6 +1,6 @@
 """One link: calls, streams and tunnels in both directions over one SSH channel.
 
-A received call is completed even if its caller is gone, so that no operation stops half-way; its answer is dropped. A
+A received call is completed even if its caller is gone, so that no operation stops half-way; its response is dropped. A
 stream ends with its consumer. It sends at most `stream_window_bytes` ahead of the consumer, so a slow consumer delays
 only its own stream and costs little memory. A side that doesn't read at all is disconnected at `max_unsent_bytes`.
 Tunnels have a module of their own.
@@ -9,7 +9,6 @@ Tunnels have a module of their own.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import logging
 import time
@@ -17,7 +16,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Protocol
 
-from discovery.error_log import log_and_continue, log_error
+from discovery.error_log import log_and_continue, log_and_ignore, log_error
 from discovery.errors import LinkClosed, LocalError, Refused, Unreachable
 from discovery.links.call_log import log_call
 from discovery.links.flow import Inbound, Outbound, StreamEnded
@@ -34,20 +33,22 @@ from discovery.links.frames import (
     encode_error,
 )
 from discovery.links.limits import Limits, Login
-from discovery.links.tunnel import Tunnel
+from discovery.links.tunnel import GRANT_MAX_BYTES, Tunnel
 from discovery.member import Addr, addr_text
 from discovery.rpc import Method, Request, Response, StreamMethod, TunnelHandler, TunnelMethod, to_wire
 
-_Plain = Callable[["Link", object], Awaitable[object] | AsyncIterator[object]]
+_CallOrStreamHandler = Callable[["Link", object], Awaitable[object] | AsyncIterator[object]]
 
-Handler = _Plain | TunnelHandler["Link", Tunnel]
+Handler = _CallOrStreamHandler | TunnelHandler["Link", Tunnel]
 """`async def (link, params) -> result`, an async generator `(link, params)` of a stream's items, or a TunnelHandler.
-Params and results are plain values: dict, list, str, bytes, int, float, bool, None."""
+
+Params and results are plain values: dict, list, str, bytes, int, float, bool, None.
+"""
 
 _CLOSE_FLUSH_S = 1.0
 _YIELD_AFTER_BYTES = 16 * 2**10
 """Bytes after which a generator that never waits lets other tasks run."""
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 class Wire(Protocol):
@@ -87,8 +88,7 @@ class Link:
         self.methods = methods
         self.counters = counters
         self.last_answer_at = time.monotonic()
-        """Times in monotonic seconds: of the opening, and of the last proof of life, which is the other side's key or
-        its last answer to a call, even a late one."""
+        """Monotonic time of the peer's last response, even a late one. It starts as the time of the login."""
         self.received_bytes = 0
         self.close_reason = ""
         self._wire = wire
@@ -100,7 +100,7 @@ class Link:
         self._outbound: dict[int, Outbound] = {}
         self._own_tunnels: dict[int, Tunnel] = {}
         self._served_tunnels: dict[int, Tunnel] = {}
-        """Tunnels opened by this side, and by the other side, until both sides have closed them."""
+        """Tunnels opened by this side, and by the peer, until both sides have closed them."""
         self._tunnel_tasks: dict[int, asyncio.Task[None]] = {}
         self._serving: set[int] = set()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -110,7 +110,7 @@ class Link:
         self.broken = False
         """True if the connection ended without a message from either side, as when a process dies."""
         self._on_close: list[Callable[[], None]] = []
-        _log.debug("connected to %s, login %s", self._peer_text(), login.kind)
+        logger.debug("connected to %s, login %s", self._peer_text(), login.kind)
 
     def __repr__(self) -> str:
         return f"<Link {self.login.kind} {self.addr[0]}:{self.addr[1]}{' closed' if self.closed else ''}>"
@@ -126,11 +126,11 @@ class Link:
             self._pending_calls
             or self._inbound
             or self._serving
-            or any(not t.closed for t in self._own_tunnels.values())
+            or any(not tunnel.closed for tunnel in self._own_tunnels.values())
         )
 
     def watch_host(self, on: bool) -> None:
-        """Has the kernel send a keepalive each second, which the other kernel answers."""
+        """Turns one-second TCP keepalives on or off, to monitor the peer's host without waking either process."""
         self._wire.watch_host(on)
 
     def silent_s(self) -> float:
@@ -144,63 +144,63 @@ class Link:
         else:
             self._on_close.append(callback)
 
-    # --- calls to the other side
+    # --- calls to the peer
 
     async def call(
         self, method: Method[Request, Response], request: Request, timeout_s: float = 10.0
     ) -> Response:
-        """Returns the other side's response. Raises Refused and RemoteError as sent by it, and Unreachable if none came.
+        """Returns the peer's response. Raises Refused and RemoteError if the peer sends them, and Unreachable if none came.
 
-        A cancelled or timed-out call continues on the other side.
+        A cancelled or timed-out call continues on the peer.
         """
         return method.decode_response(await self._call(method.name, to_wire(request), timeout_s))
 
     async def _call(self, method: str, params: object, timeout_s: float) -> object:
-        call = next(self._ids)
-        frame = self._encode(Kind.CALL, call, method, params)
-        answer: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-        sent = False
+        call_id = next(self._ids)
+        frame = self._encode(Kind.CALL, call_id, method, params)
+        response: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+        is_sent = False
         try:
             with log_call("call", method, self.addr):
                 async with asyncio.timeout(timeout_s):
                     await self._wait_writable()
-                    self._pending_calls[call] = answer
+                    self._pending_calls[call_id] = response
                     self._write(frame)
-                    sent = True
-                    return await answer
+                    is_sent = True
+                    return await response
         except TimeoutError as error:
             raise Unreachable(
                 f"{self._peer_text()} did not respond to {method!r} within {timeout_s:g} s",
-                maybe_arrived=sent,
+                maybe_arrived=is_sent,
             ) from error
         finally:
-            self._pending_calls.pop(call, None)
+            self._pending_calls.pop(call_id, None)
 
     async def stream(
         self, method: StreamMethod[Request, Response], request: Request
     ) -> AsyncGenerator[Response, None]:
-        """Yields the items of the other side's generator. The request is sent when iteration begins.
+        """Yields the items of the peer's generator. The request is sent when iteration begins.
 
-        Closing the iterator (`contextlib.aclosing`, or dropping it) closes the generator on the other side.
+        Closing the iterator (`contextlib.aclosing`, or dropping it) closes the generator on the peer.
         """
-        call = next(self._ids)
+        call_id = next(self._ids)
         name = method.name
-        frame = self._encode(Kind.STREAM, call, name, to_wire(request))
+        frame = self._encode(Kind.STREAM, call_id, name, to_wire(request))
         await self._wait_writable()
-        inbound = self._inbound[call] = Inbound(self._limits.stream_window_bytes)
+        inbound = self._inbound[call_id] = Inbound(self._limits.stream_window_bytes)
         self._write(frame)
         try:
             with log_call("stream", name, self.addr):
                 while True:
                     item, credit = await inbound.next()
                     if credit:
-                        self._write(encode(Kind.CREDIT, call, body=credit))
+                        self._write(encode(Kind.CREDIT, call_id, body=credit))
                     yield method.decode_response(item)
         except StreamEnded:
             return
         finally:
-            if self._inbound.pop(call, None) and not inbound.ended:
-                self._write(encode(Kind.CANCEL, call))
+            if self._inbound.pop(call_id, None) and not inbound.ended:
+                self._write(encode(Kind.CANCEL, call_id))
 
     async def tunnel(
         self,
@@ -208,53 +208,53 @@ class Link:
         request: Request,
         timeout_s: float = 10.0,
     ) -> Tunnel:
-        """Returns a tunnel once the other side has accepted it. `tunnel.response` has the undecoded response.
+        """Returns a tunnel once the peer has accepted it. `tunnel.response` has the undecoded response.
 
-        Raises Refused and RemoteError as sent by it, and Unreachable if nothing came in time.
+        Raises Refused and RemoteError if the peer sends them, and Unreachable if nothing came in time.
         """
         if len(self._own_tunnels) >= self._limits.max_calls:
             raise Refused(
                 "busy",
                 f"{self._limits.max_calls} tunnels are already open on the link to {self._peer_text()}",
             )
-        call = next(self._ids)
+        call_id = next(self._ids)
         name = method.name
-        frame = self._encode(Kind.TUNNEL, call, name, to_wire(request))
+        frame = self._encode(Kind.TUNNEL, call_id, name, to_wire(request))
         tunnel = Tunnel(
-            call, self._send, self._wait_writable, served=False, window=self._limits.stream_window_bytes
+            call_id, self._send, self._wait_writable, served=False, window=self._limits.stream_window_bytes
         )
         response: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-        opened = False
+        is_open = False
         try:
             with log_call("tunnel", name, self.addr):
                 async with asyncio.timeout(timeout_s):
                     await self._wait_writable()
-                    self._pending_calls[call] = response
-                    self._own_tunnels[call] = tunnel
+                    self._pending_calls[call_id] = response
+                    self._own_tunnels[call_id] = tunnel
                     self._write(frame)
                     tunnel.grant_window()
                     tunnel.response = await response
-                    opened = True
+                    is_open = True
                     return tunnel
         except TimeoutError as error:
             raise Unreachable(
                 f"{self._peer_text()} did not respond to {name!r} within {timeout_s:g} s"
             ) from error
         finally:
-            self._pending_calls.pop(call, None)
-            if call in self._own_tunnels and not opened:
+            self._pending_calls.pop(call_id, None)
+            if call_id in self._own_tunnels and not is_open:
                 tunnel.close()
 
     # --- closing
 
     async def close(self) -> None:
-        """Sends waiting data (for at most a second), informs the other side, and closes."""
+        """Sends waiting data (for at most a second), informs the peer, and closes."""
         if not self.closed:
-            with contextlib.suppress(TimeoutError, Unreachable):
+            with log_and_ignore(logger, "flushing a link", TimeoutError, Unreachable):
                 async with asyncio.timeout(_CLOSE_FLUSH_S):
                     await self._wait_writable()
             self._wire.close(self.close_reason or "closed here")
-            with contextlib.suppress(TimeoutError):
+            with log_and_ignore(logger, "closing a link", TimeoutError):
                 async with asyncio.timeout(_CLOSE_FLUSH_S):
                     await self._closed.wait()
         self.abort()
@@ -265,30 +265,29 @@ class Link:
         self._wire.abort()
         self.on_lost("closed here")
 
-    def close_refused(self, why: Refused) -> None:
-        """Closes at once, and sends the reason to all consumers of streams on the other side."""
-        for call in self._outbound:
-            self._write(encode(Kind.ERROR, call, body=encode_error(why)))
-        self.close_reason = f"{why.code}: {why.sentence}"
-        self._wire.close(why.code)
+    def close_refused(self, error: Refused) -> None:
+        """Closes at once, and sends the reason to all consumers of streams on the peer."""
+        for call_id in self._outbound:
+            self._write(encode(Kind.ERROR, call_id, body=encode_error(error)))
+        self.close_reason = f"{error.code}: {error.sentence}"
+        self._wire.close(error.code)
         self.on_lost(self.close_reason)
 
     async def wait_closed(self) -> None:
         await self._closed.wait()
 
-    def on_lost(self, why: str, *, broke: bool = False) -> None:
-        """Handles the loss of the channel: waiting calls fail, streams served here end, and received calls are
-        completed."""
+    def on_lost(self, reason: str, *, broke: bool = False) -> None:
+        """Handles the loss of the channel. Outgoing calls fail and streams end, but incoming calls run to completion."""
         if self.closed:
             return
         self.broken = broke
-        self.close_reason = self.close_reason or why
-        _log.debug("connection to %s closed: %s", self._peer_text(), self.close_reason)
+        self.close_reason = self.close_reason or reason
+        logger.debug("connection to %s closed: %s", self._peer_text(), self.close_reason)
         self._closed.set()
         self._writable.set()
-        for answer in self._pending_calls.values():
-            if not answer.done():
-                answer.set_exception(self._closed_error(maybe_arrived=True))
+        for response in self._pending_calls.values():
+            if not response.done():
+                response.set_exception(self._closed_error(maybe_arrived=True))
         for inbound in self._inbound.values():
             inbound.end(self._closed_error(maybe_arrived=True))
         for outbound in self._outbound.values():
@@ -299,7 +298,8 @@ class Link:
             task.cancel()
         self._own_tunnels.clear()
         self._served_tunnels.clear()
-        callbacks, self._on_close = self._on_close, []
+        callbacks = self._on_close
+        self._on_close = []
         for callback in callbacks:
             try:
                 callback()
@@ -307,7 +307,7 @@ class Link:
                 self._report_handler_error("closing a connection", error)
 
     def cancel_served(self) -> None:
-        """Cancels everything that is still served, calls too, because the process ends."""
+        """Cancels all running handlers, including those of calls. Use this when the process shuts down."""
         for task in self._tasks:
             task.cancel()
 
@@ -321,7 +321,7 @@ class Link:
                 if self.closed:
                     return
         except BadFrame as error:
-            self._cut_off(error.code, str(error))
+            self._disconnect(error.code, str(error))
 
     def pause_writing(self) -> None:
         self._writable.clear()
@@ -329,9 +329,10 @@ class Link:
     def resume_writing(self) -> None:
         self._writable.set()
 
-    # --- serving the other side
+    # --- serving the peer
 
     def _dispatch(self, frame: Frame, size: int) -> None:
+        """Routes a received frame. Frames for a call or stream that has already ended are ignored."""
         if frame.kind in (Kind.RESULT, Kind.ERROR):
             self.last_answer_at = time.monotonic()
         match frame.kind:
@@ -339,25 +340,31 @@ class Link:
                 self._start_serving(frame)
             case Kind.DATA | Kind.DATA_BACK | Kind.GRANT | Kind.GRANT_BACK | Kind.SHUT | Kind.SHUT_BACK:
                 self._dispatch_tunnel(frame)
-            case Kind.RESULT | Kind.ERROR if (answer := self._pending_calls.get(frame.id)) is not None:
-                if not answer.done():
-                    if frame.kind == Kind.RESULT:
-                        answer.set_result(frame.body)
-                        if (asked := self._own_tunnels.get(frame.id)) is not None:
-                            asked.accepted = True
-                    else:
-                        answer.set_exception(decode_error(frame.body))
-            case Kind.ITEM | Kind.END | Kind.ERROR if (inbound := self._inbound.get(frame.id)) is not None:
-                if frame.kind == Kind.ITEM:
-                    inbound.put(frame.body, size + ITEM_COST_BYTES)
-                else:
-                    inbound.end(decode_error(frame.body) if frame.kind == Kind.ERROR else StreamEnded())
-            case Kind.CREDIT if (outbound := self._outbound.get(frame.id)) is not None:
-                if not isinstance(frame.body, int) or not 0 < frame.body <= 2**32:
+            case Kind.RESULT | Kind.ERROR if frame.id in self._pending_calls:
+                self._complete_call(frame)
+            case Kind.ITEM if frame.id in self._inbound:
+                self._inbound[frame.id].put(frame.body, size + ITEM_COST_BYTES)
+            case Kind.END if frame.id in self._inbound:
+                self._inbound[frame.id].end(StreamEnded())
+            case Kind.ERROR if frame.id in self._inbound:
+                self._inbound[frame.id].end(decode_error(frame.body))
+            case Kind.CREDIT if frame.id in self._outbound:
+                if not isinstance(frame.body, int) or not 0 < frame.body <= GRANT_MAX_BYTES:
                     raise BadFrame("bad_frame", "credit that is not a number of bytes")
-                outbound.grant(frame.body)
-            case Kind.CANCEL if (outbound := self._outbound.get(frame.id)) is not None:
-                outbound.task.cancel()
+                self._outbound[frame.id].grant(frame.body)
+            case Kind.CANCEL if frame.id in self._outbound:
+                self._outbound[frame.id].task.cancel()
+
+    def _complete_call(self, frame: Frame) -> None:
+        response = self._pending_calls[frame.id]
+        if response.done():
+            return
+        if frame.kind == Kind.ERROR:
+            response.set_exception(decode_error(frame.body))
+            return
+        response.set_result(frame.body)
+        if frame.id in self._own_tunnels:
+            self._own_tunnels[frame.id].accepted = True
 
     def _dispatch_tunnel(self, frame: Frame) -> None:
         tunnels = (
@@ -376,11 +383,12 @@ class Link:
                 tunnel.shut_received(frame.body)
                 if frame.kind == Kind.SHUT_BACK:
                     self.last_answer_at = time.monotonic()
-                    answer = self._pending_calls.get(frame.id)
-                    if answer is not None and not answer.done():
-                        answer.set_exception(decode_error(frame.body))
-                elif not tunnel.accepted and (task := self._tunnel_tasks.get(frame.id)) is not None:
-                    task.cancel()
+                    response = self._pending_calls.get(frame.id)
+                    if response is not None and not response.done():
+                        response.set_exception(decode_error(frame.body))
+                elif not tunnel.accepted and frame.id in self._tunnel_tasks:
+                    # The caller gave up before the handler accepted the tunnel.
+                    self._tunnel_tasks[frame.id].cancel()
 
     def _start_serving(self, frame: Frame) -> None:
         if frame.id in self._serving or frame.id in self._served_tunnels:
@@ -414,55 +422,59 @@ class Link:
         self._tasks.add(task)
         task.add_done_callback(lambda done: self._on_served(frame.id, done))
 
-    def _on_served(self, call: int, task: asyncio.Task[None]) -> None:
+    def _on_served(self, call_id: int, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
-        self._serving.discard(call)
-        self._outbound.pop(call, None)
-        self._tunnel_tasks.pop(call, None)
-        if not task.cancelled() and (why := task.exception()) is not None:
-            self._report_handler_error("serving a request", why)
+        self._serving.discard(call_id)
+        self._outbound.pop(call_id, None)
+        self._tunnel_tasks.pop(call_id, None)
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
+            self._report_handler_error("serving a request", error)
 
-    async def _serve_call(self, frame: Frame, handler: _Plain) -> None:
+    async def _serve_call(self, frame: Frame, handler: _CallOrStreamHandler) -> None:
         try:
             with log_call("served call", frame.method, self.addr):
                 served = handler(self, frame.body)
                 if not isinstance(served, Awaitable):
                     raise Refused("wrong_kind", f"{frame.method!r} is a stream")
-                out = self._encode(Kind.RESULT, frame.id, "", await served)
+                encoded = self._encode(Kind.RESULT, frame.id, "", await served)
         except Exception as error:
-            out = self._encode_error(frame, error)
-        with contextlib.suppress(Unreachable):
+            encoded = self._encode_error(frame, error)
+        with log_and_ignore(logger, "sending a response", Unreachable):
             await self._wait_writable()
-            self._write(out)
+            self._write(encoded)
 
-    async def _serve_stream(self, frame: Frame, handler: _Plain, outbound: Outbound) -> None:
+    async def _serve_stream(self, frame: Frame, handler: _CallOrStreamHandler, outbound: Outbound) -> None:
         items: Any = None
-        turn = 0
+        bytes_since_yield = 0
         try:
             with log_call("served stream", frame.method, self.addr):
                 items = handler(self, frame.body)
                 if not isinstance(items, AsyncIterator):
-                    items = None if not hasattr(items, "close") else items.close()
+                    if hasattr(items, "close"):
+                        items.close()  # Avoids the warning about a coroutine that was never awaited.
+                    items = None
                     raise Refused("wrong_kind", f"{frame.method!r} is a call, not a stream")
                 async for item in items:
-                    out = self._encode(Kind.ITEM, frame.id, "", item)
-                    cost = len(out) + ITEM_COST_BYTES
+                    encoded = self._encode(Kind.ITEM, frame.id, "", item)
+                    cost = len(encoded) + ITEM_COST_BYTES
                     await outbound.spend(cost)
-                    if (turn := turn + cost) > _YIELD_AFTER_BYTES:
-                        turn = 0
+                    bytes_since_yield += cost
+                    if bytes_since_yield > _YIELD_AFTER_BYTES:
+                        bytes_since_yield = 0
                         await asyncio.sleep(0)
                     await self._wait_writable()
-                    self._write(out)
-                out = encode(Kind.END, frame.id)
+                    self._write(encoded)
+                encoded = encode(Kind.END, frame.id)
         except Exception as error:
-            out = self._encode_error(frame, error)
+            encoded = self._encode_error(frame, error)
         finally:
             if hasattr(items, "aclose"):
-                with log_and_continue(_log, f"method {frame.method}"):
+                with log_and_continue(logger, f"method {frame.method}"):
                     await items.aclose()
-        with contextlib.suppress(Unreachable):
+        with log_and_ignore(logger, "sending a response", Unreachable):
             await self._wait_writable()
-            self._write(out)
+            self._write(encoded)
 
     async def _serve_tunnel(self, frame: Frame, handler: TunnelHandler[Link, Tunnel], tunnel: Tunnel) -> None:
         error_body: dict[str, str | bool] | None = None
@@ -475,47 +487,47 @@ class Link:
         finally:
             tunnel.shut(error_body)
 
-    def _encode_error(self, frame: Frame, why: Exception) -> bytearray:
-        self._count_failure(frame, why)
-        return encode(Kind.ERROR, frame.id, body=encode_error(why))
+    def _encode_error(self, frame: Frame, error: Exception) -> bytearray:
+        self._count_failure(frame, error)
+        return encode(Kind.ERROR, frame.id, body=encode_error(error))
 
-    def _count_failure(self, frame: Frame, why: Exception) -> None:
-        if not isinstance(why, Refused | Unreachable):
-            self._report_handler_error(f"method {frame.method}", why)
+    def _count_failure(self, frame: Frame, error: Exception) -> None:
+        if not isinstance(error, Refused | Unreachable):
+            self._report_handler_error(f"method {frame.method}", error)
 
-    def _refuse(self, frame: Frame, why: Refused) -> None:
-        _log.debug("refused %.64s from %s: %s", frame.method, self._peer_text(), why.code)
+    def _refuse(self, frame: Frame, error: Refused) -> None:
+        logger.debug("refused %.64s from %s: %s", frame.method, self._peer_text(), error.code)
         kind = Kind.SHUT_BACK if frame.kind == Kind.TUNNEL else Kind.ERROR
-        self._write(encode(kind, frame.id, body=encode_error(why)))
+        self._write(encode(kind, frame.id, body=encode_error(error)))
 
     def _report_handler_error(self, activity: str, error: BaseException) -> None:
         self.counters["handler_error"] += 1
-        log_error(_log, activity, error)
+        log_error(logger, activity, error)
 
     # --- bytes
 
-    def _encode(self, kind: Kind, call: int, method: str, body: object) -> bytearray:
+    def _encode(self, kind: Kind, call_id: int, method: str, body: object) -> bytearray:
         try:
-            out = encode(kind, call, method, body)
+            encoded = encode(kind, call_id, method, body)
         except (TypeError, ValueError, OverflowError, RecursionError) as error:
             if kind in (Kind.RESULT, Kind.ITEM):
-                log_error(_log, "encoding a response", error)
+                log_error(logger, "encoding a response", error)
             raise LocalError(f"not a plain value to send: {error}") from error
-        if len(out) - LENGTH_BYTES > self._limits.max_frame_bytes:
+        if len(encoded) - LENGTH_BYTES > self._limits.max_frame_bytes:
             raise LocalError(
-                f"{len(out)} bytes to send; one frame holds {self._limits.max_frame_bytes}: send it in pieces"
+                f"{len(encoded)} bytes to send; one frame holds {self._limits.max_frame_bytes}: send it in pieces"
             )
-        return out
+        return encoded
 
-    def _send(self, kind: Kind, call: int, body: object) -> None:
-        self._write(encode(kind, call, body=body))
+    def _send(self, kind: Kind, call_id: int, body: object) -> None:
+        self._write(encode(kind, call_id, body=body))
 
     def _write(self, frame: bytearray) -> None:
         if self.closed:
             return
         self._wire.write(frame)
         if self._wire.unsent() > self._limits.max_unsent_bytes:
-            self._cut_off("overrun", "the other side is not reading its responses")
+            self._disconnect("overrun", "the other side is not reading its responses")
 
     async def _wait_writable(self) -> None:
         while not self._writable.is_set():
@@ -523,11 +535,11 @@ class Link:
         if self.closed:
             raise self._closed_error(maybe_arrived=False)
 
-    def _cut_off(self, code: str, why: str) -> None:
+    def _disconnect(self, code: str, reason: str) -> None:
         self.counters[code] += 1
-        self.close_reason = why
+        self.close_reason = reason
         self._wire.close(code)
-        self.on_lost(why)
+        self.on_lost(reason)
 
     def _closed_error(self, *, maybe_arrived: bool) -> LinkClosed:
         return LinkClosed(
@@ -535,5 +547,5 @@ class Link:
         )
 
     def _peer_text(self) -> str:
-        """Returns the other side's address as text, for error messages."""
+        """Returns the peer's address as text, for error messages."""
         return addr_text(self.addr) if self.dialled else f"the client at {addr_text(self.addr)}"

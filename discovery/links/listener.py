@@ -2,14 +2,14 @@
 sessions for operators with a stock ssh client (`receive`).
 
 There is no shell, no program, no port forwarding and no SFTP. A connection that becomes neither a link nor a session is
-closed after `login_timeout_s`; after twice that if it offered an accepted key; after `touch_timeout_s` if a person has
+closed after `login_timeout_s`; after twice that if it offered an accepted key; after `touch_timeout_s` if the user has
 to touch the key. It is counted under a stable code:
 
 `rate`: too many handshakes from one address; `flood`: too many connections without a login; `login_timeout`; `login`:
 no key was accepted; `too_many_keys`; `no_link`: logged in, but requested no link; `links_full`; `not_ssh`: another
 protocol, or broken SSH; `closed_early`: closed before the login.
 
-Also counted: `accepted`, `links`, `visits`, `accept_error`, `refused_request` (a shell, a forwarding …),
+Also counted: `accepted`, `links`, `sessions`, `accept_error`, `refused_request` (a shell, a forwarding …),
 `unknown_method`, `calls_full`, `handler_error`; and for disconnected links `frame_too_large`, `bad_frame`, `overrun`.
 """
 
@@ -55,17 +55,18 @@ from discovery.links.tcp_options import set_tcp_options
 from discovery.member import Addr
 
 Authorise = Callable[[str, str, Addr], Login | None]
-"""Decides about a login: `(key_line, username, peer address) -> Login`, or None if it is refused. `key_line` is a key
-or a certificate in OpenSSH form; of a certificate only the CA's signature is verified already. Raises Refused for a
-known key that may not log in now; only a client that proves to have the key gets the reason."""
+"""Decides about a login: `(key_line, username, peer address) -> Login`, or None if it is refused.
+
+`key_line` is a key or a certificate in OpenSSH form; of a certificate only the CA's signature is verified already.
+Raises Refused for a known key that may not log in now; only a client that proves to have the key gets the reason.
+"""
 
 OnRefused = Callable[[str, Addr, str | None], None]
-"""Called with `(code, peer address, fingerprint of the last key offered)` for a connection that did not become a link.
-"""
+"""Called with `(code, peer address, fingerprint of the last key offered)` for a connection that did not become a link."""
 
 BACKLOG = 256
 MIN_LOGIN_S = 1.0
-"""Least time that a connection may wait before a newer one can replace it."""
+"""Minimum age of an unauthenticated connection before it can be evicted for a new connection."""
 
 _ACCEPT_PAUSE_S = 0.5
 _BROKEN_SSH = (
@@ -75,7 +76,7 @@ _BROKEN_SSH = (
     asyncssh.MACError,
     UnicodeDecodeError,
 )
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 class Listener:
@@ -95,7 +96,7 @@ class Listener:
     ) -> None:
         self.limits = limits or Limits()
         self.stretched = stretched
-        """Stretches the time for a login while this host is overloaded."""
+        """Scales the login timeout, to allow more time while this host is overloaded."""
         self.methods: Mapping[str, Handler] = {}
         self.counters: Counter[str] = Counter()
         """Numbers of accepted connections (`accepted`, `links`) and of refused ones, by code."""
@@ -111,7 +112,7 @@ class Listener:
         self._pending: dict[_LoginConnection, None] = {}
         """Connections without a link yet, the oldest first."""
         self._touch_slots: dict[bytes, _LoginConnection] = {}
-        """Connections that wait for a person to touch a key, by that key."""
+        """Connections that wait for the user to touch a key, by that key."""
         self._options = asyncssh.SSHServerConnectionOptions(
             config=None,
             server_host_keys=[to_asyncssh_key(host_key)],
@@ -163,7 +164,7 @@ class Listener:
         self._accepting = asyncio.create_task(self.accept_on(self._sock))
 
     def accept_on(self, listening: socket.socket) -> Coroutine[Any, Any, None]:
-        """Listens on a bound TCP socket at once, and returns the endless work of accepting its connections."""
+        """Starts listening on a bound TCP socket, and returns the coroutine of its accept loop."""
         listening.setblocking(False)
         listening.listen(BACKLOG)
         return self._accept(listening)
@@ -178,18 +179,18 @@ class Listener:
         if self._accepting is not None:
             self._accepting.cancel()
             results = await asyncio.gather(self._accepting, *self._admitting, return_exceptions=True)
-            log_gathered_errors(_log, "accepting connections", results)
+            log_gathered_errors(logger, "accepting connections", results)
         self._sock.close()
-        visits = [visit for visits in self.visitors.values() for visit in visits]
-        for door in [*self._pending, *self.visitors]:
-            door.close_with_code("closing")
+        sessions = [session for sessions in self.visitors.values() for session in sessions]
+        for connection in [*self._pending, *self.visitors]:
+            connection.close_with_code("closing")
         links = list(self.links)
         results = await asyncio.gather(*(link.close() for link in links), return_exceptions=True)
-        log_gathered_errors(_log, "closing a connection", results)
+        log_gathered_errors(logger, "closing a connection", results)
         for link in links:
             link.cancel_served()
         await let_sockets_close()
-        await asyncio.gather(*(visit.wait_finished() for visit in visits))
+        await asyncio.gather(*(session.wait_finished() for session in sessions))
 
     # --- new connections
 
@@ -198,7 +199,8 @@ class Listener:
         while True:
             try:
                 sock, peer = await loop.sock_accept(listening)
-            except OSError:
+            except OSError as error:
+                logger.debug("accept failed: errno %s", error.errno)
                 self.counters["accept_error"] += 1
                 await asyncio.sleep(_ACCEPT_PAUSE_S)
                 continue
@@ -215,28 +217,30 @@ class Listener:
             sock.close()
             return "closing"
         self.counters["accepted"] += 1
-        if (code := self._refusal_code(addr)) is not None:
+        code = self._refusal_code(addr)
+        if code is not None:
             sock.close()
             self.count_refused(code, addr, None)
             return code
         loop = asyncio.get_running_loop()
-        door = _LoginConnection(loop, self._options, self, addr)
-        self._pending[door] = None
-        task = loop.create_task(self._admit(loop, door, sock))
+        connection = _LoginConnection(loop, self._options, self, addr)
+        self._pending[connection] = None
+        task = loop.create_task(self._admit(loop, connection, sock))
         self._admitting.add(task)
         task.add_done_callback(self._admitting.discard)
         return None
 
     async def _admit(
-        self, loop: asyncio.AbstractEventLoop, door: _LoginConnection, sock: socket.socket
+        self, loop: asyncio.AbstractEventLoop, connection: _LoginConnection, sock: socket.socket
     ) -> None:
         try:
             sock.setblocking(False)
             set_tcp_options(sock)
-            await loop.connect_accepted_socket(lambda: door, sock)
-        except OSError:
+            await loop.connect_accepted_socket(lambda: connection, sock)
+        except OSError as error:
+            logger.debug("setting up an accepted socket failed: errno %s", error.errno)
             sock.close()
-            self.remove_pending(door)
+            self.remove_pending(connection)
 
     def _refusal_code(self, addr: Addr) -> str | None:
         """Returns the code of the rule that refuses a new connection, or None."""
@@ -245,35 +249,38 @@ class Listener:
         limits = self.limits
         if not self._buckets.take_token(key, loopback, now):
             return "rate"
-        hurried = [door for door in self._pending if not door.waits_for_touch]
-        if not loopback and sum(d.address == key for d in hurried) >= limits.max_unauthenticated_per_addr:
+        unauthenticated = [connection for connection in self._pending if not connection.waits_for_touch]
+        if (
+            not loopback
+            and sum(each.address == key for each in unauthenticated) >= limits.max_unauthenticated_per_addr
+        ):
             return "flood"
-        if len(hurried) >= limits.max_unauthenticated:
-            longest = hurried[0]
-            if now - longest.accepted_at < MIN_LOGIN_S:
+        if len(unauthenticated) >= limits.max_unauthenticated:
+            oldest = unauthenticated[0]
+            if now - oldest.accepted_at < MIN_LOGIN_S:
                 return "flood"
-            longest.close_with_code("flood")
+            oldest.close_with_code("flood")
         return None
 
-    def count_refused(self, code: str, addr: Addr, shown: str | None) -> None:
+    def count_refused(self, code: str, addr: Addr, fingerprint: str | None) -> None:
         self.counters[code] += 1
-        _log.debug("refused a connection from %s: %s", addr[0], code)
+        logger.debug("refused a connection from %s: %s", addr[0], code)
         if self._on_refused is not None:
             try:
-                self._on_refused(code, addr, shown)
+                self._on_refused(code, addr, fingerprint)
             except Exception as error:
-                log_error(_log, "reporting a refused login", error)
+                log_error(logger, "reporting a refused login", error)
 
-    def reserve_touch_slot(self, door: _LoginConnection, key: bytes) -> bool:
-        """Reserves a slot for a connection that waits for a person to touch this key. Returns False if none is free."""
+    def reserve_touch_slot(self, connection: _LoginConnection, key: bytes) -> bool:
+        """Reserves a slot for a connection that waits for the user to touch this key. Returns False if none is free."""
         if key in self._touch_slots or len(self._touch_slots) >= self.limits.max_touch_waits:
             return False
-        self._touch_slots[key] = door
+        self._touch_slots[key] = connection
         return True
 
-    def remove_pending(self, door: _LoginConnection) -> None:
-        self._pending.pop(door, None)
-        for key in [key for key, held in self._touch_slots.items() if held is door]:
+    def remove_pending(self, connection: _LoginConnection) -> None:
+        self._pending.pop(connection, None)
+        for key in [key for key, owner in self._touch_slots.items() if owner is connection]:
             del self._touch_slots[key]
 
     def add_link(self, link: Link) -> None:
@@ -284,7 +291,7 @@ class Listener:
             try:
                 self.on_link(link)
             except Exception as error:
-                log_error(_log, "accepting a connection", error)
+                log_error(logger, "accepting a connection", error)
                 self.counters["handler_error"] += 1
 
 
@@ -313,22 +320,22 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         self.link: Link | None = None
         self.offers = 0
         self._was_denied = False
-        """True if the last key or signature that it offered was not accepted."""
+        """True if the client's last key or signature was rejected."""
         self.offered_fingerprint: str | None = None
         self.waits_for_touch = False
-        """True if the connection waits for a person, in a slot of its own."""
+        """True if the login holds a slot in which it waits for the user to touch a hardware key."""
         self._timer_extended = False
-        """True if the connection has offered an accepted key; its time limit then starts again once, because either
-        host may be slow."""
+        """True if the connection has offered an accepted key; its timeout then starts again once, because either host
+        may be slow."""
         self._verdicts: dict[tuple[str, bytes], _Verdict | None] = {}
-        self._code = ""
+        self._close_code = ""
         self._timer = loop.call_later(
             listener.stretched(listener.limits.login_timeout_s), self._on_login_timeout
         )
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        if self._code:
+        if self._close_code:
             self.abort()
 
     async def reload_config(self) -> None:
@@ -341,6 +348,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         if self.offers > self.listener.limits.max_offers:
             self.close_with_code("too_many_keys")
             return False
+
         if (username, key_data) not in self._verdicts:
             self._verdicts[username, key_data] = self._authorise_key(username, key_data)
         verdict = self._verdicts[username, key_data]
@@ -351,9 +359,12 @@ class _LoginConnection(asyncssh.SSHServerConnection):
             self._timer_extended = True
             self._restart_login_timer(self.listener.stretched(self.listener.limits.login_timeout_s))
         if not msg:
+            # The client only queries whether the key is acceptable. A refused key is asked to sign too, so that
+            # only its owner learns the reason.
             self._extend_for_touch(login, key_data)
             self._was_denied = isinstance(login, Refused)
             return True
+
         signed = len(self._session_id).to_bytes(4, "big") + self._session_id + msg
         if not key.verify(signed, signature):
             return False
@@ -362,7 +373,9 @@ class _LoginConnection(asyncssh.SSHServerConnection):
             return False
         if not _user_present(login, key_data, signature):
             return False
-        self.login, self.username, self._was_denied = login, username, False
+        self.login = login
+        self.username = username
+        self._was_denied = False
         return True
 
     async def create_agent_listener(self) -> bool:
@@ -374,15 +387,15 @@ class _LoginConnection(asyncssh.SSHServerConnection):
             return bool(await super().create_agent_listener())
 
     def _extend_for_touch(self, login: Login | Refused, key: bytes) -> None:
-        """Gives a known key time to wait for its person, if a slot is free."""
-        if self.waits_for_touch or not (isinstance(login, Refused) or login.person):
+        """Extends the login timeout so that the user can touch a known key, if a slot is free."""
+        if self.waits_for_touch or not (isinstance(login, Refused) or login.may_need_touch):
             return
         if self.listener.reserve_touch_slot(self, key):
             self.waits_for_touch = True
             self._restart_login_timer(self.listener.limits.touch_timeout_s)
 
     def _restart_login_timer(self, seconds: float) -> None:
-        """Restarts the time limit of the login with this many seconds."""
+        """Restarts the timeout of the login with this many seconds."""
         self._timer.cancel()
         self._timer = asyncio.get_running_loop().call_later(seconds, self._on_login_timeout)
 
@@ -400,16 +413,17 @@ class _LoginConnection(asyncssh.SSHServerConnection):
             except Refused as error:
                 login = error
         except (ValueError, UnicodeDecodeError, asyncssh.KeyImportError):
+            logger.debug("a client at %s offered an unreadable key", self.addr[0])
             return None
         except Exception as error:
-            log_error(_log, "authorizing a login", error)
+            log_error(logger, "authorizing a login", error)
             self.listener.counters["handler_error"] += 1
             return None
         return None if login is None else (key, login)
 
     def close_with_code(self, code: str) -> None:
         """Closes the connection, and counts it under this code."""
-        self._code = self._code or code
+        self._close_code = self._close_code or code
         self._end_pending()
         self.abort()
 
@@ -421,49 +435,58 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         self._timer.cancel()
         if self in self.listener._pending:
             self.listener.remove_pending(self)
-            if self.link is None and self not in self.listener.visitors and self._code != "closing":
-                self.listener.count_refused(self._code or "closed_early", self.addr, self.offered_fingerprint)
+            if self.link is None and self not in self.listener.visitors and self._close_code != "closing":
+                self.listener.count_refused(
+                    self._close_code or "closed_early", self.addr, self.offered_fingerprint
+                )
 
     def on_connection_lost(self, exc: Exception | None) -> None:
-        """A client that hangs up by itself was not refused: a node tries several routes at once, and keeps one."""
-        if not self._code:
+        """Classifies and counts a connection that has closed.
+
+        A voluntary disconnect isn't a failed login, because a node dials several routes at once and keeps only one.
+        """
+        if not self._close_code:
             if self._was_denied:
-                self._code = "login"
+                self._close_code = "login"
             elif isinstance(exc, _BROKEN_SSH):
-                self._code = "not_ssh"
+                self._close_code = "not_ssh"
             else:
-                self._code = "closed_early"
+                self._close_code = "closed_early"
         self._end_pending()
         self.listener.visitors.pop(self, None)
 
     def accept_session(self) -> tuple[asyncssh.SSHServerChannel[bytes], ServerSession | StockSession] | bool:
-        """Returns the session of a link, which is the only one of its connection, or one of a stock ssh client; False if
-        none is allowed."""
+        """Returns (channel, session) for a session request, or False to refuse it.
+
+        A connection carries either one link, or the sessions of a stock ssh client.
+        """
         if self.link is not None or self.login is None:
             return False
         if self.username == VISITOR:
-            return self._accept_visit(self.login)
+            return self._accept_stock_session(self.login)
         if len(self.listener.links) >= self.listener.limits.max_links:
-            self._code = "links_full"
+            self._close_code = "links_full"
             self._end_pending()
             self.disconnect(asyncssh.DISC_TOO_MANY_CONNECTIONS, "no room for another link")
             return False
         chan = self.create_server_channel(**CHANNEL)
         return chan, _LinkSession(self, chan)
 
-    def _accept_visit(self, login: Login) -> tuple[asyncssh.SSHServerChannel[bytes], StockSession] | bool:
-        """Returns another session: `ssh` with ControlMaster opens all of them over one connection."""
-        running = [visit for visit in self.listener.visitors.get(self, ()) if not visit.ended]
+    def _accept_stock_session(
+        self, login: Login
+    ) -> tuple[asyncssh.SSHServerChannel[bytes], StockSession] | bool:
+        """Opens a session for a stock ssh client. With ControlMaster, one connection carries several sessions."""
+        running = [session for session in self.listener.visitors.get(self, ()) if not session.ended]
         if self.listener.receive is None or len(running) >= SESSIONS_MAX:
             return False
         chan = self.create_server_channel(**CHANNEL)
-        visit = StockSession(self, chan, login, self.listener.receive)
-        self.listener.visitors[self] = [*running, visit]
+        session = StockSession(self, chan, login, self.listener.receive)
+        self.listener.visitors[self] = [*running, session]
         self.listener.counters["visits"] += 1
         self._end_pending()
         if not running:
             self.set_close_timer(self.listener.limits.login_timeout_s)  # unless the request comes before
-        return chan, visit
+        return chan, session
 
     async def link_over(self, sock: socket.socket, login: Login) -> Link:
         listener = self.listener
@@ -482,10 +505,10 @@ class _LoginConnection(asyncssh.SSHServerConnection):
     def count_refused_request(self) -> None:
         self.listener.counters["refused_request"] += 1
 
-    def on_visit_ended(self) -> None:
+    def on_session_ended(self) -> None:
         """Closes the connection soon if none of its sessions runs any more and the client keeps it open."""
-        visits = self.listener.visitors.get(self)
-        if visits and all(visit.ended for visit in visits):
+        sessions = self.listener.visitors.get(self)
+        if sessions and all(session.ended for session in sessions):
             self.set_close_timer(CLOSE_AFTER_S)
 
     def set_close_timer(self, seconds: float | None) -> None:
@@ -513,11 +536,11 @@ class _LoginConnection(asyncssh.SSHServerConnection):
 class _LoginServer(asyncssh.SSHServer):
     """Refuses everything except public keys and one session. asyncssh refuses what isn't defined here."""
 
-    def __init__(self, door: _LoginConnection) -> None:
-        self._door = door
+    def __init__(self, connection: _LoginConnection) -> None:
+        self._connection = connection
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._door.on_connection_lost(exc)
+        self._connection.on_connection_lost(exc)
 
     def begin_auth(self, username: str) -> bool:
         return True
@@ -526,10 +549,10 @@ class _LoginServer(asyncssh.SSHServer):
         return True
 
     def session_requested(self) -> Any:
-        return self._door.accept_session()
+        return self._connection.accept_session()
 
     def _refuse_request(self, *args: Any, **kwargs: Any) -> bool:
-        self._door.listener.counters["refused_request"] += 1
+        self._connection.listener.counters["refused_request"] += 1
         return False
 
     connection_requested = _refuse_request
@@ -543,12 +566,12 @@ class _LoginServer(asyncssh.SSHServer):
 class _LinkSession(ServerSession):
     """The session of an accepted connection, which becomes a link when it requests the subsystem."""
 
-    def __init__(self, door: _LoginConnection, chan: asyncssh.SSHServerChannel[bytes]) -> None:
-        self._door = door
+    def __init__(self, connection: _LoginConnection, chan: asyncssh.SSHServerChannel[bytes]) -> None:
+        self._connection = connection
         self._chan = chan
 
     def _refuse_request(self, *args: Any, **kwargs: Any) -> bool:
-        self._door.listener.counters["refused_request"] += 1
+        self._connection.listener.counters["refused_request"] += 1
         return False
 
     shell_requested = _refuse_request
@@ -556,11 +579,11 @@ class _LinkSession(ServerSession):
     pty_requested = _refuse_request
 
     def subsystem_requested(self, subsystem: str) -> bool:
-        return (subsystem == SUBSYSTEM and self._door.link is None) or self._refuse_request()
+        return (subsystem == SUBSYSTEM and self._connection.link is None) or self._refuse_request()
 
     def session_started(self) -> None:
-        self.link = self._door.open_link(self._chan)
-        self._door.listener.add_link(self.link)
+        self.link = self._connection.open_link(self._chan)
+        self._connection.listener.add_link(self.link)
 
 
 def _user_present(login: Login, blob: bytes, signature: bytes) -> bool:
@@ -573,8 +596,8 @@ def _user_present(login: Login, blob: bytes, signature: bytes) -> bool:
 
 
 def _hardware_flags(signature: bytes) -> int:
-    """Returns the flags after the algorithm and the signature itself; 0 if there are none."""
-    at = 0
+    """Returns the flags byte of a FIDO key's SSH signature, or 0 if the signature has none."""
+    offset = 0
     for _ in range(2):
-        at += 4 + int.from_bytes(signature[at : at + 4], "big")
-    return signature[at] if at < len(signature) else 0
+        offset += 4 + int.from_bytes(signature[offset : offset + 4], "big")
+    return signature[offset] if offset < len(signature) else 0

@@ -1,5 +1,7 @@
-"""Links over a socket pair of two processes on one host, such as parent and child. Both got the socket from a trusted
-process, so the link needs no login and no encryption."""
+"""Links over a socket pair of two processes on one host, such as parent and child.
+
+Both got the socket from a trusted process, so the link needs no login and no encryption.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +48,7 @@ class _SocketWire(asyncio.Protocol):
         self._transport.write(data)
 
     def watch_host(self, on: bool) -> None:
-        """Both ends are on this host."""
+        """Does nothing, because both ends are on this host."""
 
     def silent_s(self) -> float:
         return 0.0
@@ -71,8 +73,10 @@ async def link_over_socket(
     counters: Counter[str] | None = None,
     dialled: bool,
 ) -> Link:
-    """Returns a link over one end of a socket pair. The link owns the socket from now on. `login` describes the other
-    end."""
+    """Returns a link over one end of a socket pair.
+
+    The link owns the socket from now on. `login` describes the other end.
+    """
     sock.setblocking(False)
     _, wire = await asyncio.get_running_loop().create_unix_connection(_SocketWire, sock=sock)
     link = Link(

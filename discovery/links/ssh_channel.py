@@ -21,6 +21,8 @@ from discovery.links.link import Link
 from discovery.links.tcp_options import TcpTimeout, is_tcp
 from discovery.tcp_info import last_received
 
+logger = logging.getLogger(__name__)
+
 SUBSYSTEM = "quarterdeck"
 
 ALGORITHMS: dict[str, Any] = {
@@ -33,13 +35,18 @@ ALGORITHMS: dict[str, Any] = {
     "keepalive_interval": 0,
     "tcp_keepalive": True,
 }
-"""Fast, modern algorithms. Keys are rarely exchanged again, because a link is mostly idle. SSH's own keepalive is off,
-because it would wake both processes; that of the kernel costs a packet a minute and no wake-up."""
+"""Fast, modern algorithms.
+
+Keys are rarely exchanged again, because a link is mostly idle. SSH's own keepalive is off, because it would wake both
+processes; that of the kernel costs a packet a minute and no wake-up.
+"""
 
 POST_QUANTUM = "mlkem768x25519-sha256"
 SERVED_KEX = [*ALGORITHMS["kex_algs"], *([POST_QUANTUM] if POST_QUANTUM.encode() in get_kex_algs() else [])]
-"""Key exchanges that a server accepts. Without a post-quantum one, `ssh` of OpenSSH 10.1 and newer prints three lines of
-warning at each login."""
+"""Key exchanges that a server accepts.
+
+Without a post-quantum one, `ssh` of OpenSSH 10.1 and newer prints three lines of warning at each login.
+"""
 
 CHANNEL: dict[str, Any] = {"encoding": None, "window": 2**20, "max_pktsize": 2**16}
 
@@ -83,12 +90,13 @@ async def agent_keys() -> Sequence[asyncssh.SSHKeyPair]:
         return []
     try:
         return await _Agent(path).get_keys()
-    except (OSError, ValueError):
+    except (OSError, ValueError) as error:
+        logger.debug("listing the ssh-agent's keys failed: %s", type(error).__name__)
         return []
 
 
 class Channel:
-    """The SSH channel that carries a link, with a connection for it alone."""
+    """The SSH channel that carries a link. Each link has its own SSH connection."""
 
     def __init__(
         self, conn: asyncssh.SSHClientConnection | asyncssh.SSHServerConnection, chan: _AnyChannel
@@ -107,8 +115,8 @@ class Channel:
         self._cork(True)
         try:
             self._chan.write(data)
-        except OSError:
-            pass
+        except OSError as error:
+            logger.debug("writing to a link failed: %s", type(error).__name__)
         finally:
             self._cork(False)
 

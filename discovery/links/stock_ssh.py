@@ -1,9 +1,13 @@
-"""Sessions of users with a stock ssh client. Their command and terminal go to one callback, which decides on the
-answer. There is no shell, no free choice of program, and no forwarding except for the user's ssh-agent."""
+"""Sessions of users with a stock ssh client.
+
+Their command and terminal go to one callback, which decides on the response. There is no shell, no free choice of
+program, and no forwarding except for the user's ssh-agent.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import socket
 import tempfile
@@ -12,13 +16,16 @@ from typing import Any, NamedTuple, Protocol
 
 import asyncssh
 
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.links.limits import Login
 from discovery.links.link import Link
 from discovery.member import Addr
 
+logger = logging.getLogger(__name__)
+
 VISITOR = "operator"
-"""SSH user name for these sessions."""
+"""SSH user name with which operators log in from a stock ssh client."""
 CLOSE_AFTER_S = 5.0
 """Time after the end of the last session before its connection is closed here."""
 SESSIONS_MAX = 10
@@ -68,8 +75,10 @@ class VisitHandler(Protocol):
 
 
 StartVisit = Callable[["StockSession"], VisitHandler]
-"""Called when the user's request is complete; returns the handler. Raises Refused to show the user an error and end the
-session."""
+"""Called when the user's request is complete; returns the handler.
+
+Raises Refused to show the user an error and end the session.
+"""
 
 
 class Connection(Protocol):
@@ -79,7 +88,7 @@ class Connection(Protocol):
 
     def get_agent_path(self) -> str | None: ...
     def set_close_timer(self, seconds: float | None) -> None: ...
-    def on_visit_ended(self) -> None: ...
+    def on_session_ended(self) -> None: ...
     def count_refused_request(self) -> None: ...
     async def link_over(self, sock: socket.socket, login: Login) -> Link: ...
 
@@ -89,17 +98,17 @@ class StockSession(asyncssh.SSHServerSession[bytes]):
 
     def __init__(
         self,
-        door: Connection,
+        connection: Connection,
         chan: asyncssh.SSHServerChannel[bytes],
         login: Login,
-        receive: StartVisit,
+        start_handler: StartVisit,
     ) -> None:
-        self._door = door
+        self._connection = connection
         self._chan = chan
-        self._receive = receive
-        self._host: VisitHandler | None = None
+        self._start_handler = start_handler
+        self._handler: VisitHandler | None = None
         self.login = login
-        self.addr: Addr = door.addr
+        self.addr: Addr = connection.addr
         self.command: str | None = None
         """Command after the host name on the user's command line."""
         self.ended = False
@@ -108,51 +117,56 @@ class StockSession(asyncssh.SSHServerSession[bytes]):
     @property
     def agent(self) -> str | None:
         """Path of the socket of the user's forwarded ssh-agent."""
-        return self._door.get_agent_path()
+        return self._connection.get_agent_path()
 
     @property
     def environment(self) -> Mapping[str, str]:
         """Environment variables for language and colours; all others are ignored."""
-        given = self._chan.get_environment()
-        return {
-            name: value
-            for name in ENVIRONMENT
-            if (value := given.get(name)) and len(value) <= MAX_VALUE_CHARS and value.isprintable()
-        }
+        requested = self._chan.get_environment()
+        accepted = {}
+        for name in ENVIRONMENT:
+            value = requested.get(name)
+            if value and len(value) <= MAX_VALUE_CHARS and value.isprintable():
+                accepted[name] = value
+        return accepted
 
     def write(self, data: bytes, error: bool = False) -> None:
         """Writes output to the user."""
+        write = self._chan.write_stderr if error else self._chan.write
         try:
-            (self._chan.write_stderr if error else self._chan.write)(data)
+            write(data)
         except OSError:
-            pass
+            logger.debug("dropped output for a closed ssh session")
 
-    def pause_input(self, held: bool) -> None:
+    def pause_input(self, is_paused: bool) -> None:
         """Pauses or resumes input from the user."""
-        (self._chan.pause_reading if held else self._chan.resume_reading)()
+        if is_paused:
+            self._chan.pause_reading()
+        else:
+            self._chan.resume_reading()
 
     def exit(self, status: int) -> None:
         """Ends the session. The user's ssh closes the connection after the last one; if it doesn't, this side does."""
-        try:
+        with log_and_ignore(logger, "sending the exit status", OSError):
             self._chan.exit(status)
-        except OSError:
-            pass
         self._end()
 
     def _end(self) -> None:
         if not self.ended:
             self.ended = True
-            self._door.on_visit_ended()
+            self._connection.on_session_ended()
 
     async def link_over(self, sock: socket.socket) -> Link:
-        """Returns a link for the user over a socket whose other end belongs to the handler. The link has the user's
-        permissions, and ends when they end."""
-        return await self._door.link_over(sock, self.login)
+        """Returns a link for the user over a socket whose other end belongs to the handler.
+
+        The link has the user's permissions, and closes when they are withdrawn.
+        """
+        return await self._connection.link_over(sock, self.login)
 
     # --- events of the channel
 
     def _refuse_request(self, *args: Any, **kwargs: Any) -> bool:
-        self._door.count_refused_request()
+        self._connection.count_refused_request()
         return False
 
     subsystem_requested = _refuse_request
@@ -172,40 +186,41 @@ class StockSession(asyncssh.SSHServerSession[bytes]):
         return len(command) <= MAX_COMMAND_CHARS or self._refuse_request()
 
     def session_started(self) -> None:
-        self._door.set_close_timer(None)
+        self._connection.set_close_timer(None)
         try:
-            self._host = self._receive(self)
+            self._handler = self._start_handler(self)
         except Refused as error:
+            logger.debug("refused an ssh session: %s", error.code)
             self.write(f"qd: {error.sentence}\r\n".encode(), error=True)
             self.exit(EXIT_REFUSED)
 
     def data_received(self, data: bytes, datatype: int | None) -> None:
-        if self._host is not None:
-            self._host.input_received(data)
+        if self._handler is not None:
+            self._handler.input_received(data)
 
     def eof_received(self) -> bool:
-        if self._host is not None:
-            self._host.input_ended()
+        if self._handler is not None:
+            self._handler.input_ended()
         return True
 
     def terminal_size_changed(self, width: int, height: int, pixwidth: int, pixheight: int) -> None:
-        if self._host is not None:
-            self._host.resized(width, height)
+        if self._handler is not None:
+            self._handler.resized(width, height)
 
     def pause_writing(self) -> None:
-        if self._host is not None:
-            self._host.pause_writing()
+        if self._handler is not None:
+            self._handler.pause_writing()
 
     def resume_writing(self) -> None:
-        if self._host is not None:
-            self._host.resume_writing()
+        if self._handler is not None:
+            self._handler.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._end()
-        if self._host is not None:
-            self._host.connection_lost()
+        if self._handler is not None:
+            self._handler.connection_lost()
 
     async def wait_finished(self) -> None:
         """Waits until the session's handler has finished."""
-        if self._host is not None:
-            await self._host.wait_finished()
+        if self._handler is not None:
+            await self._handler.wait_finished()

@@ -1,8 +1,8 @@
 """TCP keepalives and timeouts of links.
 
-Linux applies TCP_USER_TIMEOUT both to unacknowledged data and to keepalives. For keepalives it counts from the last received
-packet, so with a timeout below the idle time one lost probe closes the connection. A connection therefore has a long timeout
-while it is idle, and a short one while it sends.
+Linux applies TCP_USER_TIMEOUT both to unacknowledged data and to keepalives. For keepalives it counts from the last
+received packet, so with a timeout below the idle time one lost probe closes the connection. A connection therefore has
+a long timeout while it is idle, and a short one while it sends.
 """
 
 from __future__ import annotations

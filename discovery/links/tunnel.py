@@ -21,7 +21,7 @@ from discovery.links.frames import BadFrame, Kind, decode_error, encode_error
 logger = logging.getLogger(__name__)
 
 PIECE_BYTES = 32 * 2**10
-"""Most bytes in one frame, so that a call on the same link waits for no more than this."""
+"""Maximum number of bytes in one frame, so that a call on the same link waits for no more than this."""
 GRANT_MAX_BYTES = 2**32
 PACE_SLACK_S = 0.05
 """Time by which a rate-limited direction may run ahead before it waits; shorter sleeps would cost more than they
@@ -32,8 +32,10 @@ Send = Callable[[Kind, int, object], None]
 
 
 class Stream(Protocol):
-    """A byte stream in both directions. `read` returns b"" at the end; both methods raise QuarterdeckError or OSError
-    after a failure."""
+    """A byte stream in both directions.
+
+    `read` returns b"" at the end; both methods raise QuarterdeckError or OSError after a failure.
+    """
 
     async def read(self) -> bytes: ...
     async def write(self, data: bytes) -> None: ...
@@ -47,25 +49,23 @@ class Tunnel:
         self, call: int, send: Send, ready: Callable[[], Awaitable[None]], *, served: bool, window: int
     ) -> None:
         self.served = served
-        """True if the other side opened this tunnel."""
+        """True if the peer opened this tunnel."""
         self.accepted = False
         self.response: object = None
-        """The value with which the other side accepted the tunnel."""
+        """The value with which the peer accepted the tunnel."""
         self._id = call
         self._send = send
         self._ready = ready
         self._window = window
-        self._data, self._grant, self._shut = (
-            (Kind.DATA_BACK, Kind.GRANT_BACK, Kind.SHUT_BACK)
-            if served
-            else (Kind.DATA, Kind.GRANT, Kind.SHUT)
-        )
+        self._data_kind = Kind.DATA_BACK if served else Kind.DATA
+        self._grant_kind = Kind.GRANT_BACK if served else Kind.GRANT
+        self._shut_kind = Kind.SHUT_BACK if served else Kind.SHUT
         self._unread = bytearray()
-        self._ahead = 0
-        """Bytes that arrived and were not granted anew: at most the window."""
+        self._outstanding_bytes = 0
+        """Received bytes for which no new credit has been granted yet. This never exceeds the window."""
         self._credit = 0
         self._closed = self._shut_sent = self._discard = False
-        self._end: QuarterdeckError | None = None
+        self._error: QuarterdeckError | None = None
         self._arrival = asyncio.Event()
         self._granted = asyncio.Event()
 
@@ -92,24 +92,27 @@ class Tunnel:
             self.grant_window()
 
     async def read(self) -> bytes:
-        """Returns received bytes, at least one; b"" at the end. Raises Unreachable if the link was lost, or the error
-        that the other side sent."""
+        """Returns received bytes, at least one; b"" at the end.
+
+        Raises Unreachable if the link was lost, or the error that the peer sent.
+        """
         while not self._unread:
-            if self._discard or (self._closed and self._end is None):
+            if self._discard or (self._closed and self._error is None):
                 return b""
-            if self._end is not None:
-                raise self._end
+            if self._error is not None:
+                raise self._error
             self._arrival.clear()
             await self._arrival.wait()
         data = bytes(self._unread)
         self._unread.clear()
-        if not self._closed and self._ahead >= self._window // 2:
-            granted, self._ahead = self._ahead, 0
-            self._send(self._grant, self._id, granted)
+        if not self._closed and self._outstanding_bytes >= self._window // 2:
+            granted = self._outstanding_bytes
+            self._outstanding_bytes = 0
+            self._send(self._grant_kind, self._id, granted)
         return data
 
     async def write(self, data: bytes) -> None:
-        """Sends all bytes, as fast as the other side accepts them. Raises Unreachable once either side has closed."""
+        """Sends all bytes, as fast as the peer accepts them. Raises Unreachable once either side has closed."""
         rest = memoryview(data)
         while rest:
             while self._credit <= 0 and not self._closed:
@@ -117,11 +120,12 @@ class Tunnel:
                 await self._granted.wait()
             await self._ready()
             if self._closed:
-                raise self._end or Unreachable("the tunnel is closed", maybe_arrived=True)
+                raise self._error or Unreachable("the tunnel is closed", maybe_arrived=True)
             size = min(self._credit, PIECE_BYTES)
-            piece, rest = rest[:size], rest[size:]
+            piece = rest[:size]
+            rest = rest[size:]
             self._credit -= len(piece)
-            self._send(self._data, self._id, piece)
+            self._send(self._data_kind, self._id, piece)
 
     def close(self) -> None:
         """Closes the tunnel for both sides. Written bytes are still delivered; unread ones are dropped."""
@@ -129,55 +133,55 @@ class Tunnel:
         self._unread.clear()
         self.shut(None)
 
-    def fail(self, why: QuarterdeckError) -> None:
-        """Closes the tunnel for both sides, and tells the other one why."""
-        self.shut(encode_error(why))
+    def fail(self, error: QuarterdeckError) -> None:
+        """Closes the tunnel for both sides, and sends the error to the peer."""
+        self.shut(encode_error(error))
 
     # --- for the link
 
     def grant_window(self) -> None:
-        """Grants the first window."""
-        self._send(self._grant, self._id, self._window)
+        """Grants the peer its initial flow-control credit."""
+        self._send(self._grant_kind, self._id, self._window)
 
     def shut(self, error: dict[str, str | bool] | None) -> None:
-        """Sends, once, that this side has closed the tunnel, with an error if there was one."""
+        """Closes the tunnel, and sends the SHUT frame with the optional error unless that frame was already sent."""
         self._closed = True
         if not self._shut_sent:
             self._shut_sent = True
-            self._send(self._shut, self._id, error)
+            self._send(self._shut_kind, self._id, error)
         self._arrival.set()
         self._granted.set()
 
     def data_received(self, data: object) -> None:
-        """Handles bytes from the other side. Raises BadFrame if they are invalid, too early, or beyond the window."""
+        """Handles bytes from the peer. Raises BadFrame if they are invalid, too early, or beyond the window."""
         if not isinstance(data, bytes) or not data:
             raise BadFrame("bad_frame", "data of a tunnel that are not bytes")
         if not (self.accepted or self._shut_sent):
             raise BadFrame("bad_frame", "data for a tunnel that is not open yet")
-        self._ahead += len(data)
-        if self._ahead > self._window:
+        self._outstanding_bytes += len(data)
+        if self._outstanding_bytes > self._window:
             raise BadFrame("overrun", "a tunnel sent beyond its window")
         if not self._discard:
             self._unread += data
             self._arrival.set()
 
     def credit_received(self, credit: object) -> None:
-        """Adds credit from the other side."""
+        """Adds credit from the peer."""
         if not isinstance(credit, int) or not 0 < credit <= GRANT_MAX_BYTES - self._credit:
             raise BadFrame("bad_frame", "a grant that is not a number of bytes")
         self._credit += credit
         self._granted.set()
 
     def shut_received(self, error: object) -> None:
-        """Handles the close by the other side, and closes this side too; then the id is free."""
+        """Handles the close by the peer, and closes this side too; then the id is free."""
         if not self._closed:
-            self._end = decode_error(error) if error is not None else None
+            self._error = decode_error(error) if error is not None else None
         self.shut(None)
 
-    def link_lost(self, why: Unreachable) -> None:
+    def link_lost(self, error: Unreachable) -> None:
         """Closes the tunnel because the link is lost."""
         if not self._closed:
-            self._end = why
+            self._error = error
             self._shut_sent = True
             self.shut(None)
 
@@ -193,7 +197,8 @@ class SocketStream:
 
     async def read(self) -> bytes:
         if self._first:
-            first, self._first = self._first, b""
+            first = self._first
+            self._first = b""
             return first
         return await self._loop.sock_recv(self._sock, 2 * PIECE_BYTES)
 
@@ -205,7 +210,7 @@ class SocketStream:
 
 
 class IdleTimeout(QuarterdeckError):
-    """A splice carried nothing for too long."""
+    """`splice` transferred no data within its idle timeout."""
 
 
 async def splice(
@@ -214,7 +219,7 @@ async def splice(
     *,
     idle_s: float | None = None,
     bytes_per_s: float | None = None,
-    failed: Callable[[QuarterdeckError], None] = lambda why: None,
+    failed: Callable[[QuarterdeckError], None] = lambda error: None,
 ) -> None:
     """Copies bytes between two streams until one of them ends, then closes both. `failed` is called before that if the end
     was the loss of a connection.
@@ -225,7 +230,7 @@ async def splice(
     loop = asyncio.get_running_loop()
     idle_timeout = asyncio.timeout(idle_s)
 
-    async def carry(source: Stream, sink: Stream) -> None:
+    async def copy(source: Stream, sink: Stream) -> None:
         due = time.monotonic()
         try:
             while data := await source.read():
@@ -235,23 +240,24 @@ async def splice(
                 await sink.write(data)
                 if bytes_per_s is not None:
                     due = max(due, time.monotonic()) + len(data) / bytes_per_s
-                    if (ahead_s := due - time.monotonic()) > PACE_SLACK_S:
+                    ahead_s = due - time.monotonic()
+                    if ahead_s > PACE_SLACK_S:
                         await asyncio.sleep(ahead_s)
-        except OSError:
-            pass
+        except OSError as error:
+            logger.debug("copying tunnel data failed: %s", type(error).__name__)
         except QuarterdeckError as error:
             failed(error)
 
-    ways = [loop.create_task(carry(one, other)), loop.create_task(carry(other, one))]
+    tasks = [loop.create_task(copy(one, other)), loop.create_task(copy(other, one))]
     try:
         async with idle_timeout:
-            await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     except TimeoutError as error:
         raise IdleTimeout(f"nothing was sent for {idle_s:g} s") from error
     finally:
-        for way in ways:
-            way.cancel()
-        results = await asyncio.gather(*ways, return_exceptions=True)
+        for task in tasks:
+            task.cancel()
+        results = await asyncio.gather(*tasks, return_exceptions=True)
         log_gathered_errors(logger, "copying tunnel data", results)
         one.close()
         other.close()

@@ -1,8 +1,7 @@
-"""Proof that an ack comes from the node that was pinged: its signature, or a MAC with the key that only the two nodes
-share.
+"""Authenticates acks, with the responder's signature or with a MAC under a key that only the two nodes share.
 
-A MAC takes a hundredth of the time. It convinces only the node that sent the ping, so acks that are relayed are signed.
-Nodes of version 0.2.0 and before always sign.
+A MAC is a hundred times faster, but only the sender of the ping can verify it, so relayed acks are signed. Versions up
+to 0.2.0 always sign.
 """
 
 from __future__ import annotations
@@ -24,21 +23,22 @@ class AckProofs:
     """Creates and checks the proofs of one node. Without `shared_key` it only signs."""
 
     def __init__(self, sign: Sign, verify: Verify, shared_key: SharedKey | None) -> None:
-        self._sign, self._verify = sign, verify
+        self._sign = sign
+        self._verify = verify
         self.accepts_mac = shared_key is not None
         self._key_for = lru_cache(KEYS_MAX)(shared_key or (lambda pub: None))
 
-    def create(self, statement: bytes, asker: bytes, ping: Ping) -> bytes:
-        """Returns the proof for the owner of the public key `asker`, in the form that its ping asks for."""
-        key = self._key_for(asker) if ping.accepts_mac else None
+    def create(self, statement: bytes, requester_pub: bytes, ping: Ping) -> bytes:
+        """Returns a MAC of `statement` if the ping accepts one and a shared key exists, and a signature otherwise."""
+        key = self._key_for(requester_pub) if ping.accepts_mac else None
         return self._sign(statement) if key is None else _mac(statement, key, ping.mac_bytes)
 
-    def is_valid(self, statement: bytes, node: bytes, proof: bytes) -> bool:
-        """Returns True if the owner of the public key `node` has created the proof."""
-        key = self._key_for(node)
+    def is_valid(self, statement: bytes, responder_pub: bytes, proof: bytes) -> bool:
+        """Returns True if the owner of the public key `responder_pub` has created the proof."""
+        key = self._key_for(responder_pub)
         if key is not None and compare_digest(_mac(statement, key, len(proof)), proof):
             return True
-        return self._verify(node, statement, proof)
+        return self._verify(responder_pub, statement, proof)
 
 
 def _mac(statement: bytes, key: bytes, length: int) -> bytes:

@@ -1,13 +1,22 @@
-"""Broadcast queue, as memberlist's TransmitLimitedQueue: each message is sent a limited number of times, the least sent
-first."""
+"""Broadcast queue, like memberlist's TransmitLimitedQueue.
+
+Each message is sent a limited number of times. Messages with the fewest transmissions go first.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Hashable
 
 from discovery.swim.delegate import AgingNote
 
+logger = logging.getLogger(__name__)
+
 _LENGTH_MAX = 4_096
+_MESSAGES_PER_PACKET_MAX = 32
+_MISSES_MAX = 4
+"""Number of oversized messages that may be skipped before a packet counts as full."""
+_MIN_FREE_BYTES = 40
 
 
 class Broadcasts:
@@ -26,46 +35,40 @@ class Broadcasts:
         return len(self._sent_count)
 
     def put(self, subject: Hashable, message: bytes | AgingNote) -> bool:
-        """Queues a message; returns False if the same message is already queued. A full queue drops one of the messages
-        sent most often."""
+        """Queues a message; returns False if the same message is already queued.
+
+        A full queue drops one of the messages sent most often.
+        """
         times_sent = self._sent_count.get(subject)
         if times_sent is not None:
             if self._by_count[times_sent][subject] == message:
                 return False
             del self._by_count[times_sent][subject]
         elif len(self._sent_count) >= _LENGTH_MAX:
-            row = next(row for row in reversed(self._by_count) if row)
-            victim = next(iter(row))
-            del row[victim], self._sent_count[victim]
+            logger.debug("broadcast queue is full: dropping a message")
+            tier = next(tier for tier in reversed(self._by_count) if tier)
+            victim = next(iter(tier))
+            del tier[victim], self._sent_count[victim]
         self._sent_count[subject] = 0
         self._by_count[0][subject] = message
         return True
 
     def drop(self, subject: Hashable) -> None:
-        """Removes the message about a subject, because something newer made it useless."""
+        """Removes the queued message about `subject`, if there is one."""
         times_sent = self._sent_count.pop(subject, None)
         if times_sent is not None:
             del self._by_count[times_sent][subject]
 
-    def take(self, room: int, limit: int, now: float = 0.0) -> list[bytes]:
-        """Returns messages that fit into `room` bytes, the least sent first and the newest first among those. Each
-        counts as sent once more, and is dropped at `limit`. Notes get their age as of `now`."""
+    def take(self, free_bytes: int, limit: int, now: float = 0.0) -> list[bytes]:
+        """Returns the messages to piggyback on one packet, and counts one transmission for each.
+
+        The messages fit into `free_bytes` bytes. A message leaves the queue after `limit` transmissions. Notes are
+        encoded with their age at `now`.
+        """
         if not self._sent_count:
             return []
-        chosen: list[tuple[int, Hashable, bytes | AgingNote]] = []
-        misses = 0
-        for times_sent, row in enumerate(self._by_count):
-            for subject in reversed(row):
-                message = row[subject]
-                if len(message) <= room:
-                    room -= len(message)
-                    chosen.append((times_sent, subject, message))
-                else:
-                    misses += 1
-                if misses > 4 or room < 40 or len(chosen) >= 32:
-                    break
-            if misses > 4 or room < 40 or len(chosen) >= 32:
-                break
+
+        chosen = self._select(free_bytes)
         for times_sent, subject, message in chosen:
             del self._by_count[times_sent][subject]
             if times_sent + 1 >= limit:
@@ -75,7 +78,29 @@ class Broadcasts:
                 self._by_count.append({})
             self._by_count[times_sent + 1][subject] = message
             self._sent_count[subject] = times_sent + 1
-        return [m.encode(now) if isinstance(m, AgingNote) else m for _, _, m in chosen]
+        return [
+            message.encode(now) if isinstance(message, AgingNote) else message for _, _, message in chosen
+        ]
+
+    def _select(self, free_bytes: int) -> list[tuple[int, Hashable, bytes | AgingNote]]:
+        """Returns (transmissions, subject, message) for each message that fits: least sent first, then newest first."""
+        chosen: list[tuple[int, Hashable, bytes | AgingNote]] = []
+        misses = 0
+        for times_sent, tier in enumerate(self._by_count):
+            for subject in reversed(tier):
+                message = tier[subject]
+                if len(message) <= free_bytes:
+                    free_bytes -= len(message)
+                    chosen.append((times_sent, subject, message))
+                else:
+                    misses += 1
+                if (
+                    misses > _MISSES_MAX
+                    or free_bytes < _MIN_FREE_BYTES
+                    or len(chosen) >= _MESSAGES_PER_PACKET_MAX
+                ):
+                    return chosen
+        return chosen
 
     def clear(self) -> None:
         self._by_count = [{}]

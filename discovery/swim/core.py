@@ -6,6 +6,7 @@ Each input method (`receive`, `wake` and the others) sets the time, changes the 
 
 from __future__ import annotations
 
+import logging
 import random
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -24,17 +25,22 @@ from discovery.swim.load_reports import LoadReports
 from discovery.swim.member_table import MemberTable, Sign, Verify
 from discovery.swim.precedence import Tombstone
 from discovery.swim.probing import NONCE_BITS, Prober
-from discovery.swim.push_pull import StateSync
+from discovery.swim.push_pull import EMPTY_RESPONSE, StateSync
+from discovery.swim.refutation import Refuter
 from discovery.swim.suspicion import FailureDetector
 from discovery.swim.swim_config import SwimConfig
 
+logger = logging.getLogger(__name__)
+
 _DIRECT_RECIPIENTS = 5
+"""Number of members that get a change of the local record directly, ahead of gossip."""
+_TIMERS_PER_WAKE_MAX = 10_000
 
 
 class Swim:
     """One member of one gossip pool, without I/O.
 
-    `record` is the node's own first record. Its incarnation is the stored one plus 1, and is already stored itself.
+    `record` is the node's own first record. The caller must already have incremented and persisted its incarnation.
     Times are monotonic seconds that never go back. Outside tests, `rng` must be seeded by the operating system, because
     nonces come from it.
     """
@@ -52,11 +58,13 @@ class Swim:
     ) -> None:
         view = self.view = MemberTable(record, sign, verify, config, rng, now)
         self.config = config
-        self._detector = FailureDetector(view)
+        self._refuter = Refuter(view)
+        self._detector = FailureDetector(view, self._refuter)
         self._proofs = AckProofs(sign, verify, shared_key)
         self._prober = Prober(view, self._detector, self._proofs)
         self._joiner = Joiner(view, self._detector)
-        self._state_sync = StateSync(view, self._detector, self._joiner)
+        self._state_sync = StateSync(view, self._detector, self._refuter, self._joiner)
+
         self._detector.ensure_probe = self._prober.ensure_probe
         self._prober.on_view_differs = self._state_sync.on_view_differs
         self._timer_handlers = self._make_timer_handlers()
@@ -64,38 +72,42 @@ class Swim:
         view.on_member_removed = self._on_member_removed
         view.on_own_record = self._on_own_record
         self._load_reports = LoadReports(view)
-        self._prober.on_load_request = self._load_reports.answer
+        self._prober.on_load_request = self._load_reports.respond
         self._unacked_goodbyes: dict[int, tuple[int, Addr | None]] = {}
         """Nonce and address of each goodbye that its member hasn't acknowledged."""
-        self._left = False
+        self._has_left = False
         self.leave_ack_count = 0
         """Number of members that have acknowledged the goodbye."""
+
+        # Random offsets keep nodes that start together from running their timers in step.
         view.timers.set("tick", now + config.probe_interval_s * rng.random())
         view.timers.set("push_pull", now + config.push_pull_interval_s * (0.5 + rng.random()))
         view.timers.set("redial", now + config.redial_interval_s * (0.5 + rng.random()))
         self._message_handlers: dict[type, Callable[[Any, int, Addr, list[bytes]], None]] = {
             wire.Ping: self._prober.on_ping,
             wire.Ack: self._on_ack,
-            wire.PingRequest: self._prober.on_request,
-            wire.Nack: lambda m, sender, addr, reply: self._prober.on_nack(m, sender),
-            wire.Hello: lambda m, sender, addr, reply: self._joiner.on_hello(m, sender, addr),
+            wire.PingRequest: self._prober.on_ping_request,
+            wire.Nack: lambda message, sender, addr, reply: self._prober.on_nack(message, sender),
+            wire.Hello: lambda message, sender, addr, reply: self._joiner.on_hello(message, sender, addr),
             wire.HelloAck: self._joiner.on_hello_ack,
             wire.Update: self._on_update,
             wire.Accuse: self._on_accuse,
-            wire.Retract: lambda m, sender, addr, reply: self._detector.on_retraction(m, sender, addr),
-            wire.DeadNotice: self._on_buried,
+            wire.Retract: lambda message, sender, addr, reply: self._detector.on_retraction(
+                message, sender, addr
+            ),
+            wire.DeadNotice: self._on_dead_notice,
             wire.Goodbye: self._on_goodbye,
             wire.GoodbyeAck: self._on_goodbye_ack,
             wire.Want: self._on_want,
-            wire.Load: lambda m, sender, addr, reply: self._load_reports.on_load(m),
-            wire.Note: lambda m, sender, addr, reply: self._state_sync.receive_note(m, sender),
+            wire.Load: lambda message, sender, addr, reply: self._load_reports.on_load(message),
+            wire.Note: lambda message, sender, addr, reply: self._state_sync.receive_note(message, sender),
         }
 
     # state
 
     @property
     def local(self) -> Member:
-        """This node's own row, as memberlist's LocalNode."""
+        """The local node, like memberlist's LocalNode."""
         return self.view.local
 
     @property
@@ -109,9 +121,11 @@ class Swim:
         return self.view.present
 
     def watch_changes(self, *, vitals: bool = False) -> set[int]:
-        """A set that collects the id of each member that joins, leaves or changes from now on; the caller removes what
-        has been handled. So a change costs the same in a pool of any size. With `vitals`, the set also collects members
-        of which only the load or the time of the last answer changed."""
+        """Returns a set to which the engine adds the id of each member that joins, leaves or changes.
+
+        The set starts with all members, and the caller removes the ids that it has handled. A change therefore costs
+        the same in a pool of any size. With `vitals`, new load metrics and new responses also count as changes.
+        """
         changed_ids = set(self.view.members)
         self.view.change_watchers.append(changed_ids)
         if vitals:
@@ -120,13 +134,13 @@ class Swim:
 
     @property
     def load_history(self) -> Mapping[int, bytes]:
-        """Recent processor load by node id, in the format of `wire.Load.past`: of this node, and of members whose load
-        was requested."""
+        """Recent CPU load by node id, in the format of `wire.Load.past`: of this node, and of members whose load was
+        requested."""
         return self._load_reports.history
 
     @property
     def pending_loads(self) -> Collection[int]:
-        """Ids of members whose answer to a recent load request is still missing."""
+        """Ids of members whose response to a recent load request is still missing."""
         return self._load_reports.pending
 
     @property
@@ -155,18 +169,17 @@ class Swim:
 
     @property
     def slowness(self) -> float:
-        """Factor by which timeouts grow while all members answer slowly; 1 otherwise."""
+        """Factor by which timeouts grow while all members respond slowly; 1 otherwise."""
         return self.view.slowness_factor()
 
     @property
     def udp_unreachable(self) -> Mapping[int, float]:
-        """Ids of live members that exchange no datagrams with this node, and since when. Most likely a firewall drops
-        UDP."""
+        """Maps each live member that is unreachable by UDP to the time of detection. The usual cause is a firewall."""
         return self.view.udp_unreachable
 
     @property
     def is_calm(self) -> bool:
-        """True while few probes are sent, so that the loads of members may be old."""
+        """True in idle mode, in which probes are rare and the members' load metrics may be stale."""
         return self.view.is_calm
 
     @property
@@ -177,7 +190,7 @@ class Swim:
     # inputs
 
     def receive(self, body: bytes, sender: int, addr: Addr, now: float) -> None:
-        """Handles one opened datagram. `sender` sealed it; `addr` is its source address."""
+        """Handles one decrypted datagram from the node `sender`, whose source address is `addr`."""
         self._set_time(now)
         view = self.view
         if sender == view.id:
@@ -191,23 +204,30 @@ class Swim:
             return
         for code in skipped:
             view.count(code, sender, addr)
-        if self._left or view.leaving:
+        if self._has_left or view.leaving:
             self._receive_while_leaving(messages, sender, addr)
             return
-        known = sender in view.members
-        reply: list[bytes] = []
-        for m in messages:
-            if known or type(m) not in _MEMBERS_ONLY:
-                self._message_handlers[type(m)](m, sender, addr, reply)
-                known = known or sender in view.members
-            elif type(m) is wire.Ping and sender in view.tombstones:
-                self._prober.on_ping(m, sender, addr, reply)
-        if reply:
-            view.send(addr, list(dict.fromkeys(reply)))
-        if not known and sender not in view.tombstones:
-            self._joiner.on_unknown_sender(addr)
+        self._dispatch(messages, sender, addr)
         if not view.synced:
             self._joiner.check_synced()
+
+    def _dispatch(self, messages: list[wire.AnyMessage], sender: int, addr: Addr) -> None:
+        """Passes the messages of one datagram to their handlers, and sends the combined reply."""
+        view = self.view
+        is_member = sender in view.members
+        reply: list[bytes] = []
+        for message in messages:
+            if is_member or type(message) not in _MEMBERS_ONLY:
+                self._message_handlers[type(message)](message, sender, addr, reply)
+                is_member = is_member or sender in view.members  # The message may have introduced the sender.
+            elif type(message) is wire.Ping and sender in view.tombstones:
+                # An evicted member gets a dead notice, which it can refute.
+                self._prober.on_ping(message, sender, addr, reply)
+
+        if reply:
+            view.send(addr, list(dict.fromkeys(reply)))
+        if not is_member and sender not in view.tombstones:
+            self._joiner.on_unknown_sender(addr)
 
     def datagram_refused(self, addr: Addr, now: float) -> None:
         """Handles an ICMP "port unreachable" from `addr`. Anybody can forge one, so it only starts a check."""
@@ -218,53 +238,61 @@ class Swim:
             self._detector.on_failure_hint(node)
 
     def link_opened(self, node: int, addr: Addr, now: float) -> None:
-        """Handles a new link to or from this member, which proves its key. `addr` counts as proven only if its port is
-        one that the member listens on."""
+        """Marks a member as alive, because it has authenticated on a new SSH link.
+
+        `addr` becomes a confirmed address of the member only if the member advertises that port.
+        """
         self._set_time(now)
         member = self.view.members.get(node)
         if member is not None:
-            dialled = any(addr[1] == port for _, port in member.record.addrs)
-            self.view.contacts[node].link_answer_at = now
-            self._detector.mark_alive(node, member, now, addr if dialled and member.present else None)
+            is_listening_port = any(addr[1] == port for _, port in member.record.addrs)
+            self.view.contacts[node].link_response_at = now
+            self._detector.mark_alive(
+                node, member, now, addr if is_listening_port and member.present else None
+            )
             self._notify_dead_member(member)
 
     def link_answered(self, node: int, now: float) -> None:
-        """Handles an answer over a link: the member lives."""
+        """Marks a member as alive, because it has responded over an SSH link."""
         self._set_time(now)
         member = self.view.members.get(node)
         if member is not None:
-            self.view.contacts[node].link_answer_at = now
+            self.view.contacts[node].link_response_at = now
             self._detector.mark_alive(node, member, now, None)
             self._notify_dead_member(member)
 
     def link_closed(self, node: int, now: float) -> None:
-        """Handles a link that the other side closed."""
+        """Handles a link that the peer closed."""
         self._set_time(now)
         if not self.view.leaving:
             self._detector.on_failure_hint(node)
 
     def connect_result(self, node: int, incarnation: int, addr: Addr, outcome: str, now: float) -> None:
-        """Handles the result for one address of a `Connect`: "refused", "open", or any other text for no answer."""
+        """Handles the result for one address of a `Connect`: "refused", "open", or any other text for no response."""
         self._set_time(now)
         if not self.view.leaving:
             self._detector.on_connect_result(node, incarnation, addr, outcome)
 
     def set_calm(self, is_calm: bool, now: float) -> None:
-        """Sends few probes while the caller watches the hosts of the sentinels in another way, and calls `probe` for one
-        that is silent. An agent that hangs on a living host is then found later."""
+        """Turns idle mode on or off. In idle mode the engine sends few probes.
+
+        The caller must then monitor the sentinels' hosts by other means, and call `probe` if one stops responding. An
+        agent that hangs on a healthy host is detected later than usual.
+        """
         if is_calm != self.view.is_calm and not self.view.leaving:
             self._set_time(now)
             self.view.is_calm = is_calm
-            self._prober.hurry()
+            logger.debug("pool %s: idle mode is %s", self.view.mesh, "on" if is_calm else "off")
+            self._prober.schedule_probe_soon()
 
     def probe(self, node: int, now: float) -> None:
-        """Probes a member now, unless a probe of it is open."""
+        """Probes a member now, unless a probe of that member is already in flight."""
         self._set_time(now)
         if not self.view.leaving:
             self._prober.ensure_probe(node, -inf)
 
     def join(self, addrs: list[Addr], now: float) -> None:
-        """Adds seed addresses; hellos go to them until a member answers."""
+        """Adds seed addresses, and sends join requests to them until a member responds."""
         self._set_time(now)
         self._joiner.join(addrs)
 
@@ -282,7 +310,7 @@ class Swim:
         self.view.expel(node)
 
     def send_hello(self, node: int, now: float) -> None:
-        """Sends a hello to one member that seems to have forgotten this node."""
+        """Sends a join request to a member that seems to have dropped this node from its view."""
         self._set_time(now)
         member = self.view.members.get(node)
         addr = self.view.addr_of(member) if member is not None else None
@@ -290,40 +318,45 @@ class Swim:
             self._joiner.send_hello(addr)
 
     def greet(self, record: Record, now: float, *, over_ssh: bool) -> None:
-        """Sends hellos to a missing node now, to find out if it can be reached again."""
+        """Sends join requests to a missing node, to detect whether it is reachable again."""
         self._set_time(now)
         if not self.view.leaving:
             self._joiner.greet(record, over_ssh=over_ssh)
 
     def answer_ssh_hello(self, body: bytes, sender: int, addr: Addr, now: float) -> bytes:
-        """Returns the answer to a hello that came over SSH: this node's record. If the sender is dead in this view, a
-        notice with that incarnation follows, so that it can refute."""
+        """Handles a join request that arrived over SSH, and returns a response with this node's record.
+
+        If the sender was evicted as dead, the response includes a dead notice, which the sender can refute.
+        """
         self.receive(body, sender, addr, now)
         parts = [wire.encode(wire.Update(self.view.local.signed))]
-        tomb = self.view.tombstones.get(sender)
-        if tomb is not None and sender not in self.view.members:
-            parts.append(wire.encode(wire.DeadNotice(sender, tomb.incarnation)))
+        tombstone = self.view.tombstones.get(sender)
+        if tombstone is not None and sender not in self.view.members:
+            parts.append(wire.encode(wire.DeadNotice(sender, tombstone.incarnation)))
         return wire.join(parts)
 
     def merge_ssh_hello_answer(self, body: bytes, node: int, addr: Addr, now: float) -> None:
-        """Handles the answer to a hello over SSH. `node` has proven its key at `addr`; a push/pull with it follows."""
+        """Merges the response to a join request over SSH, and starts a push/pull with `node`.
+
+        `node` must have authenticated at `addr`.
+        """
         self.receive(body, node, addr, now)
         if node in self.view.members and not self.view.leaving:
             self.link_opened(node, addr, now)
             self.view.effects.append(fx.PushPull(node))
 
     def encode_goodbye(self) -> bytes:
-        """Returns the goodbye as a message body, to send it over links too. Call after `leave`."""
+        """Returns the encoded leave message, for sending over SSH links. Call this after `leave`."""
         return wire.join([wire.encode(wire.Goodbye(0, self.view.local.signed))])
 
     def update_self(self, now: float, **changes: object) -> Record:
-        """Publishes a new version of this node's record with changed fields of `Record`. A few members get the record
-        directly, the others by gossip."""
+        """Publishes a new version of this node's record with changed fields of `Record`.
+
+        A few members get the record directly, the others by gossip.
+        """
         self._set_time(now)
-        if (
-            changes.get("state") in (State.DEAD, State.LEAVING)
-            or {"pub", "mesh", "incarnation"} & changes.keys()
-        ):
+        is_reserved_state = changes.get("state") in (State.DEAD, State.LEAVING)
+        if is_reserved_state or {"pub", "mesh", "incarnation"} & changes.keys():
             raise LocalError(
                 f"a node can't set these fields of its own record directly: {', '.join(changes)}"
             )
@@ -334,18 +367,23 @@ class Swim:
         return record
 
     def set_vitals(self, vitals: Vitals, now: float) -> None:
-        """Sets this node's load, which is sent with each probe and in answers to load requests."""
+        """Sets this node's load, which is sent with each probe and in responses to load requests."""
         self._set_time(now)
         self._load_reports.set_local(vitals)
 
     def request_loads(self, now: float, newer_than: float = -inf) -> None:
-        """Requests the load of all members, now and for the next 3 s, unless it is known and newer than `newer_than`."""
+        """Polls the members for their load metrics during the next 3 s.
+
+        Metrics from before `newer_than` count as stale.
+        """
         self._set_time(now)
         self._load_reports.request_all(newer_than)
 
     def set_delegate(self, delegate: Delegate) -> None:
-        """Sets the delegate that accepts notes and supplies those of a push/pull. Without a delegate, notes are
-        dropped."""
+        """Sets the delegate that accepts notes and supplies those of a push/pull.
+
+        Without a delegate, notes are dropped.
+        """
         self.view.delegate = delegate
 
     def broadcast_note(self, topic: int, subject: str, body: bytes, now: float, age_s: float = 0.0) -> None:
@@ -365,11 +403,13 @@ class Swim:
                 self.view.send_to_member(node, [part], dial=True)
 
     def leave(self, now: float) -> None:
-        """Sends a goodbye to every member. `LeaveDone` follows, and this node sends nothing afterwards."""
+        """Sends a leave message to every member. A `LeaveDone` effect follows, after which this node sends nothing."""
         self._set_time(now)
         view = self.view
         if view.leaving:
             return
+
+        logger.debug("pool %s: leaving, notifying %s members", view.mesh, len(view.ring))
         view.update_local(state=State.LEAVING)
         view.leaving = view.ring_changed = True
         view.timers.clear()
@@ -388,12 +428,12 @@ class Swim:
         return self._state_sync.request()
 
     def push_pull_answer(self, body: bytes, sender: int, now: float) -> bytes:
-        """Returns the answer to a member's push/pull request. `sender` is the member at the other end of the link."""
+        """Returns the response to a member's push/pull request. `sender` is the member at the other end of the link."""
         self._set_time(now)
-        return b"\x90" if self.view.leaving else self._state_sync.answer(body, sender)
+        return EMPTY_RESPONSE if self.view.leaving else self._state_sync.respond(body, sender)
 
     def push_pull_merge(self, body: bytes, sender: int, now: float) -> None:
-        """Merges the push/pull answer of `sender`, which also proves that `sender` lives."""
+        """Merges the push/pull response of `sender`, and marks `sender` as alive."""
         self._set_time(now)
         if self.view.leaving:
             return
@@ -403,17 +443,17 @@ class Swim:
             self._detector.mark_alive(sender, member, now, None)
 
     def wake(self, now: float) -> None:
-        """Runs all timers that are due. Calls at any time are harmless."""
+        """Runs all timers that are due. It is safe to call at any time."""
         self._set_time(now)
         timers = self.view.timers
-        for _ in range(10_000):
+        for _ in range(_TIMERS_PER_WAKE_MAX):
             due = timers.pop(now)
             if due is None:
                 return
             self._run_timer(*due)
 
     def deadline(self) -> float:
-        """Returns the time of the next `wake` call; infinity after the goodbye."""
+        """Returns the time at which `wake` must be called next, or infinity after this node has left."""
         return self.view.timers.next()
 
     def drain(self) -> list[fx.Effect]:
@@ -423,53 +463,61 @@ class Swim:
             view.update_sentinels()
             if not view.ring:
                 self._joiner.restart_join()
-        drained, view.effects = view.effects, []
+        drained = view.effects
+        view.effects = []
         return drained
 
     # time
 
     def _set_time(self, now: float) -> None:
-        """Sets the time. If the earliest timer is late by more than one probe interval, this node slept: its timers and
-        suspicions move by the gap, so that nobody is declared dead for it."""
+        """Advances the engine's clock, and compensates for a pause of this process.
+
+        A timer that is overdue by more than one probe interval indicates a pause. All timers and suspicions are then
+        postponed by its length, so that the pause doesn't get healthy members declared dead.
+        """
         view = self.view
         gap = now - view.timers.next()
         view.now = max(now, view.now)
         if gap > self.config.probe_interval_s:
+            logger.debug("pool %s: this process was paused for %.1f s, postponing timers", view.mesh, gap)
             view.counters["paused"] += 1
             view.timers.shift(gap)
             self._prober.close_all_probes()
             self._detector.shift_after_pause(gap)
-            view.expire_tombstones()  # they age in a pause, too
+            view.expire_tombstones()  # Tombstones keep ageing during a pause.
 
     def _run_timer(self, key: Any, at: float) -> None:
         kind, node = key if type(key) is tuple else (key, 0)
         self._timer_handlers[kind](node, at)
 
     def _make_timer_handlers(self) -> dict[str, Callable[[int, float], None]]:
-        """Returns the handler of each timer by name. Handlers get the node id of the timer's key and the time for which
-        the timer was set."""
-        view, prober, detector = self.view, self._prober, self._detector
+        """Returns the handler of each timer by name.
+
+        Handlers get the node id of the timer's key and the time for which the timer was set.
+        """
+        view = self.view
+        prober = self._prober
+        detector = self._detector
         return {
             "probe": prober.advance_probe,
             "gossip": lambda node, at: view.gossip(),
             "tick": lambda node, at: prober.probe_next(at),
-            "meet": lambda node, at: prober.probe_newcomer(node),
+            "first_probe": lambda node, at: prober.probe_newcomer(node),
             "relay": lambda node, at: prober.send_nack(node),
             "suspect": lambda node, at: detector.start_final_probe(node),
             "review": lambda node, at: detector.review_timeouts(),
-            "look": prober.ensure_probe,
-            "again": prober.ensure_probe,
-            "doubt": lambda node, at: (
-                None
-            ),  # no action: while this timer is set, the member isn't rechecked again
+            "examine": prober.ensure_probe,
+            "udp_retry": prober.ensure_probe,
+            # Only a rate limit: the member isn't rechecked while this timer is set.
+            "recheck": lambda node, at: None,
             "exit": lambda node, at: detector.recheck_exited(node),
-            "ask": lambda node, at: detector.ping_over_link(node),
+            "link_ping": lambda node, at: detector.ping_over_link(node),
             "push_pull": lambda node, at: self._state_sync.push_pull_random(),
-            "redial": lambda node, at: self._joiner.greet_dead_member(),
-            "join": lambda node, at: self._joiner.greet_seeds(),
+            "redial": lambda node, at: self._joiner.reconnect_random(),
+            "join": lambda node, at: self._joiner.contact_seeds(),
             "evict": lambda node, at: view.evict(node),
-            "excuse": lambda node, at: detector.on_excuse_expired(node),
-            "refute": lambda node, at: detector.retry_refute(),
+            "update_deadline": lambda node, at: detector.on_update_deadline(node),
+            "refute": lambda node, at: self._refuter.retry_refute(),
             "loads": lambda node, at: self._load_reports.continue_requests(),
             "synced": lambda node, at: self._joiner.mark_synced(),
             "tombstones": lambda node, at: view.expire_tombstones(),
@@ -479,10 +527,10 @@ class Swim:
 
     # callbacks of the member table
 
-    def _on_record_updated(self, member: Member, reborn: bool) -> None:
-        if reborn:
+    def _on_record_updated(self, member: Member, is_new_incarnation: bool) -> None:
+        if is_new_incarnation:
             self._prober.add_to_order(member.id)
-        self._detector.on_record_updated(member, reborn)
+        self._detector.on_record_updated(member, is_new_incarnation)
 
     def _on_member_removed(self, node: int) -> None:
         self._prober.forget(node)
@@ -490,60 +538,65 @@ class Swim:
         self._load_reports.forget(node)
 
     def _on_own_record(self, record: Record) -> None:
-        """Refutes a record of this node that isn't older than its newest one. Such a record comes from before the loss
-        of a disk, or from a second process with the same key."""
-        mine = self.view.local.record
-        if (record.incarnation, record.version) >= (mine.incarnation, mine.version):
-            self._detector.refute(record.incarnation)
+        """Refutes a received record about this node that is at least as new as the local record.
+
+        Such a record predates the loss of this node's disk, or comes from a second process with the same key.
+        """
+        local = self.view.local.record
+        if (record.incarnation, record.version) >= (local.incarnation, local.version):
+            self._refuter.refute(record.incarnation)
 
     def _notify_dead_member(self, member: Member) -> None:
-        """Tells a member that is dead in this view, but has answered, to take a higher incarnation. Only that brings
-        the member back."""
+        """Sends a dead notice to a member that has responded although it is marked Dead.
+
+        The member refutes the notice with a higher incarnation, which is the only way to rejoin.
+        """
         addr = self.view.addr_of(member)
         if member.state is State.DEAD and addr is not None and not self.view.leaving:
-            buried = wire.DeadNotice(member.id, member.record.incarnation)
-            self.view.send(addr, [wire.encode(buried)])
+            notice = wire.DeadNotice(member.id, member.record.incarnation)
+            self.view.send(addr, [wire.encode(notice)])
 
     # message handlers
 
-    def _on_ack(self, m: wire.Ack, sender: int, addr: Addr, reply: list[bytes]) -> None:
-        if m.nonce == self._load_reports.request_nonce:
-            self._load_reports.on_legacy_ack(m, sender)
+    def _on_ack(self, message: wire.Ack, sender: int, addr: Addr, reply: list[bytes]) -> None:
+        if message.nonce == self._load_reports.request_nonce:
+            self._load_reports.on_legacy_ack(message, sender)
         else:
-            self._prober.on_ack(m, sender, addr, reply)
+            self._prober.on_ack(message, sender, addr, reply)
 
-    def _on_update(self, m: wire.Update, sender: int, addr: Addr, reply: list[bytes]) -> None:
+    def _on_update(self, message: wire.Update, sender: int, addr: Addr, reply: list[bytes]) -> None:
         view = self.view
-        was_gone = sender in view.tombstones
-        record = view.merge_record(m.record, sender, addr)
-        if record is not None and record.id == sender and was_gone and sender not in view.tombstones:
+        had_tombstone = sender in view.tombstones
+        record = view.merge_record(message.record, sender, addr)
+        if record is not None and record.id == sender and had_tombstone and sender not in view.tombstones:
+            # The sender is back from the dead, so both sides may have missed updates.
             view.effects.append(fx.PushPull(sender))
 
-    def _on_accuse(self, m: wire.Accuse, sender: int, addr: Addr, reply: list[bytes]) -> None:
-        self._detector.on_accusation(m, sender, addr)
-        if m.target == self.view.id and m.incarnation < self.view.local.record.incarnation:
+    def _on_accuse(self, message: wire.Accuse, sender: int, addr: Addr, reply: list[bytes]) -> None:
+        self._detector.on_accusation(message, sender, addr)
+        if message.target == self.view.id and message.incarnation < self.view.local.record.incarnation:
             reply.append(wire.encode(wire.Update(self.view.local.signed)))
 
-    def _on_buried(self, m: wire.DeadNotice, sender: int, addr: Addr, reply: list[bytes]) -> None:
-        if m.target != self.view.id:
+    def _on_dead_notice(self, message: wire.DeadNotice, sender: int, addr: Addr, reply: list[bytes]) -> None:
+        if message.target != self.view.id:
             self.view.count("misdirected", sender, addr)
             return
-        self._detector.on_claim_about_local(m.incarnation, sender, addr)
-        if m.incarnation < self.view.local.record.incarnation:
+        self._refuter.on_claim_about_local(message.incarnation, sender, addr)
+        if message.incarnation < self.view.local.record.incarnation:
             reply.append(wire.encode(wire.Update(self.view.local.signed)))
 
-    def _on_goodbye(self, m: wire.Goodbye, sender: int, addr: Addr, reply: list[bytes]) -> None:
-        record = self.view.check_record(m.record, sender, addr)
+    def _on_goodbye(self, message: wire.Goodbye, sender: int, addr: Addr, reply: list[bytes]) -> None:
+        record = self.view.check_record(message.record, sender, addr)
         if record is None:
             return
         if record.id != sender or record.state is not State.LEAVING:
             self.view.count("forged_goodbye", sender, addr)
             return
-        self.view.merge_record(m.record, sender, addr)
-        reply.append(wire.encode(wire.GoodbyeAck(m.nonce)))
+        self.view.merge_record(message.record, sender, addr)
+        reply.append(wire.encode(wire.GoodbyeAck(message.nonce)))
 
-    def _on_want(self, m: wire.Want, sender: int, addr: Addr, reply: list[bytes]) -> None:
-        self.view.send_batched(addr, self._state_sync.newest_records(m.ids))
+    def _on_want(self, message: wire.Want, sender: int, addr: Addr, reply: list[bytes]) -> None:
+        self.view.send_batched(addr, self._state_sync.newest_records(message.ids))
 
     # goodbye
 
@@ -554,20 +607,23 @@ class Swim:
                 view.send_batched(addr, [wire.encode(wire.Goodbye(nonce, view.local.signed))])
 
     def _receive_while_leaving(self, messages: Iterable[wire.AnyMessage], sender: int, addr: Addr) -> None:
-        """Handles acknowledgements, and the goodbyes of members that leave at the same time: when the last hosts of a
-        mesh are shut down together, each has to know of the others for its next start."""
+        """Handles only leave messages and their acks, while this node is leaving.
+
+        When the last hosts of a mesh shut down together, each must record that the others left, for its next start.
+        """
         reply: list[bytes] = []
-        for m in messages:
-            if type(m) is wire.Goodbye and not self._left:
-                self._on_goodbye(m, sender, addr, reply)
+        for message in messages:
+            if type(message) is wire.Goodbye and not self._has_left:
+                self._on_goodbye(message, sender, addr, reply)
         if reply:
             self.view.send_batched(addr, reply)
-        for m in messages:
-            if type(m) is wire.GoodbyeAck:
-                self._on_goodbye_ack(m, sender, addr, [])
+        for message in messages:
+            if type(message) is wire.GoodbyeAck:
+                self._on_goodbye_ack(message, sender, addr, [])
 
-    def _on_goodbye_ack(self, m: wire.GoodbyeAck, sender: int, addr: Addr, reply: list[bytes]) -> None:
-        if self._unacked_goodbyes.get(sender, (None,))[0] != m.nonce:
+    def _on_goodbye_ack(self, message: wire.GoodbyeAck, sender: int, addr: Addr, reply: list[bytes]) -> None:
+        expected_nonce, _ = self._unacked_goodbyes.get(sender, (None, None))
+        if message.nonce != expected_nonce:
             return
         del self._unacked_goodbyes[sender]
         self.leave_ack_count += 1
@@ -575,8 +631,9 @@ class Swim:
             self._finish_leaving()
 
     def _finish_leaving(self) -> None:
-        if not self._left:
-            self._left = True
+        if not self._has_left:
+            self._has_left = True
+            logger.debug("pool %s: left with %s acks", self.view.mesh, self.leave_ack_count)
             self.view.timers.clear()
             self.view.effects.append(fx.LeaveDone())
 
@@ -584,3 +641,4 @@ class Swim:
 _MEMBERS_ONLY = frozenset(
     (wire.Ping, wire.Ack, wire.PingRequest, wire.Nack, wire.Want, wire.Load, wire.Note, wire.GoodbyeAck)
 )
+"""Message types that are accepted only from members."""

@@ -1,7 +1,7 @@
-"""Notes: soft state (a lease claim, a summary) that the pool carries without reading it.
+"""Notes: opaque user messages, such as lease claims and mesh summaries, that gossip carries.
 
-The owner of a topic implements `Delegate`, as in memberlist: it decides which notes are new, and those are broadcast
-again. A note's body never changes on its way. Each node that passes it on updates its age at the moment of sending.
+As in memberlist, a `Delegate` decides which notes are new, and the engine rebroadcasts the new ones. A forwarding node
+updates a note's age when sending, and never changes its body.
 """
 
 from __future__ import annotations
@@ -20,8 +20,10 @@ class Delegate(Protocol):
     """Stores the notes of one or more topics."""
 
     def merge_note(self, note: wire.Note, sender: int, now: float) -> bool:
-        """Merges a note that is `note.age_ms` old. Returns True if the note is new and should be broadcast. Never
-        raises."""
+        """Merges a note that is `note.age_ms` old.
+
+        Returns True if the note is new and should be broadcast. Never raises.
+        """
 
     def local_notes(self, now: float) -> Iterable[wire.Note]:
         """Returns the notes for a push/pull, with their ages at `now`."""

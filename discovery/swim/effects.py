@@ -24,22 +24,28 @@ class Connect(msgspec.Struct, frozen=True):
 
 
 class Sentinels(msgspec.Struct, frozen=True):
-    """Keep links to exactly these members, the next present ones in the order of ids. A closed link shows a dead
-    process at once."""
+    """Keep SSH links to exactly these members, which follow this node in id order.
+
+    A link that closes reveals an exited process at once.
+    """
 
     nodes: tuple[int, ...]
 
 
 class PushPull(msgspec.Struct, frozen=True):
-    """Do a push/pull with this member over a link: `push_pull_request`, then its `push_pull_answer`, then
-    `push_pull_merge`."""
+    """Exchange state with this member over an SSH link.
+
+    Call `push_pull_request` here, `push_pull_answer` on the member, and then `push_pull_merge` here.
+    """
 
     node: int
 
 
 class SendOverLink(msgspec.Struct, frozen=True):
-    """Send `body` to this member over a link, because datagrams get lost; report an answer by `link_answered`. With
-    `dial`, open a link if there is none."""
+    """Send `body` to this member over a link, because datagrams get lost; report a response by `link_answered`.
+
+    With `dial`, open a link if there is none.
+    """
 
     node: int
     body: bytes
@@ -47,8 +53,10 @@ class SendOverLink(msgspec.Struct, frozen=True):
 
 
 class SshHello(msgspec.Struct, frozen=True):
-    """Send a hello over SSH to an address that didn't answer one by datagram. The other side passes `body` to
-    `answer_ssh_hello`; its answer goes to `merge_ssh_hello_answer`."""
+    """Send a join request over SSH, because `addr` didn't respond by UDP.
+
+    The peer passes `body` to `answer_ssh_hello`. Pass its response to `merge_ssh_hello_answer`.
+    """
 
     addr: Addr
     body: bytes
@@ -61,16 +69,18 @@ class PersistIncarnation(msgspec.Struct, frozen=True):
 
 
 class LeaveDone(msgspec.Struct, frozen=True):
-    """The leave is complete: enough members have acknowledged the goodbye, or the time for that is over. The process
-    may exit."""
+    """The leave is complete: enough members have acknowledged the goodbye, or the time for that is over.
+
+    The process may exit.
+    """
 
 
 class Synced(msgspec.Struct, frozen=True):
-    """The first push/pull is done: this node knows its mesh."""
+    """The initial state sync is complete, so this node has the member list."""
 
 
 class Joined(msgspec.Struct, frozen=True):
-    """A new member came into view."""
+    """A new member was added to the member table."""
 
     member: Member
 
@@ -91,7 +101,7 @@ class Changed(msgspec.Struct, frozen=True):
 
 
 class Evicted(msgspec.Struct, frozen=True):
-    """A member was removed from view: at its goodbye (evidence `left`), or some time after its death."""
+    """A member was removed from the member table: as soon as it left, or some time after it was declared dead."""
 
     id: int
     name: str
@@ -103,7 +113,7 @@ class Evicted(msgspec.Struct, frozen=True):
 
 
 class Counted(msgspec.Struct, frozen=True):
-    """An input was refused or dropped; `counters` counts the same code."""
+    """An input was refused or dropped. `code` is the reason, and also the key in `Swim.counters`."""
 
     code: str
     sender: int | None = None

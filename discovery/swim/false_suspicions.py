@@ -1,8 +1,8 @@
 """Counts recent suspicions that proved wrong. Several of them show that the pool is overloaded.
 
 Every member verifies and passes on each accusation, its retraction and its refutation. On shared processors that work
-delays other answers, which causes more accusations. Round trips don't show this in time, because a member measures few
-of them, and most stay short. But all members see the same suspicions end, so they can all slow down together.
+delays other responses, which causes more accusations. Round trips don't show this in time, because a member measures
+few of them, and most stay short. But all members see the same suspicions end, so they can all slow down together.
 """
 
 from __future__ import annotations
@@ -29,8 +29,10 @@ class FalseSuspicions:
             self._accusers[accuser] = now
 
     def count(self, now: float) -> int:
-        """Returns the number of suspects, or of accusers if that is lower. So a single member counts once, even if it
-        freezes again and again, or accuses all others."""
+        """Returns the number of suspects, or of accusers if that is lower.
+
+        So a single member counts once, even if it freezes again and again, or accuses all others.
+        """
         for times in (self._suspects, self._accusers):
             times.drop_oldest_while(lambda at: at < now - WINDOW_S)
         return min(len(self._suspects), len(self._accusers))

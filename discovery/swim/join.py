@@ -1,7 +1,11 @@
-"""Joining: hellos to seed addresses until one answers, and now and then to dead members, so that every partition heals."""
+"""Joins a pool by sending hellos (join requests) to seed addresses until one responds.
+
+Like Serf's reconnect, it also sends periodic hellos to dead members, so that partitions heal.
+"""
 
 from __future__ import annotations
 
+import logging
 from math import inf
 
 from discovery import wire
@@ -11,47 +15,52 @@ from discovery.member import Addr, Record
 from discovery.swim import effects as fx
 from discovery.swim.member_table import MemberTable
 from discovery.swim.precedence import is_dialable, same_host
-from discovery.swim.probing import ANSWER_AGE_MAX_S, NONCE_BITS
+from discovery.swim.probing import NONCE_BITS, RESPONSE_AGE_MAX_S
 from discovery.swim.suspicion import FailureDetector
 from discovery.token_bucket import TokenBucket
 
+logger = logging.getLogger(__name__)
+
 _SEEDS_MAX = 64
 _SEEDS_AT_ONCE = 16
-_OPEN_MAX = 256
-_STRANGERS_MAX = 1_024
-_STRANGER_SPACING_S = 5.0
-_ANSWERS_PER_S = 100.0
-_ANSWERS_BURST = 300.0
-_INTRODUCTIONS = 3
-"""Most datagrams with members' records after the answer to a hello; the rest comes by push/pull."""
-_SYNC_PATIENCE_S = 2.0
-_KNOCKS = 3
+_PENDING_HELLOS_MAX = 256
+_UNKNOWN_SENDERS_MAX = 1_024
+_UNKNOWN_SENDER_INTERVAL_S = 5.0
+_RESPONSES_PER_S = 100.0
+_RESPONSES_BURST = 300.0
+_RECORD_DATAGRAMS_MAX = 3
+"""Maximum number of datagrams with member records that follow a hello ack. Push/pull delivers the other records."""
+_RECORD_SAMPLE_MAX = 32
+_RECONNECT_ADDRS_MAX = 3
+_SYNC_TIMEOUT_S = 2.0
+_SSH_HELLOS_AT_ONCE = 3
 
 
 class Joiner:
-    """Sends and answers hellos."""
+    """Sends and handles hellos (join requests), and tracks whether the initial state sync is complete."""
 
     def __init__(self, view: MemberTable, detector: FailureDetector) -> None:
-        self.view, self.detector = view, detector
+        self.view = view
+        self.detector = detector
         self.seeds = BoundedDict[Addr, int | None](_SEEDS_MAX)
-        """Seed addresses, with the id of the member that answered there."""
-        self._pending_hellos = BoundedDict[int, tuple[Addr, float]](_OPEN_MAX)
-        self._unknown_senders = BoundedDict[Addr, float](_STRANGERS_MAX)
+        """Seed addresses, with the id of the member that responded there."""
+        self._pending_hellos = BoundedDict[int, tuple[Addr, float]](_PENDING_HELLOS_MAX)
+        self._unknown_senders = BoundedDict[Addr, float](_UNKNOWN_SENDERS_MAX)
         self._retry_s = view.config.join_retry_min_s
-        self._answers = TokenBucket(_ANSWERS_BURST, view.now)
+        self._rate_limit = TokenBucket(_RESPONSES_BURST, view.now)
         self._expected_members = inf
 
     def join(self, addrs: list[Addr]) -> None:
         """Adds seeds and sends them hellos now."""
         view = self.view
-        own = {(host, port) for host, port in view.local.record.addrs}
-        new = not (view.synced and view.ring)
+        own_addrs = {(host, port) for host, port in view.local.record.addrs}
+        resets_backoff = not (view.synced and view.ring)
         for addr in addrs:
-            if addr in own or not is_dialable(addr, True):
+            if addr in own_addrs or not is_dialable(addr, True):
                 continue
-            new = new or addr not in self.seeds
+            resets_backoff = resets_backoff or addr not in self.seeds
             self.seeds.setdefault(addr, None)
-        if new:
+        if resets_backoff:
             self._retry_s = view.config.join_retry_min_s
         if self.seeds:
             view.timers.set("join", view.now)
@@ -60,41 +69,49 @@ class Joiner:
         """Removes a seed address that proved to be this node's own."""
         self.seeds.pop(addr, None)
 
-    def greet_seeds(self) -> None:
-        """Sends hellos to the seeds, and repeats until this node knows a member. Then, for a while, only to seeds
-        without an answer, because a seed may belong to another part of a split mesh."""
+    def contact_seeds(self) -> None:
+        """Sends hellos to the seeds, and schedules a retry with backoff.
+
+        After the join, only unresponsive seeds are retried, until the backoff reaches its maximum. They may belong to
+        another partition of the mesh.
+        """
         view = self.view
-        known = view.synced and bool(view.ring)
-        seeds = [addr for addr in self.seeds if not (known and self._is_answered_seed(addr))]
+        has_joined = view.synced and bool(view.ring)
+        seeds = [addr for addr in self.seeds if not (has_joined and self._has_seed_responded(addr))]
         if not seeds or view.leaving:
             return
+
         chosen = view.rng.sample(seeds, min(len(seeds), _SEEDS_AT_ONCE))
+        logger.debug("pool %s: sending join requests to %s seeds", view.mesh, len(chosen))
         for addr in chosen:
             self.send_hello(addr)
-        if self._retry_s > view.config.join_retry_min_s:  # the first hellos got no answer
-            for addr in chosen[: 1 if known else _KNOCKS]:
+        if self._retry_s > view.config.join_retry_min_s:  # the first hellos got no response
+            for addr in chosen[: 1 if has_joined else _SSH_HELLOS_AT_ONCE]:
                 self.send_ssh_hello(addr)
-        if known and self._retry_s >= view.config.join_retry_max_s:
+
+        if has_joined and self._retry_s >= view.config.join_retry_max_s:
             return
         view.timers.set("join", view.now + self._retry_s * (0.75 + view.rng.random() / 2))
         backoff = Backoff(view.config.join_retry_min_s, view.config.join_retry_max_s)
         self._retry_s = backoff.next_delay(self._retry_s)
 
     def restart_join(self) -> None:
-        """Starts again with the seeds, because the last member is gone."""
+        """Schedules a new join through the seeds, after the last member has gone."""
         if self.seeds and not self.view.leaving:
             self._retry_s = self.view.config.join_retry_min_s
             self.view.timers.set_sooner("join", self.view.now + self._retry_s)
 
-    def greet_dead_member(self) -> None:
-        """Sends a hello to a dead member, or to a seed without an answer: a partition may be over."""
+    def reconnect_random(self) -> None:
+        """Sends a hello to a random dead member or unresponsive seed, in case a partition has healed."""
         view = self.view
         view.timers.set("redial", view.now + view.config.redial_interval_s * (0.9 + view.rng.random() / 5))
-        dead: list[int | Addr] = [node for node, tomb in view.tombstones.items() if not tomb.has_left]
-        dead += [addr for addr in self.seeds if not self._is_answered_seed(addr)]
-        if not dead:
+        targets: list[int | Addr] = [
+            node for node, tombstone in view.tombstones.items() if not tombstone.has_left
+        ]
+        targets += [addr for addr in self.seeds if not self._has_seed_responded(addr)]
+        if not targets:
             return
-        chosen = view.rng.choice(dead)
+        chosen = view.rng.choice(targets)
         if not isinstance(chosen, int):
             self.send_hello(chosen)
             self.send_ssh_hello(chosen)
@@ -102,34 +119,34 @@ class Joiner:
         self.greet(view.tombstones[chosen].record, over_ssh=True)
 
     def greet(self, record: Record, *, over_ssh: bool) -> None:
-        """Sends hellos to the addresses of a node that is no member now."""
-        addrs = self._dialable_addrs(record)[:_INTRODUCTIONS]
+        """Sends hellos to the advertised addresses of a node that isn't currently a member."""
+        addrs = self._dialable_addrs(record)[:_RECONNECT_ADDRS_MAX]
         for addr in addrs:
             self.send_hello(addr)
         if addrs and over_ssh:
             self.send_ssh_hello(addrs[0])
 
-    def _is_answered_seed(self, addr: Addr) -> bool:
-        """Returns True if a present member has answered at this seed."""
+    def _has_seed_responded(self, addr: Addr) -> bool:
+        """Returns True if a present member has responded at this seed."""
+        if self._is_present(self.seeds[addr]):
+            return True
         node = self.view.by_addr.get(addr)
         member = self.view.members.get(node) if node is not None else None
-        return self._is_present(self.seeds[addr]) or (
-            member is not None and member.present and member.addr == addr
-        )
+        return member is not None and member.present and member.addr == addr
 
     def _is_present(self, node: int | None) -> bool:
         member = self.view.members.get(node) if node is not None else None
         return member is not None and member.present
 
     def _dialable_addrs(self, record: Record) -> list[Addr]:
-        near = same_host(record, self.view.local.record)
-        return [addr for addr in record.addrs if is_dialable(addr, near)]
+        is_same_host = same_host(record, self.view.local.record)
+        return [addr for addr in record.addrs if is_dialable(addr, is_same_host)]
 
     def send_hello(self, addr: Addr) -> None:
-        """Sends a hello by datagram. An answer is valid only with the same nonce."""
+        """Sends a hello by datagram. A response is valid only with the same nonce."""
         view = self.view
         nonce = view.rng.getrandbits(NONCE_BITS)
-        self._pending_hellos.drop_oldest_while(lambda old: old[1] < view.now - ANSWER_AGE_MAX_S)
+        self._pending_hellos.drop_oldest_while(lambda old: old[1] < view.now - RESPONSE_AGE_MAX_S)
         self._pending_hellos[nonce] = (addr, view.now)
         view.send_batched(addr, [wire.encode(wire.Hello(nonce, view.local.signed))])
 
@@ -139,104 +156,114 @@ class Joiner:
         self.view.effects.append(fx.SshHello(addr, wire.join([hello])))
 
     def on_unknown_sender(self, addr: Addr) -> None:
-        """Sends a hello to an unknown sender, at a low rate."""
+        """Sends a rate-limited hello to the source of a datagram from an unknown node."""
         view = self.view
-        last = self._unknown_senders.get(addr, -inf)
-        if view.now < last + _STRANGER_SPACING_S or not self._take_token():
+        last_hello_at = self._unknown_senders.get(addr, -inf)
+        if view.now < last_hello_at + _UNKNOWN_SENDER_INTERVAL_S or not self._take_token():
             return
         self._unknown_senders[addr] = view.now
         self.send_hello(addr)
 
     def _take_token(self) -> bool:
-        return self._answers.take(_ANSWERS_PER_S, self.view.now)
+        return self._rate_limit.take(_RESPONSES_PER_S, self.view.now)
 
-    def on_hello(self, m: wire.Hello, sender: int, addr: Addr) -> None:
-        """Answers a hello with this node's record, and records of some other members."""
+    def on_hello(self, message: wire.Hello, sender: int, addr: Addr) -> None:
+        """Responds to a hello with this node's record, and records of some other members."""
         view = self.view
         if not self._take_token():
             view.count("hello_flood", sender, addr)
             return
-        record = view.check_record(m.record, sender, addr)
+        record = view.check_record(message.record, sender, addr)
         if record is None:
             return
         if record.id != sender or sender == view.id:
             view.count("not_its_own", sender, addr)
             return
-        view.merge_record(m.record, sender, addr)
+        view.merge_record(message.record, sender, addr)
         if not view.synced and sender in view.members:
             self._on_first_contact(sender)
-        statement = wire.hello_statement(view.mesh, m.nonce, sender, view.id)
+        statement = wire.hello_statement(view.mesh, message.nonce, sender, view.id)
         others = [node for node in view.ring if node != sender]
-        answer = wire.encode(wire.HelloAck(m.nonce, view.local.signed, view.sign(statement), len(others)))
-        view.send_batched(addr, [answer, *self.encode_buried(record)])
-        if not others:
-            return
-        room = _INTRODUCTIONS * (view.config.max_body_bytes - wire.HEADER_MAX_BYTES)
+        ack = wire.encode(wire.HelloAck(message.nonce, view.local.signed, view.sign(statement), len(others)))
+        view.send_batched(addr, [ack, *self._encode_dead_notice(record)])
+        if others:
+            self._send_member_sample(sender, addr, min(len(others), _RECORD_SAMPLE_MAX))
+
+    def _send_member_sample(self, node: int, addr: Addr, count: int) -> None:
+        """Sends the records of up to `count` random members to the joining `node`."""
+        view = self.view
+        free_bytes = _RECORD_DATAGRAMS_MAX * (view.config.max_body_bytes - wire.HEADER_MAX_BYTES)
         parts = []
-        for node in view.random_members(min(len(others), 32), exclude=(sender,)):
-            part = wire.encode(wire.Update(view.members[node].signed))
-            room -= len(part)
-            if room < 0:
+        for other in view.random_members(count, exclude=(node,)):
+            part = wire.encode(wire.Update(view.members[other].signed))
+            free_bytes -= len(part)
+            if free_bytes < 0:
                 break
             parts.append(part)
         view.send_batched(addr, parts)
 
-    def encode_buried(self, record: Record) -> list[bytes]:
-        """Returns a notice for a node whose record a tombstone here blocks, so that the node takes a higher
-        incarnation; empty if there is no such tombstone."""
-        tomb = self.view.tombstones.get(record.id)
-        if tomb is None or record.incarnation > tomb.incarnation:
-            return []
-        return [wire.encode(wire.DeadNotice(record.id, tomb.incarnation))]
+    def _encode_dead_notice(self, record: Record) -> list[bytes]:
+        """Returns a list with a dead notice if a tombstone blocks `record`, or else an empty list.
 
-    def on_hello_ack(self, m: wire.HelloAck, sender: int, addr: Addr, reply: list[bytes]) -> None:
-        """Handles the answer to a hello: a member lives at that address."""
+        The notice makes the node refute its death with a higher incarnation.
+        """
+        tombstone = self.view.tombstones.get(record.id)
+        if tombstone is None or record.incarnation > tombstone.incarnation:
+            return []
+        return [wire.encode(wire.DeadNotice(record.id, tombstone.incarnation))]
+
+    def on_hello_ack(self, message: wire.HelloAck, sender: int, addr: Addr, reply: list[bytes]) -> None:
+        """Verifies the response to a hello, and marks its sender as alive."""
         view = self.view
-        asked = self._pending_hellos.pop(m.nonce, None)
-        if asked is None:
+        pending = self._pending_hellos.pop(message.nonce, None)
+        if pending is None:
             view.counters["unasked_ack"] += 1
             return
-        where, asked_at = asked
-        record = view.check_record(m.record, sender, addr)
+        hello_addr, sent_at = pending
+        record = view.check_record(message.record, sender, addr)
         if record is None or record.id == view.id:
             return
-        statement = wire.hello_statement(view.mesh, m.nonce, view.id, record.id)
-        if record.id != sender or not view.verify(record.pub, statement, m.sig):
+        statement = wire.hello_statement(view.mesh, message.nonce, view.id, record.id)
+        if record.id != sender or not view.verify(record.pub, statement, message.sig):
             view.count("forged_ack", sender, addr)
             return
-        view.merge_record(m.record, sender, addr)
-        if where in self.seeds:
-            self.seeds[where] = record.id
-        reply += self.encode_buried(record)
+        view.merge_record(message.record, sender, addr)
+        if hello_addr in self.seeds:
+            self.seeds[hello_addr] = record.id
+        reply += self._encode_dead_notice(record)
         member = view.members.get(record.id)
         if member is None or not member.present:
             return
-        current = member.record.incarnation == record.incarnation
-        self.detector.mark_alive(record.id, member, asked_at, addr if current and addr == where else None)
+        is_addr_proven = member.record.incarnation == record.incarnation and addr == hello_addr
+        self.detector.mark_alive(record.id, member, sent_at, addr if is_addr_proven else None)
         if not view.synced:
-            self._expected_members = min(self._expected_members, m.members)
+            self._expected_members = min(self._expected_members, message.members)
             self._on_first_contact(record.id)
             self.check_synced()
 
     def _on_first_contact(self, node: int) -> None:
-        """Starts the first push/pull. If there are other seeds, this node counts as synced after a limited time, even
-        without an answer."""
+        """Starts the initial push/pull with `node`.
+
+        A node with seeds counts as synced after a timeout, even without a response. A node without seeds does so at
+        once.
+        """
         view = self.view
         view.effects.append(fx.PushPull(node))
         if self.seeds:
-            view.timers.set_sooner("synced", view.now + _SYNC_PATIENCE_S)
+            view.timers.set_sooner("synced", view.now + _SYNC_TIMEOUT_S)
         else:
             self.mark_synced()
 
     def check_synced(self) -> None:
-        """Marks this node as synced once it knows as many members as the first answer announced."""
+        """Marks this node as synced once it has as many members as a hello ack announced."""
         if not self.view.synced and len(self.view.ring) > self._expected_members:
             self.mark_synced()
 
     def mark_synced(self) -> None:
-        """Marks this node as synced: it knows its mesh."""
+        """Records that the initial state sync is complete, and emits `Synced` once."""
         if not self.view.synced:
             self.view.synced = True
+            logger.debug("pool %s: synced with %s other members", self.view.mesh, len(self.view.ring))
             self.view.ring_changed = True
             self.view.timers.cancel("synced")
             self.view.effects.append(fx.Synced())

@@ -1,7 +1,8 @@
-"""One node's view of the mesh: its tables, and the operations that the other parts of the engine use on them."""
+"""The member table: one node's view of the pool, and the state that all components of the gossip engine share."""
 
 from __future__ import annotations
 
+import logging
 import random
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter
@@ -33,15 +34,24 @@ from discovery.swim.precedence import RecordAction, Tombstone, is_dialable, reco
 from discovery.swim.swim_config import SwimConfig, retransmit_limit
 from discovery.swim.timers import Timers
 
+logger = logging.getLogger(__name__)
+
 Sign = Callable[[bytes], bytes]
 Verify = Callable[[bytes, bytes, bytes], bool]
 
+RTT_SMOOTHING = 8
+"""Inverse weight of a new sample in a moving average of round-trip times."""
 _MAX_ADDRS_TRIED = 4
+_TOMBSTONE_ACCUSATIONS_MAX = 8
+_TOMBSTONE_SWEEP_S = 60.0
+"""Minimum interval between two scans for expired tombstones."""
 _CACHE_MIN = 16
-"""Least number of verified records per cache generation (there are two generations); twice the number of members
-and tombstones if that is more. A record is about 1 KiB."""
+"""Minimum capacity of each of the two generations of the verified-record cache.
+
+The capacity grows to twice the number of members and tombstones. A record takes about 1 KiB.
+"""
 _MIN_MEMBERS_FOR_MEAN = 5
-"""With fewer members than this, the mean round trip says nothing about this host."""
+"""Number of members needed before a high mean round-trip time counts as a sign of overload."""
 _FALSE_SUSPICIONS_MIN = 3
 """Number of recent false suspicions from which the pool counts as overloaded."""
 _RECORD_KEY = Pack(">QQQ")
@@ -50,12 +60,12 @@ _NO_ADDRS: set[Addr] = set()
 
 
 class Contact(msgspec.Struct):
-    """Connection state between this node and one member, beyond the member's row."""
+    """The failure detector's private state about one member: addresses, probes and TCP checks."""
 
     proven_addrs: dict[Addr, float] = msgspec.field(default_factory=dict)
-    """Addresses at which this process answered this node, with the time of the last answer."""
+    """Time of the last authenticated response from each address of the member's current process."""
     ping_source: Addr | None = None
-    """Source address of the member's last ping. It proves nothing, but behind NAT it may be the only way back."""
+    """Source address of the member's last ping. It is unverified, but may be the only route to a member behind NAT."""
     probe_nonce: int | None = None
     """Nonce of this node's open probe of the member."""
     load_version: tuple[int, int] = (0, 0)
@@ -63,26 +73,26 @@ class Contact(msgspec.Struct):
     connect_requested_at: float = -inf
     """Time of the last `Connect` effect."""
     connect_pending: set[Addr] = msgspec.field(default_factory=lambda: _NO_ADDRS)
-    """Addresses of that `Connect` without a result yet."""
+    """Addresses of the last `Connect` effect that have no result yet."""
     connect_addrs: set[Addr] = msgspec.field(default_factory=lambda: _NO_ADDRS)
-    """All addresses of that `Connect`."""
+    """All addresses of the last `Connect` effect."""
     connect_refused: set[Addr] = msgspec.field(default_factory=lambda: _NO_ADDRS)
     all_refused_at: float = -inf
-    """Time when all addresses last refused a connect, though this node is no witness for them (`is_witness`)."""
+    """Time at which all addresses last refused a TCP connection, if that wasn't valid evidence for an accusation."""
     connect_open: bool = False
     accusation_stamp: int = 0
-    """Stamp of this node's newest accusation of this incarnation that isn't retracted; 0 for none."""
+    """Sequence number of this node's outstanding accusation of the member, or 0 if there is none."""
     accused_at: float = -inf
-    link_answer_at: float = -inf
-    """Time of the last answer over a link."""
+    link_response_at: float = -inf
+    """Time of the last response over a link."""
     port_closed_at: float = -inf
     """Time of the last ICMP "port unreachable" for a datagram to this member."""
     retraction_at: float = -inf
-    """Time when another member last retracted an accusation of this one, because it had got an answer."""
-    late_answer_at: float = -inf
-    """Time of the last answer to a probe that had failed, of those that count for the mean round trip."""
+    """Time at which another node last retracted an accusation of the member."""
+    late_ack_at: float = -inf
+    """Time at which a late ack of the member was last included in the mean round-trip time."""
     udp_misses: int = 0
-    """Number of successive probes without an answer by datagram, though other ways proved that the member lives."""
+    """Number of consecutive probes without a direct UDP ack, in which the member responded by another route."""
 
 
 class MemberTable:
@@ -94,7 +104,10 @@ class MemberTable:
     def __init__(
         self, record: Record, sign: Sign, verify: Verify, config: SwimConfig, rng: random.Random, now: float
     ) -> None:
-        self.sign, self.verify, self.config, self.rng = sign, verify, config, rng
+        self.sign = sign
+        self.verify = verify
+        self.config = config
+        self.rng = rng
         self.now = now
         self.local = Member(
             record=record,
@@ -116,34 +129,35 @@ class MemberTable:
         self.change_watchers: list[set[int]] = []
         """Sets returned by `Swim.watch_changes`; each gets the ids of changed members."""
         self.vitals_watchers: list[set[int]] = []
-        """Sets that also get ids of members with new vitals or a new answer."""
+        """The subset of `change_watchers` that also collects members with new load metrics or a new response."""
         self._indexed: dict[int, set[Addr]] = {}
-        """Addresses in `by_addr` for each member. Its present addresses may be others."""
+        """Reverse index of `by_addr`. It may differ from the members' current addresses."""
         self.by_addr: dict[Addr, int] = {}
         self.counters: Counter[str] = Counter()
         self.timers = Timers()
         self.effects: list[fx.Effect] = []
         self.broadcasts = Broadcasts()
         self.udp_unreachable: dict[int, float] = {}
-        """Ids of live members that exchange no datagrams with this node, and since when."""
+        """Maps each live member that is unreachable by UDP to the time of detection."""
         self.awareness = 0
+        """Lifeguard's local health score. 0 is healthy, and higher values extend the timeouts."""
         self.mean_rtt_s = 0.0
         """Moving average of round trips to all members. On an overloaded host it is long for every member."""
         self.false_suspicions = FalseSuspicions()
         self.is_calm = False
-        """True while the caller watches the hosts of the sentinels, so that few probes are needed."""
+        """True in idle mode, in which few probes are sent. See `Swim.set_calm`."""
         self.synced = False
         self.leaving = False
         self.ring_changed = False
         self.changed_at = now
-        """Time of the last change to the set of records. Hashes of two views are compared only when both are at rest.
-        """
+        """Time of the last change to any record. View hashes are compared only after a period without changes."""
         self.hash = self._record_hash(record)
+        """XOR of the hashes of all present records. Pings and acks carry it to detect diverging views."""
         self.delegate: Delegate | None = None
         self.admits: Callable[[int], bool] = lambda node: True
         """Returns False for a node whose records are refused."""
         self.on_own_record: Callable[[Record], None] = lambda record: None
-        self.on_record_updated: Callable[[Member, bool], None] = lambda member, reborn: None
+        self.on_record_updated: Callable[[Member, bool], None] = lambda member, is_new_incarnation: None
         self.on_member_removed: Callable[[int], None] = lambda node: None
         self._retransmit_limit = retransmit_limit(1, config)
         self._gossiped_at = -inf
@@ -159,6 +173,8 @@ class MemberTable:
         return len(self.ring) + 1
 
     def count(self, code: str, sender: int | None = None, addr: Addr | None = None) -> None:
+        """Counts a refused or dropped input under the reason `code`, and emits `Counted`."""
+        logger.debug("pool %s: counted %s, source %s", self.mesh, code, addr)
         self.counters[code] += 1
         self.effects.append(fx.Counted(code, sender, addr))
 
@@ -167,7 +183,7 @@ class MemberTable:
         return seconds * max(self.awareness + 1, self.slowness_factor())
 
     def slowness_factor(self) -> float:
-        """Returns the factor by which timeouts grow while all members answer slowly, or several were wrongly
+        """Returns the factor by which timeouts grow while all members respond slowly, or several were wrongly
         suspected; 1 otherwise."""
         if len(self.ring) < _MIN_MEMBERS_FOR_MEAN:
             return 1.0
@@ -182,21 +198,25 @@ class MemberTable:
     def probe_timeout(self) -> float:
         """Returns the timeout of a direct probe in seconds: from the configuration, this node's health, and recent
         round trips."""
-        config = self.config
-        return max(
-            self.scale_timeout(config.probe_timeout_s), min(4 * self.mean_rtt_s, config.probe_patience_max_s)
-        )
+        scaled_s = self.scale_timeout(self.config.probe_timeout_s)
+        rtt_based_s = min(4 * self.mean_rtt_s, self.config.probe_timeout_max_s)
+        return max(scaled_s, rtt_based_s)
 
     @property
     def slow(self) -> bool:
-        """True if many members answer slowly, not just one: this host or the pool is overloaded, or this host is far
-        from every other. More probes would make it worse."""
+        """True if many members respond slowly, in which case extra probes would only add load.
+
+        Either this host or the pool is overloaded, or this host is far from all others.
+        """
         return self.slowness_factor() > 1
 
     def add_rtt(self, rtt_s: float) -> None:
         """Adds a measured round trip to the moving average."""
         rtt_s = min(rtt_s, 1.0)
-        self.mean_rtt_s += (rtt_s - self.mean_rtt_s) / 8 if self.mean_rtt_s else rtt_s
+        if self.mean_rtt_s:
+            self.mean_rtt_s += (rtt_s - self.mean_rtt_s) / RTT_SMOOTHING
+        else:
+            self.mean_rtt_s = rtt_s
 
     def adjust_awareness(self, delta: int) -> None:
         """Changes the health score of this node by `delta`; 0 is healthy."""
@@ -217,15 +237,17 @@ class MemberTable:
     # sending
 
     def send(self, addr: Addr, parts: list[bytes]) -> None:
-        """Sends these messages in one datagram, or in several if they are too long. Free space is filled with
-        broadcasts."""
+        """Sends these messages in one datagram, or in several if they are too long.
+
+        Free space is filled with broadcasts.
+        """
         if sum(map(len, parts)) > self.config.max_body_bytes - wire.HEADER_MAX_BYTES:
             self.send_batched(addr, parts)
         else:
             self.effects.append(fx.Send(addr, self._with_broadcasts(parts)))
 
     def send_to_member(self, node: int, parts: list[bytes], *, dial: bool = False) -> None:
-        """Sends these messages to a member; where datagrams are known to get lost, over a link as well."""
+        """Sends encoded messages to a member by UDP, and also over an SSH link if UDP is known to be blocked."""
         addr = self.addr_of(self.members[node])
         if node in self.udp_unreachable:
             body = self._with_broadcasts(parts)
@@ -236,28 +258,31 @@ class MemberTable:
             self.send(addr, parts)
 
     def ping_over_link(self, node: int, parts: list[bytes], *, dial: bool = True) -> None:
-        """Sends messages to a member over a link, for an answer where a firewall drops only datagrams. Without
-        `dial`, only an open link is used."""
+        """Pings a member over an SSH link, in case a firewall drops only UDP.
+
+        `parts` are the encoded messages to include. Without `dial`, only an existing link is used.
+        """
         self.effects.append(fx.SendOverLink(node, self._with_broadcasts(parts), dial))
 
     def _with_broadcasts(self, parts: list[bytes]) -> bytes:
         """Returns one message body of these parts, with as many broadcasts as fit."""
-        room = self.config.max_body_bytes - wire.HEADER_MAX_BYTES - sum(map(len, parts))
+        free_bytes = self.config.max_body_bytes - wire.HEADER_MAX_BYTES - sum(map(len, parts))
         if len(self.broadcasts):
-            extra = self.broadcasts.take(room, self._retransmit_limit, self.now)
+            extra = self.broadcasts.take(free_bytes, self._retransmit_limit, self.now)
             parts = parts + extra
         return wire.join(parts)
 
     def send_batched(self, addr: Addr, parts: list[bytes]) -> None:
         """Sends messages in as many datagrams as they need."""
-        room, batch = 0, list[bytes]()
+        free_bytes = 0
+        batch = list[bytes]()
         for part in parts:
-            if batch and len(part) > room:
+            if batch and len(part) > free_bytes:
                 self.effects.append(fx.Send(addr, wire.join(batch)))
                 batch = []
             if not batch:
-                room = self.config.max_body_bytes - wire.HEADER_MAX_BYTES
-            room -= len(part)
+                free_bytes = self.config.max_body_bytes - wire.HEADER_MAX_BYTES
+            free_bytes -= len(part)
             batch.append(part)
         if batch:
             self.effects.append(fx.Send(addr, wire.join(batch)))
@@ -283,8 +308,11 @@ class MemberTable:
             self._gossip_after(self.config.gossip_interval_s)
 
     def _gossip_after(self, pause_s: float) -> None:
-        """Sets the timer of the next round. While all members are slow the pause grows as the timeouts do: else the gossip
-        about their late answers keeps them slow."""
+        """Schedules the next gossip round for `pause_s` after the previous round.
+
+        In an overloaded pool the interval grows with the timeouts, because gossip about late acks would prolong the
+        overload.
+        """
         if self.slow:
             pause_s = self.slowness_factor() * self.config.gossip_interval_s
         self.timers.set_sooner("gossip", max(self.now, self._gossiped_at + pause_s))
@@ -306,15 +334,17 @@ class MemberTable:
         return chosen
 
     def addrs_of(self, member: Member) -> list[Addr]:
-        """Returns the addresses of a member, with the one that answered last in first place."""
-        near = same_host(self.local.record, member.record)
+        """Returns the addresses to try for a member, starting with the address of its last response."""
+        is_same_host = same_host(self.local.record, member.record)
         addrs = [] if member.addr is None else [member.addr]
-        addrs += [addr for addr in member.record.addrs if addr != member.addr and is_dialable(addr, near)]
+        addrs += [
+            addr for addr in member.record.addrs if addr != member.addr and is_dialable(addr, is_same_host)
+        ]
         del addrs[_MAX_ADDRS_TRIED:]
         contact = self.contacts.get(member.id)
-        heard = contact.ping_source if contact is not None else None
-        if heard is not None and heard not in addrs and is_dialable(heard, near):
-            addrs.append(heard)
+        ping_source = contact.ping_source if contact is not None else None
+        if ping_source is not None and ping_source not in addrs and is_dialable(ping_source, is_same_host):
+            addrs.append(ping_source)
         return addrs
 
     def addr_of(self, member: Member) -> Addr | None:
@@ -329,21 +359,27 @@ class MemberTable:
     def verified_record(self, signed: SignedRecord) -> Record | None:
         """Returns the record if it is well formed and signed by its subject, else None. Results are cached."""
         key = signed.sig
-        held = self._verified.get(key) or self._verified_before.get(key)
-        if held is not None and held[0] == signed.blob:
-            return held[1]
+        cached = self._verified.get(key) or self._verified_before.get(key)
+        if cached is not None:
+            blob, record = cached
+            if blob == signed.blob:
+                return record
+
         try:
             record = open_record(signed, self.verify)
         except RemoteError:
             record = None
         if len(self._verified) >= max(_CACHE_MIN, 2 * (len(self.members) + len(self.tombstones))):
-            self._verified_before, self._verified = self._verified, {}
+            self._verified_before = self._verified
+            self._verified = {}
         self._verified[key] = (signed.blob, record)
         return record
 
     def check_record(self, signed: SignedRecord, sender: int | None, addr: Addr | None) -> Record | None:
-        """Returns the record if it is valid and about a member of this mesh, else counts the reason and returns None.
-        Changes nothing."""
+        """Returns the decoded record if it is valid for this pool, without merging it.
+
+        Otherwise counts the reason and returns None.
+        """
         record = self.verified_record(signed)
         if record is None:
             self.count("bad_record", sender, addr)
@@ -355,24 +391,28 @@ class MemberTable:
         if node != self.id and not self.admits(node):
             self.count("locked_out", sender, addr)
             return None
-        held = self.members.get(node)
-        tomb = self.tombstones.get(node)
-        pinned = (
-            self.local.record if node == self.id else held.record if held else tomb.record if tomb else None
-        )
+        pinned = self._current_record(node)
+        # An id is only a prefix of the key, so a different key could have the same id.
         if pinned is not None and pinned.pub != record.pub:
             self.count("second_key", sender, addr)
             return None
         return record
+
+    def _current_record(self, node: int) -> Record | None:
+        """Returns the stored record of this node, a member or a tombstone, or None for an unknown id."""
+        if node == self.id:
+            return self.local.record
+        entry = self.members.get(node) or self.tombstones.get(node)
+        return entry.record if entry else None
 
     def merge_record(
         self, signed: SignedRecord, sender: int | None, addr: Addr | None, *, rebroadcast: bool = True
     ) -> Record | None:
         """Merges a record that came from any member. Returns None if the record is invalid or of another mesh."""
         record = self.verified_record(signed)
-        held = self.members.get(record.id) if record is not None else None
-        if held is not None and held.record is record:
-            return record  # the current record: every member passes it on, so it comes a dozen times
+        member = self.members.get(record.id) if record is not None else None
+        if member is not None and member.record is record:
+            return record  # Fast path: gossip delivers each record about a dozen times.
         record = self.check_record(signed, sender, addr)
         if record is None:
             return None
@@ -381,62 +421,82 @@ class MemberTable:
             if signed != self.local.signed:
                 self.on_own_record(record)
             return record
-        held = self.members.get(node)
-        action = record_action(record, held.record if held else None, self.tombstones.get(node))
+        member = self.members.get(node)
+        action = record_action(record, member.record if member else None, self.tombstones.get(node))
         if action is RecordAction.ADOPT:
-            if held is None and len(self.members) >= self.config.max_members:
+            if member is None and len(self.members) >= self.config.max_members:
                 self.count("members_full", sender, addr)
                 return record
-            self._apply_record(record, signed, held)
+            self._apply_record(record, signed, member)
             if rebroadcast:
                 self.broadcast(("record", node), wire.Update(signed))
         elif action is RecordAction.DEPART:
             self.apply_goodbye(record, signed)
         return record
 
-    def _apply_record(self, record: Record, signed: SignedRecord, held: Member | None) -> None:
-        node, now = record.id, self.now
-        self.changed_at = now
-        self.tombstones.pop(node, None)
-        if held is None:
-            member = Member(
-                record=record, signed=signed, state=record.state, since=now, last_seen=now, received=now
-            )
-            self.members[node] = member
-            self.contacts[node] = Contact()
+    def _apply_record(self, record: Record, signed: SignedRecord, member: Member | None) -> None:
+        self.changed_at = self.now
+        self.tombstones.pop(record.id, None)
+        if member is None:
+            self._add_member(record, signed)
+        else:
+            self._update_member(member, record, signed)
+
+    def _add_member(self, record: Record, signed: SignedRecord) -> None:
+        logger.debug("pool %s: %s joined", self.mesh, record.name)
+        now = self.now
+        member = Member(
+            record=record, signed=signed, state=record.state, since=now, last_seen=now, received=now
+        )
+        self.members[member.id] = member
+        self.contacts[member.id] = Contact()
+        self._add_to_ring(member)
+        self._emit(member.id, fx.Joined(member))
+        self.on_record_updated(member, True)
+
+    def _update_member(self, member: Member, record: Record, signed: SignedRecord) -> None:
+        """Replaces a member's record with a newer record, which revives a Dead member."""
+        old_state = member.state
+        was_dead = old_state is State.DEAD
+        is_new_incarnation = record.incarnation > member.record.incarnation
+        # Only a refutation has version 0, so the member hasn't restarted.
+        is_same_process = record.version == 0 and not was_dead and record.addrs == member.record.addrs
+
+        if not was_dead:
+            self.hash ^= self._record_hash(member.record)
+        self._unindex_addrs(member)
+        if member.addr in member.record.addrs and member.addr not in record.addrs:
+            member.addr = None  # The member no longer advertises this address.
+
+        member.record = record
+        member.signed = signed
+        member.received = member.last_seen = self.now
+        if record.state is not old_state:
+            logger.debug("pool %s: %s is now %s", self.mesh, record.name, record.state.name)
+            member.state = record.state
+            member.since = self.now
+
+        if was_dead:
+            member.evidence = None
+            member.evidence_by = ()
+            member.rtt_s = None
+            self.timers.cancel(("evict", member.id))
             self._add_to_ring(member)
-            self._emit(node, fx.Joined(member))
-            self.on_record_updated(member, True)
-            return
-        old = held.state
-        reborn = record.incarnation > held.record.incarnation
-        # Only a refutation has version 0, so the process is the one that answered before.
-        is_same_process = record.version == 0 and old is not State.DEAD and record.addrs == held.record.addrs
-        if old is not State.DEAD:
-            self.hash ^= self._record_hash(held.record)
-        self._unindex_addrs(held)
-        if held.addr in held.record.addrs and held.addr not in record.addrs:
-            held.addr = None
-        held.record, held.signed, held.received, held.last_seen = record, signed, now, now
-        if record.state is not old:
-            held.state, held.since = record.state, now
-        if old is State.DEAD:
-            held.evidence, held.evidence_by, held.rtt_s = None, (), None
-            self.timers.cancel(("evict", node))
-            self._add_to_ring(held)
         else:
             self.hash ^= self._record_hash(record)
-            self._index_addrs(held)
-        if reborn:
-            contact = self.contacts[node]
+            self._index_addrs(member)
+
+        if is_new_incarnation:
+            # Evidence against the previous incarnation no longer applies.
+            contact = self.contacts[member.id]
             if not is_same_process:
                 contact.proven_addrs.clear()
             contact.accusation_stamp = 0
             contact.all_refused_at = -inf
             contact.connect_pending.clear()
-            held.suspect_since = None
-        self.on_record_updated(held, reborn)
-        self._emit(node, fx.Changed(held, old, held.state, incarnation=record.incarnation))
+            member.suspect_since = None
+        self.on_record_updated(member, is_new_incarnation)
+        self._emit(member.id, fx.Changed(member, old_state, member.state, incarnation=record.incarnation))
 
     def _add_to_ring(self, member: Member) -> None:
         insort(self.ring, member.id)
@@ -446,9 +506,9 @@ class MemberTable:
         self._index_addrs(member)
 
     def _remove_from_ring(self, member: Member) -> None:
-        at = bisect_left(self.ring, member.id)
-        if at < len(self.ring) and self.ring[at] == member.id:
-            del self.ring[at], self.present[member.id]
+        index = bisect_left(self.ring, member.id)
+        if index < len(self.ring) and self.ring[index] == member.id:
+            del self.ring[index], self.present[member.id]
             self.hash ^= self._record_hash(member.record)
             self._on_ring_resized()
         self._unindex_addrs(member)
@@ -483,7 +543,7 @@ class MemberTable:
     # removal of members
 
     def apply_goodbye(self, record: Record, signed: SignedRecord) -> None:
-        """Removes a member that said goodbye. Its tombstone keeps this incarnation from coming back."""
+        """Removes a member that left gracefully. Its tombstone prevents the same incarnation from rejoining."""
         node = record.id
         self.add_tombstone(Tombstone(record, signed, Evidence.LEFT, self.now))
         self._remove(node, Evidence.LEFT, record, ())
@@ -493,11 +553,21 @@ class MemberTable:
         self, member: Member, evidence: Evidence, by: tuple[int, ...], accusations: list[wire.Accuse]
     ) -> None:
         """Marks a member Dead, with the evidence. Its row is shown for a while and then evicted."""
+        logger.debug(
+            "pool %s: %s is dead (%s), %s accusers", self.mesh, member.record.name, evidence, len(by)
+        )
         old = member.state
         self._remove_from_ring(member)
-        member.state, member.since = State.DEAD, self.now
-        member.evidence, member.evidence_by, member.suspect_since = evidence, by, None
-        self.add_tombstone(Tombstone(member.record, member.signed, evidence, self.now, by, accusations[:8]))
+        member.state = State.DEAD
+        member.since = self.now
+        member.evidence = evidence
+        member.evidence_by = by
+        member.suspect_since = None
+        self.add_tombstone(
+            Tombstone(
+                member.record, member.signed, evidence, self.now, by, accusations[:_TOMBSTONE_ACCUSATIONS_MAX]
+            )
+        )
         self.timers.set(("evict", member.id), self.now + self.config.dead_shown_s)
         self.on_member_removed(member.id)
         incarnation = member.record.incarnation
@@ -522,35 +592,40 @@ class MemberTable:
             return
         self._remove_from_ring(member)
         self.on_member_removed(node)
+        logger.debug("pool %s: removed %s (%s)", self.mesh, record.name, evidence)
         del self.members[node], self.contacts[node]
         self.timers.cancel(("evict", node))
         self._emit(
             node, fx.Evicted(node, record.name, record.kind, record.mesh, evidence, record.incarnation, by)
         )
 
-    def add_tombstone(self, tomb: Tombstone) -> None:
+    def add_tombstone(self, tombstone: Tombstone) -> None:
         """Stores a tombstone, made here or by another member."""
-        self.tombstones.pop(tomb.record.id, None)
+        self.tombstones.pop(tombstone.record.id, None)
         if len(self.tombstones) >= self.config.max_tombstones:
             oldest = next((node for node in self.tombstones if node not in self.members), None)
             if oldest is None:
                 return
             del self.tombstones[oldest]
             self.counters["tombstones_full"] += 1
-        self.tombstones[tomb.record.id] = tomb
-        self.timers.set_sooner("tombstones", tomb.at + self.config.tombstone_s)
+        self.tombstones[tombstone.record.id] = tombstone
+        self.timers.set_sooner("tombstones", tombstone.at + self.config.tombstone_s)
 
     def expire_tombstones(self) -> None:
         """Drops tombstones older than `tombstone_s`."""
-        limit = self.now - self.config.tombstone_s
-        old = [
-            node for node, tomb in self.tombstones.items() if tomb.at <= limit and node not in self.members
+        cutoff = self.now - self.config.tombstone_s
+        expired = [
+            node
+            for node, tombstone in self.tombstones.items()
+            if tombstone.at <= cutoff and node not in self.members
         ]
-        for node in old:
+        for node in expired:
             del self.tombstones[node]
         if self.tombstones:
-            first = min(tomb.at for tomb in self.tombstones.values())
-            self.timers.set("tombstones", max(first, limit + 60.0) + self.config.tombstone_s)
+            oldest_at = min(tombstone.at for tombstone in self.tombstones.values())
+            self.timers.set(
+                "tombstones", max(oldest_at, cutoff + _TOMBSTONE_SWEEP_S) + self.config.tombstone_s
+            )
 
     # this node's record
 
@@ -559,15 +634,18 @@ class MemberTable:
         old = self.local.record
         if "incarnation" not in changes:
             changes["version"] = old.version + 1
-        wanted = msgspec.structs.replace(old, **changes)
-        record = truncate_to_fit(wanted)
-        if record is not wanted:
+        untruncated = msgspec.structs.replace(old, **changes)
+        record = truncate_to_fit(untruncated)
+        if record is not untruncated:
             self.count("record_truncated")
         signed = seal_record(record, self.sign)
         self.hash ^= self._record_hash(old) ^ self._record_hash(record)
-        self.local.record, self.local.signed, self.local.received = record, signed, self.now
+        self.local.record = record
+        self.local.signed = signed
+        self.local.received = self.now
         if record.state is not self.local.state:
-            self.local.state, self.local.since = record.state, self.now
+            self.local.state = record.state
+            self.local.since = self.now
         self.changed_at = self.now
         self.broadcast(("record", self.id), wire.Update(signed))
         return record
@@ -577,25 +655,24 @@ class MemberTable:
     def update_sentinels(self) -> None:
         """Emits a `Sentinels` effect if the set of members to keep links to has changed."""
         self.ring_changed = False
-        ring = self.ring
-        count = min(self.config.sentinels, len(ring))
-        start = bisect_right(ring, self.id)
-        wanted = (
-            ()
-            if self.leaving or not self.synced
-            else tuple((ring[start : start + count] + ring[:count])[:count])
-        )
-        if wanted != self.sentinels:
-            self.sentinels = wanted
-            self.effects.append(fx.Sentinels(wanted))
+        sentinels: tuple[int, ...] = ()
+        if self.synced and not self.leaving:
+            count = min(self.config.sentinels, len(self.ring))
+            start = bisect_right(self.ring, self.id)
+            successors = self.ring[start : start + count] + self.ring[:count]  # wraps around
+            sentinels = tuple(successors[:count])
+        if sentinels != self.sentinels:
+            self.sentinels = sentinels
+            self.effects.append(fx.Sentinels(sentinels))
 
     def set_vitals(self, member: Member, vitals: Vitals | None) -> None:
         """Stores vitals that a member sent with a probe or an ack."""
         if vitals is not None:
-            member.vitals, member.vitals_at = vitals, self.now
+            member.vitals = vitals
+            member.vitals_at = self.now
             self.mark_vitals_changed(member.id)
 
     def mark_vitals_changed(self, node: int) -> None:
-        """Adds the member's id to the sets that also follow vitals."""
+        """Reports a member to the watchers that subscribed to load metrics."""
         for watcher in self.vitals_watchers:
             watcher.add(node)

@@ -14,8 +14,10 @@ from discovery.wire import Accuse
 
 
 class Tombstone(msgspec.Struct):
-    """The remains of a member that left or died. `record` is its last known record; after a goodbye, the goodbye
-    itself."""
+    """Marks a member that left or died, so that stale gossip can't revive it.
+
+    `record` is the member's last known record, which has the state Leaving after a graceful leave.
+    """
 
     record: Record
     signed: SignedRecord
@@ -43,7 +45,7 @@ class Tombstone(msgspec.Struct):
 
     @property
     def has_left(self) -> bool:
-        """True after a goodbye: no later message of the same incarnation can refute that."""
+        """True if the member left gracefully. No message of the same incarnation can undo a leave."""
         return self.evidence is Evidence.LEFT
 
 
@@ -56,19 +58,19 @@ class RecordAction(Enum):
     DEPART = "depart"
 
 
-def record_action(new: Record, held: Record | None, tomb: Tombstone | None) -> RecordAction:
-    """Returns the action for a valid record, given what is known of the same node.
+def record_action(new: Record, current: Record | None, tombstone: Tombstone | None) -> RecordAction:
+    """Decides how to merge the record `new`, given the node's stored record `current` and its tombstone.
 
-    A tombstone blocks its own incarnation and all earlier ones, so that late packets revive nobody. One exception: a
-    goodbye of the same incarnation replaces a verdict of death, because the member left and the observers were wrong.
+    A tombstone blocks its own incarnation and all earlier ones, so that late packets can't revive a node. As an
+    exception, a leave message of the same incarnation replaces a death, because the member had really left.
     """
-    leaving = new.state is State.LEAVING
-    if tomb is not None and new.incarnation <= tomb.incarnation:
-        late_goodbye = leaving and not tomb.has_left and new.incarnation == tomb.incarnation
-        return RecordAction.DEPART if late_goodbye else RecordAction.IGNORE
-    if held is not None and not supersedes(new, held):
+    is_leaving = new.state is State.LEAVING
+    if tombstone is not None and new.incarnation <= tombstone.incarnation:
+        is_late_goodbye = is_leaving and not tombstone.has_left and new.incarnation == tombstone.incarnation
+        return RecordAction.DEPART if is_late_goodbye else RecordAction.IGNORE
+    if current is not None and not supersedes(new, current):
         return RecordAction.IGNORE
-    return RecordAction.DEPART if leaving else RecordAction.ADOPT
+    return RecordAction.DEPART if is_leaving else RecordAction.ADOPT
 
 
 class TombstoneAction(Enum):
@@ -81,20 +83,26 @@ class TombstoneAction(Enum):
     """This node knows a later incarnation; the sender will learn it from the records that this node sends."""
 
 
-def tombstone_action(incarnation: int, held: Record | None, mine: Tombstone | None) -> TombstoneAction:
-    """Returns the action for another member's tombstone of a dead node. No tombstone kills a member here: a present
-    member is only checked. A tombstone of an unknown node is kept, and any higher incarnation refutes it."""
-    if mine is not None and incarnation <= mine.incarnation:
+def tombstone_action(
+    incarnation: int, current: Record | None, local_tombstone: Tombstone | None
+) -> TombstoneAction:
+    """Decides how to merge a peer's tombstone of a node that died at `incarnation`.
+
+    A peer's tombstone never marks a present member as dead, and only triggers a probe. A tombstone of an unknown node
+    is stored, and any higher incarnation refutes it.
+    """
+    if local_tombstone is not None and incarnation <= local_tombstone.incarnation:
         return TombstoneAction.IGNORE
-    if held is None:
+    if current is None:
         return TombstoneAction.KEEP
-    if mine is not None and held.incarnation <= mine.incarnation:
+    if local_tombstone is not None and current.incarnation <= local_tombstone.incarnation:
         return TombstoneAction.KEEP
-    return TombstoneAction.REFUTED if held.incarnation > incarnation else TombstoneAction.CHECK
+    return TombstoneAction.REFUTED if current.incarnation > incarnation else TombstoneAction.CHECK
 
 
 @lru_cache(maxsize=8_192)
-def _reach(host: str) -> str:
+def _reachability(host: str) -> str:
+    """Returns "yes" for a unicast IP address, "loopback" for a loopback address, and "no" for anything else."""
     try:
         ip = ip_address(host)
     except ValueError:
@@ -106,13 +114,13 @@ def _reach(host: str) -> str:
 
 def is_loopback(addr: Addr) -> bool:
     """Returns True for a loopback address, which is only valid on its own host."""
-    return _reach(addr[0]) == "loopback"
+    return _reachability(addr[0]) == "loopback"
 
 
 def is_dialable(addr: Addr, same_host: bool) -> bool:
     """Returns True if packets to this address can reach its node: an IP address (names are never resolved), no
     multicast, and loopback only on the same host."""
-    reach = _reach(addr[0])
+    reach = _reachability(addr[0])
     return reach == "yes" or (same_host and reach == "loopback")
 
 
@@ -122,8 +130,10 @@ def same_host(a: Record, b: Record) -> bool:
 
 
 def is_witness(addr: Addr, accuser: Record, target: Record) -> bool:
-    """Returns True if a refused connect of `accuser` at `addr` is evidence about `target`. An address of the accuser's
-    own host counts only if both run on that host."""
+    """Returns True if a connection that was refused at `addr` is valid evidence that `target` has exited.
+
+    An address of the accuser's own host counts only if the target runs on that host too.
+    """
     if same_host(accuser, target):
         return True
     return not is_loopback(addr) and all(addr[0] != own[0] for own in accuser.addrs)

@@ -1,7 +1,8 @@
-"""Probing: one member after the other, directly, and through other members if that fails."""
+"""SWIM's probe cycle: pings each member in turn, directly at first and then indirectly through other members."""
 
 from __future__ import annotations
 
+import logging
 from bisect import bisect_right
 from collections.abc import Callable
 
@@ -12,33 +13,40 @@ from discovery.bounded_dict import BoundedDict
 from discovery.lifecycle import State
 from discovery.member import Addr, Member
 from discovery.swim.ack_proof import AckProofs
-from discovery.swim.member_table import MemberTable
+from discovery.swim.member_table import RTT_SMOOTHING, MemberTable
 from discovery.swim.suspicion import FailureDetector
 
+logger = logging.getLogger(__name__)
+
 _MAX_CLOSED_PROBES = 256
-ANSWER_AGE_MAX_S = 120.0
-"""Time after which a probe or hello is forgotten. A later answer says nothing about the present."""
+RESPONSE_AGE_MAX_S = 120.0
+"""Time after which the response to a probe or hello is too old to prove that the member is alive."""
 _MAX_RELAYS = 1_024
 _LATE_GRACE_S = 0.1
-_MAX_LATE = 3
+"""Lateness of a probe's timer above which this node, rather than the target, is considered slow."""
+_EXTENSIONS_MAX = 3
 _UDP_MISSES_MAX = 2
-"""Number of successive probes without an answer by datagram after which UDP counts as blocked; a single loss may be
+"""Number of successive probes without a response by datagram after which UDP counts as blocked; a single loss may be
 chance."""
 _UDP_RETRY_S = 10.0
 _PROBES_AT_ONCE_MAX = 4
-_MEMBERS_FOR_ANOTHER_PROBE = 6
-"""Number of members for each further probe that is sent at the same time. A small pool has too few for several."""
+_MEMBERS_PER_EXTRA_PROBE = 6
+"""Each multiple of this pool size adds one probe to the batch that is sent per tick."""
 _INTERVAL_STRETCH_MAX = 3.0
-"""Greatest factor by which routine probes become rarer. Only their answers show that an overload is over."""
+"""Maximum factor by which overload extends the probe interval. Probes must continue, to detect the recovery."""
 NONCE_BITS = 61
 ATTEMPT_BITS = 2
-"""Low bits of a nonce. They tell which ping of a probe an ack answers, so that the round trip is measured for that
-ping."""
-ATTEMPT = (1 << ATTEMPT_BITS) - 1
+"""Number of low bits of a nonce that identify the ping within its probe, for measuring the round-trip time."""
+_ATTEMPT_MASK = (1 << ATTEMPT_BITS) - 1
+_STAGE_DIRECT = 0
+_STAGE_ALL_ADDRS = 1
+_STAGE_INDIRECT = 2
+_TARGET_ATTEMPTS_MAX = 8
+"""Number of members that are examined to find one without a probe in flight."""
 
 
 class Probe(msgspec.Struct):
-    """A probe of one member: up to three direct pings, and one request to other members."""
+    """A probe of one member: up to three direct pings, and one round of indirect pings."""
 
     nonce: int
     """Nonce of the first ping; the later ones count up from it."""
@@ -48,18 +56,18 @@ class Probe(msgspec.Struct):
     addrs: list[Addr]
     routine: bool
     """True for a probe of the regular round, False for a check of a suspected member."""
-    stage: int = 0
+    stage: int = _STAGE_DIRECT
     pinged_at: list[float] = msgspec.field(default_factory=list)
     """Time of each ping."""
     helpers: list[int] = msgspec.field(default_factory=list)
+    """Ids of the members that were sent an indirect ping request."""
     nacks: set[int] = msgspec.field(default_factory=set)
     late_count: int = 0
-    """Number of times that the timeout was handled late. Then waiting datagrams are read first, and the member is
-    pinged once more."""
+    """Number of times that the probe was extended because this node handled its timeout late."""
 
 
 class Relay(msgspec.Struct):
-    """A probe for another member; `origin` gets the ack."""
+    """An indirect ping that this node performs for the member at `origin`."""
 
     target: int
     origin: Addr
@@ -75,56 +83,64 @@ class Prober:
     """Sends probes in a random order of members, and relays probes for others."""
 
     def __init__(self, view: MemberTable, detector: FailureDetector, proofs: AckProofs) -> None:
-        self.view, self.detector, self.proofs = view, detector, proofs
+        self.view = view
+        self.detector = detector
+        self.proofs = proofs
         self.probes: dict[int, Probe] = {}
         self.on_view_differs: Callable[[int], None] = lambda node: None
-        """Called with the id of a member whose view differs from this node's, though neither has changed lately. Set by
-        `Swim`."""
+        """Called with the id of a member whose view differs from this node's, though neither has changed lately.
+
+        Set by `Swim`.
+        """
         self.on_load_request: Callable[[int, list[bytes]], None] = lambda sender, reply: None
-        """Called for a load request; adds the answer to the reply. Set by `Swim`."""
+        """Called for a load request; adds the response to the reply. Set by `Swim`."""
         self._closed_probes = BoundedDict[int, Probe](_MAX_CLOSED_PROBES)
         self._relays: dict[int, Relay] = {}
         self._probe_order: list[int] = []
-        self._calm_turns = 0
+        self._idle_ticks = 0
 
     # own probes
 
     def probe_next(self, due: float) -> None:
-        """Probes the next members of the round, and sets the timer of the next probes. A larger pool sends several at a time
-        and then waits longer: each member is probed as often, by fewer wake-ups."""
+        """Probes the next members of the round, and schedules the next tick.
+
+        A larger pool sends batches at longer intervals, which keeps the probe rate and saves wake-ups.
+        """
         view = self.view
         if view.is_calm or not view.ring:
-            view.timers.set("tick", view.now + view.config.calm_mult * view.config.probe_interval_s)
-            self._probe_calmly()
+            view.timers.set("tick", view.now + view.config.idle_mult * view.config.probe_interval_s)
+            self._probe_while_idle()
             return
-        count = min(_PROBES_AT_ONCE_MAX, 1 + len(view.ring) // _MEMBERS_FOR_ANOTHER_PROBE)
+        count = min(_PROBES_AT_ONCE_MAX, 1 + len(view.ring) // _MEMBERS_PER_EXTRA_PROBE)
         stretch = min(view.scale_timeout(1.0), _INTERVAL_STRETCH_MAX)
         interval_s = count * stretch * view.config.probe_interval_s
         view.timers.set("tick", max(due, view.now - 0.1) + interval_s)
         for _ in range(count):
             self._probe_one()
 
-    def _probe_calmly(self) -> None:
-        """Probes the next member by id, so that each one is probed in time by somebody, and every other time one of the
-        round."""
+    def _probe_while_idle(self) -> None:
+        """Probes this node's successor in the ring, and on every second call also the next member of the round.
+
+        Every member is the successor of some node, so each is still probed regularly in idle mode.
+        """
         view = self.view
         if not view.ring:
             return
         node = view.ring[bisect_right(view.ring, view.id) % len(view.ring)]
         if view.contacts[node].probe_nonce is None:
             self.start_probe(node, view.members[node], routine=True)
-        self._calm_turns += 1
-        if self._calm_turns % 2 == 0:
+        self._idle_ticks += 1
+        if self._idle_ticks % 2 == 0:
             self._probe_one()
 
-    def hurry(self) -> None:
-        """Has the next probe follow within one interval."""
+    def schedule_probe_soon(self) -> None:
+        """Schedules the next routine probe for no later than one probe interval from now."""
         self.view.timers.set_sooner("tick", self.view.now + self.view.config.probe_interval_s)
 
     def _probe_one(self) -> None:
         """Probes the next member. A new round has a new random order."""
         view = self.view
-        for _ in range(8):
+        for _ in range(_TARGET_ATTEMPTS_MAX):
             if not self._probe_order:
                 self._probe_order = list(view.ring)
                 view.rng.shuffle(self._probe_order)
@@ -137,19 +153,20 @@ class Prober:
                 return
 
     def add_to_order(self, node: int) -> None:
-        """Puts a new member at a random place in the round, and sets the timer of its first probe. That comes soon,
-        because only a node that has had an answer can be a witness when the process exits. In a large pool these first
-        probes are spread over a longer time."""
+        """Inserts a new member at a random position in the probe order, and schedules its first probe.
+
+        The first probe is early, because a refused connection is evidence only at an address that has responded before.
+        A large pool spreads its first probes over a longer time.
+        """
         view = self.view
-        self.hurry()
-        self._probe_order.insert(int(view.rng.random() * (len(self._probe_order) + 1)), node)
-        view.timers.set(
-            ("meet", node),
-            view.now + view.rng.random() * max(_FIRST_PROBE_WITHIN_S, view.n / _FIRST_PROBES_PER_S),
-        )
+        self.schedule_probe_soon()
+        position = int(view.rng.random() * (len(self._probe_order) + 1))
+        self._probe_order.insert(position, node)
+        window_s = max(_FIRST_PROBE_WITHIN_S, view.n / _FIRST_PROBES_PER_S)
+        view.timers.set(("first_probe", node), view.now + view.rng.random() * window_s)
 
     def probe_newcomer(self, node: int) -> None:
-        """Probes a member that has never answered this node."""
+        """Probes a member that has never responded to this node."""
         contact = self.view.contacts.get(node)
         if contact is not None and not contact.proven_addrs:
             self.ensure_probe(node, self.view.now)
@@ -169,18 +186,19 @@ class Prober:
 
     def start_probe(self, node: int, member: Member, *, routine: bool) -> None:
         """Starts a new probe with its first ping."""
-        view, config = self.view, self.view.config
+        view = self.view
+        config = self.view.config
         addrs = [member.addr] if member.addr is not None else view.addrs_of(member)
         nonce = view.rng.getrandbits(NONCE_BITS) << ATTEMPT_BITS
-        patience = view.probe_timeout()
-        ends_at = view.now + max(view.scale_timeout(config.probe_interval_s), 2 * patience)
+        timeout_s = view.probe_timeout()
+        ends_at = view.now + max(view.scale_timeout(config.probe_interval_s), 2 * timeout_s)
         probe = Probe(nonce, node, view.now, ends_at, addrs, routine)
         self.probes[nonce] = probe
         view.contacts[node].probe_nonce = nonce
         self._send_pings(probe, addrs)
         if view.contacts[node].udp_misses:
             view.ping_over_link(node, self.detector.encode_accusation(node))
-        view.timers.set(("probe", nonce), view.now + patience / 2)
+        view.timers.set(("probe", nonce), view.now + timeout_s / 2)
 
     def _send_pings(self, probe: Probe, addrs: list[Addr]) -> None:
         probe.pinged_at.append(self.view.now)
@@ -192,8 +210,8 @@ class Prober:
             self.view.send(addr, parts)
 
     def encode_ping(self, nonce: int, target: int, *, accepts_mac: bool) -> bytes:
-        me = self.view.local
-        record = me.record
+        local = self.view.local
+        record = local.record
         return wire.encode(
             wire.Ping(
                 nonce,
@@ -201,7 +219,7 @@ class Prober:
                 record.incarnation,
                 record.version,
                 self.view.hash,
-                me.vitals,
+                local.vitals,
                 accepts_mac=accepts_mac,
                 mac_bytes=wire.MAC_BYTES,
             )
@@ -214,80 +232,102 @@ class Prober:
         if probe is None:
             return
         member = view.members[probe.target]
-        if probe.stage == 2:
-            if view.now - at > _LATE_GRACE_S and probe.late_count < _MAX_LATE:
-                probe.late_count += 1
-                view.adjust_awareness(+1)
-                self._send_pings(probe, probe.addrs)
-                view.timers.set(("probe", nonce), view.now + view.probe_timeout())
-            else:
-                self._on_probe_failed(probe, member)
+        if probe.stage == _STAGE_INDIRECT:
+            self._on_probe_timeout(probe, member, at)
             return
-        if probe.stage == 1 and self.detector.is_left_to_others(probe.target):
-            probe.stage = 2  # no helpers and no login: the examiners have tried both
+        if probe.stage == _STAGE_ALL_ADDRS and self.detector.is_left_to_others(probe.target):
+            # Other members have already tried indirect pings and an SSH link.
+            probe.stage = _STAGE_INDIRECT
             view.timers.set(("probe", nonce), max(view.now, probe.ends_at))
             return
-        timeout = view.probe_timeout()
+
+        timeout_s = view.probe_timeout()
         probe.stage += 1
         probe.addrs += [addr for addr in view.addrs_of(member) if addr not in probe.addrs]
         self._send_pings(probe, probe.addrs)
-        if probe.stage == 1:
-            view.timers.set(("probe", nonce), max(view.now, probe.sent_at + timeout))
-            return
+        if probe.stage == _STAGE_ALL_ADDRS:
+            view.timers.set(("probe", nonce), max(view.now, probe.sent_at + timeout_s))
+        else:
+            self._ping_indirectly(probe)
+            view.timers.set(("probe", nonce), max(probe.ends_at, view.now + timeout_s / 2))
+
+    def _ping_indirectly(self, probe: Probe) -> None:
+        """Sends ping requests to random members. A routine probe also falls back to an SSH link."""
+        view = self.view
         probe.helpers = view.random_members(view.config.indirect_probes, exclude=(probe.target,))
-        request = wire.encode(wire.PingRequest(nonce, probe.target))
+        logger.debug("no ack from %016x: pinging through %s members", probe.target, len(probe.helpers))
+        request = wire.encode(wire.PingRequest(probe.nonce, probe.target))
         for helper in probe.helpers:
             addr = view.addr_of(view.members[helper])
             if addr is not None:
                 view.send(addr, [request])
+        # A login would add to an overload. After UDP misses, `start_probe` has already used the link.
         if probe.routine and not (view.slow or view.contacts[probe.target].udp_misses):
             view.ping_over_link(probe.target, self.detector.encode_accusation(probe.target))
-        view.timers.set(("probe", nonce), max(probe.ends_at, view.now + timeout / 2))
+
+    def _on_probe_timeout(self, probe: Probe, member: Member, due_at: float) -> None:
+        view = self.view
+        if view.now - due_at > _LATE_GRACE_S and probe.late_count < _EXTENSIONS_MAX:
+            # This node is slow, so the ack may be waiting unread in its socket.
+            logger.debug("extending the probe of %s, because its timer ran late", member.record.name)
+            probe.late_count += 1
+            view.adjust_awareness(+1)
+            self._send_pings(probe, probe.addrs)
+            view.timers.set(("probe", probe.nonce), view.now + view.probe_timeout())
+        else:
+            self._on_probe_failed(probe, member)
 
     def _on_probe_failed(self, probe: Probe, member: Member) -> None:
         self._close_probe(probe)
-        if self.view.contacts[probe.target].link_answer_at >= probe.sent_at:
+        if self.view.contacts[probe.target].link_response_at >= probe.sent_at:
             self._count_udp_miss(member)
             return
         if probe.routine and not self.detector.is_left_to_others(probe.target):
-            missing = len(probe.helpers) - len(probe.nacks)
-            self.view.adjust_awareness(missing if probe.helpers else 1)
+            # Lifeguard: missing nacks suggest that the problem is on this node's side.
+            missing_nacks = len(probe.helpers) - len(probe.nacks)
+            self.view.adjust_awareness(missing_nacks if probe.helpers else 1)
         self.detector.on_probe_failed(member, probe.sent_at)
 
     def _count_udp_miss(self, member: Member) -> None:
-        """Counts a probe that got no answer by datagram though the member lives. Sets the timer of the next probe,
-        which is soon at first and rarer later."""
-        view, node = self.view, member.id
+        """Counts a probe of a live member that got no direct UDP ack, and schedules a retry.
+
+        Retries become less frequent once the member counts as unreachable by UDP.
+        """
+        view = self.view
+        node = member.id
         contact = view.contacts[node]
         contact.udp_misses += 1
         if contact.udp_misses == _UDP_MISSES_MAX and node not in view.udp_unreachable:
+            logger.debug("%s is alive, but unreachable by UDP", member.record.name)
             view.udp_unreachable[node] = view.now
             view.emit_changed(member)
-        wait = (
-            max(_UDP_RETRY_S, float(len(view.udp_unreachable)))
-            if node in view.udp_unreachable
-            else view.config.probe_interval_s
-        )
-        view.timers.set(("again", node), view.now + wait)
+        if node in view.udp_unreachable:
+            # With many such members, this amounts to one retry per second in total.
+            retry_s = max(_UDP_RETRY_S, float(len(view.udp_unreachable)))
+        else:
+            retry_s = view.config.probe_interval_s
+        view.timers.set(("udp_retry", node), view.now + retry_s)
 
     def _reset_udp_misses(self, member: Member) -> None:
-        """Resets the count, because the member answered by datagram."""
-        view, node = self.view, member.id
+        """Marks a member as reachable by UDP, after a direct ack."""
+        view = self.view
+        node = member.id
         contact = view.contacts[node]
         if contact.udp_misses:
             contact.udp_misses = 0
-            view.timers.cancel(("again", node))
+            view.timers.cancel(("udp_retry", node))
         if view.udp_unreachable.pop(node, None) is not None:
+            logger.debug("%s is reachable by UDP again", member.record.name)
             view.emit_changed(member)
 
     def _close_probe(self, probe: Probe) -> None:
-        """Closes a probe, which then has no verdict. A late ack still proves life."""
+        """Stops a probe without counting it as failed. A late ack still marks the member as alive."""
         del self.probes[probe.nonce]
         self.view.timers.cancel(("probe", probe.nonce))
         contact = self.view.contacts.get(probe.target)
         if contact is not None and contact.probe_nonce == probe.nonce:
             contact.probe_nonce = None
-        self._closed_probes.drop_oldest_while(lambda old: old.sent_at < self.view.now - ANSWER_AGE_MAX_S)
+        self._closed_probes.drop_oldest_while(lambda old: old.sent_at < self.view.now - RESPONSE_AGE_MAX_S)
         self._closed_probes[probe.nonce] = probe
 
     def forget(self, node: int) -> None:
@@ -297,134 +337,161 @@ class Prober:
             self._close_probe(self.probes[contact.probe_nonce])
 
     def close_all_probes(self) -> None:
-        """Closes all open probes, because this node slept: they prove nothing, and their answers waited here."""
+        """Abandons all probes after a pause of this process, which invalidates their timeouts and round-trip times."""
         for probe in list(self.probes.values()):
             self._close_probe(probe)
             probe.pinged_at.clear()
 
     # messages
 
-    def on_ping(self, m: wire.Ping, sender: int, addr: Addr, reply: list[bytes]) -> None:
-        """Answers a ping with an ack, if the ping is for this node and from a member."""
+    def on_ping(self, message: wire.Ping, sender: int, addr: Addr, reply: list[bytes]) -> None:
+        """Responds to a ping with an ack, if the ping is for this node and from a member."""
         view = self.view
-        if m.target != view.id:
+        if message.target != view.id:
             view.count("misdirected", sender, addr)
             return
         member = view.members.get(sender)
         if member is None:
-            tomb = view.tombstones.get(sender)
-            if tomb is not None and m.incarnation <= tomb.incarnation:
-                reply.append(wire.encode(wire.DeadNotice(sender, tomb.incarnation)))
+            tombstone = view.tombstones.get(sender)
+            if tombstone is not None and message.incarnation <= tombstone.incarnation:
+                reply.append(wire.encode(wire.DeadNotice(sender, tombstone.incarnation)))
             return
         view.contacts[sender].ping_source = addr
-        view.set_vitals(member, m.vitals)
-        if m.looks:
+        view.set_vitals(member, message.vitals)
+        if message.looks:  # a load request
             self.on_load_request(sender, reply)
             return
-        me = view.local
-        record = me.record
-        statement = wire.ack_statement(view.mesh, m.nonce, view.id, record.incarnation)
-        sig = self.proofs.create(statement, member.record.pub, m)
+        local = view.local
+        record = local.record
+        statement = wire.ack_statement(view.mesh, message.nonce, view.id, record.incarnation)
+        sig = self.proofs.create(statement, member.record.pub, message)
         reply.append(
             wire.encode(
-                wire.Ack(m.nonce, view.id, record.incarnation, record.version, sig, view.hash, me.vitals)
+                wire.Ack(
+                    message.nonce, view.id, record.incarnation, record.version, sig, view.hash, local.vitals
+                )
             )
         )
-        self._compare_versions(sender, member, m.incarnation, m.version, m.view, reply)
+        self._compare_versions(sender, member, message.incarnation, message.version, message.view, reply)
 
-    def on_ack(self, m: wire.Ack, sender: int, addr: Addr, reply: list[bytes]) -> None:
-        """Handles an ack: for this node's own probe it proves life; for a relayed probe it goes to the origin."""
+    def on_ack(self, message: wire.Ack, sender: int, addr: Addr, reply: list[bytes]) -> None:
+        """Handles an ack: marks the member as alive, or forwards the ack if it belongs to an indirect ping."""
         view = self.view
-        nonce, attempt = m.nonce & ~ATTEMPT, m.nonce & ATTEMPT
+        nonce = message.nonce & ~_ATTEMPT_MASK
         probe = self.probes.get(nonce) or self._closed_probes.get(nonce)
         if probe is None:
-            relay = self._relays.get(m.nonce)
-            if relay is not None and relay.target == m.node:
-                del self._relays[m.nonce]
-                view.timers.cancel(("relay", m.nonce))
-                view.send(relay.origin, [wire.encode(m)])
-            else:
-                view.counters["unasked_ack"] += 1
+            self._forward_ack(message)
             return
         member = view.members.get(probe.target)
         if member is None:
             return
-        statement = wire.ack_statement(view.mesh, m.nonce, m.node, m.incarnation)
-        if m.node != probe.target or not self.proofs.is_valid(statement, member.record.pub, m.sig):
+        statement = wire.ack_statement(view.mesh, message.nonce, message.node, message.incarnation)
+        if message.node != probe.target or not self.proofs.is_valid(
+            statement, member.record.pub, message.sig
+        ):
             view.count("forged_ack", sender, addr)
             return
-        asked = nonce in self.probes
-        if asked:
+
+        is_on_time = nonce in self.probes
+        if is_on_time:
             self._close_probe(probe)
             if probe.routine:
                 view.adjust_awareness(-1)
-        direct = sender == m.node and (addr in probe.addrs or addr in member.record.addrs)
-        current = m.incarnation == member.record.incarnation
-        if direct and attempt < len(probe.pinged_at):
-            rtt = view.now - probe.pinged_at[attempt]
-            if asked:
-                view.add_rtt(rtt)
-                self._update_rtt(member, rtt)
+        view.set_vitals(member, message.vitals)
+
+        if sender == message.node:
+            self._on_direct_ack(message, probe, member, addr, is_on_time)
+            self._compare_versions(sender, member, message.incarnation, message.version, message.view, reply)
+        else:
+            # An indirect ack arrived first, so the direct path may be blocked.
+            if is_on_time and member.present:
+                self._count_udp_miss(member)
+            self.detector.mark_alive(probe.target, member, probe.sent_at, None)
+
+    def _forward_ack(self, ack: wire.Ack) -> None:
+        """Forwards an ack to the member that requested the indirect ping, or counts the ack as unsolicited."""
+        relay = self._relays.get(ack.nonce)
+        if relay is None or relay.target != ack.node:
+            self.view.counters["unasked_ack"] += 1
+            return
+        del self._relays[ack.nonce]
+        self.view.timers.cancel(("relay", ack.nonce))
+        self.view.send(relay.origin, [wire.encode(ack)])
+
+    def _on_direct_ack(
+        self, ack: wire.Ack, probe: Probe, member: Member, addr: Addr, is_on_time: bool
+    ) -> None:
+        """Records the round-trip time and the source address of an ack from the probed member itself."""
+        attempt = ack.nonce & _ATTEMPT_MASK
+        is_expected_addr = addr in probe.addrs or addr in member.record.addrs
+        if is_expected_addr and attempt < len(probe.pinged_at):
+            rtt_s = self.view.now - probe.pinged_at[attempt]
+            if is_on_time:
+                self.view.add_rtt(rtt_s)
+                self._update_rtt(member, rtt_s)
             else:
-                self._add_late_rtt(probe.target, rtt)
-        view.set_vitals(member, m.vitals)
-        if sender == m.node:
-            self._reset_udp_misses(member)
-        elif asked and member.present:
-            self._count_udp_miss(member)
-        self.detector.mark_alive(probe.target, member, probe.sent_at, addr if direct and current else None)
-        if sender == m.node:
-            self._compare_versions(sender, member, m.incarnation, m.version, m.view, reply)
+                self._add_late_rtt(probe.target, rtt_s)
 
-    def _add_late_rtt(self, node: int, rtt: float) -> None:
-        """Counts the round trip of an answer that came too late: once in a round of probes for each member. After a
-        pause a member answers many pings at once, which says nothing about this host."""
-        view, contact = self.view, self.view.contacts[node]
-        if view.now >= contact.late_answer_at + len(view.ring) * view.config.probe_interval_s:
-            contact.late_answer_at = view.now
-            view.add_rtt(rtt)
+        self._reset_udp_misses(member)
+        is_addr_proven = is_expected_addr and ack.incarnation == member.record.incarnation
+        self.detector.mark_alive(probe.target, member, probe.sent_at, addr if is_addr_proven else None)
 
-    def _update_rtt(self, member: Member, rtt: float) -> None:
-        """Updates the round trip of a member. A value measured while all members were slow says little about this one,
-        so it only stands until there is a better one."""
-        slow = self.view.slow
+    def _add_late_rtt(self, node: int, rtt_s: float) -> None:
+        """Adds a late ack to the mean round-trip time, at most once per member and probe round.
+
+        A member that was paused sends many late acks at once, which must not look like an overload of this host.
+        """
+        view = self.view
+        contact = self.view.contacts[node]
+        if view.now >= contact.late_ack_at + len(view.ring) * view.config.probe_interval_s:
+            contact.late_ack_at = view.now
+            view.add_rtt(rtt_s)
+
+    def _update_rtt(self, member: Member, rtt_s: float) -> None:
+        """Updates a member's smoothed round-trip time.
+
+        A sample taken during an overload is provisional: it is used only while no reliable sample exists.
+        """
+        is_slow = self.view.slow
         if member.rtt_s is None or member.rtt_rough:
-            member.rtt_s, member.rtt_rough = rtt, slow
-        elif not slow:
-            member.rtt_s += (rtt - member.rtt_s) / 8
+            member.rtt_s = rtt_s
+            member.rtt_rough = is_slow
+        elif not is_slow:
+            member.rtt_s += (rtt_s - member.rtt_s) / RTT_SMOOTHING
 
     def _compare_versions(
-        self, node: int, member: Member, incarnation: int, version: int, seen: int, reply: list[bytes]
+        self, node: int, member: Member, incarnation: int, version: int, view_hash: int, reply: list[bytes]
     ) -> None:
-        """Compares a member's newest version and view hash with what this node knows, and adds what is missing to the
-        reply."""
-        view, record = self.view, member.record
+        """Compares the record version and view hash of a ping or ack with the local ones, and repairs any difference."""
+        view = self.view
+        record = member.record
         if (incarnation, version) > (record.incarnation, record.version):
             reply.append(wire.encode(wire.Want([node])))
         elif incarnation < record.incarnation:
             reply.append(wire.encode(wire.Update(member.signed)))
         elif member.state is State.DEAD:
             reply.append(wire.encode(wire.DeadNotice(node, incarnation)))
-        elif seen != view.hash:
+        elif view_hash != view.hash:
             self.on_view_differs(node)
 
-    def on_request(self, m: wire.PingRequest, sender: int, addr: Addr, reply: list[bytes]) -> None:
-        """Probes a member for another one, which gets a nack if there is no answer."""
+    def on_ping_request(self, message: wire.PingRequest, sender: int, addr: Addr, reply: list[bytes]) -> None:
+        """Pings a member on behalf of `sender` (SWIM's ping-req), and schedules a nack in case no ack arrives."""
         view = self.view
-        target = view.members.get(m.target)
-        where = view.addr_of(target) if target is not None else None
-        if sender not in view.members or m.target == view.id:
+        target = view.members.get(message.target)
+        target_addr = view.addr_of(target) if target is not None else None
+        if sender not in view.members or message.target == view.id:
             view.count("misdirected", sender, addr)
             return
-        if where is None or len(self._relays) >= _MAX_RELAYS or m.nonce in self.probes:
-            reply.append(wire.encode(wire.Nack(m.nonce)))
+        if target_addr is None or len(self._relays) >= _MAX_RELAYS or message.nonce in self.probes:
+            reply.append(wire.encode(wire.Nack(message.nonce)))
             return
-        self._relays[m.nonce] = Relay(m.target, addr)
-        ping = self.encode_ping(m.nonce, m.target, accepts_mac=False)
-        view.send(where, [ping, *self.detector.encode_accusation(m.target)])
-        view.timers.set(("relay", m.nonce), view.now + 0.8 * view.config.probe_timeout_s)
+        self._relays[message.nonce] = Relay(message.target, addr)
+        ping = self.encode_ping(message.nonce, message.target, accepts_mac=False)
+        view.send(target_addr, [ping, *self.detector.encode_accusation(message.target)])
+        view.timers.set(("relay", message.nonce), view.now + 0.8 * view.config.probe_timeout_s)
 
     def send_nack(self, nonce: int) -> None:
+        """Sends a nack for an indirect ping that timed out. The second call stops waiting for a late ack."""
         relay = self._relays.get(nonce)
         if relay is None:
             return
@@ -435,7 +502,7 @@ class Prober:
         self.view.send(relay.origin, [wire.encode(wire.Nack(nonce))])
         self.view.timers.set(("relay", nonce), self.view.now + 2 * self.view.config.probe_interval_s)
 
-    def on_nack(self, m: wire.Nack, sender: int) -> None:
-        probe = self.probes.get(m.nonce)
+    def on_nack(self, message: wire.Nack, sender: int) -> None:
+        probe = self.probes.get(message.nonce)
         if probe is not None and sender in probe.helpers:
             probe.nacks.add(sender)

@@ -1,12 +1,15 @@
-"""Failure detector: suspicions, accusations, and the verdict of death.
+"""The failure detector: tracks suspicions, and declares members dead.
 
-No member dies here because another one says so. An accusation, signed by its accuser, only makes this node check for
-itself. The verdict `exited` needs enough signed refusals that this node's own check doesn't contradict; `silent` needs
-an expired suspicion timeout and a failed probe of this node. So a liar can cause checks, but no false verdicts.
+An accusation (a signed suspect message) never kills a member by itself, and only makes this node run its own check. A
+malicious member can therefore cause extra checks, but no false deaths. There are two verdicts:
+
+- `exited`: enough members report refused TCP connections, and this node's own check doesn't contradict them.
+- `silent`: the suspicion timeout has expired, and this node's final probe has failed.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from math import inf
 
@@ -19,29 +22,34 @@ from discovery.member import Addr, Member
 from discovery.swim import effects as fx
 from discovery.swim.member_table import Contact, MemberTable
 from discovery.swim.precedence import is_witness
+from discovery.swim.refutation import Refuter
 from discovery.swim.swim_config import refusals_needed, suspicion_timeout_s
+
+logger = logging.getLogger(__name__)
 
 _MAX_STAMPS = 8_192
 _ACCUSATIONS_MAX = 16
-_CONNECT_PATIENCE_S = 5.0
+_CONNECT_TIMEOUT_S = 5.0
 _CONNECT_SPACING_S = 0.5
 _REFUSAL_FRESH_S = 1.0
-_AWARENESS_SPACING_S = 5.0
-"""Least time between two accusations that lower this node's health score. An accusation is a sign of bad health here,
-but liars must not exploit that for long."""
+_PROVEN_ADDRS_MAX = 8
+_ACCUSATIONS_FORWARDED = 2
+_EPSILON_S = 1e-6
+"""Tolerance for rounding errors when a deadline is compared with the current time."""
 _REFUSALS_BROADCAST = 3
-_DATAGRAM_ANSWER_S = 0.15
-"""Time for a datagram's answer after refused connects, because a firewall may refuse TCP for a live process. Not needed
-if a datagram is refused too."""
+_UDP_ACK_TIMEOUT_S = 0.15
+"""Time to wait for a UDP ack after refused TCP connections, which a firewall may cause for a live process.
+
+There is no wait if the UDP port is closed too.
+"""
 _VERDICT_DELAY_S = 0.01
-"""Extra delay of a verdict after the end of the probe that decides."""
+"""Delay between the end of the final probe and the verdict."""
 _EXAMINERS = 8.0
-"""Mean number of members that examine a suspect, besides its accusers: they probe it at once, ask other members to
-probe it, and open a link to it. The others only ping it before their own verdict. If all members examined a suspect
-that is only busy, their logins would keep it from refuting."""
-_MAX_INCARNATION_STEP = 65_536
-"""Greatest step by which another's claim raises this node's incarnation. A record signed by this node may raise it by
-any step."""
+"""Average number of members, besides the accusers, that fully check a suspect.
+
+Examiners probe the suspect at once, directly, indirectly and over a new SSH link. Other members only ping it before
+their verdict, because logins from all members would keep a busy suspect from refuting.
+"""
 
 
 class Suspicion(msgspec.Struct):
@@ -54,74 +62,81 @@ class Suspicion(msgspec.Struct):
     accusations: dict[int, wire.Accuse] = msgspec.field(default_factory=dict)
     """Accusations by accuser, this node's own included."""
     refusal_at: float = -inf
-    """Time of the newest refusal; only a question asked later can contradict it."""
+    """Time of the latest report of a refused connection. Only a probe that was sent later can clear the suspicion."""
     failed_probe_at: float = -inf
     """Time at which this node's newest failed probe was sent."""
     refused_here: bool = False
+    """True if the suspect refused this node's own TCP connections."""
     open_here: bool = False
+    """True if the suspect accepted a TCP connection from this node."""
     final_probe_at: float = inf
-    """Time of the probe that decides; infinity before it is sent."""
+    """Time at which the last probe before the verdict was sent, or infinity until then."""
     is_examiner: bool = False
     """True if this node has accused the suspect, or is in the random sample of `_EXAMINERS`."""
     link_ping_at: float = -inf
-    """Time of the request over a link. A verdict of silence waits for its answer."""
+    """Time of the fallback ping over an SSH link. The verdict `silent` waits for the response."""
     expires: float = inf
     slowness: float = 1.0
     """Factor by which the timeout in `expires` is stretched."""
 
 
 class FailureDetector:
-    """Current suspicions, and the stamps of accusations and retractions seen so far."""
+    """Tracks suspected members, and clears them or declares them dead."""
 
-    def __init__(self, view: MemberTable) -> None:
+    def __init__(self, view: MemberTable, refuter: Refuter) -> None:
         self.view = view
+        self._refuter = refuter
         self.suspicions: dict[int, Suspicion] = {}
         self.ensure_probe: Callable[[int, float], None] = lambda node, since: None
-        """Starts a probe of a member, unless a probe sent since the given time is open. `Swim` sets this to
-        `Prober.ensure_probe`."""
+        """Starts a probe of a member, unless a probe sent since the given time is open.
+
+        `Swim` sets this to `Prober.ensure_probe`.
+        """
         self._accusation_stamps = BoundedDict[tuple[int, int, int], int](_MAX_STAMPS)
+        """Highest sequence number received, by (target, incarnation, accuser)."""
         self._retraction_stamps = BoundedDict[tuple[int, int, int], int](_MAX_STAMPS)
         self._stamp = min(view.local.record.incarnation, 2**40) << 20
-        self._refuted_at = -inf
-        self._next_incarnation = -1
-        self._awareness_raised_at = -inf
+        """Sequence number of this node's last accusation.
+
+        It starts from the incarnation, to keep growing across restarts.
+        """
 
     # own probes
 
-    def is_excused(self, member: Member) -> bool:
-        """Returns True if the member announced an absence: it is Updating, within its own signed deadline."""
-        record, config = member.record, self.view.config
+    def is_updating(self, member: Member) -> bool:
+        """Returns True if the member is Updating and within its announced deadline, so that it must not be suspected."""
+        record = member.record
+        config = self.view.config
         if member.state is not State.UPDATING or record.deadline_ms is None:
             return False
         return self.view.now < member.received + min(record.deadline_ms / 1000, config.update_deadline_max_s)
 
-    def on_probe_failed(self, member: Member, asked_at: float) -> None:
-        """Handles a probe of this node, sent at `asked_at`, that got no answer in time."""
-        if not member.present or self.is_excused(member):
+    def on_probe_failed(self, member: Member, sent_at: float) -> None:
+        """Handles a probe of this node, sent at `sent_at`, that got no response in time."""
+        if not member.present or self.is_updating(member):
             return
-        if asked_at < self.view.contacts[member.id].retraction_at and member.id not in self.suspicions:
+        # A retraction shows that the member responded to another node after this probe was sent.
+        if sent_at < self.view.contacts[member.id].retraction_at and member.id not in self.suspicions:
             return
         suspicion = self.suspicions.get(member.id) or self._open_suspicion(member, probed=True)
-        suspicion.failed_probe_at = asked_at
-        if (
-            self.view.id not in suspicion.accusations
-            and len(suspicion.accusations) <= self.view.config.confirmations
-        ):
+        suspicion.failed_probe_at = sent_at
+        needs_confirmation = len(suspicion.accusations) <= self.view.config.confirmations
+        if needs_confirmation and self.view.id not in suspicion.accusations:
             self._accuse(member, suspicion, [])
             if not suspicion.is_examiner:
                 suspicion.is_examiner = True
-                suspicion.link_ping_at = -inf  # an earlier request opened no link
+                suspicion.link_ping_at = -inf  # Ping again, this time with a new link if needed.
             self.ping_over_link(member.id)
         if self._conclude_exited(member, suspicion):
             return
-        if (
-            self.view.now >= self._silence_verdict_at(suspicion) - 1e-6
-            and asked_at >= suspicion.final_probe_at
-        ):
+        is_due = self.view.now >= self._silence_verdict_at(suspicion) - _EPSILON_S
+        if is_due and sent_at >= suspicion.final_probe_at:
             self._conclude_silent(member, suspicion)
 
     def _accuse(self, member: Member, suspicion: Suspicion, refused: list[Addr]) -> None:
+        """Signs and broadcasts a suspect message. `refused` lists the addresses that refused a TCP connection."""
         view = self.view
+        logger.debug("accusing %s, refused at %s addresses", member.record.name, len(refused))
         self._stamp += 1
         statement = wire.accuse_statement(
             view.mesh, member.id, suspicion.incarnation, view.id, self._stamp, refused
@@ -136,21 +151,27 @@ class FailureDetector:
         )
         suspicion.accusations[view.id] = accusation
         contact = view.contacts[member.id]
-        contact.accusation_stamp, contact.accused_at = self._stamp, view.now
+        contact.accusation_stamp = self._stamp
+        contact.accused_at = view.now
         view.broadcast(("accuse", member.id, view.id), accusation)
         self._update_timeout(member, suspicion)
 
     def _open_suspicion(self, member: Member, *, probed: bool) -> Suspicion:
-        """Opens a suspicion. Its time begins when the unanswered probe was sent (`probed`), here or at the accuser: at
-        least one probe interval ago."""
+        """Starts to suspect a member.
+
+        If a failed probe is the cause (`probed`), the timeout is backdated by one probe interval, to the start of that
+        probe.
+        """
         view = self.view
         started = view.now - view.config.probe_interval_s if probed else view.now
         is_examiner = view.rng.random() * view.n < _EXAMINERS
         suspicion = Suspicion(member.id, member.record.incarnation, started, is_examiner=is_examiner)
         self.suspicions[member.id] = suspicion
-        if view.is_calm:  # this node has seldom asked, but the member before it would have doubted it earlier
+        logger.debug("suspecting %s (examiner: %s)", member.record.name, is_examiner)
+        if view.is_calm:
+            # Idle mode makes `last_seen` stale. The member's predecessor would have detected an earlier failure.
             config = view.config
-            member.last_seen = max(member.last_seen, started - config.calm_mult * config.probe_interval_s)
+            member.last_seen = max(member.last_seen, started - config.idle_mult * config.probe_interval_s)
         member.suspect_since = view.now
         view.emit_changed(member)
         self._update_timeout(member, suspicion)
@@ -168,18 +189,20 @@ class FailureDetector:
             view.timers.set("review", view.now + view.config.probe_interval_s)
 
     def _update_timeout(self, member: Member, suspicion: Suspicion) -> None:
-        """Sets the timers again, from the present number of confirmations. The probe that decides is sent one probe
-        interval before the timeout."""
+        """Recomputes a suspicion's timeout from its number of confirmations, and reschedules its timers.
+
+        The final probe is sent one probe interval before the timeout.
+        """
         view = self.view
         confirmed = min(max(0, len(suspicion.accusations) - 1), view.config.confirmations)
         suspicion.slowness = view.slowness_factor()
         timeout_s = suspicion.slowness * suspicion_timeout_s(view.n, confirmed, view.config)
         suspicion.expires = suspicion.started + timeout_s
         if suspicion.link_ping_at == -inf:
-            # As late as possible, because most suspects refute before; but no confirmation may have to wait for it.
+            # Ping late, because most suspects refute first, but early enough for the shortest possible timeout.
             shortest_s = suspicion_timeout_s(view.n, view.config.confirmations, view.config)
-            at = suspicion.started + suspicion.slowness * (shortest_s - view.config.link_patience_s)
-            view.timers.set(("ask", member.id), max(view.now, at))
+            at = suspicion.started + suspicion.slowness * (shortest_s - view.config.link_timeout_s)
+            view.timers.set(("link_ping", member.id), max(view.now, at))
         if suspicion.final_probe_at == inf:
             at = max(view.now, suspicion.expires - view.scale_timeout(view.config.probe_interval_s))
             view.timers.set(("suspect", member.id), at)
@@ -189,26 +212,29 @@ class FailureDetector:
             )
 
     def ping_over_link(self, node: int) -> None:
-        """Sends the suspected member its accusation over a link. Many firewalls drop only datagrams, so silence proves
-        no death before that."""
+        """Sends a suspect its accusation over an SSH link, once per suspicion.
+
+        This must precede the verdict `silent`, because many firewalls drop only UDP.
+        """
         suspicion = self.suspicions.get(node)
         if suspicion is not None and suspicion.link_ping_at == -inf:
             suspicion.link_ping_at = self.view.now
             self.view.ping_over_link(node, self.encode_accusation(node), dial=suspicion.is_examiner)
 
     def is_left_to_others(self, node: int) -> bool:
-        """Returns True if the member is suspected, and other members than this node examine it."""
+        """Returns True if the member is suspected, but other nodes perform the indirect pings and the SSH check."""
         suspicion = self.suspicions.get(node)
         return suspicion is not None and not suspicion.is_examiner
 
     def _silence_verdict_at(self, suspicion: Suspicion) -> float:
-        """Returns the earliest time of a verdict of silence: after the suspicion timeout, and after the time for an
-        answer over a link."""
-        return max(suspicion.expires, suspicion.link_ping_at + self.view.config.link_patience_s)
+        """Returns the earliest time for the verdict `silent`, when both the suspicion and the SSH ping have timed out."""
+        return max(suspicion.expires, suspicion.link_ping_at + self.view.config.link_timeout_s)
 
     def start_final_probe(self, node: int) -> None:
-        """Sends the probe that decides; the verdict follows at its timeout."""
-        member, suspicion = self.view.members.get(node), self.suspicions.get(node)
+        """Sends a suspect the final probe, or declares the suspect dead if that probe has failed and the verdict is
+        due."""
+        member = self.view.members.get(node)
+        suspicion = self.suspicions.get(node)
         if member is None or suspicion is None:
             return
         now = self.view.now
@@ -227,40 +253,47 @@ class FailureDetector:
     def _conclude_silent(self, member: Member, suspicion: Suspicion) -> None:
         by = tuple(sorted({*suspicion.accusations, self.view.id}))
         self.view.mark_dead(member, Evidence.SILENT, by, list(suspicion.accusations.values()))
-        if (own := suspicion.accusations.get(self.view.id)) is not None:
-            # A member that has missed it would wait much longer.
-            self.view.broadcast(("accuse", member.id, self.view.id), own)
+        own_accusation = suspicion.accusations.get(self.view.id)
+        if own_accusation is not None:
+            # Repeat the accusation, because a member that missed it has a much longer timeout.
+            self.view.broadcast(("accuse", member.id, self.view.id), own_accusation)
 
     def _has_enough_refusals(self, suspicion: Suspicion) -> bool:
-        refusals = sum(1 for a in suspicion.accusations.values() if a.refused)
+        refusals = sum(1 for each in suspicion.accusations.values() if each.refused)
         return refusals >= refusals_needed(len(self.view.ring))
 
     def _conclude_exited(self, member: Member, suspicion: Suspicion) -> bool:
+        """Declares the member dead if refused connections prove that its process exited. Returns True if so."""
         if suspicion.open_here or not self._has_enough_refusals(suspicion):
             return False
-        refusals = [a for a in suspicion.accusations.values() if a.refused]
+        refusals = [each for each in suspicion.accusations.values() if each.refused]
+        # Reports of other members count only after this node's own connection or probe has failed.
         if not suspicion.refused_here and suspicion.failed_probe_at < suspicion.refusal_at:
             return False
-        patience_s = max(_DATAGRAM_ANSWER_S, 2 * (member.rtt_s or 0.0))
-        if self.view.contacts[member.id].port_closed_at < member.last_seen and (
-            self.view.now < suspicion.refusal_at + patience_s - 1e-6
-        ):
-            self.view.timers.set(("exit", member.id), suspicion.refusal_at + patience_s)
+        ack_timeout_s = max(_UDP_ACK_TIMEOUT_S, 2 * (member.rtt_s or 0.0))
+        is_udp_port_closed = self.view.contacts[member.id].port_closed_at >= member.last_seen
+        if not is_udp_port_closed and self.view.now < suspicion.refusal_at + ack_timeout_s - _EPSILON_S:
+            self.view.timers.set(("exit", member.id), suspicion.refusal_at + ack_timeout_s)
             return False
         for accusation in refusals[:_REFUSALS_BROADCAST]:
             self.view.broadcast(("accuse", member.id, accusation.accuser), accusation)
-        self.view.mark_dead(member, Evidence.EXITED, tuple(sorted(a.accuser for a in refusals)), refusals)
+        self.view.mark_dead(
+            member, Evidence.EXITED, tuple(sorted(each.accuser for each in refusals)), refusals
+        )
         return True
 
     def recheck_exited(self, node: int) -> None:
-        """Decides about a member that refuses connections, once its time to answer a datagram is over."""
-        member, suspicion = self.view.members.get(node), self.suspicions.get(node)
+        """Re-evaluates a member that refuses TCP connections, after the wait for its UDP ack."""
+        member = self.view.members.get(node)
+        suspicion = self.suspicions.get(node)
         if member is not None and suspicion is not None and member.present:
             self._conclude_exited(member, suspicion)
 
     def forget(self, node: int) -> None:
-        """Ends the suspicion of a removed member. In a smaller pool fewer refusals are needed, so other suspicions may
-        be decided now."""
+        """Ends the suspicion of a removed member.
+
+        In a smaller pool fewer refusals are needed, so other suspicions may be decided now.
+        """
         self._close_suspicion(node)
         if len(self.view.ring) == 1:
             for suspicion in list(self.suspicions.values()):
@@ -271,7 +304,7 @@ class FailureDetector:
     def _close_suspicion(self, node: int) -> Suspicion | None:
         suspicion = self.suspicions.pop(node, None)
         if suspicion is not None:
-            for kind in ("suspect", "ask", "look", "exit"):
+            for kind in ("suspect", "link_ping", "examine", "exit"):
                 self.view.timers.cancel((kind, node))
         return suspicion
 
@@ -280,6 +313,7 @@ class FailureDetector:
         suspicion = self._close_suspicion(node)
         if suspicion is None:
             return None
+        logger.debug("no longer suspecting %016x", node)
         for accuser in suspicion.accusations:
             self.view.broadcasts.drop(("accuse", node, accuser))
         if suspicion.refusal_at == -inf:  # else the process had exited, and has restarted
@@ -289,73 +323,66 @@ class FailureDetector:
     # accusations of others
 
     def on_accusation(self, accusation: wire.Accuse, sender: int | None, addr: Addr | None) -> None:
-        """Handles an accusation. `sender` may only have passed it on."""
+        """Verifies, rebroadcasts and applies a suspect message. `sender` may differ from the accuser."""
         view = self.view
         if accusation.target == view.id:
-            self.on_claim_about_local(accusation.incarnation, sender, addr)
+            self._refuter.on_claim_about_local(accusation.incarnation, sender, addr)
             return
-        member, accuser = view.members.get(accusation.target), view.members.get(accusation.accuser)
-        if (
-            accusation.accuser == view.id
-            or accusation.accuser == accusation.target
-            or member is None
-            or not member.present
-        ):
-            return
+        member = view.members.get(accusation.target)
         key = (accusation.target, accusation.incarnation, accusation.accuser)
-        if (
-            accusation.incarnation != member.record.incarnation
-            or self._accusation_stamps.get(key, -1) >= accusation.stamp
-        ):
+        is_duplicate = self._accusation_stamps.get(key, -1) >= accusation.stamp
+        if member is None or is_duplicate or not self._is_relevant(accusation, member):
             return
-        suspicion = self.suspicions.get(accusation.target)
-        if (
-            suspicion is not None
-            and accusation.refused
-            and accusation.accuser not in suspicion.accusations
-            and self._has_enough_refusals(suspicion)
-        ):
-            return  # enough refusals: further witnesses would cost work and change nothing
+
+        accuser = view.members.get(accusation.accuser)
         if accuser is None or not accuser.present:
             view.count("unknown_accuser", sender, addr)
             return
-        statement = wire.accuse_statement(
-            view.mesh,
-            accusation.target,
-            accusation.incarnation,
-            accusation.accuser,
-            accusation.stamp,
-            accusation.refused,
-        )
+        statement = wire.accuse_statement(view.mesh, *key, accusation.stamp, accusation.refused)
         if not view.verify(accuser.record.pub, statement, accusation.sig):
             view.count("forged_accusation", sender, addr)
             return
-        if self.is_excused(member):
+        if self.is_updating(member):
+            logger.debug("ignoring an accusation of %s, which is updating", member.record.name)
             return
+
         self._accusation_stamps[key] = accusation.stamp
-        if not all(is_witness(at, accuser.record, member.record) for at in accusation.refused):
+        if not all(is_witness(refused, accuser.record, member.record) for refused in accusation.refused):
             view.count("no_witness", sender, addr)
             return
         view.broadcast(("accuse", accusation.target, accusation.accuser), accusation)
-        if self._retraction_stamps.get(key, -1) >= accusation.stamp:
-            return
-        self._add_accusation(member, accusation)
+        # Gossip may deliver a retraction before its accusation.
+        if self._retraction_stamps.get(key, -1) < accusation.stamp:
+            self._add_accusation(member, accusation)
+
+    def _is_relevant(self, accusation: wire.Accuse, member: Member) -> bool:
+        """Returns True if an accusation could affect the member's state, so that its signature is worth verifying."""
+        if accusation.accuser == self.view.id or accusation.accuser == accusation.target:
+            return False
+        if not member.present or accusation.incarnation != member.record.incarnation:
+            return False
+        suspicion = self.suspicions.get(accusation.target)
+        if suspicion is None or not accusation.refused or accusation.accuser in suspicion.accusations:
+            return True
+        return not self._has_enough_refusals(suspicion)
 
     def _add_accusation(self, member: Member, accusation: wire.Accuse) -> None:
-        view, now = self.view, self.view.now
+        view = self.view
+        now = self.view.now
         suspicion = self.suspicions.get(member.id) or self._open_suspicion(
             member, probed=not accusation.refused
         )
-        old = suspicion.accusations.get(accusation.accuser)
-        if old is None and len(suspicion.accusations) >= _ACCUSATIONS_MAX and not accusation.refused:
+        previous = suspicion.accusations.get(accusation.accuser)
+        if previous is None and len(suspicion.accusations) >= _ACCUSATIONS_MAX and not accusation.refused:
             return
-        if old is None or accusation.refused or not old.refused:
+        # A refused connection is stronger evidence than a timeout, so a timeout never replaces it.
+        if previous is None or accusation.refused or not previous.refused:
             suspicion.accusations[accusation.accuser] = accusation
         self._update_timeout(member, suspicion)
         if not accusation.refused:
             if suspicion.is_examiner:
-                wait = view.rng.random() * min(view.config.probe_interval_s, 0.002 * view.n)
-                view.timers.set_sooner(("look", member.id), now + wait)
+                delay_s = view.rng.random() * min(view.config.probe_interval_s, 0.002 * view.n)
+                view.timers.set_sooner(("examine", member.id), now + delay_s)
             return
         suspicion.refusal_at = now
         self.ensure_probe(member.id, now)
@@ -369,14 +396,13 @@ class FailureDetector:
     def on_retraction(self, retraction: wire.Retract, sender: int | None, addr: Addr | None) -> None:
         """Handles an accuser's retraction of its accusations."""
         view = self.view
-        member, accuser = view.members.get(retraction.target), view.members.get(retraction.accuser)
+        member = view.members.get(retraction.target)
+        accuser = view.members.get(retraction.accuser)
         key = (retraction.target, retraction.incarnation, retraction.accuser)
         if retraction.accuser == view.id or member is None or accuser is None:
             return
-        if (
-            retraction.incarnation != member.record.incarnation
-            or self._retraction_stamps.get(key, -1) >= retraction.stamp
-        ):
+        is_duplicate = self._retraction_stamps.get(key, -1) >= retraction.stamp
+        if is_duplicate or retraction.incarnation != member.record.incarnation:
             return
         statement = wire.retract_statement(
             view.mesh, retraction.target, retraction.incarnation, retraction.accuser, retraction.stamp
@@ -387,10 +413,10 @@ class FailureDetector:
         self._retraction_stamps[key] = retraction.stamp
         view.contacts[retraction.target].retraction_at = view.now
         view.broadcasts.drop(("accuse", retraction.target, retraction.accuser))
-        view.broadcast(("seen", retraction.target, retraction.accuser), retraction)
+        view.broadcast(("retract", retraction.target, retraction.accuser), retraction)
         suspicion = self.suspicions.get(retraction.target)
-        held = suspicion.accusations.get(retraction.accuser) if suspicion else None
-        if suspicion is not None and held is not None and held.stamp <= retraction.stamp:
+        accusation = suspicion.accusations.get(retraction.accuser) if suspicion else None
+        if suspicion is not None and accusation is not None and accusation.stamp <= retraction.stamp:
             if len(suspicion.accusations) > 1:
                 del suspicion.accusations[retraction.accuser]
                 self._update_timeout(member, suspicion)
@@ -399,36 +425,48 @@ class FailureDetector:
 
     # signs of life
 
-    def mark_alive(self, node: int, member: Member, asked_at: float, addr: Addr | None) -> None:
-        """Records an authenticated answer of a member to a question sent at `asked_at`. `addr` is set if the question
-        went there and the answer came from there."""
+    def mark_alive(self, node: int, member: Member, sent_at: float, addr: Addr | None) -> None:
+        """Records a member's authenticated response to a request sent at `sent_at`, and clears any suspicion.
+
+        Pass `addr` only if the request went to that address and the response came from it.
+        """
         view = self.view
         member.last_seen = view.now
         view.mark_vitals_changed(node)
         contact = view.contacts[node]
         if addr is not None:
-            if addr not in contact.proven_addrs and len(contact.proven_addrs) >= 8:
-                del contact.proven_addrs[next(iter(contact.proven_addrs))]
-            contact.proven_addrs[addr] = view.now
-            if member.addr != addr:
-                member.addr = addr
-                view.index_addr(node, addr)
-        if contact.accusation_stamp and asked_at >= contact.accused_at:
+            self._confirm_addr(member, contact, addr)
+        if contact.accusation_stamp and sent_at >= contact.accused_at:
             self._retract_accusation(member, contact)
         suspicion = self.suspicions.get(node)
-        if suspicion is None or asked_at < suspicion.refusal_at or not member.present:
+        # The process may have exited after it responded to a request that predates the refusal.
+        if suspicion is None or sent_at < suspicion.refusal_at or not member.present:
             return
-        others = [a for accuser, a in suspicion.accusations.items() if accuser != view.id]
+        others = [each for accuser, each in suspicion.accusations.items() if accuser != view.id]
         self._end_suspicion(member)
-        where = view.addr_of(member)
-        if others and where is not None:
-            view.send(where, [wire.encode(a) for a in others[:2]])
+        member_addr = view.addr_of(member)
+        if others and member_addr is not None:
+            # Other nodes still suspect the member, which needs their accusations in order to refute.
+            view.send(member_addr, [wire.encode(each) for each in others[:_ACCUSATIONS_FORWARDED]])
+
+    def _confirm_addr(self, member: Member, contact: Contact, addr: Addr) -> None:
+        """Makes `addr` the member's preferred address, after an authenticated response from there."""
+        if addr not in contact.proven_addrs and len(contact.proven_addrs) >= _PROVEN_ADDRS_MAX:
+            oldest = next(iter(contact.proven_addrs))
+            del contact.proven_addrs[oldest]
+        contact.proven_addrs[addr] = self.view.now
+        if member.addr != addr:
+            member.addr = addr
+            self.view.index_addr(member.id, addr)
 
     def encode_accusation(self, node: int) -> list[bytes]:
         """Returns an encoded accusation of the member, to send with a probe so that the member can refute; empty if
         there is none."""
         suspicion = self.suspicions.get(node)
-        return [wire.encode(a) for a in list(suspicion.accusations.values())[:1]] if suspicion else []
+        if suspicion is None or not suspicion.accusations:
+            return []
+        first = next(iter(suspicion.accusations.values()))
+        return [wire.encode(first)]
 
     def _retract_accusation(self, member: Member, contact: Contact) -> None:
         view = self.view
@@ -441,27 +479,27 @@ class FailureDetector:
         )
         contact.accusation_stamp = 0
         view.broadcasts.drop(("accuse", member.id, view.id))
-        view.broadcast(("seen", member.id, view.id), message)
+        view.broadcast(("retract", member.id, view.id), message)
 
     def _end_suspicion(self, member: Member) -> None:
         self._clear_suspicion(member.id)
         member.suspect_since = None
         self.view.emit_changed(member)
 
-    def on_record_updated(self, member: Member, reborn: bool) -> None:
+    def on_record_updated(self, member: Member, is_new_incarnation: bool) -> None:
         """Handles a newer record of a member. A higher incarnation or an announced update ends its suspicion."""
         view = self.view
-        if (reborn or self.is_excused(member)) and self._clear_suspicion(member.id) is not None:
+        if (is_new_incarnation or self.is_updating(member)) and self._clear_suspicion(member.id) is not None:
             member.suspect_since = None
-        if self.is_excused(member):
+        if self.is_updating(member):
             assert member.record.deadline_ms is not None
-            wait = min(member.record.deadline_ms / 1000, view.config.update_deadline_max_s)
-            view.timers.set(("excuse", member.id), view.now + wait)
+            delay_s = min(member.record.deadline_ms / 1000, view.config.update_deadline_max_s)
+            view.timers.set(("update_deadline", member.id), view.now + delay_s)
         else:
-            view.timers.cancel(("excuse", member.id))
+            view.timers.cancel(("update_deadline", member.id))
 
-    def on_excuse_expired(self, node: int) -> None:
-        """Checks a member whose announced absence is over."""
+    def on_update_deadline(self, node: int) -> None:
+        """Checks an Updating member whose announced deadline has passed."""
         member = self.view.members.get(node)
         if member is not None and member.present:
             self.request_connects(member)
@@ -470,33 +508,35 @@ class FailureDetector:
     # TCP connects
 
     def on_failure_hint(self, node: int) -> None:
-        """Checks a member after a closed link or an ICMP refusal. Neither proves a death."""
-        member, suspicion = self.view.members.get(node), self.suspicions.get(node)
-        if suspicion is not None and suspicion.refused_here:
-            if member is not None and member.present:
-                self._conclude_exited(member, suspicion)
+        """Checks a member after its link closed or its UDP port was reported unreachable. Neither proves a failure."""
+        member = self.view.members.get(node)
+        if member is None or not member.present:
             return
-        if member is not None and member.present and not self.is_excused(member):
+        suspicion = self.suspicions.get(node)
+        if suspicion is not None and suspicion.refused_here:
+            self._conclude_exited(member, suspicion)
+        elif not self.is_updating(member):
             self.request_connects(member)
 
     def request_connects(self, member: Member) -> None:
-        """Requests new TCP connects to every address at which this incarnation has answered, or else to all known
-        addresses."""
+        """Requests a TCP check of the member's confirmed addresses, or of all its addresses if none is confirmed."""
         view = self.view
         contact = view.contacts[member.id]
-        patience = _CONNECT_PATIENCE_S if contact.connect_pending else _CONNECT_SPACING_S
-        if view.now < contact.connect_requested_at + patience:
+        interval_s = _CONNECT_TIMEOUT_S if contact.connect_pending else _CONNECT_SPACING_S
+        if view.now < contact.connect_requested_at + interval_s:
             return
         addrs = tuple(contact.proven_addrs) or tuple(view.addrs_of(member))
         if not addrs:
             return
         contact.connect_requested_at = view.now
-        contact.connect_pending, contact.connect_addrs = set(addrs), set(addrs)
-        contact.connect_refused, contact.connect_open = set(), False
+        contact.connect_pending = set(addrs)
+        contact.connect_addrs = set(addrs)
+        contact.connect_refused = set()
+        contact.connect_open = False
         view.effects.append(fx.Connect(member.id, member.record.incarnation, addrs))
 
     def on_connect_result(self, node: int, incarnation: int, addr: Addr, outcome: str) -> None:
-        """Handles the result for one address. The last result decides what the connects prove."""
+        """Records the result of the TCP check of one address, and evaluates the check after the last result."""
         view = self.view
         member = view.members.get(node)
         if member is None or not member.present or member.record.incarnation != incarnation:
@@ -508,71 +548,51 @@ class FailureDetector:
         if outcome == "refused":
             contact.connect_refused.add(addr)
         contact.connect_open = contact.connect_open or outcome == "open"
-        if contact.connect_pending or self.is_excused(member):
-            return
-        suspicion = self.suspicions.get(node)
+        if not contact.connect_pending and not self.is_updating(member):
+            self._evaluate_connects(member, contact)
+
+    def _evaluate_connects(self, member: Member, contact: Contact) -> None:
+        """Updates the suspicion of a member from a completed TCP check, and probes the member."""
+        view = self.view
+        suspicion = self.suspicions.get(member.id)
         if contact.connect_open:
             if suspicion is not None:
-                suspicion.open_here, suspicion.refused_here = True, False
-            self.ensure_probe(node, view.now)
+                suspicion.open_here = True
+                suspicion.refused_here = False
+            self.ensure_probe(member.id, view.now)
             return
-        proven = [at for at in contact.proven_addrs if at in contact.connect_refused]
-        witness = bool(proven) and len(proven) == len(contact.proven_addrs)
-        witness = witness and all(is_witness(at, view.local.record, member.record) for at in proven)
-        all_refused = contact.connect_refused == contact.connect_addrs
-        if witness:
+
+        has_evidence = bool(contact.proven_addrs) and all(
+            addr in contact.connect_refused and is_witness(addr, view.local.record, member.record)
+            for addr in contact.proven_addrs
+        )
+        if has_evidence:
             suspicion = suspicion or self._open_suspicion(member, probed=False)
             suspicion.refusal_at = view.now
-            suspicion.refused_here, suspicion.open_here = True, False
+            suspicion.refused_here = True
+            suspicion.open_here = False
             if not self._has_enough_refusals(suspicion):
-                self._accuse(member, suspicion, proven)
+                self._accuse(member, suspicion, list(contact.proven_addrs))
             self._conclude_exited(member, suspicion)
-        elif all_refused:
+        elif contact.connect_refused == contact.connect_addrs:
+            # This isn't enough for an accusation, but confirms the accusations of other members.
             contact.all_refused_at = view.now
             if suspicion is not None:
-                suspicion.refused_here, suspicion.open_here = True, False
+                suspicion.refused_here = True
+                suspicion.open_here = False
                 self._conclude_exited(member, suspicion)
-        self.ensure_probe(node, view.now if witness else -inf)
+        self.ensure_probe(member.id, view.now if has_evidence else -inf)
 
-    # claims about this node
-
-    def on_claim_about_local(self, incarnation: int, sender: int | None, addr: Addr | None) -> None:
-        """Handles a claim that this node is dead or suspected at this incarnation."""
-        mine = self.view.local.record.incarnation
-        if incarnation > mine + _MAX_INCARNATION_STEP:
-            self.view.count("wild_claim", sender, addr)
-        elif incarnation >= mine:
-            self.refute(incarnation)
-
-    def refute(self, incarnation: int) -> None:
-        """Refutes a claim: takes the next incarnation, has it stored, and announces it."""
-        view = self.view
-        if view.leaving or incarnation < view.local.record.incarnation or incarnation >= 2**62:
-            return
-        self._next_incarnation = max(self._next_incarnation, incarnation + 1)
-        wait = self._refuted_at + view.config.refute_spacing_s - view.now
-        if wait > 0:
-            view.timers.set_sooner("refute", view.now + wait)
-            return
-        if view.now >= self._awareness_raised_at + _AWARENESS_SPACING_S:
-            self._awareness_raised_at = view.now
-            view.adjust_awareness(+1)
-        self._refuted_at = view.now
-        view.effects.append(fx.PersistIncarnation(self._next_incarnation))
-        view.update_local(incarnation=self._next_incarnation, version=0)
-
-    def retry_refute(self) -> None:
-        """Sends a refutation that had to wait for `refute_spacing_s`."""
-        if self._next_incarnation > self.view.local.record.incarnation:
-            self.refute(self._next_incarnation - 1)
+    # pauses
 
     def shift_after_pause(self, gap: float) -> None:
-        """Moves all suspicions by the time that this node slept; its failed probes no longer count."""
+        """Postpones all suspicions by `gap` seconds after a pause of this process, and discards their failed probes."""
         for suspicion in self.suspicions.values():
             suspicion.started += gap
             suspicion.expires += gap
             suspicion.failed_probe_at = -inf
-            suspicion.final_probe_at, suspicion.link_ping_at = inf, -inf
+            suspicion.final_probe_at = inf
+            suspicion.link_ping_at = -inf
             member = self.view.members.get(suspicion.target)
             if member is not None:
                 self._update_timeout(member, suspicion)

@@ -12,40 +12,43 @@ class SwimConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Settings with the defaults of a LAN; the other presets list only their differences."""
 
     probe_interval_s: float = 1.0
-    calm_mult: float = 6.0
-    """Probe intervals between two probes of the next member while the pool is calm."""
+    idle_mult: float = 6.0
+    """Factor by which the probe interval grows in idle mode."""
     probe_timeout_s: float = 0.4
-    """Timeout of a direct probe; then other members are asked to probe too."""
-    probe_patience_max_s: float = 3.0
-    """Upper limit of that timeout while round trips are long."""
+    """Timeout of a direct ping, after which indirect pings are sent."""
+    probe_timeout_max_s: float = 3.0
+    """Maximum to which long round-trip times can extend `probe_timeout_s`."""
     indirect_probes: int = 3
     suspicion_mult: float = 4.0
     suspicion_max_mult: float = 6.0
     suspicion_fixed_s: float | None = None
-    """Fixed suspicion timeout, independent of the pool's size and of confirmations; for tests and cautious operators.
-    """
+    """Fixed suspicion timeout, independent of the pool's size and of confirmations; for tests and cautious operators."""
     confirmations: int = 2
-    link_patience_s: float = 3.0
-    """Time that a suspected member has for an answer over a link before the verdict: enough to open one."""
+    """Number of further accusers at which the suspicion timeout reaches its minimum."""
+    link_timeout_s: float = 3.0
+    """Timeout of the SSH ping that precedes declaring a suspect dead. It includes opening the link."""
     gossip_interval_s: float = 0.1
     gossip_fanout: int = 3
     gossip_spacing_s: float = 0.01
-    """Least time between two rounds of gossip for new messages, so that a burst is sent together."""
+    """Minimum time between two rounds of gossip for new messages, so that a burst is sent together."""
     retransmit_mult: int = 4
     push_pull_interval_s: float = 15.0
     redial_interval_s: float = 30.0
+    """Interval between attempts to reconnect to a dead member."""
     join_retry_min_s: float = 1.0
     join_retry_max_s: float = 30.0
     awareness_max: int = 8
     sentinels: int = 3
+    """Number of members to which a link stays open, to detect their exit at once."""
     dead_shown_s: float = 60.0
+    """Time for which a Dead member stays listed before it is evicted."""
     tombstone_s: float = 86_400.0
     leave_wait_s: float = 0.3
     leave_resend_s: float = 0.08
     leave_acks: int = 3
     refute_spacing_s: float = 0.2
-    """Least time between two refutations, so that accusers can't make a node write its incarnation to disk more often.
-    """
+    """Minimum time between two refutations, so that accusers can't make a node write its incarnation to disk more
+    often."""
     update_deadline_max_s: float = 3_600.0
     max_body_bytes: int = 1_140
     max_members: int = 10_000
@@ -63,7 +66,7 @@ class SwimConfig(msgspec.Struct, frozen=True, kw_only=True):
             **{
                 "probe_interval_s": 3.0,
                 "probe_timeout_s": 1.5,
-                "link_patience_s": 5.0,
+                "link_timeout_s": 5.0,
                 "gossip_interval_s": 0.5,
                 "gossip_fanout": 4,
                 "push_pull_interval_s": 30.0,
@@ -73,12 +76,12 @@ class SwimConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def local(cls, **changes: Any) -> SwimConfig:
-        """Settings for a pool on one host, where answers come at once or not at all."""
+        """Settings for a pool on one host, where responses come at once or not at all."""
         return cls(
             **{
                 "probe_interval_s": 0.5,
                 "probe_timeout_s": 0.2,
-                "link_patience_s": 1.5,
+                "link_timeout_s": 1.5,
                 "gossip_interval_s": 0.05,
                 **changes,
             }
@@ -87,7 +90,9 @@ class SwimConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 def suspicion_min_s(n: int, config: SwimConfig) -> float:
     """Returns the shortest suspicion timeout, `4·log10(max(10, n))·interval`, which applies once enough others confirm.
-    `n` counts this node too."""
+
+    `n` counts this node too.
+    """
     return config.suspicion_mult * log10(max(10, n)) * config.probe_interval_s
 
 
@@ -99,12 +104,12 @@ def suspicion_timeout_s(n: int, confirmed: int, config: SwimConfig) -> float:
     """
     if config.suspicion_fixed_s is not None:
         return config.suspicion_fixed_s
-    least = suspicion_min_s(n, config)
+    min_s = suspicion_min_s(n, config)
     k = min(config.confirmations, n - 2)
     if k < 1:
-        return least
-    most = config.suspicion_max_mult * least
-    return max(least, most - (most - least) * log(confirmed + 1) / log(k + 1))
+        return min_s
+    max_s = config.suspicion_max_mult * min_s
+    return max(min_s, max_s - (max_s - min_s) * log(confirmed + 1) / log(k + 1))
 
 
 def retransmit_limit(n: int, config: SwimConfig) -> int:
@@ -113,6 +118,8 @@ def retransmit_limit(n: int, config: SwimConfig) -> int:
 
 
 def refusals_needed(others: int) -> int:
-    """Returns how many members must have had a connect refused before a process counts as exited: two, or one if
-    `others` is at most 1. `others` counts the members besides the accused, this node included."""
+    """Returns the number of members that must report refused connections before a process counts as exited.
+
+    `others` is the number of members besides the suspect, including this node.
+    """
     return 1 if others <= 1 else 2

@@ -1,4 +1,4 @@
-"""Timers by key, in a heap. Replaced timers are skipped when they come up, and all can be moved together."""
+"""A heap of named timers. Cancelled and replaced entries are removed lazily."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ class Timers:
     def __init__(self) -> None:
         self._heap: list[tuple[float, int, Hashable]] = []
         self._at: dict[Hashable, tuple[float, int]] = {}
+        """The (deadline, sequence number) of each active timer. Heap entries with another sequence number are stale."""
         self._seq = 0
 
     def __len__(self) -> int:
@@ -30,8 +31,8 @@ class Timers:
 
     def set_sooner(self, key: Hashable, at: float) -> None:
         """Sets the timer of `key`, unless that timer is already due at `at` or before."""
-        held = self._at.get(key)
-        if held is None or held[0] > at:
+        active = self._at.get(key)
+        if active is None or active[0] > at:
             self.set(key, at)
 
     def cancel(self, key: Hashable) -> None:
@@ -39,16 +40,16 @@ class Timers:
 
     def at(self, key: Hashable) -> float | None:
         """Returns the time at which `key` is due, or None."""
-        held = self._at.get(key)
-        return None if held is None else held[0]
+        active = self._at.get(key)
+        return None if active is None else active[0]
 
     def next(self) -> float:
         """Returns the earliest deadline; infinity if there is none."""
         heap = self._heap
         while heap:
             at, seq, key = heap[0]
-            held = self._at.get(key)
-            if held is not None and held[1] == seq:
+            active = self._at.get(key)
+            if active is not None and active[1] == seq:
                 return at
             heappop(heap)
         return inf
@@ -58,19 +59,19 @@ class Timers:
         at = self.next()
         if at > now:
             return None
-        key = heappop(self._heap)[2]
+        _, _, key = heappop(self._heap)
         del self._at[key]
         return key, at
 
-    def shift(self, by: float) -> None:
-        """Moves every deadline by `by` seconds."""
-        self._rebuild(by)
+    def shift(self, offset_s: float) -> None:
+        """Moves every deadline by `offset_s` seconds."""
+        self._rebuild(offset_s)
 
     def clear(self) -> None:
         self._at.clear()
         self._heap.clear()
 
-    def _rebuild(self, by: float) -> None:
-        self._at = {key: (at + by, seq) for key, (at, seq) in self._at.items()}
+    def _rebuild(self, offset_s: float) -> None:
+        self._at = {key: (at + offset_s, seq) for key, (at, seq) in self._at.items()}
         self._heap = [(at, seq, key) for key, (at, seq) in self._at.items()]
         heapify(self._heap)

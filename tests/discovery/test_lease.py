@@ -126,7 +126,7 @@ def test_of_every_pair_of_claims_of_two_holders_exactly_one_prevails_as_the_rule
         if one[0].holder == other[0].holder:
             continue
         weights = [
-            claim_weight(made, live=live, stands=fresh and made.renewal > 0)
+            claim_weight(made, live=live, is_active=fresh and made.renewal > 0)
             for made, live, fresh in (one, other)
         ]
         assert (weights[0] > weights[1]) is by_the_rule(one, other), (one, other)

@@ -46,7 +46,7 @@ def memory(opener: Opener) -> object:
             who,
             s.newest.start_ms,
             [
-                (salt, x.top, x.opened_bits, x.heard_at, x.admitted, len(x.aeads))
+                (salt, x.top, x.opened_bits, x.received_at, x.admitted, len(x.aeads))
                 for salt, x in s.salts.items()
             ],
         )

@@ -201,7 +201,7 @@ class Net:
                     continue
                 view._verified[me.signed.sig] = me.signed.blob, me.record  # so that all rows share one record
                 view.merge_record(me.signed, None, None, rebroadcast=False)
-                view.timers.cancel(("meet", other.id))
+                view.timers.cancel(("first_probe", other.id))
                 member = view.members[other.id]
                 member.addr, member.rtt_s = other.addr, self.delay[1]
                 view.contacts[other.id].proven_addrs[other.addr] = now

@@ -59,7 +59,7 @@ def creds(token: str, seed: str) -> str:
 
 
 def test_nkey_is_read_and_named_as_nats_does() -> None:
-    assert parse_login(f"{SEED_TEXT}\n").answer("x")["nkey"] == PUBLIC_TEXT
+    assert parse_login(f"{SEED_TEXT}\n").connect_fields("x")["nkey"] == PUBLIC_TEXT
 
 
 @pytest.mark.parametrize(

@@ -223,7 +223,7 @@ def test_larger_pool_gets_as_many_probes_by_fewer_wake_ups(others: int, at_once:
     swim = with_members(*range(1, others + 1))
     probed: list[tuple[float, int]] = []
     for i in range(1, others + 1):
-        swim.view.timers.cancel(("meet", IDS[i].id))
+        swim.view.timers.cancel(("first_probe", IDS[i].id))
     while len(probed) < 6 * at_once:
         now = swim.deadline()
         swim.wake(now)

@@ -82,7 +82,7 @@ def test_load_requests_per_second_are_limited() -> None:
         for _ in range(200):
             now = START + second
             swim.view.members[IDS[1].id].vitals_at = None
-            swim._load_reports._asked_at.clear()
+            swim._load_reports._requested_at.clear()
             swim._set_time(now)
             swim._load_reports.request([IDS[1].id])
         count += len(asked(swim))
