@@ -9,8 +9,8 @@ from agent.core.lists.daemons import DAEMONS, HEALTHS
 from agent.core.lists.services import KINDS, SERVICES
 from agent.core.quantities import size_text
 from agent.core.safe_text import elide, shorten_reason
+from agent.views.cells import load_role
 from agent.views.daemons import STATE_ROLES, STATES, DaemonRow, Daemons, daemon_key, saturation
-from agent.views.fleet_columns import load_role
 from agent.views.glyphs import Glyphs
 from agent.views.list_view import Fields, is_failing, list_view, mesh_facts
 from agent.views.spans import Line

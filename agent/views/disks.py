@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from agent.core import formatting
 from agent.core.lists.disks import DISKS, FILLING, FULL, HANGING, MISSING, OK, READ_ONLY, STATES, ListedDisk
 from agent.core.safe_text import shorten_reason
+from agent.views.cells import load_role
 from agent.views.du import folder_locator
-from agent.views.fleet_columns import load_role
 from agent.views.list_view import Fields, ListRow, States, list_view, or_blank
 from agent.views.locator import Locator
 from agent.views.polled_rows import PolledRows

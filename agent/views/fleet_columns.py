@@ -1,261 +1,335 @@
-"""Defines the columns of the fleet view."""
+"""Declares the fleet's columns, for `qd nodes`, `qd view fleet`, filters and the dashboard.
+
+To add one, follow "A fleet column" in CONTRIBUTING.md.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import replace
-from functools import lru_cache
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Literal, TypedDict
 
 from agent.core import formatting
+from agent.core.host_metrics import HOST_METRICS, HostMetric, Unit
 from agent.core.safe_text import elide, pad, width
-from agent.views import metric_columns, patch_columns
-from agent.views.glyphs import GLYPH_SETS, STATES, UNSEEN, Glyphs, bar, spark
-from agent.views.locator import Kind, Value
-from agent.views.meshes import MeshRow
-from agent.views.node_causes import plain_reason
+from agent.views.cells import HOT_LOAD, count_line, reboot_line
+from agent.views.cells import load_role as load_role
+from agent.views.glyphs import STATES
+from agent.views.locator import Kind
+from agent.views.node_detail import detail_for_scripts
+from agent.views.node_detail import node_detail as node_detail
 from agent.views.node_row import FlagKey, NodeRow, NumberKey, TextKey, node_marks, node_rows
 from agent.views.spans import Line
-from agent.views.table import CellContext, Column, hidden_column
+from agent.views.table import HIDDEN_FACT, CellContext, Column, hidden_column
 from agent.views.view_spec import ViewSpec
-from discovery.wording import counted
 
-RowCell = Callable[[NodeRow, CellContext, int], Line]
-RowValue = Callable[[NodeRow, float], Value]
+if TYPE_CHECKING:
+    NodeCell = Callable[[NodeRow, CellContext, int], Line]
+    Graphic = Literal[
+        "dimmed", "while_online", "meter", "state", "cpu_history", "failure_timeline", "services", "patches", "reboot",
+        "build",
+    ]  # fmt: skip
 
-WARM_LOAD = 0.8
-HOT_LOAD = 0.9
-"""Shares from which a load is drawn in the colours of warning and of trouble."""
+    class DashboardOptions(TypedDict, total=False):
+        """The fields of `Column` that can have a different value on the dashboard."""
+
+        title: str
+        widths: tuple[int, ...]
+        priority: int
+        grows: tuple[int, ...]
+        right: bool
+        needs: str
+        urgent: str
+
+
 FAR_MS = 20
-"""Round-trip time from which it is worth a column."""
-
-
-def load_role(value: float | None, calm: str = "text") -> str:
-    """Colour role of a load."""
-    return (
-        "soft"
-        if value is None
-        else "load-high"
-        if value >= HOT_LOAD
-        else "load-warm"
-        if value >= WARM_LOAD
-        else calm
-    )
-
-
-_TRENDS = {
-    sign: load_role((at + 0.5) / len(glyphs.spark), "spark")
-    for glyphs in GLYPH_SETS.values()
-    for at, sign in enumerate(glyphs.spark)
+"""The RTT column appears once a host's round-trip time reaches this value."""
+NOTABLE_SHARE = 0.05
+"""The SWAP and PRESSURE columns appear once a host's value reaches this fraction."""
+_STATE_WITH_AGE_CELLS = 14
+_SHORT_STAGES = {
+    "entering_maintenance": "entering",
+    "exiting_maintenance": "exiting",
+    "drain_failed": "failed",
 }
-"""Colour role of each sparkline sign."""
+_PRESSURES = [metric for metric in HOST_METRICS if metric.key.startswith("pressure.")]
 
 
-def sparkline(history: Sequence[int | None], cells: int, glyphs: Glyphs) -> Line:
-    """Returns a sparkline in the colours of its loads."""
-    return list(_coloured(spark(history, cells, glyphs)))
+@dataclass(frozen=True, eq=False, repr=False)
+class FleetColumn(Column[NodeRow]):
+    """A column of the fleet table. `cell` returns its text, which the dashboard can replace with a graphic."""
+
+    shown_if: Callable[[NodeRow], object] | None = None
+    """Tests a row for content. If any row passes, the fact named by `needs` is set, so the column appears."""
+    graphic: Graphic | None = None
+    """Name of the dashboard's cell in `tui/model/fleet/graphic_cells.py`. Agents don't load that drawing code."""
+    dashboard: DashboardOptions | None = None
+    """Overrides for the dashboard, such as the greater widths that a graphic needs."""
 
 
-@lru_cache(1024)
-def _coloured(signs: str) -> Line:
-    line: Line = []
-    text, role = "", ""
-    for sign in signs:
-        own = _TRENDS.get(sign, role or "spark")
-        if text and own != role:
-            line.append((text, role))
-            text = ""
-        text, role = text + sign, own
-    return [*line, (text, role)] if text else line
+def _text_cell(get_text: Callable[[NodeRow], str]) -> NodeCell:
+    def cell(row: NodeRow, context: CellContext, cells: int) -> Line:
+        text = get_text(row)
+        return [(elide(text, cells, context.glyphs.ellipsis) if text else formatting.UNKNOWN, "text")]
+
+    return cell
 
 
-def _name(row: NodeRow, context: CellContext, cells: int) -> Line:
-    return [(elide(row.name, cells, context.glyphs.ellipsis), "name")]
-
-
-def _state(row: NodeRow, context: CellContext, cells: int) -> Line:
-    age = formatting.age(row.since_ms(context.now)) if context.for_scripts else row.label_age(context.now)
-    word = (row.word or "unknown") if context.for_scripts else row.label
-    if cells < 14:
-        return [(elide(word, cells), row.role)]
-    return [(pad(word, 9), row.role), (age.rjust(5), "text")]
-
-
-def _host(row: NodeRow, context: CellContext, cells: int) -> Line:
-    return [(elide(row.host, cells, context.glyphs.ellipsis) if row.host else formatting.UNKNOWN, "text")]
-
-
-def _cpu(row: NodeRow, context: CellContext, cells: int) -> Line:
-    cpu = row.fields.cpu if row.state != "dead" else None
-    figure: Line = [(formatting.share(cpu).rjust(4), load_role(cpu))]
-    if cells < 13:
-        return figure
-    trend_cells = cells - 5
-    out: Line = []
-    if cells >= 24:
-        filled, rest = bar(cpu, 9, context.glyphs)
-        out = [(filled, load_role(cpu, row.role)), (rest, "track"), (" ", "text")]
-        trend_cells -= 10
-    if cpu is None and row.state == "dead":
-        return [(" " * (cells - 4), "text"), *figure]
-    return [*out, *sparkline(row.history, trend_cells, context.glyphs), (" ", "text"), *figure]
-
-
-def _share(key: NumberKey) -> tuple[RowCell, RowValue]:
+def _load_cell(key: NumberKey) -> NodeCell:
     def cell(row: NodeRow, context: CellContext, cells: int) -> Line:
         value = row.figure(key) if row.state != "dead" else None
         return [(formatting.load_share(key, value), load_role(value))]
 
-    return cell, lambda row, now: row.figure(key)
+    return cell
 
 
-def _rtt(row: NodeRow, context: CellContext, cells: int) -> Line:
-    value = row.fields.rtt_ms if row.state != "dead" else None
-    return [(formatting.rtt(value), "soft" if value is None else "text")]
+def _name_cell(row: NodeRow, context: CellContext, cells: int) -> Line:
+    return [(elide(row.name, cells, context.glyphs.ellipsis), "name")]
 
 
-def _daemons(row: NodeRow, context: CellContext, cells: int) -> Line:
+def _state_cell(row: NodeRow, context: CellContext, cells: int) -> Line:
+    if context.for_scripts:
+        label = row.word or "unknown"
+        age = formatting.age(row.since_ms(context.now))
+    else:
+        label = row.label
+        age = row.label_age(context.now)
+    if cells < _STATE_WITH_AGE_CELLS:
+        return [(elide(label, cells), row.role)]
+    return [(pad(label, 9), row.role), (age.rjust(5), "text")]
+
+
+def _rtt_cell(row: NodeRow, context: CellContext, cells: int) -> Line:
+    rtt_ms = row.fields.rtt_ms if row.state != "dead" else None
+    return [(formatting.rtt(rtt_ms), "soft" if rtt_ms is None else "text")]
+
+
+def _daemons_cell(row: NodeRow, context: CellContext, cells: int) -> Line:
     if row.daemons is None:
         return [(formatting.UNKNOWN, "soft")]
     running, total = row.daemons
     return [(f"{running}/{total}", "text" if running == total else "hot")]
 
 
-def _failures(row: NodeRow, context: CellContext, cells: int) -> Line:
-    value = row.fields.failures
-    return [(formatting.UNKNOWN if value is None else f"{value:.0f}", "hot" if value else "text")]
+def _failures_cell(row: NodeRow, context: CellContext, cells: int) -> Line:
+    count = row.fields.failures
+    return [(formatting.UNKNOWN if count is None else f"{count:.0f}", "hot" if count else "text")]
 
 
-def _uptime(row: NodeRow, context: CellContext, cells: int) -> Line:
-    up_ms = row.fields.uptime_ms if row.present else None
-    return [(formatting.age(up_ms and up_ms + (context.now - row.received) * 1000), "text")]
+def _uptime_cell(row: NodeRow, context: CellContext, cells: int) -> Line:
+    uptime_ms: float | None = row.fields.uptime_ms if row.present else None
+    if uptime_ms:
+        uptime_ms += (context.now - row.received) * 1000
+    return [(formatting.age(uptime_ms), "text")]
 
 
-def _age(row: NodeRow, context: CellContext, cells: int) -> Line:
+def _age_cell(row: NodeRow, context: CellContext, cells: int) -> Line:
     return [(formatting.age(row.age_ms(context.now)), "text")]
 
 
-def _notes(row: NodeRow, context: CellContext, cells: int) -> Line:
-    out: Line = []
-    room, is_tight = cells, _notes_ideal(row, context) > cells
+def _notes_cell(row: NodeRow, context: CellContext, cells: int) -> Line:
+    line: Line = []
+    room = cells
+    is_tight = _notes_width(row, context) > cells
     for word, role, _ in node_marks(row, context.me, context.holders, context.glyphs.lease):
         if is_tight and word.startswith(context.glyphs.lease):
             word = context.glyphs.lease
-        size = len(word) + (1 if out else 0)
+        size = len(word) + (1 if line else 0)
         if size > room:
             continue
-        if out:
-            out.append((" ", "text"))
-        out.append((word, role))
+        if line:
+            line.append((" ", "text"))
+        line.append((word, role))
         room -= size
-    return out
+    return line
 
 
-def _notes_ideal(row: NodeRow, context: CellContext) -> int:
+def _notes_width(row: NodeRow, context: CellContext) -> int:
     return sum(len(word) + 1 for word, _, _ in node_marks(row, context.me, context.holders)) - 1
 
 
-_SHORT = {"entering_maintenance": "entering", "exiting_maintenance": "exiting", "drain_failed": "failed"}
+def _maintenance_cell(row: NodeRow, context: CellContext, cells: int) -> Line:
+    if not row.maintenance:
+        return []
 
-
-def _maintenance(row: NodeRow, context: CellContext, cells: int) -> Line:
-    word = row.maintenance.replace("_", " ")
-    left = row.left_ms(context.now)
-    count = f" {formatting.countdown(left)}" if left is not None and left > 0 else ""
-    if width(word) > cells - len(count):
-        word = _SHORT.get(row.maintenance, word)
+    left_ms = row.left_ms(context.now)
+    countdown = f" {formatting.countdown(left_ms)}" if left_ms is not None and left_ms > 0 else ""
+    room = cells - len(countdown)
+    stage = row.maintenance.replace("_", " ")
+    if width(stage) > room:
+        stage = _SHORT_STAGES.get(row.maintenance, stage)
     role = "dead" if row.maintenance == "drain_failed" else "draining"
-    return [(elide(word, cells - len(count), context.glyphs.ellipsis) + count, role)] if word else []
+    return [(elide(stage, room, context.glyphs.ellipsis) + countdown, role)]
 
 
-def _text(key: TextKey, role: str = "text") -> tuple[RowCell, RowValue]:
+def _highest_pressure(row: NodeRow, now: float) -> float | None:
+    return max((value for value in map(row.metric, _PRESSURES) if value is not None), default=None)
+
+
+def _gauge_column(
+    key: str, title: str, priority: int, unit: Unit, about: str, get_value: Callable[[NodeRow, float], float | None],
+    group: str = "",
+) -> FleetColumn:  # fmt: skip
+    """Returns a column for a number with a unit, which appears only if a host reports a notable value."""
+
     def cell(row: NodeRow, context: CellContext, cells: int) -> Line:
-        value = row.text(key)
-        return [(elide(value, cells, context.glyphs.ellipsis) if value else formatting.UNKNOWN, role)]
+        value = get_value(row, context.now)
+        return [(formatting.metric_text(value, unit), "soft" if value is None else "text")]
 
-    return cell, lambda row, now: row.text(key) or None
+    def is_notable(row: NodeRow) -> bool:
+        value = get_value(row, 0.0)
+        return value is not None and (unit != "share" or value >= NOTABLE_SHARE)
+
+    cells = max(len(title), {"share": 4, "bytes_s": 6}.get(unit, 5))
+    kind: Kind = "share" if unit == "share" else "number"
+    return FleetColumn(
+        key, title, kind, (cells,), priority, cell, get_value, about,
+        right=True, needs=key, group=group, shown_if=is_notable, graphic="while_online",
+    )  # fmt: skip
 
 
-def _plain(
-    key: TextKey,
-    title: str,
-    kind: Kind,
-    widths: tuple[int, ...],
-    priority: int,
-    about: str,
-    needs: str = "",
-    fit: bool = False,
-    urgent: str = "",
-) -> Column[NodeRow]:
-    cell, value = _text(key)
-    ideal: Callable[[NodeRow, CellContext], int] | None = (
-        (lambda row, context: width(row.text(key))) if fit else None
-    )
-    return Column(
-        key, title, kind, widths, priority, cell, value, about, needs=needs, ideal=ideal, urgent=urgent
+def _metric_column(metric_key: str, title: str, priority: int, group: str = "") -> FleetColumn:
+    """Returns the column for one of `HOST_METRICS`. The column's key omits the suffix `_bytes_s`."""
+    metric = next(metric for metric in HOST_METRICS if metric.key == metric_key)
+    key = metric_key.removesuffix("_bytes_s")
+    return _gauge_column(
+        key, title, priority, metric.unit, metric.about, lambda row, now: row.metric(metric), group
     )
 
 
-def _load(key: NumberKey, title: str, priority: int, about: str, urgent: str = "") -> Column[NodeRow]:
-    cell, value = _share(key)
-    return Column(key, title, "share", (4,), priority, cell, value, about, right=True, urgent=urgent)
-
-
-FLEET: tuple[Column[NodeRow], ...] = (
-    Column(
-        "name", "NODE", "text", (6, 14, 40), 0, _name, lambda r, now: r.name, "the node's name",
-        ideal=lambda r, s: width(r.name), grows=(0, 3),
+# Positional arguments: key, title, kind of value, widths, priority, text cell, value for filters, description.
+FLEET = (
+    FleetColumn(
+        "name", "NODE", "text", (6, 14, 40), 0, _name_cell, lambda row, now: row.name, "the node's name",
+        ideal=lambda row, context: width(row.name), grows=(0, 3),
+        dashboard={"title": "HOST", "widths": (4, 20, 40)},
     ),
-    _plain("kind", "KIND", "word", (8,), 7, "gateway, broker, compute, registry, console, …", "kinds"),
-    replace(_plain("mesh", "MESH", "word", (5, 16), 6, "the mesh it is in", "meshes", True, "namesakes"), grows=(6,)),
-    Column(
-        "host", "HOST", "text", (8, 24), 7, _host, lambda r, now: r.host or None, "the hostname",
-        needs="hosts", ideal=lambda r, s: width(r.host),
+    FleetColumn(
+        "kind", "KIND", "word", (8,), 7, _text_cell(lambda row: row.kind), lambda row, now: row.kind or None,
+        "gateway, broker, compute, registry, console, …", needs="kinds",
+        graphic="dimmed",
     ),
-    Column(
-        "state", "STATE", "word", (14,), 0, _state, lambda r, now: r.state,
-        "its state, and for how long; the worst sorts first",
-        weight=lambda r: r.rank,
+    FleetColumn(
+        "mesh", "MESH", "word", (5, 16), 6, _text_cell(lambda row: row.mesh), lambda row, now: row.mesh or None,
+        "the mesh it is in", needs="meshes", urgent="namesakes", ideal=lambda row, context: width(row.mesh), grows=(6,),
+        graphic="dimmed", dashboard={"widths": (4, 16), "priority": 4, "grows": (4,)},
     ),
-    Column(
-        "cpu", "CPU", "share", (4, 13, 24, 36), 1, _cpu, lambda r, now: r.fields.cpu,
-        "CPU load of its host, with the last 60 samples", right=True, grows=(3, 8, 11),
+    FleetColumn(
+        "host", "HOST", "text", (8, 24), 7, _text_cell(lambda row: row.host), lambda row, now: row.host or None,
+        "the hostname", needs="hosts", ideal=lambda row, context: width(row.host),
+        shown_if=lambda row: row.is_host and row.host and row.host.partition(".")[0] not in row.name,
+        dashboard={"title": "HOSTNAME", "priority": 9},
     ),
-    _load("mem", "MEM", 3, "memory in use on its host"),
-    _load("disk", "DISK", 3, "use of the fullest local file system of its host", urgent="full"),
-    *metric_columns.SHOWN,
-    Column(
-        "rtt", "RTT", "number", (5,), 7, _rtt, lambda r, now: r.fields.rtt_ms,
-        "round-trip time from the node that the console is connected to, in milliseconds", right=True, needs="far",
+    FleetColumn(
+        "state", "STATE", "word", (_STATE_WITH_AGE_CELLS,), 0, _state_cell, lambda row, now: row.state,
+        "its state, and for how long; the worst sorts first", weight=lambda row: row.rank,
+        graphic="state", dashboard={"widths": (8, 12), "grows": (7,)},
     ),
-    Column(
-        "daemons", "DAEMONS", "number", (7,), 4, _daemons, lambda r, now: None if r.daemons is None else r.daemons[0],
-        "daemons: running / total", right=True, needs="daemons",
+    FleetColumn(
+        "cpu", "CPU", "share", (4,), 1, _load_cell("cpu"), lambda row, now: row.fields.cpu,
+        "CPU load of its host, with the last 60 samples", right=True,
+        graphic="cpu_history", dashboard={"widths": (12, 20), "grows": (6,), "right": False},
     ),
-    Column(
-        "failures", "FAIL", "number", (4,), 2, _failures, lambda r, now: r.fields.failures,
+    FleetColumn(
+        "mem", "MEM", "share", (4,), 3, _load_cell("mem"), lambda row, now: row.figure("mem"),
+        "memory in use on its host", right=True,
+        graphic="meter",
+        dashboard={"title": "MEMORY", "widths": (6, 9, 15), "priority": 2, "grows": (3, 6), "right": False},
+    ),
+    FleetColumn(
+        "disk", "DISK", "share", (4,), 3, _load_cell("disk"), lambda row, now: row.figure("disk"),
+        "use of the fullest local file system of its host", right=True, urgent="full",
+        graphic="meter",
+        dashboard={"widths": (4, 9, 15), "priority": 2, "grows": (3, 6), "right": False},
+    ),
+    _metric_column("load", "LOAD", 8),
+    _metric_column("swap", "SWAP", 7),
+    _gauge_column("pressure", "PRESSURE", 8, "share", "the highest of its three pressures", _highest_pressure),
+    _metric_column("temperature", "TEMP", 5),
+    replace(_metric_column("net_in_bytes_s", "IN", 6, group="network"), dashboard={"priority": 8}),
+    replace(_metric_column("net_out_bytes_s", "OUT", 6, group="network"), dashboard={"priority": 8}),
+    _metric_column("read_bytes_s", "READ", 12, group="drives"),
+    _metric_column("write_bytes_s", "WRITE", 12, group="drives"),
+    FleetColumn(
+        "rtt", "RTT", "number", (5,), 7, _rtt_cell, lambda row, now: row.fields.rtt_ms,
+        "round-trip time from the node that the console is connected to, in milliseconds", right=True,
+        needs="far", shown_if=lambda row: row.is_host and (row.fields.rtt_ms or 0.0) >= FAR_MS,
+    ),
+    FleetColumn(
+        "daemons", "DAEMONS", "number", (7,), 4, _daemons_cell,
+        lambda row, now: row.fields.daemons.running if row.daemons else None, "daemons: running / total", right=True,
+        needs="daemons", shown_if=lambda row: row.daemons and row.fields.daemons.total,
+        graphic="services", dashboard={"title": "SERVICES", "widths": (9,), "priority": 5, "needs": "", "right": False},
+    ),
+    FleetColumn(
+        "failures", "FAIL", "number", (4,), 2, _failures_cell, lambda row, now: row.fields.failures,
         "recent failures", right=True,
+        graphic="failure_timeline", dashboard={"title": "FAILURES", "widths": (8, 12, 16), "grows": (4, 5)},
     ),
-    *patch_columns.SHOWN,
-    Column(
-        "maintenance", "MAINTENANCE", "word", (13, 26), 5, _maintenance, lambda r, now: r.fields.maintenance or "",
-        "maintenance state, with the time left", needs="maintenance",
+    FleetColumn(
+        "patches", "PATCHES", "number", (7,), 5, lambda row, context, cells: count_line(row.figure("patches")),
+        lambda row, now: row.figure("patches"), "pending upgrades of its host", right=True,
+        needs="patches", shown_if=lambda row: row.figure("patches"),
+        graphic="patches", dashboard={"widths": (7, 17), "grows": (6,), "right": False},
     ),
-    Column(
-        "uptime", "UP", "duration", (4,), 5, _uptime, lambda r, now: r.fields.uptime_ms,
-        "how long its host has been up", right=True, needs="uptimes",
+    FleetColumn(
+        "security_patches", "SEC", "number", (3,), 6,
+        lambda row, context, cells: count_line(row.figure("security_patches"), "degraded"),
+        lambda row, now: row.figure("security_patches"), "pending upgrades with security fixes", right=True,
+        needs="security_patches", shown_if=lambda row: row.figure("security_patches"),
+        dashboard={"needs": HIDDEN_FACT},  # the graphic of PATCHES includes this count
     ),
-    _plain("build", "BUILD", "word", (12,), 9, "the build number of the agent that runs there", "builds"),
-    _plain("addr", "ADDRESS", "text", (15, 24), 10, "its address", fit=True),
-    Column(
-        "age", "SEEN", "duration", (4,), 1, _age, lambda r, now: r.age_ms(now),
-        "time since the last report", right=True,
+    FleetColumn(
+        "reboot_needed", "REBOOT", "flag", (6,), 5, lambda row, context, cells: reboot_line(row.fields.reboot_needed),
+        lambda row, now: bool(row.fields.reboot_needed), "whether its host needs a reboot", right=True,
+        needs="reboot_needed", shown_if=lambda row: row.fields.reboot_needed,
+        graphic="reboot",
     ),
-    Column(
-        "notes", "", "text", (5, 30), 6, _notes, lambda r, now: " ".join(w for w, _, _ in node_marks(r)) or None,
+    FleetColumn(
+        "maintenance", "MAINTENANCE", "word", (13, 26), 5, _maintenance_cell,
+        lambda row, now: row.fields.maintenance or "", "maintenance state, with the time left",
+        needs="maintenance", shown_if=lambda row: row.maintenance,
+        dashboard={"priority": 6},
+    ),
+    FleetColumn(
+        "uptime", "UP", "duration", (4,), 5, _uptime_cell, lambda row, now: row.fields.uptime_ms,
+        "how long its host has been up", right=True, needs="uptimes", shown_if=lambda row: row.fields.uptime_ms,
+        dashboard={"title": "UPTIME", "widths": (6,), "priority": 6},
+    ),
+    FleetColumn(
+        "build", "BUILD", "word", (12,), 9, _text_cell(lambda row: row.text("build")),
+        lambda row, now: row.text("build") or None, "the build number of the agent that runs there", needs="builds",
+        graphic="build", dashboard={"urgent": "older"},
+    ),
+    FleetColumn(
+        "addr", "ADDRESS", "text", (15, 24), 10, _text_cell(lambda row: row.text("addr")),
+        lambda row, now: row.text("addr") or None, "its address", ideal=lambda row, context: width(row.text("addr")),
+    ),
+    FleetColumn(
+        "age", "SEEN", "duration", (4,), 1, _age_cell, NodeRow.age_ms, "time since the last report", right=True,
+        graphic="dimmed", dashboard={"priority": 7},
+    ),
+    FleetColumn(
+        "notes", "", "text", (5, 30), 6, _notes_cell,
+        lambda row, now: " ".join(word for word, _, _ in node_marks(row)) or None,
         "notes: STALE, no answer, cordoned, INCOMPATIBLE, CLOCK, publisher, you",
-        ideal=_notes_ideal, needs="notes", grows=(6,), urgent="marks",
+        ideal=_notes_width, needs="notes", grows=(6,), urgent="marks",
     ),
 )  # fmt: skip
+FLEET_BY_KEY = {column.key: column for column in FLEET}
+
+RELEASED_COLUMNS = (
+    "name", "kind", "mesh", "host", "state", "cpu", "mem", "disk", "rtt", "daemons", "failures", "maintenance",
+    "build", "addr", "age", "notes",
+    "load", "swap", "pressure", "temperature", "net_in", "net_out", "read", "write",
+    "patches", "security_patches", "reboot_needed", "uptime",
+)  # fmt: skip
+"""The column order of `qd view fleet`. Scripts read columns by position, so only append to this list."""
+
+
+def _hidden_metric(metric: HostMetric) -> Column[NodeRow]:
+    kind: Kind = "share" if metric.unit == "share" else "number"
+    return hidden_column(metric.key, kind, metric.about, lambda row, now: row.metric(metric))
 
 
 def _hidden_flag(key: FlagKey, about: str) -> Column[NodeRow]:
@@ -271,132 +345,69 @@ def _hidden_text(key: TextKey, kind: Kind, about: str) -> Column[NodeRow]:
 
 
 FLEET_HIDDEN: tuple[Column[NodeRow], ...] = (
-    hidden_column("id", "word", "its id", lambda r, now: r.id),
-    hidden_column("node", "text", "the node's name", lambda r, now: r.name),
+    hidden_column("id", "word", "its id", lambda row, now: row.id),
+    hidden_column("node", "text", "the node's name", lambda row, now: row.name),
     hidden_column("since", "duration", "how long it has been in its state", NodeRow.since_ms),
-    hidden_column("fresh", "flag", "whether it runs the version installed on its host", lambda r, now: r.fields.fresh),
+    hidden_column("fresh", "flag", "whether it runs the version installed on its host", lambda row, now: row.fields.fresh),
     hidden_column(
         "stale", "flag", "whether it runs an older version than the one installed on its host",
-        lambda r, now: r.runs_old_code,
+        lambda row, now: row.runs_old_code,
     ),
     _hidden_flag("suspect", "whether it doesn't respond and other nodes are checking it"),
     _hidden_flag("cordoned", "whether it takes no new work"),
     _hidden_flag("overdue", "whether it is out of service beyond the planned end"),
-    hidden_column("away", "flag", "whether it is away: gone, and neither back nor forgotten", lambda r, now: r.away),
+    hidden_column("away", "flag", "whether it is away: gone, and neither back nor forgotten", lambda row, now: row.away),
     _hidden_flag("workstation", "whether it is an operator's own machine"),
     _hidden_flag("behind_nat", "whether it is behind a NAT router"),
     _hidden_text("max_role", "text", "the highest role that anybody has there"),
     _hidden_text("disk_mount", "text", "the folder of the fullest local file system"),
-    *metric_columns.HIDDEN,
+    # Filters also accept every metric under its JSON key.
+    *(_hidden_metric(metric) for metric in HOST_METRICS if metric.key not in FLEET_BY_KEY),
     _hidden_text("os", "text", "the operating system of its host"),
     _hidden_text("source", "word", "how the queried node knows it"),
-    hidden_column("expired", "flag", "whether its mesh has expired", lambda r, now: r.expired),
-    hidden_column("evidence", "word", "how its death was noticed: exited, silent", lambda r, now: r.evidence.kind or None),
-    hidden_column("reason", "text", "why it is in its state", lambda r, now: r.reason or None),
+    hidden_column("expired", "flag", "whether its mesh has expired", lambda row, now: row.expired),
+    hidden_column(
+        "evidence", "word", "how its death was noticed: exited, silent",
+        lambda row, now: row.evidence.kind or None,
+    ),
+    hidden_column("reason", "text", "why it is in its state", lambda row, now: row.reason or None),
     _hidden_number("wire", "its protocol version"),
     _hidden_number("incarnation", "how often it was started"),
 )  # fmt: skip
 
 
 def fleet_facts(rows: list[NodeRow], me: str = "", holders: Collection[str] = ()) -> frozenset[str]:
-    """Returns the optional columns that have content."""
-    facts = {"meshes"} if len({row.mesh for row in rows}) > 1 else set()
-    tests: dict[str, Callable[[NodeRow], object]] = {
-        "daemons": lambda row: row.daemons and row.daemons[1],
-        "uptimes": lambda row: row.fields.uptime_ms,
-        "far": lambda row: row.is_host and (row.fields.rtt_ms or 0.0) >= FAR_MS,
-        "maintenance": lambda row: row.maintenance,
-        "notes": lambda row: node_marks(row, me, holders),
-        "marks": lambda row: node_marks(row, "" if row.fields.connection else me, holders),
-        "hosts": lambda row: row.is_host and row.host and row.host.partition(".")[0] not in row.name,
-        "full": lambda row: row.state != "dead" and (row.fields.disk or 0.0) >= HOT_LOAD,
-    }
-    if len({row.name for row in rows}) < len(
-        rows
-    ):  # nodes of different meshes that only their mesh tells apart
-        facts.add("namesakes")
-    facts |= {fact for fact, test in tests.items() if any(map(test, rows))}
-    facts |= patch_columns.patch_facts(rows)
+    """Returns the facts about these rows that enable optional columns (`Column.needs`) or prioritise them (`urgent`).
+
+    `me` is the id of the connected node, and `holders` has the ids of the nodes that publish a mesh.
+    """
+    facts = {column.needs for column in FLEET if column.shown_if and any(map(column.shown_if, rows))}
     if len({row.host for row in rows}) < 2:
-        facts.discard("hosts")
+        facts.discard("hosts")  # all nodes run on one machine
+
     hosts = [row for row in rows if row.is_host]
-    facts |= {f"{key}s" for key in ("kind", "build") if len({row.text(key) for row in hosts} - {""}) > 1}
-    return frozenset(facts | metric_columns.figure_facts(rows))
-
-
-RELEASED_COLUMNS = (
-    *(
-        "name",
-        "kind",
-        "mesh",
-        "host",
-        "state",
-        "cpu",
-        "mem",
-        "disk",
-        "rtt",
-        "daemons",
-        "failures",
-        "maintenance",
-    ),
-    *("build", "addr", "age", "notes"),
-)
+    conditions = {
+        "meshes": len({row.mesh for row in rows}) > 1,
+        "namesakes": len({row.name for row in rows}) < len(rows),
+        "kinds": len({row.kind for row in hosts} - {""}) > 1,
+        "builds": len({row.text("build") for row in hosts} - {""}) > 1,
+        "notes": any(node_marks(row, me, holders) for row in rows),
+        "marks": any(node_marks(row, "" if row.fields.connection else me, holders) for row in rows),
+        "full": any(row.state != "dead" and (row.fields.disk or 0.0) >= HOT_LOAD for row in rows),
+    }
+    return frozenset(facts | {fact for fact, is_true in conditions.items() if is_true})
 
 
 def text_columns(rows: list[NodeRow], me: str) -> list[Column[NodeRow]]:
-    """Returns the columns of `qd view`: those of 0.3.0 in their places, because scripts count them, then the newer ones."""
+    """Returns the columns that `qd view fleet` prints for these rows."""
     facts = fleet_facts(rows, me) | {"kinds", "far", "builds"}
-    shown = {column.key: column for column in FLEET if not column.needs or column.needs in facts}
-    if not any(row.fields.failures for row in rows):
-        del shown["failures"]
-    return [shown.pop(key) for key in RELEASED_COLUMNS if key in shown] + list(shown.values())
-
-
-def node_detail(row: NodeRow, now: float, mesh: MeshRow | None = None) -> str:
-    """Returns the line below a node that needs an explanation; empty for others. `mesh`: the node's mesh, if
-    known."""
-    return plain_reason(detail_for_scripts(row, now, mesh))
-
-
-def detail_for_scripts(row: NodeRow, now: float, mesh: MeshRow | None = None) -> str:
-    """Returns that line with the node's own words."""
-    if row.state == UNSEEN:
-        if row.text("access") == "refused":
-            return f"unknown: your key has no access to mesh {row.mesh}"
-        since = (mesh.age_ms(now) if mesh is not None and mesh.expired else None) or row.since_ms(now)
-        heard = "" if since is None else f" for {formatting.age(since)}"
-        return f"unreachable{heard}: no reports from mesh {row.mesh}"
-    if row.state == "dead" or row.away:
-        return "; ".join(filter(None, (row.reason or "gone; the reason is not known", row.orders_text)))
-    stands = row.maintenance.replace("_", " ")
-    if row.word == row.reason:
-        return row.planned_text(now)
-    if row.state == "degraded":
-        cordoned = "" if stands else row.cordon_text(now)
-        return "; ".join(part for part in (row.reason, stands, cordoned) if part)
-    if row.state in ("draining", "updating") or row.maintenance:
-        # The reason of a draining node begins with its state of maintenance.
-        own = row.reason if row.state == "draining" else ""
-        text = own or ": ".join(filter(None, (stands, row.reason)))
-        if row.state == "draining" and own in ("", stands) and row.daemons and row.daemons[0]:
-            text = ": ".join(filter(None, (text, f"{counted(row.daemons[0], 'daemon')} to stop")))
-        left = row.left_ms(now)
-        count = ""
-        if left is not None:  # first, because the end of the line may be cut
-            count = (
-                f"{formatting.countdown(left)} left"
-                if left > 0
-                else f"past its deadline by {formatting.age(-left)}"
-            )
-        summary = ", ".join(filter(None, (count, text)))
-        parts = (row.planned_text(now), summary) if row.fields.overdue else (summary, row.planned_text(now))
-        return "; ".join(filter(None, parts))
-    cordoned = row.cordon_text(now)
-    return "; ".join(part for part in (row.reason if row.state == "alive" else "", cordoned) if part)
+    has_failures = any(row.fields.failures for row in rows)
+    columns = [FLEET_BY_KEY[key] for key in RELEASED_COLUMNS if key != "failures" or has_failures]
+    return [column for column in columns if not column.needs or column.needs in facts]
 
 
 def node_key(row: NodeRow) -> tuple[float, str, str]:
-    """Sort key of the default order: trouble first, then by name."""
+    """Returns the default sort key: problems first, then by name."""
     return row.rank, row.name, row.id
 
 

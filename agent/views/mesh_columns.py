@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 from agent.core import formatting
 from agent.core.safe_text import elide, width
-from agent.views.fleet_columns import load_role
+from agent.views.cells import load_role
 from agent.views.glyphs import PROBLEM, STATES, UNICODE, UNSEEN, Glyphs
 from agent.views.meshes import MeshRow, NumberKey, TextKey, mesh_rows
 from agent.views.spans import Line, line_width

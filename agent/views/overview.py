@@ -17,10 +17,10 @@ from agent.core.safe_text import clean, width
 from agent.views.alerts import AlertRow
 from agent.views.daemons import DaemonRow
 from agent.views.events import EventRow
-from agent.views.fleet_columns import detail_for_scripts, node_detail
 from agent.views.glyphs import RANK, UNSEEN
 from agent.views.meshes import MeshRow
 from agent.views.node_causes import DAEMON_CODES, ailments, only_busy
+from agent.views.node_detail import detail_for_scripts, node_detail
 from agent.views.node_row import NodeRow
 from agent.views.polled_rows import ReportedRow
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from agent.core import formatting
 from agent.core.lists.patches import PATCHES, ListedPatches, kept_texts
 from agent.core.safe_text import shorten
+from agent.views.cells import count_line, reboot_line
 from agent.views.list_view import Fields, ListRow, list_view
 from agent.views.polled_rows import PolledRows
 from agent.views.spans import Line
@@ -15,18 +15,6 @@ from agent.views.view_spec import PolledView
 from discovery.wording import counted, some_names
 
 NAMES_MAX = 6
-
-
-def count_line(count: float | None, role: str = "text") -> Line:
-    """Returns the cell of a number of upgrades; `role` is for one above 0."""
-    return [(formatting.UNKNOWN, "soft")] if count is None else [(f"{count:.0f}", role if count else "text")]
-
-
-def reboot_line(is_needed: bool | None) -> Line:
-    """Returns the cell that says if a host needs a reboot."""
-    if is_needed is None:
-        return [(formatting.UNKNOWN, "soft")]
-    return [("needed", "degraded") if is_needed else ("no", "text")]
 
 
 class PatchRow(ListRow[ListedPatches]):

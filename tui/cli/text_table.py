@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -11,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from agent.core.formatting import UNKNOWN, age, countdown, date, fill, finite_number, moment, rtt, share
+from agent.core.formatting import UNKNOWN, age, countdown, date, finite_number, moment
 from agent.core.safe_text import clean, pad, width
 from agent.views.glyphs import UNICODE
 from agent.views.node_causes import plain_reason
@@ -23,7 +22,6 @@ if TYPE_CHECKING:
     from agent.core.api.events import Event
     from agent.core.api.lists import Row
     from agent.core.api.meshes import MeshInfo
-    from agent.core.lists.nodes import ListedNode
     from agent.views.node_row import NodeRow
     from agent.views.table import Column
     from agent.views.view_spec import T, ViewSpec
@@ -76,6 +74,7 @@ def nodes_table(rows: Sequence[Row], me: str | None = None, every: bool = True) 
     """Formats `qd nodes`: trouble first in each mesh, and the evidence of a death on the line below. Without `every`, a
     terminal gets consoles and workstations only where their mesh has no host."""
     from agent.views.node_row import NodeRow as Whole
+    from tui.cli.node_columns import piped_columns, terminal_columns
 
     wholes = sorted((Whole(row, 0.0) for row in rows), key=lambda w: (not w.is_host, w.mesh, w.rank, w.name))
     if not wholes:
@@ -83,7 +82,7 @@ def nodes_table(rows: Sequence[Row], me: str | None = None, every: bool = True) 
     if not every and is_terminal(sys.stdout):
         with_hosts = {whole.mesh for whole in wholes if whole.is_host}
         wholes = [whole for whole in wholes if whole.is_host or whole.mesh not in with_hosts]
-    columns = _node_columns(wholes)
+    columns = terminal_columns(wholes) if is_terminal(sys.stdout) else piped_columns(wholes)
     text = table(
         list(columns),
         zip(*columns.values(), strict=True),
@@ -96,57 +95,6 @@ def nodes_table(rows: Sequence[Row], me: str | None = None, every: bool = True) 
         if note := row_note(row):
             lines.append(f"    {note}")
     return "\n".join(lines)
-
-
-def _node_columns(rows: list[NodeRow]) -> dict[str, list[str]]:
-    """Returns the cells of `qd nodes` by their heading: all for a pipe, and on a terminal those that have something to say
-    and room."""
-    from agent.views import metric_columns, patch_columns
-    from agent.views.fleet_columns import FAR_MS
-    from agent.views.table import CellContext
-
-    def cells(column: Column[NodeRow]) -> list[str]:
-        return [column.cell(row, CellContext(), 0)[0][0] for row in rows]
-
-    nodes = [row.fields for row in rows]
-    found = {
-        "NODE": [node.name for node in nodes],
-        "STATE": [state_words(row.state, row.word) for row in rows],
-        "FOR>": [age(node.since_ms) for node in nodes],
-        "KIND": [node.kind for node in nodes],
-        "CPU>": [share(node.cpu) for node in nodes],
-        "MEM>": [share(node.mem) for node in nodes],
-        "DISK>": [fill(node.disk) for node in nodes],
-        "RTT>": [rtt(node.rtt_ms) for node in nodes],
-        "ADDR": [node.addr or UNKNOWN for node in nodes],
-        "BUILD": [build_words(node) for node in nodes],
-        "SEEN>": [age(node.last_seen_ms) for node in nodes],
-    }
-    up = {"UP>": [age(row.fields.uptime_ms if row.present else None) for row in rows]}
-    if not is_terminal(sys.stdout):
-        return (
-            found
-            | {f"{one.title}>": cells(one) for one in (*metric_columns.SHOWN, *patch_columns.SHOWN)}
-            | up
-        )
-    found["STATE"] = [state_words(row.role, row.label) for row in rows]
-    found["FOR>"] = [row.label_age(row.received) for row in rows]
-    if len({row.mesh for row in rows}) > 1:
-        found = {"NODE": found["NODE"], "MESH": [row.mesh for row in rows], **found}
-    hosts = [row for row in rows if row.is_host]
-    says = {
-        "KIND": any(row.kind != "compute" for row in hosts),
-        "RTT>": any((row.fields.rtt_ms or 0.0) >= FAR_MS for row in hosts),
-        "BUILD": len({row.fields.build for row in hosts}) > 1 or any(row.runs_old_code for row in rows),
-    }
-    found = {head: column for head, column in (found | up).items() if says.get(head, True)}
-    facts = {*metric_columns.figure_facts(rows), *patch_columns.patch_facts(rows)}
-    room = shutil.get_terminal_size().columns - len("  you")
-    room -= sum(max(map(width, (head.rstrip(">"), *column))) + 2 for head, column in found.items())
-    for one in (*patch_columns.SHOWN, *metric_columns.SHOWN):
-        if one.key in facts and (room := room - one.widths[0] - 2) >= 0:
-            found[f"{one.title}>"] = cells(one)
-    return found
 
 
 def first_lines(text: str, lines: int) -> str:
@@ -209,19 +157,6 @@ def view_table(lines: Sequence[Sequence[str]]) -> str:
     """Formats a view: titles, then rows."""
     titles, *rows = lines
     return table(titles, rows) if rows else "nothing to show"
-
-
-def state_words(state: str, word: str | None = None) -> str:
-    """Returns the sign and the word of a state."""
-    return f"{UNICODE.state(state)} {word or state}" if state else UNKNOWN
-
-
-def build_words(node: ListedNode) -> str:
-    """Returns the short build, and STALE if the node's disk holds other code."""
-    build = (node.build or "")[:12]
-    if not build:
-        return UNKNOWN
-    return f"{build} STALE" if node.fresh is False else build
 
 
 def printed_time(at_ms: float | None) -> str:

@@ -16,6 +16,7 @@ from agent.alerts.evaluate.row_matches import end_text, lasted_text, make_match,
 from agent.alerts.records.alert_record import FUTURE_MS, Alert
 from agent.alerts.records.moment import Now
 from agent.core import formatting
+from agent.core.host_metrics import HOST_METRICS, Unit
 from agent.core.lists import LISTS
 from agent.core.lists.disks import DISKS, FULL
 from agent.core.lists.problem import CAUSES_MAX, CUT_OFF, DAEMON, DEAD, Problem, Rank, same_row_key
@@ -23,7 +24,6 @@ from agent.host.disks.space import FULL_FROM
 from agent.spec.alert_rules import AlertRule, with_view
 from agent.views.locator import Field, FindHost, Locator, Predicate, Schema, Term, split_values
 from agent.views.meshes import MeshRow
-from agent.views.metric_columns import UNITS
 from agent.views.node_row import NodeRow
 from agent.views.registry import VIEWS, LocatorError, check_first_word, check_values, parse_locator
 from agent.views.row_filter import compile_filter, figure_of
@@ -49,6 +49,12 @@ STATE_COLUMNS = frozenset(
     }
 )
 """Columns that don't change while a row's state lasts, so that a match is as old as that state."""
+UNITS: dict[str, Unit] = {
+    "pressure": "share",
+    **{metric.key: metric.unit for metric in HOST_METRICS},
+    **{metric.key.removesuffix("_bytes_s"): metric.unit for metric in HOST_METRICS},
+}
+"""The unit of each fleet column that shows one of `HOST_METRICS`."""
 METRIC_COLUMNS = frozenset({"cpu", "mem", "disk", "rtt", "daemons", "failures", *UNITS})
 """Node columns whose values change without a gossip update."""
 TEXT_CHARS_MAX = 980

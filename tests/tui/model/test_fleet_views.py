@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from agent.process.system.log_levels import level_of
 from agent.views.daemons import Daemons, resources_text
 from agent.views.failures import Failures
-from agent.views.fleet_columns import node_detail
 from agent.views.glyphs import ASCII, UNICODE
 from agent.views.locator import Locator
 from agent.views.logs import (
@@ -25,6 +24,7 @@ from agent.views.logs import (
     sources_locator,
     with_min_level,
 )
+from agent.views.node_detail import node_detail
 from agent.views.node_row import NodeRow
 from agent.views.polled_rows import SILENT_KEPT_S, STALE_S
 from agent.views.registry import VIEWS, parse_locator

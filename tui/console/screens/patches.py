@@ -8,8 +8,9 @@ from textual.widget import Widget
 
 from agent.core import formatting
 from agent.core.safe_text import elide, pad
+from agent.views.cells import reboot_line
 from agent.views.glyphs import UNSEEN
-from agent.views.patches import VIEW, PatchRow, reboot_line
+from agent.views.patches import VIEW, PatchRow
 from agent.views.spans import Line
 from agent.views.table import CellContext
 from tui.console.context import ConsoleContext

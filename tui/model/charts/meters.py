@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from agent.core.formatting import load_share
-from agent.views.fleet_columns import load_role
+from agent.views.cells import load_role
 from agent.views.glyphs import ASCII, UNICODE, Glyphs
 from agent.views.spans import Line
 

@@ -11,7 +11,7 @@ from agent.core.lists.processes import ListedUsage
 from agent.core.lists.typed_row import typed_row
 from agent.core.quantities import size_text
 from agent.core.safe_text import elide
-from agent.views.fleet_columns import load_role
+from agent.views.cells import load_role
 from agent.views.glyphs import Glyphs
 from agent.views.spans import Line
 

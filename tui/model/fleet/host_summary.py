@@ -6,8 +6,8 @@ from agent.core.formatting import age
 from agent.core.safe_text import elide, shorten_reason
 from agent.views.daemons import capacity_text
 from agent.views.fleet import Fleet
-from agent.views.fleet_columns import node_detail
 from agent.views.glyphs import Glyphs
+from agent.views.node_detail import node_detail
 from agent.views.node_row import NodeRow, node_marks
 from agent.views.spans import Line, fit_pieces, line_width
 from tui.model.agent_version import older_version

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 from agent.core import formatting
 from agent.core.safe_text import elide, shorten, wrap
-from agent.views.fleet_columns import node_detail
 from agent.views.glyphs import PROBLEM, Glyphs
 from agent.views.meshes import MeshRow
+from agent.views.node_detail import node_detail
 from agent.views.node_row import NodeRow, node_marks
 from agent.views.spans import Line, Span, fit, fit_pieces, justify, line_width
 from discovery.wording import counted
