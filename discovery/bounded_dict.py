@@ -9,14 +9,14 @@ from typing import TypeVar
 Key = TypeVar("Key")
 Value = TypeVar("Value")
 
-NOTES_MAX = 10_000
+DEFAULT_MAX_SIZE = 10_000
 """Default capacity. It equals the maximum size of a mesh, so a dict keyed by node evicts only former members."""
 
 
 class BoundedDict(OrderedDict[Key, Value]):
     """An ordered dict that keeps the `max_size` most recently assigned keys, oldest first."""
 
-    def __init__(self, max_size: int = NOTES_MAX) -> None:
+    def __init__(self, max_size: int = DEFAULT_MAX_SIZE) -> None:
         super().__init__()
         self._max_size = max_size
 

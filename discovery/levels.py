@@ -36,7 +36,7 @@ ANNOUNCING = 4
 """A node republishes its record whenever an input of the built-in alerts changes."""
 RELAYING = 4
 """A node of any kind can relay connections. Below this level, only gateways and consoles can."""
-CALM = 5
+IDLE_MODE = 5
 """A node supports idle mode: fewer probes, TCP keepalives to its neighbours, and leases without renewals."""
 REPORTS = 5
 """A node supports contacts that receive reports. Older nodes ignore such a contact entirely."""
@@ -95,6 +95,6 @@ def too_old(*names: str, to: str = "do this") -> str:
     return f"{subject} {runs} an older version that can't {to}; upgrade {hosts} with `qd deploy`".lstrip()
 
 
-def if_old(refusal: Refused, name: str, code: str = "old_build") -> Refused:
+def with_upgrade_advice(refusal: Refused, name: str, code: str = "old_build") -> Refused:
     """Converts an `unknown_method` refusal into advice to upgrade the node `name`. Returns other refusals unchanged."""
     return Refused(code, too_old(name)) if refusal.code == "unknown_method" else refusal

@@ -1,6 +1,6 @@
 """Node states: the seven states, the legal transitions, and the kinds of evidence for an absence.
 
-`MOVES` is the only table of legal transitions; a test compares docs/internals/design.md with it.
+`TRANSITIONS` is the only table of legal transitions; a test compares docs/internals/design.md with it.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ EVIDENCE_TEXT = {
 _SERVING = (State.ALIVE, State.DEGRADED)
 _STARTED = (*_SERVING, State.DRAINING)
 _PRESENT = (State.JOINING, State.ALIVE, State.DEGRADED, State.UPDATING, State.DRAINING)
-MOVES: dict[tuple[State, State], Actor] = {
+TRANSITIONS: dict[tuple[State, State], Actor] = {
     **{(State.JOINING, new): Actor.NODE for new in _STARTED},
     (State.ALIVE, State.DEGRADED): Actor.NODE,
     (State.DEGRADED, State.ALIVE): Actor.NODE,
@@ -103,6 +103,6 @@ which `swim` checks.
 """
 
 
-def may_move(old: State, new: State) -> bool:
+def can_transition(old: State, new: State) -> bool:
     """Returns True if a node may go from `old` to `new`. Staying in a state is no transition."""
-    return (old, new) in MOVES
+    return (old, new) in TRANSITIONS

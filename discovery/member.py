@@ -199,7 +199,7 @@ _encoder = msgspec.msgpack.Encoder()
 _decode_record = msgspec.msgpack.Decoder(Record)
 
 
-LONGEST: dict[str, object] = {
+LONGEST_VALUES: dict[str, object] = {
     "incarnation": LONGEST_INT,
     "version": VERSION_MAX,
     "deadline_ms": LONGEST_INT,
@@ -244,7 +244,7 @@ def tags_excess(record: Record) -> int:
     This assumes the longest values that the other fields can get during the node's life.
     """
     # A restricted node runs no daemons, so the name of its restriction fits into the room of `keeps`.
-    longest = msgspec.structs.replace(record, reason="", causes=None, restriction="", **LONGEST)
+    longest = msgspec.structs.replace(record, reason="", causes=None, restriction="", **LONGEST_VALUES)
     # The fields of 0.4.0 fit into the room of `maintenance`, whose longest word has 20 letters.
     # An empty `restriction` takes one of the bytes that `incarnation` needs only after four billion starts.
     latest_bytes = 5
@@ -305,7 +305,7 @@ class Member:
     evidence_by: tuple[int, ...] = ()
     suspect_since: float | None = None
     rtt_s: float | None = None
-    rtt_rough: bool = False
+    is_rtt_provisional: bool = False
     """True if `rtt_s` was measured during an overload, and is therefore unreliable."""
     addr: Addr | None = None
     """The address from which the member last responded, if any."""

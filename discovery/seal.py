@@ -43,7 +43,7 @@ KEY_BYTES = 32
 SALT_RANDOM_BYTES = 8
 WINDOW = 1024
 QUIET_S = 10.0
-SALTS_A_SENDER = 4
+MAX_SALTS_PER_SENDER = 4
 MAX_SENDERS = 16_384
 """Maximum number of senders with stored windows; beyond that, the one silent for longest is removed."""
 MAX_NON_PRIMARY_ADDRS = 4096
@@ -348,7 +348,7 @@ class Opener:
             raise OldSalt("a packet of a process that a newer one replaced")
         state.admitted = True
         sender.salts[salt] = state
-        if len(sender.salts) > SALTS_A_SENDER:
+        if len(sender.salts) > MAX_SALTS_PER_SENDER:
             evictable = [
                 (other.received_at, other_salt)
                 for other_salt, other in sender.salts.items()

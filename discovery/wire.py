@@ -239,7 +239,7 @@ class SyncRequest(msgspec.Struct, frozen=True, array_like=True):
     notes: Annotated[list[Note], Meta(max_length=NOTES_MAX)] = []
 
 
-class SyncAnswer(msgspec.Struct, frozen=True, array_like=True):
+class SyncResponse(msgspec.Struct, frozen=True, array_like=True):
     """A push/pull response: the records that the requester lacks, and the ids whose records the responder needs.
 
     If `more` is True, the response was truncated and the push/pull should be repeated.
@@ -259,7 +259,7 @@ _raw_parts_decoder = msgspec.msgpack.Decoder(Annotated[list[msgspec.Raw], Meta(m
 _message_decoder = msgspec.msgpack.Decoder(AnyMessage)
 _untyped_decoder = msgspec.msgpack.Decoder()
 _request_decoder = msgspec.msgpack.Decoder(SyncRequest)
-_response_decoder = msgspec.msgpack.Decoder(SyncAnswer)
+_response_decoder = msgspec.msgpack.Decoder(SyncResponse)
 _DECODE_ERRORS = (msgspec.MsgspecError, ValueError, RecursionError, OverflowError)
 HEADER_MAX_BYTES: Final = 3
 
@@ -318,7 +318,7 @@ def _has_unknown_tag(part: msgspec.Raw) -> bool:
     )
 
 
-def encode_sync(body: SyncRequest | SyncAnswer | Tomb | SignedRecord) -> bytes:
+def encode_sync(body: SyncRequest | SyncResponse | Tomb | SignedRecord) -> bytes:
     """Returns an encoded push/pull body, or a part of one whose length is needed."""
     return _encode(body)
 
@@ -332,7 +332,7 @@ def decode_request(body: bytes) -> SyncRequest:
         raise RemoteError(f"push/pull request can't be decoded: {error}") from None
 
 
-def decode_answer(body: bytes) -> SyncAnswer:
+def decode_response(body: bytes) -> SyncResponse:
     """Returns the decoded push/pull response. Raises RemoteError if it isn't one."""
     try:
         _check_sync_size(body)

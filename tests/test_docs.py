@@ -18,7 +18,7 @@ import pytest
 
 from agent.process.systemd_unit import unit_text
 from agent.spec.parser import read_spec
-from discovery.lifecycle import MOVES, Actor, State
+from discovery.lifecycle import TRANSITIONS, Actor, State
 from tests.manual import DOCS, ROOT, TEXTS, setup_example
 from tui.cli.list_arguments import ListGroup
 from tui.cli.program import command_first, program, split_verbose
@@ -160,7 +160,9 @@ def transition_table() -> str:
     """Returns the legal state transitions as a Markdown table, with one column per actor."""
     rows = [["from", *(f"to, by the {actor}" for actor in Actor)], ["---"] * (1 + len(Actor))]
     for old in State:
-        cells = [", ".join(new.word for new in State if MOVES.get((old, new)) is actor) for actor in Actor]
+        cells = [
+            ", ".join(new.word for new in State if TRANSITIONS.get((old, new)) is actor) for actor in Actor
+        ]
         rows.append([f"**{old.word}**", *(cell or "–" for cell in cells)])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 
 from agent.node.components import Components
 from agent.process import ticker
-from discovery.levels import CALM, supports
+from discovery.levels import IDLE_MODE, supports
 from discovery.lifecycle import State
 from discovery.links import Link
 from discovery.member import Member
@@ -92,7 +92,7 @@ class IdleMode:
             is_unstable = member.suspect_since is not None or member.state in (State.JOINING, State.UPDATING)
             self._is_mesh_busy |= is_unstable or record.watched or record.kind == "console"
             # Older versions rely on being probed, and probes keep NAT mappings open.
-            self._needs_probes |= not supports(record, CALM) or is_behind_nat(member)
+            self._needs_probes |= not supports(record, IDLE_MODE) or is_behind_nat(member)
 
     def _is_silent(self, node: int, link: Link) -> bool:
         member = self._swim.present.get(node)

@@ -24,7 +24,7 @@ from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.bounded_dict import BoundedDict
 from discovery.errors import LocalError, Refused
 from discovery.identity import node_id, openssh_blob, openssh_pub
-from discovery.links import VISITOR, Link, Login, StockSession, VisitHandler
+from discovery.links import OPERATOR_USERNAME, Link, Login, SessionHandler, StockSession
 from discovery.links.limits import LoginKind, Role
 from discovery.member import Addr, Member, addr_text
 from discovery.sshkey import fingerprint
@@ -107,7 +107,7 @@ class LinkAuth:
         """
         pub = openssh_pub(key_line)
         key_fingerprint = fingerprint(openssh_blob(key_line))
-        if username in ("op", VISITOR):
+        if username in ("op", OPERATOR_USERNAME):
             return self._operator_login(key_line, pub, key_fingerprint, peer)
         if pub is None:
             return None
@@ -180,7 +180,7 @@ class LinkAuth:
 
             link.on_close(unwatch)
 
-    def start_ssh_session(self, session: StockSession) -> VisitHandler:
+    def start_ssh_session(self, session: StockSession) -> SessionHandler:
         """Starts a session for an operator who connects with a standard `ssh` client.
 
         The session code is imported on first use. Raises Refused `role` for a key that may only append.

@@ -14,7 +14,7 @@ from agent.programs.copies.member_fitness import peer_state
 from agent.programs.reconciler.inputs import Health, Id, PeerState
 from agent.programs.reconciler.peer_state import pool_health
 from agent.programs.reconciler.tuning import EngineConfig
-from discovery.bounded_dict import NOTES_MAX
+from discovery.bounded_dict import DEFAULT_MAX_SIZE
 from discovery.lifecycle import State
 from discovery.member import Member
 
@@ -63,7 +63,7 @@ class PeerMonitor:
             if self._published.get(member.id, PeerState(member.id)) != state:
                 yield state
                 self._published[member.id] = state
-        if len(self._published) > NOTES_MAX:
+        if len(self._published) > DEFAULT_MAX_SIZE:
             for gone in self._published.keys() - self._members.keys():
                 yield PeerState(gone)
                 del self._published[gone]
@@ -76,7 +76,7 @@ class PeerMonitor:
         self._choose()
         oldest = time.monotonic() - SAMPLE_MAX_AGE_S
         for member in self._chosen:
-            rtt_s = None if member.rtt_rough else member.rtt_s
+            rtt_s = None if member.is_rtt_provisional else member.rtt_s
             if rtt_s is not None and member.last_seen > oldest and member.present:
                 yield member.id, rtt_s * 1000
 

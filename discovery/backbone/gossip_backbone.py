@@ -232,9 +232,9 @@ class GossipBackbone:
         self.swim.link_opened(node, addr, time.monotonic())
         self.pool.flush()
 
-    def link_answered(self, node: int) -> None:
+    def link_responded(self, node: int) -> None:
         """Marks a member as alive, because it has responded over an SSH link."""
-        self.swim.link_answered(node, time.monotonic())
+        self.swim.link_responded(node, time.monotonic())
         self.pool.flush()
 
     def link_closed(self, node: int) -> None:

@@ -36,7 +36,7 @@ logger = logging.getLogger(__name__)
 
 CONNECT_S = 1.5
 """Timeout for TCP, TLS and the server's greeting together."""
-ANSWER_S = 1.0
+RESPONSE_TIMEOUT_S = 1.0
 """Timeout for one response of a server, or of a bucket's leader."""
 CREATE_S = 3.0
 """Timeout for creating a bucket; on three servers it elects a leader before it responds."""
@@ -258,7 +258,7 @@ class Connection:
     async def responds(self) -> bool:
         """Returns True if the server responds to a ping, regardless of the state of JetStream."""
         with ignore_library_errors(logger, "pinging NATS"):
-            async with self._timeout(ANSWER_S / 2):
+            async with self._timeout(RESPONSE_TIMEOUT_S / 2):
                 await self._client.flush(timeout=1)
             return not self.closed.is_set()
         return False
@@ -270,13 +270,13 @@ class Connection:
             callback(message.subject.rpartition(".")[2], message.data)
 
         with self._as_unavailable():
-            async with self._timeout(ANSWER_S):
+            async with self._timeout(RESPONSE_TIMEOUT_S):
                 await self._client.subscribe(subject, cb=on_message)
 
     async def publish(self, subject: str, payload: bytes) -> None:
         """Publishes a message to all subscribers, without an acknowledgement."""
         with self._as_unavailable():
-            async with self._timeout(ANSWER_S):
+            async with self._timeout(RESPONSE_TIMEOUT_S):
                 await self._client.publish(subject, payload)
 
     async def put(self, bucket: Bucket, key: str, value: bytes, revision: int | None = None) -> int:
@@ -346,7 +346,7 @@ class Connection:
         if revision is not None:
             headers["Nats-Expected-Last-Subject-Sequence"] = str(revision)
         try:
-            response = await self._request(bucket.subject(key), value, ANSWER_S, headers)
+            response = await self._request(bucket.subject(key), value, RESPONSE_TIMEOUT_S, headers)
         except NoRespondersError as error:
             raise BucketGone(f"{self.server}: no server has the bucket {bucket.name}") from error
         if response.error and revision is not None and response.error.err_code in _WRONG_REVISION:
@@ -359,7 +359,7 @@ class Connection:
         endpoint: str,
         body: Mapping[str, object] | None,
         *,
-        timeout_s: float = ANSWER_S,
+        timeout_s: float = RESPONSE_TIMEOUT_S,
         allowed_code: int = 0,
         allow_errors: bool = False,
     ) -> _Response:

@@ -10,13 +10,19 @@ from discovery.links.link import Handler, Link
 from discovery.links.listener import Authorise, Listener, OnRefused
 from discovery.links.socket_pair import link_over_socket
 from discovery.links.ssh_channel import agent_keys, key_line
-from discovery.links.stock_ssh import VISITOR, StartVisit, StockSession, Terminal, VisitHandler
+from discovery.links.stock_ssh import (
+    OPERATOR_USERNAME,
+    SessionHandler,
+    StartSessionHandler,
+    StockSession,
+    Terminal,
+)
 from discovery.links.tunnel import IdleTimeout, SocketStream, Tunnel, splice
 from discovery.rpc import TunnelHandler
 
 __all__ = [
+    "OPERATOR_USERNAME",
     "TOUCH_NOTICE_AFTER_S",
-    "VISITOR",
     "Authorise",
     "Handler",
     "IdleTimeout",
@@ -25,13 +31,13 @@ __all__ = [
     "Listener",
     "Login",
     "OnRefused",
+    "SessionHandler",
     "SocketStream",
-    "StartVisit",
+    "StartSessionHandler",
     "StockSession",
     "Terminal",
     "Tunnel",
     "TunnelHandler",
-    "VisitHandler",
     "agent_keys",
     "dial",
     "key_line",

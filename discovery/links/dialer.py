@@ -39,7 +39,7 @@ from discovery.wording import some_names
 logger = logging.getLogger(__name__)
 
 DIAL_TIMEOUT_S = 5.0
-PERSON_TIMEOUT_S = 120.0
+TOUCH_TIMEOUT_S = 120.0
 """Time allowed for the user to touch a hardware key or enter its PIN. Other timeouts are paused meanwhile."""
 TOUCH_NOTICE_AFTER_S = 0.7
 """Time after which a pending signature means that the key waits for the user."""
@@ -103,11 +103,11 @@ def paused_timeout(timeout: asyncio.Timeout) -> Iterator[None]:
 async def wait_for_touch(signing: Awaitable[bytes], key_name: str, on_person: OnTouchNeeded) -> bytes:
     """Awaits a signature from a key that the user may have to touch.
 
-    Calls `on_person` with the key's name if signing isn't immediate. Raises TimeoutError after PERSON_TIMEOUT_S.
+    Calls `on_person` with the key's name if signing isn't immediate. Raises TimeoutError after TOUCH_TIMEOUT_S.
     """
     notice = asyncio.get_running_loop().call_later(TOUCH_NOTICE_AFTER_S, on_person, key_name)
     try:
-        async with asyncio.timeout(PERSON_TIMEOUT_S):
+        async with asyncio.timeout(TOUCH_TIMEOUT_S):
             return await signing
     finally:
         notice.cancel()

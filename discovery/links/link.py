@@ -87,7 +87,7 @@ class Link:
         self.dialled = dialled
         self.methods = methods
         self.counters = counters
-        self.last_answer_at = time.monotonic()
+        self.last_response_at = time.monotonic()
         """Monotonic time of the peer's last response, even a late one. It starts as the time of the login."""
         self.received_bytes = 0
         self.close_reason = ""
@@ -334,7 +334,7 @@ class Link:
     def _dispatch(self, frame: Frame, size: int) -> None:
         """Routes a received frame. Frames for a call or stream that has already ended are ignored."""
         if frame.kind in (Kind.RESULT, Kind.ERROR):
-            self.last_answer_at = time.monotonic()
+            self.last_response_at = time.monotonic()
         match frame.kind:
             case Kind.CALL | Kind.STREAM | Kind.TUNNEL:
                 self._start_serving(frame)
@@ -382,7 +382,7 @@ class Link:
                 del tunnels[frame.id]
                 tunnel.shut_received(frame.body)
                 if frame.kind == Kind.SHUT_BACK:
-                    self.last_answer_at = time.monotonic()
+                    self.last_response_at = time.monotonic()
                     response = self._pending_calls.get(frame.id)
                     if response is not None and not response.done():
                         response.set_exception(decode_error(frame.body))

@@ -45,9 +45,9 @@ from discovery.links.ssh_channel import (
 )
 from discovery.links.stock_ssh import (
     CLOSE_AFTER_S,
+    OPERATOR_USERNAME,
     SESSIONS_MAX,
-    VISITOR,
-    StartVisit,
+    StartSessionHandler,
     StockSession,
     sockets_in_memory,
 )
@@ -90,7 +90,7 @@ class Listener:
         authorise: Authorise,
         on_link: Callable[[Link], None] | None = None,
         on_refused: OnRefused | None = None,
-        receive: StartVisit | None = None,
+        receive: StartSessionHandler | None = None,
         limits: Limits | None = None,
         stretched: Callable[[float], float] = lambda seconds: seconds,
     ) -> None:
@@ -142,7 +142,7 @@ class Listener:
         methods: Mapping[str, Handler],
         on_link: Callable[[Link], None] | None = None,
         on_refused: OnRefused | None = None,
-        receive: StartVisit | None = None,
+        receive: StartSessionHandler | None = None,
         limits: Limits | None = None,
     ) -> Listener:
         """Starts to listen on a bound TCP socket. The listener owns the socket, and closes it at the end."""
@@ -380,7 +380,11 @@ class _LoginConnection(asyncssh.SSHServerConnection):
 
     async def create_agent_listener(self) -> bool:
         """Accepts agent forwarding only for sessions with a stock ssh client."""
-        if self.login is None or self.username != VISITOR or "agent-forwarding" in self.login.without:
+        if (
+            self.login is None
+            or self.username != OPERATOR_USERNAME
+            or "agent-forwarding" in self.login.without
+        ):
             self.listener.counters["refused_request"] += 1
             return False
         with sockets_in_memory():
@@ -462,7 +466,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         """
         if self.link is not None or self.login is None:
             return False
-        if self.username == VISITOR:
+        if self.username == OPERATOR_USERNAME:
             return self._accept_stock_session(self.login)
         if len(self.listener.links) >= self.listener.limits.max_links:
             self._close_code = "links_full"

@@ -24,7 +24,7 @@ from discovery.member import Addr
 
 logger = logging.getLogger(__name__)
 
-VISITOR = "operator"
+OPERATOR_USERNAME = "operator"
 """SSH user name with which operators log in from a stock ssh client."""
 CLOSE_AFTER_S = 5.0
 """Time after the end of the last session before its connection is closed here."""
@@ -57,7 +57,7 @@ class Terminal(NamedTuple):
     lines: int
 
 
-class VisitHandler(Protocol):
+class SessionHandler(Protocol):
     """The interface of a handler for one session."""
 
     def input_received(self, data: bytes) -> None: ...
@@ -74,7 +74,7 @@ class VisitHandler(Protocol):
         """Waits until the handler has finished, soon after `connection_lost`."""
 
 
-StartVisit = Callable[["StockSession"], VisitHandler]
+StartSessionHandler = Callable[["StockSession"], SessionHandler]
 """Called when the user's request is complete; returns the handler.
 
 Raises Refused to show the user an error and end the session.
@@ -101,12 +101,12 @@ class StockSession(asyncssh.SSHServerSession[bytes]):
         connection: Connection,
         chan: asyncssh.SSHServerChannel[bytes],
         login: Login,
-        start_handler: StartVisit,
+        start_handler: StartSessionHandler,
     ) -> None:
         self._connection = connection
         self._chan = chan
         self._start_handler = start_handler
-        self._handler: VisitHandler | None = None
+        self._handler: SessionHandler | None = None
         self.login = login
         self.addr: Addr = connection.addr
         self.command: str | None = None

@@ -252,7 +252,7 @@ class Swim:
             )
             self._notify_dead_member(member)
 
-    def link_answered(self, node: int, now: float) -> None:
+    def link_responded(self, node: int, now: float) -> None:
         """Marks a member as alive, because it has responded over an SSH link."""
         self._set_time(now)
         member = self.view.members.get(node)
@@ -335,7 +335,7 @@ class Swim:
             parts.append(wire.encode(wire.DeadNotice(sender, tombstone.incarnation)))
         return wire.join(parts)
 
-    def merge_ssh_hello_answer(self, body: bytes, node: int, addr: Addr, now: float) -> None:
+    def merge_ssh_hello_response(self, body: bytes, node: int, addr: Addr, now: float) -> None:
         """Merges the response to a join request over SSH, and starts a push/pull with `node`.
 
         `node` must have authenticated at `addr`.

@@ -42,7 +42,7 @@ class PushPull(msgspec.Struct, frozen=True):
 
 
 class SendOverLink(msgspec.Struct, frozen=True):
-    """Send `body` to this member over a link, because datagrams get lost; report a response by `link_answered`.
+    """Send `body` to this member over a link, because datagrams get lost; report a response by `link_responded`.
 
     With `dial`, open a link if there is none.
     """
@@ -55,7 +55,7 @@ class SendOverLink(msgspec.Struct, frozen=True):
 class SshHello(msgspec.Struct, frozen=True):
     """Send a join request over SSH, because `addr` didn't respond by UDP.
 
-    The peer passes `body` to `answer_ssh_hello`. Pass its response to `merge_ssh_hello_answer`.
+    The peer passes `body` to `answer_ssh_hello`. Pass its response to `merge_ssh_hello_response`.
     """
 
     addr: Addr

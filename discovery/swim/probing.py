@@ -453,9 +453,9 @@ class Prober:
         A sample taken during an overload is provisional: it is used only while no reliable sample exists.
         """
         is_slow = self.view.slow
-        if member.rtt_s is None or member.rtt_rough:
+        if member.rtt_s is None or member.is_rtt_provisional:
             member.rtt_s = rtt_s
-            member.rtt_rough = is_slow
+            member.is_rtt_provisional = is_slow
         elif not is_slow:
             member.rtt_s += (rtt_s - member.rtt_s) / RTT_SMOOTHING
 

@@ -157,7 +157,7 @@ class StateSync:
             wants = wants[: wire.WANT_MAX]
         self._receive_notes(request.notes, sender)
         return wire.encode_sync(
-            wire.SyncAnswer(view.local.signed, records, tombstones, wants, has_more, self._delegate_notes())
+            wire.SyncResponse(view.local.signed, records, tombstones, wants, has_more, self._delegate_notes())
         )
 
     def _records_for(
@@ -278,7 +278,7 @@ class StateSync:
         """Merges a member's push/pull response, and sends back the records that it requests."""
         view = self.view
         try:
-            response = wire.decode_answer(body)
+            response = wire.decode_response(body)
         except RemoteError:
             view.count("malformed_sync", sender)
             return

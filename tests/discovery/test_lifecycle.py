@@ -8,11 +8,11 @@ import pytest
 
 from discovery.lifecycle import (
     EVIDENCE_TEXT,
-    MOVES,
+    TRANSITIONS,
     Actor,
     Evidence,
     State,
-    may_move,
+    can_transition,
 )
 
 J, A, D, U, R, L, X = State
@@ -31,12 +31,12 @@ BY_HAND = {
 
 @pytest.mark.parametrize(("old", "new"), list(itertools.product(State, State)))
 def test_a_move_is_legal_exactly_when_the_prose_says_so(old: State, new: State) -> None:
-    assert may_move(old, new) == (new in BY_HAND[old])
+    assert can_transition(old, new) == (new in BY_HAND[old])
 
 
-@pytest.mark.parametrize("pair", list(MOVES))
+@pytest.mark.parametrize("pair", list(TRANSITIONS))
 def test_a_move_to_dead_is_made_by_observers_and_no_other_is(pair: tuple[State, State]) -> None:
-    assert (MOVES[pair] is Actor.OBSERVER) == (pair[1] is X)
+    assert (TRANSITIONS[pair] is Actor.OBSERVER) == (pair[1] is X)
 
 
 def test_the_numbers_that_travel_never_change() -> None:

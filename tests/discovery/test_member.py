@@ -14,7 +14,7 @@ from discovery.identity import Identity, verify
 from discovery.lifecycle import Cause, CauseCode, Evidence, State
 from discovery.member import (
     DROPPABLE,
-    LONGEST,
+    LONGEST_VALUES,
     RECORD_CONTEXT,
     RECORD_MAX_BYTES,
     Member,
@@ -93,12 +93,12 @@ def test_causes_travel_and_are_the_first_to_go_from_a_full_record() -> None:
 def test_every_field_of_a_record_has_its_room_reserved_or_may_be_left_out() -> None:
     """A field that is in none of the lists would take the room of others without a word."""
     limits = {field.name: field.type for field in msgspec.inspect.type_info(Record).fields}  # type: ignore[union-attr]
-    named = FIXED | LONGEST.keys() | set(DROPPABLE) | {"reason", "causes"}
+    named = FIXED | LONGEST_VALUES.keys() | set(DROPPABLE) | {"reason", "causes"}
     assert limits.keys() - named == set(), (
         "add it to FIXED, or to LONGEST or DROPPABLE in discovery/member.py"
     )
     assert named - limits.keys() == set()
-    for name, longest in LONGEST.items():
+    for name, longest in LONGEST_VALUES.items():
         if isinstance(longest, bytes | str):
             assert len(longest) == limits[name].max_length, name  # type: ignore[attr-defined]
 

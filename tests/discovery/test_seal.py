@@ -193,7 +193,7 @@ def test_salts_of_one_sender_are_bounded_and_the_newest_is_kept() -> None:
     opener.open(first, 0)
     for i in range(50):
         opener.open(sealer(i + 1, bytes([i]) * 8).seal(b""), 100 + i)
-    assert len(opener._senders[ME].salts) == seal.SALTS_A_SENDER
+    assert len(opener._senders[ME].salts) == seal.MAX_SALTS_PER_SENDER
     with pytest.raises(Replayed):
         opener.open(first, 200)
 

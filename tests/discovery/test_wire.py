@@ -121,7 +121,7 @@ def test_too_long_body_is_refused_before_decoding() -> None:
 
 @given(st.binary(max_size=300))
 def test_no_bytes_raise_anything_but_a_remote_error(raw: bytes) -> None:
-    for decode in (wire.decode, wire.decode_request, wire.decode_answer):
+    for decode in (wire.decode, wire.decode_request, wire.decode_response):
         try:
             decode(raw)
         except RemoteError:
@@ -144,7 +144,7 @@ _values = st.recursive(
 @pytest.mark.slow
 def test_no_values_raise_anything_but_a_remote_error(values: list[object]) -> None:
     raw = msgspec.msgpack.encode(values)
-    for decode in (wire.decode, wire.decode_request, wire.decode_answer):
+    for decode in (wire.decode, wire.decode_request, wire.decode_response):
         try:
             decode(raw)
         except RemoteError:
@@ -154,13 +154,13 @@ def test_no_values_raise_anything_but_a_remote_error(values: list[object]) -> No
 def test_push_pull_bodies_decode_to_themselves() -> None:
     request = wire.SyncRequest(SIGNED, [(2**64 - 1, 2, 3)], [(4, 5, 1)], False)
     tomb = wire.Tomb(SIGNED, Evidence.EXITED, 5, [EVERY[7]])
-    answer = wire.SyncAnswer(SIGNED, [SIGNED], [tomb], [1, 2], True)
+    answer = wire.SyncResponse(SIGNED, [SIGNED], [tomb], [1, 2], True)
     assert wire.decode_request(wire.encode_sync(request)) == request
-    assert wire.decode_answer(wire.encode_sync(answer)) == answer
+    assert wire.decode_response(wire.encode_sync(answer)) == answer
 
 
 def test_a_push_pull_body_too_long_is_refused() -> None:
-    for decode in (wire.decode_request, wire.decode_answer):
+    for decode in (wire.decode_request, wire.decode_response):
         with pytest.raises(RemoteError, match="exceed"):
             decode(bytes(wire.SYNC_MAX_BYTES + 1))
 

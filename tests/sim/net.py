@@ -483,7 +483,7 @@ class Net:
                 effect.body, node.id, (node.addr[0], 50_000 + node.index), target.clock(self.now)
             )
             self.after(target)
-            self.call(node, "link_answered", target.id)
+            self.call(node, "link_responded", target.id)
 
     def _knock(self, node: SimNode, effect: SshHello) -> None:
         self.at(self.now + 10 * self._hop(), self._knocked, node, node.life, effect)
@@ -496,7 +496,7 @@ class Net:
             answer = self.call(
                 target, "answer_ssh_hello", effect.body, node.id, (node.addr[0], 50_000 + node.index)
             )
-            self.call(node, "merge_ssh_hello_answer", answer, target.id, effect.addr)
+            self.call(node, "merge_ssh_hello_response", answer, target.id, effect.addr)
 
     def _push_pull(self, node: SimNode, effect: PushPull) -> None:
         self.at(self.now + 2 * self._hop(), self._push_pull_asked, node, node.life, effect.node)

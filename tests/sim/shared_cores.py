@@ -233,7 +233,7 @@ class SharedCores(Net):
             del self._dialling[key]
             self._keep_open(node, target)
             self.call(node, "link_opened", target.id, target.addr)
-            self._submit(target, "event", partial(self.call, target, "link_answered", node.id))
+            self._submit(target, "event", partial(self.call, target, "link_responded", node.id))
             for opened, _ in waiters:
                 opened()
 
@@ -296,7 +296,7 @@ class SharedCores(Net):
         def finish() -> None:
             nonlocal is_answered
             is_answered = True
-            self.call(node, "link_answered", target.id)
+            self.call(node, "link_responded", target.id)
 
         def try_new_link() -> None:
             if effect.dial and not is_answered:
@@ -318,7 +318,7 @@ class SharedCores(Net):
             self._submit(node, "push/pull", partial(merge, answer))
 
         def merge(answer: bytes) -> None:
-            self.call(node, "link_answered", target.id)
+            self.call(node, "link_responded", target.id)
             self.call(node, "push_pull_merge", answer, target.id)
 
         self._queued_link(node, target, partial(self._submit, target, "push/pull", respond))

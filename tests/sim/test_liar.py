@@ -212,7 +212,7 @@ def test_tombstones_of_live_nodes_in_push_pull_only_cause_checks() -> None:
     crew = [_accuse(other, target, 1 << 50, refused=True) for other in net.nodes[1:4]]
     tomb = wire.Tomb(target.swim.local.signed, Evidence.EXITED, 0, crew)
     left = wire.Tomb(target.swim.local.signed, Evidence.LEFT, 0, [])
-    body = wire.encode_sync(wire.SyncAnswer(liar.swim.local.signed, [], [tomb, left]))
+    body = wire.encode_sync(wire.SyncResponse(liar.swim.local.signed, [], [tomb, left]))
     for _ in range(30):
         for victim in net.nodes[4:]:
             net.call(victim, "push_pull_merge", body, liar.id)

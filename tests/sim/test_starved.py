@@ -37,14 +37,16 @@ def test_starved_pool_accuses_no_member_and_sends_less_than_healthy_one() -> Non
 def test_round_trips_of_a_starved_host_are_no_figures_of_its_members() -> None:
     net = starved()
     late = [m for node in net.nodes for m in node.swim.members.values()]
-    assert all(m.rtt_s < 0.2 for m in late if not m.rtt_rough), "but for the first late answers"
+    assert all(m.rtt_s < 0.2 for m in late if not m.is_rtt_provisional), "but for the first late answers"
     net.nodes[0].swim.join([net.add(seeds=(0,)).addr], net.nodes[0].clock(net.now))
     net.run(300)
     newcomer = net.nodes[-1].id
-    assert all(node.swim.members[newcomer].rtt_rough for node in net.nodes[:-1])
+    assert all(node.swim.members[newcomer].is_rtt_provisional for node in net.nodes[:-1])
     net.delay = (0.0002, 0.001)
     net.run(200)
-    assert all(m.rtt_s < 0.2 and not m.rtt_rough for node in net.nodes for m in node.swim.members.values())
+    assert all(
+        m.rtt_s < 0.2 and not m.is_rtt_provisional for node in net.nodes for m in node.swim.members.values()
+    )
 
 
 @pytest.mark.slow

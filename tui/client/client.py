@@ -37,7 +37,7 @@ from agent.mesh.network.link_silence import wait_until_silent
 from agent.process.home import RunEntry
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import Identity
-from discovery.levels import LOCK_OUTS, SKIPPED_CHANGES, if_old, supports, too_old
+from discovery.levels import LOCK_OUTS, SKIPPED_CHANGES, supports, too_old, with_upgrade_advice
 from discovery.links import Link, dial
 from discovery.rpc import Empty, Method, Request, Response, StreamMethod
 
@@ -163,7 +163,7 @@ class Client:
         try:
             return await self.call(method, request)
         except Refused as error:
-            raise if_old(error, self.name, error.code) from None
+            raise with_upgrade_advice(error, self.name, error.code) from None
 
     async def nodes_answer(self, mesh: str | None = None) -> NodesResponse:
         """Returns the node list. Raises Refused `unknown_mesh` if the agent doesn't know `mesh`."""
@@ -528,7 +528,7 @@ class Client:
                 async for item in items:
                     yield item
         except Refused as error:
-            raise if_old(error, self.name, error.code) from None
+            raise with_upgrade_advice(error, self.name, error.code) from None
         finally:
             watchdog.cancel()
 

@@ -23,7 +23,7 @@ from agent.core.api.sshd import CONNECT, SSHD
 from agent.core.settings.option_parsers import host_port
 from agent.process.home import Home, write_private
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
-from discovery.levels import if_old
+from discovery.levels import with_upgrade_advice
 from discovery.member import Addr, addr_text
 from discovery.sshkey import blob_of, fingerprint
 from tui.client import attach
@@ -249,7 +249,7 @@ async def stream_to(client: Client, node: str) -> Tunnel:
     try:
         return await client.link.tunnel(CONNECT, TargetRequest(target=node), CONNECT_TIMEOUT_S)
     except Refused as error:
-        raise if_old(error, client.name) from error
+        raise with_upgrade_advice(error, client.name) from error
 
 
 async def _sshd_key(client: Client, node: str) -> tuple[str, int]:
@@ -257,7 +257,7 @@ async def _sshd_key(client: Client, node: str) -> tuple[str, int]:
     try:
         response = await client.ask(SSHD, TargetRequest(target=node))
     except Refused as error:
-        raise if_old(error, client.name) from error
+        raise with_upgrade_advice(error, client.name) from error
     key = response.get("key")
     port = response.get("port")
     if not isinstance(key, str) or len(key.split()) != 2 or not isinstance(port, int):

@@ -12,7 +12,7 @@ from agent.core.api.alerts import ALERT_RULES
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import omitted_contact_warnings
 from discovery.errors import QuarterdeckError, Refused, RemoteError
-from discovery.levels import if_old
+from discovery.levels import with_upgrade_advice
 from discovery.rpc import Empty
 from tui.client.client import Client
 
@@ -25,7 +25,7 @@ async def fetch_rules(client: Client) -> list[AlertRule]:
         response = await client.ask(ALERT_RULES, Empty())
         return msgspec.convert(response.get("rules"), list[AlertRule])
     except Refused as error:
-        raise if_old(error, client.name) from error
+        raise with_upgrade_advice(error, client.name) from error
     except msgspec.ValidationError as error:
         raise RemoteError(f"{client.name}: invalid rules: {error}") from error
 

@@ -9,7 +9,7 @@ import msgspec
 from agent.core.api.alerts import TEST_CONTACT, ContactTestRequest, ContactTestResponse
 from agent.secrets.contact_url import PING_SCHEMES, scheme_of
 from discovery.errors import QuarterdeckError, Refused, RemoteError
-from discovery.levels import if_old
+from discovery.levels import with_upgrade_advice
 
 if TYPE_CHECKING:
     from tui.client.client import Client
@@ -35,7 +35,7 @@ async def send_test(client: Client, name: str | None) -> ContactTestResponse:
         response = await client.call(TEST_CONTACT, ContactTestRequest(name=name), TEST_TIMEOUT_S)
         return msgspec.convert(response, ContactTestResponse)
     except Refused as error:
-        raise if_old(error, client.name) from None
+        raise with_upgrade_advice(error, client.name) from None
     except msgspec.ValidationError as error:
         raise RemoteError(
             f"{client.name} sent an invalid response; is it running a different version?"

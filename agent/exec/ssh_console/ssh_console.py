@@ -15,7 +15,7 @@ from agent.exec.ssh_console.console_process import ConsoleProcess, SessionInfo
 from agent.process.home import Home
 from agent.process.home.spawn import agent_environment
 from discovery.errors import Refused
-from discovery.links import StockSession, VisitHandler
+from discovery.links import SessionHandler, StockSession
 from discovery.member import addr_text
 
 logger = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ class SshConsole:
         self._check_access = check_access
         self._processes: set[ConsoleProcess] = set()
 
-    def start_session(self, session: StockSession) -> VisitHandler:
+    def start_session(self, session: StockSession) -> SessionHandler:
         """Starts the console process for a session.
 
         Raises Refused with the code `busy` or `failed`, or if the node's restriction forbids SSH sessions.

@@ -199,7 +199,7 @@ class ConnectionPool:
 
     def mark_alive(self, node: int) -> None:
         """Tells SWIM that this member has just answered over a link that proved its key."""
-        self._pool.swim.link_answered(node, time.monotonic())
+        self._pool.swim.link_responded(node, time.monotonic())
         self._pool.flush()
 
     def keep_sentinels(self, nodes: tuple[int, ...]) -> None:
@@ -270,7 +270,7 @@ class ConnectionPool:
                 dispose=lambda none: None,
                 final=is_refusal,
             )
-        if link is not None and link.last_answer_at < sent_at:
+        if link is not None and link.last_response_at < sent_at:
             self.links.mark_unresponsive(link, sent_at)
 
     async def send_leave(self, body: bytes) -> None:

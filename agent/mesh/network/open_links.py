@@ -50,7 +50,7 @@ class OpenLinks:
 
     def answered_since(self, node: int, since: float) -> bool:
         """Returns True if that node has answered since then over a link that is still open."""
-        return any(link.last_answer_at > since for link in self._links.get(node, ()))
+        return any(link.last_response_at > since for link in self._links.get(node, ()))
 
     def has_link(self, node: int) -> bool:
         """Returns True if any link to that node is open, responsive or not."""
@@ -76,7 +76,7 @@ class OpenLinks:
     def is_unresponsive(self, link: Link) -> bool:
         """Returns True if the link failed to answer, and has not answered since."""
         since = self._unresponsive.get(link)
-        if since is not None and link.last_answer_at > since:
+        if since is not None and link.last_response_at > since:
             del self._unresponsive[link]
             return False
         return since is not None
@@ -90,7 +90,7 @@ class OpenLinks:
         self._unresponsive[link] = now
         for links in self._links.values():
             if link in links:
-                self._unresponsive |= {other: now for other in links if other.last_answer_at < since}
+                self._unresponsive |= {other: now for other in links if other.last_response_at < since}
 
     async def call(
         self, link: Link, method: Method[Request, Response], request: Request, timeout_s: float
@@ -103,7 +103,7 @@ class OpenLinks:
         try:
             return await link.call(method, request, timeout_s)
         except Unreachable:
-            unanswered = link.last_answer_at < started_at
+            unanswered = link.last_response_at < started_at
             if unanswered and link in self._used_at:
                 self._unresponsive[link] = time.monotonic()
             raise
@@ -120,7 +120,7 @@ class OpenLinks:
     def waiting_s(self, node: int, now: float) -> float | None:
         """Returns for how many seconds that node has owed an answer; None when no quick call is waiting."""
         since = [
-            max(self._pending[link][0], link.last_answer_at)
+            max(self._pending[link][0], link.last_response_at)
             for link in self._links.get(node, ())
             if self._pending.get(link)
         ]
@@ -133,7 +133,7 @@ class OpenLinks:
             for node, links in self._links.items()
             for link in links
             if not link.in_use
-            and now - max(self._used_at[link], link.last_answer_at)
+            and now - max(self._used_at[link], link.last_response_at)
             > (UNRESPONSIVE_CLOSE_S if self.is_unresponsive(link) else IDLE_CLOSE_S)
         ]
 

@@ -181,7 +181,7 @@ class Router:
             return await again
         except asyncio.CancelledError:
             was_probing = again is None and time.monotonic() - sent_at > self.stretched(PROBE_AFTER_S)
-            if was_probing and link.last_answer_at < sent_at:
+            if was_probing and link.last_response_at < sent_at:
                 # Some lists wait less than a probe takes, and would use the cut link again and again.
                 self._tasks.spawn(self._reroute_if_silent(target, link))
             raise
@@ -608,7 +608,7 @@ async def _silent_since(
             probe.cancel()
             results = await asyncio.gather(probe, return_exceptions=True)
             log_gathered_errors(logger, "probing a connection", results)
-        if not call.done() and link.last_answer_at < probed_at:
+        if not call.done() and link.last_response_at < probed_at:
             return probed_at
         wait_s = backoff.next_delay(wait_s)
 

@@ -75,5 +75,5 @@ class SshJoin:
             if not isinstance(body, bytes):
                 return
             assert link.login.node is not None
-            self._pool.swim.merge_ssh_hello_answer(body, link.login.node, effect.addr, time.monotonic())
+            self._pool.swim.merge_ssh_hello_response(body, link.login.node, effect.addr, time.monotonic())
             self._pool.flush()

@@ -2,7 +2,7 @@
 
 The state is never set directly. It follows from the known facts, in this order of precedence: leaving, updating, not
 joined, drained or in maintenance, degraded. So an operator's drain wins over automatic health, and the end of an update
-restores the state that the update interrupted. `lifecycle.may_move` decides if a transition is legal.
+restores the state that the update interrupted. `lifecycle.can_transition` decides if a transition is legal.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from agent.programs.reconciler.inputs import AdminOp, Leaving, Started, Stopping
 from agent.programs.reconciler.maintenance import DRAINING, EXITED_FROM, Maintenance
 from agent.programs.reconciler.tuning import EngineConfig
 from discovery.errors import Refused
-from discovery.lifecycle import Cause, State, may_move
+from discovery.lifecycle import Cause, State, can_transition
 
 
 class Transition(msgspec.Struct, frozen=True):
@@ -120,7 +120,7 @@ class NodeLifecycle(msgspec.Struct):
             if new is State.DEGRADED:
                 self.reason = ", ".join(causes.values())
             return None
-        if not may_move(self.state, new):
+        if not can_transition(self.state, new):
             return None
         if new is State.DRAINING and self.state is not State.UPDATING:
             request = self.stopping or self.drain or self.maintenance
@@ -194,7 +194,7 @@ def refusal(state: State, op: str, maintenance: MaintenanceState = MaintenanceSt
         return Refused("bad_state", "the node is leaving; it accepts no more commands")
     if state is State.UPDATING:
         return Refused("in_update", "the node is updating; try again when it is back")
-    if op == "update" and not may_move(state, State.UPDATING):
+    if op == "update" and not can_transition(state, State.UPDATING):
         return Refused("bad_state", f"the node is {state.word}; it can update once it has joined")
     if op == "resume" and maintenance in DRAINING:
         return Refused("in_maintenance", "the node is in maintenance; `qd maintenance exit` ends it")

@@ -57,7 +57,7 @@ def test_host_of_a_large_mesh_that_left_draining_and_is_back_takes_work_again() 
 
 
 def test_states_of_former_members_are_withdrawn_when_there_are_too_many(monkeypatch) -> None:
-    monkeypatch.setattr("agent.programs.peer_monitor.NOTES_MAX", 2)
+    monkeypatch.setattr("agent.programs.peer_monitor.DEFAULT_MAX_SIZE", 2)
     members = {number: member(number, State.DRAINING) for number in (1, 2)}
     peers = PeerMonitor(members, set(), lambda node: None)
     tick(peers)

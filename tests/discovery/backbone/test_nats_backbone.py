@@ -22,7 +22,7 @@ pytestmark = pytest.mark.real_time
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Gives the server a minute for each answer, because a busy machine takes long."""
-    for limit in ("CONNECT_S", "ANSWER_S"):
+    for limit in ("CONNECT_S", "RESPONSE_TIMEOUT_S"):
         monkeypatch.setattr(f"discovery.backbone.jetstream.{limit}", 60.0)
 
 

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
 
 from discovery.identity import Identity, node_id, raw_ed25519
-from discovery.links import Handler, Limits, Link, Listener, Login, StartVisit, dial
+from discovery.links import Handler, Limits, Link, Listener, Login, StartSessionHandler, dial
 from discovery.member import Addr
 from tests.waiting import async_wait_until
 
@@ -61,7 +61,7 @@ async def listening(
     limits: Limits | None = None,
     on_link: Callable[[Link], None] | None = None,
     on_refused: Callable[[str, Addr, str | None], None] | None = None,
-    receive: StartVisit | None = None,
+    receive: StartSessionHandler | None = None,
 ) -> AsyncIterator[tuple[Listener, Addr]]:
     sock = bound()
     addr = sock.getsockname()

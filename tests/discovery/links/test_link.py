@@ -212,7 +212,7 @@ def test_call_unanswered_in_time_is_unreachable_and_may_have_arrived() -> None:
             given_up = time.monotonic()
             await async_wait_until(lambda: finished == ["op"])  # an op that arrived does not stop half-way
             await async_wait_until(
-                lambda: link.last_answer_at > given_up
+                lambda: link.last_response_at > given_up
             )  # a late answer is a proof of life too
             assert await link.call(raw("echo"), 1) == 1
 
@@ -222,12 +222,12 @@ def test_call_unanswered_in_time_is_unreachable_and_may_have_arrived() -> None:
 def test_answer_is_a_proof_of_life_and_a_push_of_theirs_is_not() -> None:
     async def run() -> None:
         async with linked() as (link, accepted, _):
-            opened = link.last_answer_at
+            opened = link.last_response_at
             await asyncio.sleep(0.01)
             await accepted.call(raw("echo"), 1)
-            assert link.last_answer_at == opened
+            assert link.last_response_at == opened
             await link.call(raw("echo"), 1)
-            assert link.last_answer_at > opened
+            assert link.last_response_at > opened
 
     asyncio.run(run())
 
@@ -508,9 +508,9 @@ def test_link_closed_while_congested_first_sends_the_waiting_answer() -> None:
 
 def test_error_answer_is_a_proof_of_life() -> None:
     link, _ = unconnected()
-    link.last_answer_at = before = time.monotonic() - 1
+    link.last_response_at = before = time.monotonic() - 1
     link.data_received(bytes(encode(Kind.ERROR, 1)))
-    assert link.last_answer_at > before
+    assert link.last_response_at > before
 
 
 def test_tunnels_beyond_the_limit_are_refused_without_a_request() -> None:

@@ -20,11 +20,11 @@ from discovery.links.ssh_channel import SUBSYSTEM
 from discovery.links.stock_ssh import (
     CLOSE_AFTER_S,
     MAX_COMMAND_CHARS,
+    OPERATOR_USERNAME,
     SESSIONS_MAX,
-    VISITOR,
+    SessionHandler,
     StockSession,
     Terminal,
-    VisitHandler,
 )
 from tests.discovery.links.loopback_links import listening
 from tests.discovery.links.test_limits import raw_login
@@ -36,16 +36,16 @@ Visits = list[tuple[StockSession, Mock]]
 
 @contextlib.asynccontextmanager
 async def visiting(
-    *without: str, username: str = VISITOR, **options: Any
+    *without: str, username: str = OPERATOR_USERNAME, **options: Any
 ) -> AsyncIterator[tuple[asyncssh.SSHClientConnection, Visits, Listener]]:
     """Yields a connection, its sessions with their handlers, and the listener."""
     login = Login("op", None, None, "", "observe", "", without=frozenset(without))
     visits: Visits = []
 
-    def receive(session: StockSession) -> VisitHandler:
+    def receive(session: StockSession) -> SessionHandler:
         if session.command == "forbidden":
             raise Refused("role", "not with this role")
-        visits.append((session, Mock(VisitHandler)))
+        visits.append((session, Mock(SessionHandler)))
         return visits[-1][1]
 
     async with (
@@ -96,7 +96,7 @@ def test_session_with_unsafe_variables_and_terminal_type_gets_only_safe_ones() -
     ("username", "requests"),
     [
         (
-            VISITOR,
+            OPERATOR_USERNAME,
             [{"subsystem": SUBSYSTEM}, {"command": "x" * (MAX_COMMAND_CHARS + 1)}, {"term_type": "xterm"}],
         ),
         (
@@ -131,7 +131,7 @@ def test_request_beyond_the_login_is_refused_and_the_connection_closed_later(
 
 @pytest.mark.parametrize(
     ("username", "without", "refused"),
-    [(VISITOR, "pty", False), (VISITOR, "agent-forwarding", True), ("op", "pty", True)],
+    [(OPERATOR_USERNAME, "pty", False), (OPERATOR_USERNAME, "agent-forwarding", True), ("op", "pty", True)],
 )
 def test_agent_forwarding_is_only_for_a_session_whose_key_allows_it(
     username: str, without: str, refused: bool, tmp_path: Path
@@ -142,7 +142,7 @@ def test_agent_forwarding_is_only_for_a_session_whose_key_allows_it(
             visits,
             listener,
         ):
-            await conn.create_process(subsystem=None if username == VISITOR else SUBSYSTEM)
+            await conn.create_process(subsystem=None if username == OPERATOR_USERNAME else SUBSYSTEM)
             assert listener.counters["refused_request"] == refused
             assert any(session.agent for session, _ in visits) != refused
 

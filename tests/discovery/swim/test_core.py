@@ -513,7 +513,7 @@ def test_an_accuser_that_gets_an_answer_takes_its_refusal_back_for_all() -> None
     (accusation, *_) = [m for _, m in sent(accuser.drain()) if isinstance(m, wire.Accuse)]
     tell(other, 0, accusation, now=START + 0.2)
     assert other.members[IDS[1].id].suspect_since is not None
-    accuser.link_answered(IDS[1].id, START + 0.3)
+    accuser.link_responded(IDS[1].id, START + 0.3)
     accuser.wake(START + 0.3)
     (seen, *_) = [m for _, m in sent(accuser.drain()) if isinstance(m, wire.Retract)]
     assert accuser.members[IDS[1].id].suspect_since is None
@@ -624,7 +624,7 @@ def test_a_push_pull_between_equals_carries_next_to_nothing() -> None:
     a, b = with_members(1, 2, 3), engine(1)
     for i in (0, 2, 3):
         tell(b, i, update(i))
-    answer = wire.decode_answer(b.push_pull_answer(a.push_pull_request(START), IDS[0].id, START))
+    answer = wire.decode_response(b.push_pull_answer(a.push_pull_request(START), IDS[0].id, START))
     assert (answer.records, answer.tombs, answer.wants, answer.more) == ([], [], [], False)
 
 
@@ -632,7 +632,7 @@ def test_most_push_pulls_use_an_open_link() -> None:
     swim = with_members(1, 2, 3, 4, 5, config=SwimConfig.lan(push_pull_interval_s=0.001))
     run(swim, START + 0.2)
     without_links = Counter(effect.node for effect in of(PushPull, run(swim, START + 0.4)))
-    swim.link_answered(IDS[1].id, START + 0.4)
+    swim.link_responded(IDS[1].id, START + 0.4)
     with_link = Counter(effect.node for effect in of(PushPull, run(swim, START + 0.6)))
     assert max(without_links.values()) < without_links.total() / 2
     assert with_link[IDS[1].id] > with_link.total() / 2

@@ -183,7 +183,7 @@ def test_hostile_messages_of_good_form_kill_nobody(seed: int) -> None:
             ids = [(node.id, rng.choice([0, 1, 2**62]), rng.choice([0, 1])) for node in net.nodes]
             request = wire.SyncRequest(hostile.liar.swim.local.signed, ids, ids, rng.random() < 0.5)
             net.call(victim, "push_pull_answer", wire.encode_sync(request), hostile.liar.id)
-            answer = wire.SyncAnswer(
+            answer = wire.SyncResponse(
                 hostile.liar.swim.local.signed,
                 [hostile.record(rng.choice(net.nodes)) for _ in range(3)],
                 [hostile.tomb() for _ in range(3)],
@@ -209,7 +209,7 @@ def test_inputs_about_nobody_and_at_odd_times_raise_nothing(seed: int) -> None:
             [
                 ("datagram_refused", (addr,)),
                 ("link_opened", (node, addr)),
-                ("link_answered", (node,)),
+                ("link_responded", (node,)),
                 ("link_closed", (node,)),
                 ("connect_result", (node, rng.randrange(3), addr, rng.choice(["open", "error", "?"]))),
                 ("join", ([addr],)),

@@ -131,5 +131,5 @@ def test_greeting_of_another_host_skips_its_loopback_address(over_ssh: bool) -> 
 def test_hello_answer_over_ssh_proves_the_address_and_starts_a_push_pull() -> None:
     node = Observer()
     body = wire.join([wire.encode(update(1))])
-    assert PushPull(ID[1]) in node.call(node.swim.merge_ssh_hello_answer, body, ID[1], addr(1))
+    assert PushPull(ID[1]) in node.call(node.swim.merge_ssh_hello_response, body, ID[1], addr(1))
     assert node.member(1).addr == addr(1)

@@ -133,7 +133,7 @@ def test_watchers_get_changes_and_only_on_request_answers_and_loads() -> None:
     assert plain == detailed == set(ID[1:5])
     plain.clear()
     detailed.clear()
-    node.call(node.swim.link_answered, ID[1])
+    node.call(node.swim.link_responded, ID[1])
     node.tell(2, wire.Load(ID[2], 1, 1, Vitals(cpu=1)), update(3, version=2), goodbye(4), update(5))
     assert (plain, detailed) == (set(ID[3:6]), set(ID[1:6]))
 
@@ -149,7 +149,7 @@ def test_leaving_node_closes_its_sentinel_links_and_starts_nothing() -> None:
     swim = node.swim
     node.tell(1, wire.Hello(4, update(1).record))
     request = wire.encode_sync(wire.SyncRequest(update(2).record, [], []))
-    answer = wire.encode_sync(wire.SyncAnswer(update(2).record, [], []))
+    answer = wire.encode_sync(wire.SyncResponse(update(2).record, [], []))
     assert Sentinels(()) in node.call(swim.leave)
     assert not node.call(swim.link_closed, ID[1])
     assert not node.call(swim.datagram_refused, addr(1))

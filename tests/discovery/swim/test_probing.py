@@ -151,7 +151,7 @@ def test_dead_member_that_makes_contact_is_told_to_refute() -> None:
     ping, hello = wire.Ping(4, ID[0], 1, 1), wire.Hello(4, update(1).record)
     node.run_until_dead(1)
     assert messages(wire.DeadNotice, node.tell(1, ping)) == notice
-    assert messages(wire.DeadNotice, node.call(node.swim.link_answered, ID[1])) == notice
+    assert messages(wire.DeadNotice, node.call(node.swim.link_responded, ID[1])) == notice
     assert messages(wire.DeadNotice, node.call(node.swim.link_opened, ID[1], addr(1))) == notice
     assert of(Evicted, node.run(1))
     assert [m for _, m in sent(node.tell(1, ping))] == notice

@@ -21,15 +21,15 @@ from tests.discovery.swim.test_core import addr, of, sent, update
 GOODBYE = update(1, version=2, state=State.LEAVING)
 
 
-def ask(node: Observer, members: Any = (), tombs: Any = (), **fields: Any) -> wire.SyncAnswer:
+def ask(node: Observer, members: Any = (), tombs: Any = (), **fields: Any) -> wire.SyncResponse:
     """Returns the answer to a request of node 2."""
     request = wire.encode_sync(wire.SyncRequest(update(2).record, members, tombs, **fields))
-    return wire.decode_answer(node.swim.push_pull_answer(request, ID[2], node.now))
+    return wire.decode_response(node.swim.push_pull_answer(request, ID[2], node.now))
 
 
 def merge(node: Observer, records: Any = (), tombs: Any = (), **fields: Any) -> list[Effect]:
     """Merges an answer of node 2."""
-    answer = wire.encode_sync(wire.SyncAnswer(update(2).record, records, tombs, **fields))
+    answer = wire.encode_sync(wire.SyncResponse(update(2).record, records, tombs, **fields))
     return node.call(node.swim.push_pull_merge, answer, ID[2])
 
 
@@ -134,7 +134,7 @@ def test_request_that_is_invalid_gets_an_empty_answer(body: bytes, code: str) ->
 
 @pytest.mark.parametrize(
     "body",
-    [b"\x90", wire.encode_sync(wire.SyncAnswer(update(3).record, [], []))],
+    [b"\x90", wire.encode_sync(wire.SyncResponse(update(3).record, [], []))],
     ids=["empty", "of another node"],
 )
 def test_answer_that_is_invalid_does_not_sync_the_node(body: bytes) -> None:

@@ -71,7 +71,7 @@ def test_suspect_gets_its_accusation_with_each_ping_and_after_its_answer() -> No
     node.run(0.15)  # the broadcast is over
     assert messages(wire.Accuse, node.run(0.1), addr(1)) == [accusation(2)]
     assert messages(wire.Accuse, node.tell(3, wire.PingRequest(8, ID[1])), addr(1)) == [accusation(2)]
-    assert messages(wire.Accuse, node.call(node.swim.link_answered, ID[1]), addr(1)) == [accusation(2)]
+    assert messages(wire.Accuse, node.call(node.swim.link_responded, ID[1]), addr(1)) == [accusation(2)]
 
 
 @pytest.mark.parametrize(
@@ -128,7 +128,7 @@ def test_own_accusation_is_retracted_once_and_the_next_has_a_higher_stamp() -> N
     assert not messages(wire.Retract, node.tell(1, ack(1, early)) + node.run(0.1))
     node.silent = set()
     assert {m.stamp for m in messages(wire.Retract, node.run(1))} == {first.stamp}
-    node.call(node.swim.link_answered, ID[1])
+    node.call(node.swim.link_responded, ID[1])
     assert not messages(wire.Retract, node.run(0.1))
     second = messages(wire.Accuse, node.connect(1, "refused"))[0]
     assert second.stamp > first.stamp

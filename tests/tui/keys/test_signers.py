@@ -212,7 +212,7 @@ def test_refused_key_gets_advice(code: str, cure: str) -> None:
 def test_key_that_waits_for_a_touch_is_named(home: Home, tmp_path: Path, monkeypatch: Any) -> None:
     make_key(tmp_path, "op")
     monkeypatch.setattr("discovery.links.dialer.TOUCH_NOTICE_AFTER_S", 0.01)
-    monkeypatch.setattr("discovery.links.dialer.PERSON_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("discovery.links.dialer.TOUCH_TIMEOUT_S", 0.1)
     reported: list[str] = []
 
     async def run() -> None:

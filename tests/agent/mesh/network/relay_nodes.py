@@ -39,7 +39,7 @@ class Gossip:
         self.link_messages: Topic[[object]] = Topic()
         self.heard: list[tuple[str, int]] = []
 
-    def link_answered(self, node: int, now: float) -> None:
+    def link_responded(self, node: int, now: float) -> None:
         self.heard.append(("answered", node))
 
     def link_opened(self, node: int, addr: Addr, now: float) -> None:

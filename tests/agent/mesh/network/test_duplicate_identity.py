@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from agent.mesh.network.duplicate_identity import REPORT_MAX_AGE_S, DuplicateIdentity, encode_process
-from discovery.bounded_dict import NOTES_MAX
+from discovery.bounded_dict import DEFAULT_MAX_SIZE
 from tests.fleet.harness import Fleet
 
 
@@ -51,10 +51,10 @@ def test_finding_that_members_pass_to_and_fro_still_ends() -> None:
 def test_duplicate_is_found_after_any_number_of_former_members() -> None:
     reported: list[str] = []
     twins = DuplicateIdentity(reported.append, itertools.count(step=0.001).__next__)
-    for node in range(NOTES_MAX):
+    for node in range(DEFAULT_MAX_SIZE):
         twins.observe(node, encode_process("runner", "a:1", 1))
     for start in (1, 2, 1):
-        twins.observe(NOTES_MAX, encode_process("web1", f"b:{start}", start))
+        twins.observe(DEFAULT_MAX_SIZE, encode_process("web1", f"b:{start}", start))
     assert len(reported) == 1
 
 

@@ -25,7 +25,7 @@ from agent.programs.reconciler.inputs import (
 from agent.programs.reconciler.node_lifecycle import Transition, refusal
 from agent.programs.reconciler.state import EngineState
 from agent.programs.reconciler.tuning import EngineConfig
-from discovery.lifecycle import CauseCode, State, may_move
+from discovery.lifecycle import CauseCode, State, can_transition
 
 ME = 100
 HOT, COLD = SelfHealth(990, 400), SelfHealth(100, 400)
@@ -321,7 +321,7 @@ def test_transitions_of_any_sequence_are_legal_and_connected(events: list[Event]
         if move.old is None:
             assert move.new is State.JOINING
         else:
-            assert may_move(move.old, move.new)
+            assert can_transition(move.old, move.new)
             assert move.old is (shown if shown is not None else State.JOINING) or move.new is State.JOINING
         assert move.reason
         shown = move.new
