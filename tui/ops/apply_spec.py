@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-REACH_WAIT_S = 1.5
+REPLICATION_WAIT_S = 1.5
 """Maximum time to wait for an applied spec to reach all live nodes."""
 REPLICATION_POLL_S = 0.03
 
@@ -517,7 +517,7 @@ async def wait_until_replicated(target: SpecTarget, op_id: str, timeout_s: float
 
     Raises Refused `superseded` if a concurrently applied spec became active instead.
     """
-    deadline = time.monotonic() + min(REACH_WAIT_S, timeout_s)
+    deadline = time.monotonic() + min(REPLICATION_WAIT_S, timeout_s)
     nodes: SpecReach = {"reached": [], "missed": []}
     while True:
         response: SpecResponse | None = None

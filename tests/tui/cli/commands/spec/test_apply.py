@@ -404,7 +404,7 @@ def test_result_sets_exit_status_and_row(
 def test_nodes_that_were_missed_are_named(
     qd: Qd, agent: JudgingAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tui.ops.apply_spec.REACH_WAIT_S", 0.1)
+    monkeypatch.setattr("tui.ops.apply_spec.REPLICATION_WAIT_S", 0.1)
     agent.nodes_of_spec = {"reached": ["a"], "missed": ["b\x1b[31m"]}
     assert qd(SPEC) == 0
     assert "b[31m did not respond; it will get the spec when it returns" in qd.err and "\x1b" not in qd.err
