@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from agent.views.node_row import NodeRow
     from agent.views.table import Column
     from agent.views.view_spec import T, ViewSpec
-    from tui.model.page_data import PageData
+    from tui.model.host_page.page_data import PageData
     from tui.ops.op_result import OpResult
 
 

@@ -14,7 +14,7 @@ from tests.tui.console.fake_client import WALL_MS
 from tests.tui.console.fake_context import FakeContext, in_event_loop, tick
 from tests.tui.console.sample_fleet import node_id, on_host
 from tui.console.host_poll import HostPoll, LogTail, UsagePoll
-from tui.model.charts.plot_point import moved
+from tui.model.charts.plot_point import move_point
 from tui.model.host_page.report import PAGE
 
 
@@ -130,7 +130,7 @@ async def test_usage_is_requested_only_where_the_cursor_stops():
     ctx.client.lists["usage"] = [on_host("nas"), on_host("web-1")]
     poll = UsagePoll(ctx, Mock())
     for _ in range(3):
-        poll.select(moved(poll.point, -1, 3_600_000, WALL_MS))
+        poll.select(move_point(poll.point, -1, 3_600_000, WALL_MS))
     await asyncio.sleep(1)
     assert poll.point.rows == [on_host("nas")]
     assert ctx.client.polled == ["usage"]

@@ -200,7 +200,7 @@ def test_invalid_rows_never_raise(junk: Any) -> None:
         if isinstance(reported, dict):
             node_sections.daemons(reported, 5.0, 60, ASCII)
             node_sections.maintenance(reported, 5.0, 60)
-            node_sections.wants(reported, 5.0, 60)
+            node_sections.pending_actions(reported, 5.0, 60)
             node_sections.held_back(reported, 5.0, 60)
             node_sections.backpressure(reported, 60)
     held_chains({"replicas": [junk, {"chain": junk, "holders": junk}]}, NodeRow(row("alpha.b.1", 1), 0.0))
@@ -346,7 +346,7 @@ def test_page_counts_down_from_when_its_document_came() -> None:
 
     assert "in 4:32" in text(node_sections.held_back(doc, 0.0, 80))
     assert "in 4:22" in text(node_sections.held_back(doc, 10_000.0, 80))
-    assert "start daemon x, wanted for 11s" in text(node_sections.wants(doc, 10_000.0, 80))
+    assert "start daemon x, wanted for 11s" in text(node_sections.pending_actions(doc, 10_000.0, 80))
     reported = text(node_sections.maintenance(doc, 10_000.0, 80))
     assert "for 10s  0:10 left until its deadline" in reported and "daemon slow, chain orders" in reported
     assert "past its deadline by 5s" in text(node_sections.maintenance(doc, 25_000.0, 80))

@@ -14,7 +14,7 @@ from agent.views.registry import parse_locator
 from discovery.errors import QuarterdeckError, Refused
 from discovery.levels import LEVEL, PATCHING, SETTLING
 from tests.tui.console.fake_client import row
-from tui.model.ops.job_plan import Rolling
+from tui.model.ops.job_plan import JobOptions
 from tui.ops.prepare import (
     AlertOperation,
     Details,
@@ -40,7 +40,7 @@ def view_of(hosts):
 
 
 def job(names="abc", fields=PATCH, is_named=False, **options):
-    return JobOperation(fields, Rolling(**options), list(names), is_named)
+    return JobOperation(fields, JobOptions(**options), list(names), is_named)
 
 
 def prepared(operation, hosts):

@@ -10,14 +10,14 @@ from discovery.wording import some_names
 from tui.console.messages import OpenView
 from tui.console.ops.flow import OpFlow
 from tui.console.screens.tables import selected_rows
-from tui.model.ops.job_plan import Rolling, job_fields
+from tui.model.ops.job_plan import JobOptions, job_fields
 from tui.ops.job_client import change_fields
 from tui.ops.prepare import JobControlOperation, JobOperation, Prepared
 
-JOB_DEFAULTS: dict[str, tuple[Mapping[str, object], Rolling]] = {
-    "patch": ({"patch": {"security": False}}, Rolling(drain=True, reboot="needed")),
-    "reboot": ({}, Rolling(drain=True, reboot="always")),
-    "run": ({}, Rolling()),
+JOB_DEFAULTS: dict[str, tuple[Mapping[str, object], JobOptions]] = {
+    "patch": ({"patch": {"security": False}}, JobOptions(drain=True, reboot="needed")),
+    "reboot": ({}, JobOptions(drain=True, reboot="always")),
+    "run": ({}, JobOptions()),
 }
 """The fields and options of each action, which match the defaults of its `qd` command."""
 

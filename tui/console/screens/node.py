@@ -437,7 +437,7 @@ class NodeView(ConsoleView):
             self.grid.focus_neighbour(direction)
         else:
             end_ms = host.wall_ms if host.row.present else self._charts.to_ms or host.wall_ms
-            self._usage.select(plot_point.moved(point, direction, self._history.span_ms, int(end_ms)))
+            self._usage.select(plot_point.move_point(point, direction, self._history.span_ms, int(end_ms)))
         self._show_all()
 
 

@@ -1,4 +1,4 @@
-"""A point in time in the plots of a node's page, and the services that used most of the host then."""
+"""The time cursor in a host's charts, and the services that used the most CPU and memory at that time."""
 
 from __future__ import annotations
 
@@ -16,12 +16,15 @@ from agent.views.glyphs import Glyphs
 from agent.views.spans import Line
 
 STEPS = 60
-"""Points in a plot; in that of an hour each is a minute."""
+"""Number of cursor positions in a chart. In a one-hour chart, each step is a minute."""
 MINUTE_MS = 60_000
 
 
 class PlotPoint(NamedTuple):
-    """The time from `at_ms - step_ms` to `at_ms`. `rows` are those of the list `usage`; `note` says why it has none."""
+    """A cursor position, which covers the time from `at_ms - step_ms` to `at_ms`.
+
+    `rows` are the rows of the list `usage` for that time. `note` is shown if there are no rows.
+    """
 
     at_ms: int
     step_ms: int
@@ -29,21 +32,21 @@ class PlotPoint(NamedTuple):
     note: str = "Loading…"
 
     def query(self, node: str) -> Query:
-        """Returns the query for its minute, or for the busiest of its minutes."""
+        """Returns the usage query for this position. A step of several minutes selects its busiest minute."""
         if self.step_ms <= MINUTE_MS:
             return Query(nodes=(node,), at_ms=self.at_ms - self.step_ms // 2)
         return Query(nodes=(node,), at_ms=self.at_ms, since_ms=self.at_ms - self.step_ms)
 
 
-def moved(point: PlotPoint | None, by: int, span_ms: int, now_ms: int) -> PlotPoint | None:
-    """Returns the point so many steps later. To the right of the newest there is none, and from none it begins there."""
+def move_point(point: PlotPoint | None, by: int, span_ms: int, now_ms: int) -> PlotPoint | None:
+    """Moves the cursor by `by` steps. None means no cursor, and lies one step to the right of the newest position."""
     step_ms = span_ms // STEPS
     at_ms = (now_ms + step_ms if point is None else point.at_ms) + by * step_ms
     return None if at_ms > now_ms else PlotPoint(max(at_ms, now_ms - span_ms + step_ms), step_ms)
 
 
 def usage_lines(point: PlotPoint, now_ms: float, cells: int, glyphs: Glyphs) -> tuple[str, str, list[Line]]:
-    """Returns the time of a point, the minute that its rows describe, and a line for each service, the busiest first."""
+    """Returns (time, caption, lines) for a cursor position, with one line for each service, the busiest first."""
     rows = [typed_row(ListedUsage, row) for row in point.rows]
     if not rows:
         return formatting.moment(point.at_ms, now_ms), "", []

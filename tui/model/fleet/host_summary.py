@@ -35,15 +35,19 @@ def host_summary(
     if row.state != "alive" and since_ms is not None and not in_problems:
         pieces.append([(f"{row.label} for {age(since_ms)}", "soft")])  # a narrow table omits this age
 
+    pieces += _mark_pieces(row, fleet, reason, glyphs)
+    pieces += [[(fact, "soft")] for fact in _facts(row) if fact]
+    return [*line, *fit_pieces(pieces, room, (f" {glyphs.separator} ", "dim"))]
+
+
+def _mark_pieces(row: NodeRow, fleet: Fleet, reason: str, glyphs: Glyphs) -> list[Line]:
+    """Returns the host's warnings, followed by the neutral marks that `reason` doesn't already mention."""
     marks = node_marks(row, fleet.my_id, fleet.publishers, glyphs.lease)
-    pieces += [[(word, role), (f" {advice}", "text")] for word, role, advice in marks if role == "hot"]
+    pieces = [[(word, role), (f" {advice}", "text")] for word, role, advice in marks if role == "hot"]
     version = older_version(row.fields.level)
     if version:
         pieces.append([(f"version {version}, older than this console", "warn")])
-    other_marks = [word for word, role, _ in marks if role != "hot" and word not in reason]
-    facts = [*other_marks, *_facts(row)]
-    pieces += [[(fact, "soft")] for fact in facts if fact]
-    return [*line, *fit_pieces(pieces, room, (f" {glyphs.separator} ", "dim"))]
+    return pieces + [[(word, "soft")] for word, role, _ in marks if role != "hot" and word not in reason]
 
 
 def _facts(row: NodeRow) -> list[str | None]:

@@ -15,8 +15,8 @@ from agent.views.glyphs import Glyphs
 from agent.views.locator import Locator, Term
 from agent.views.node_row import NodeRow
 from agent.views.spans import Line
+from tui.model.host_page.page_data import blank_page
 from tui.model.host_page.report import PAGE, HostReport
-from tui.model.page_data import blank_page
 
 
 @dataclass(frozen=True)

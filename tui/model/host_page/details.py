@@ -83,7 +83,7 @@ def changes(host: HostState, cells: int) -> PanelContent:
 def pending(host: HostState, cells: int) -> PanelContent:
     """Returns the panel with the agent's pending and postponed actions."""
     cells += MARGIN_CELLS
-    lines = node_sections.wants(host.page, host.page_elapsed_ms, cells)
+    lines = node_sections.pending_actions(host.page, host.page_elapsed_ms, cells)
     held_back = node_sections.held_back(host.page, host.page_elapsed_ms, cells)
     if held_back:
         lines += [[("HELD BACK", "head")], *held_back]

@@ -20,7 +20,7 @@ from agent.views.table import CellContext
 from discovery.wording import counted
 from tui.model.host_page import selection
 from tui.model.host_page.node_sections import wrapped
-from tui.model.page_data import PageLists, rows_of
+from tui.model.host_page.page_data import PageLists, rows_of
 from tui.model.page_parts import column_cells, name_cell, overflow_lines, reason_lines
 
 ROWS_MAX = 8

@@ -14,7 +14,7 @@ from agent.process.system.log_levels import level_of
 from agent.views.glyphs import Glyphs
 from agent.views.spans import Line
 from tui.model.host_page import service_sections
-from tui.model.page_data import rows_of
+from tui.model.host_page.page_data import rows_of
 
 LINES_MAX = 12
 NEARLY_FULL_SHARE = 0.9

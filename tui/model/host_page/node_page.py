@@ -30,7 +30,7 @@ from tui.model.host_page import (
 )
 from tui.model.host_page.host_sections import changes_before, patch_lines
 from tui.model.host_page.last_seen import last_seen, section_title
-from tui.model.page_data import PageData, blank_page, rows_of
+from tui.model.host_page.page_data import PageData, blank_page, rows_of
 from tui.model.page_parts import LABEL_CELLS, titled_sections
 
 HOST = "host"
@@ -179,7 +179,7 @@ def _host_sections(
     urgent_sections = [
         ("recent changes, possibly the cause", changes_before(document, cells)),
         ("maintenance", node_sections.maintenance(document, passed_ms, cells)),
-        ("pending actions", node_sections.wants(document, passed_ms, cells)),
+        ("pending actions", node_sections.pending_actions(document, passed_ms, cells)),
         ("held back", node_sections.held_back(document, passed_ms, cells)),
         ("daemons", node_sections.daemons(document, passed_ms, cells, glyphs)),
         *problem_lists.items(),

@@ -22,9 +22,9 @@ from agent.views.spans import Line, line_width
 from discovery.wording import counted
 from tui.model.charts.failure_ring import failure_reason, repetition_key
 from tui.model.host_page import selection
+from tui.model.host_page.page_data import rows_of
 from tui.model.host_page.replica_sections import copy_count
 from tui.model.host_page.selection import ITEMS_MAX, limited_items
-from tui.model.page_data import rows_of
 from tui.model.page_parts import column_cells, name_cell, overflow_lines, reason_lines
 
 _PEER_HEALTH_ROLES = {"degraded": "degraded", "suspect": "degraded", "unreachable": "dead", "dead": "dead"}
@@ -148,7 +148,7 @@ def _progress_lines(
     return lines + (wrapped(f"by {operator}", cells, "soft") if operator else [])
 
 
-def wants(doc: NodePage, passed_ms: float, cells: int) -> list[Line]:
+def pending_actions(doc: NodePage, passed_ms: float, cells: int) -> list[Line]:
     """Returns the reconciler's pending actions, each with the time that it has been pending."""
     items = doc.get("wants")
     lines: list[Line] = []

@@ -37,8 +37,8 @@ from tui.model.host_page.content import (
     with_report_age,
 )
 from tui.model.host_page.last_seen import last_seen
+from tui.model.host_page.page_data import rows_of
 from tui.model.host_page.report import PAGE
-from tui.model.page_data import rows_of
 from tui.model.page_parts import MARGIN_CELLS, without_margin
 from tui.model.services.compose_projects import ProjectRow, group_by_project, project_id
 

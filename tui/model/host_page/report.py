@@ -12,8 +12,8 @@ from agent.core.lists.listing import Listing
 from agent.core.lists.services import with_services
 from agent.views.checks import CheckRow
 from agent.views.daemons import DaemonRow, Daemons, daemon_key
+from tui.model.host_page.page_data import PageData, with_lists
 from tui.model.ops.service_ref import as_last_known
-from tui.model.page_data import PageData, with_lists
 
 PAGE = "daemons"
 """Source name of the request for the node's page, which has the daemons, failures and events."""

@@ -26,7 +26,7 @@ from agent.views.fleet import Fleet
 from agent.views.hardware import HardwareRow, hardware_key
 from agent.views.node_row import NodeRow
 from agent.views.plumbing import is_plumbing
-from tui.model.page_data import PageLists, rows_of
+from tui.model.host_page.page_data import PageLists, rows_of
 
 Item = TypeVar("Item", bound=Mapping[str, object])
 ITEMS_MAX = 200

@@ -17,8 +17,8 @@ from agent.views.fleet_columns import load_role
 from agent.views.glyphs import Glyphs
 from agent.views.spans import Line, line_width
 from tui.model.host_page import selection
+from tui.model.host_page.page_data import PageData, PageLists, rows_of
 from tui.model.ops.service_ref import as_last_known
-from tui.model.page_data import PageData, PageLists, rows_of
 from tui.model.page_parts import column_cells, name_cell, overflow_lines, reason_lines
 
 ROWS_MAX = 20

@@ -84,13 +84,13 @@ class NodeCard:
     def draw(self, size: CardSize, width: int) -> list[Line]:
         """Returns `size.height` lines of exactly `width` cells."""
         if size is CardSize.CELL:
-            return [self._styled(self._cell(width), width)]
+            return [self._apply_style(self._cell(width), width)]
         inner = max(2, width - 2 * INSET)
         controls = clip(controls_line(self.controls), inner)
         if size is CardSize.SMALL:
-            lines = self._framed([self._summary(inner)], controls, inner)
+            lines = self._add_frame([self._summary(inner)], controls, inner)
         else:
-            lines = self._framed(self._body(inner, controls), [], inner)
+            lines = self._add_frame(self._body(inner, controls), [], inner)
         return [fit(line, width) for line in lines]
 
     def state(self) -> Line:
@@ -127,7 +127,7 @@ class NodeCard:
         is_late = self.row.is_stale(self.now) and not self.row.away
         return self.is_console_stale or self.row.expired or is_late
 
-    def _styled(self, line: Line, width: int) -> Line:
+    def _apply_style(self, line: Line, width: int) -> Line:
         line = fit(line, width)
         if self._is_outdated():
             line = [(text, "dim") for text, _ in line]
@@ -199,10 +199,10 @@ class NodeCard:
             reason_role = PROBLEM if row.role == PROBLEM else "soft"
             last_line = controls or [(shorten(self.reason(), width), reason_role)]
         else:
-            metrics = [[(text, "soft")] for text in self._absence(width)]
+            metrics = [[(text, "soft")] for text in self._offline_reason(width)]
         return [self._status(width), *metrics, self._failure_line(graph_width), last_line]
 
-    def _absence(self, width: int) -> tuple[str, str]:
+    def _offline_reason(self, width: int) -> tuple[str, str]:
         """Returns two lines about why the node has no metrics."""
         evidence = self.row.evidence
         if self.row.state == "dead" and evidence.by and evidence.kind in CAUSES_OF_DEATH:
@@ -225,7 +225,7 @@ class NodeCard:
             return self.row.role
         return "focus" if self.is_selected else "frame"
 
-    def _framed(self, body: Sequence[Line], footer: Line, inner: int) -> list[Line]:
+    def _add_frame(self, body: Sequence[Line], footer: Line, inner: int) -> list[Line]:
         box = HEAVY_BOX if self.is_selected else self.glyphs.box
         top_left, top_right, bottom_left, bottom_right, rule, side = tuple(box)
         role = self._border_role()
@@ -238,7 +238,7 @@ class NodeCard:
         lines = [[(top_left + rule, role), SPACE, *name, SPACE, (fill, role), *rtt, (rule + top_right, role)]]
 
         for line in body:
-            lines.append([(side, role), *self._styled([SPACE, *line], inner + 2), (side, role)])
+            lines.append([(side, role), *self._apply_style([SPACE, *line], inner + 2), (side, role)])
 
         if footer:
             footer = [SPACE, *footer, SPACE]

@@ -22,7 +22,7 @@ JOB_MS = 3 * 24 * 3_600_000
 """Time limit of a job. No host starts later than this after the job was submitted."""
 
 
-class Rolling(msgspec.Struct, frozen=True):
+class JobOptions(msgspec.Struct, frozen=True):
     """Options of a job."""
 
     batch: str = "1"
@@ -34,7 +34,7 @@ class Rolling(msgspec.Struct, frozen=True):
 
 def job_fields(
     fields: Mapping[str, object],
-    options: Rolling,
+    options: JobOptions,
     batches: Sequence[Sequence[str]],
     nodes: Iterable[ListedNode],
     wall_ms: float,
@@ -60,7 +60,7 @@ def _is_permanent_member(row: ListedNode) -> bool:
 
 
 def plan_text(
-    fields: Mapping[str, Any], options: Rolling, batches: Sequence[Sequence[str]], names: Mapping[str, str]
+    fields: Mapping[str, Any], options: JobOptions, batches: Sequence[Sequence[str]], names: Mapping[str, str]
 ) -> str:
     """Describes a job's steps and the order of its hosts, for the confirmation prompt."""
     steps = ["drain"] if options.drain else []

@@ -13,7 +13,7 @@ from agent.views.locator import Locator
 from agent.views.meshes import MeshRow
 from agent.views.node_row import NodeRow
 from tui.model.ops.blast_radius import Forecast
-from tui.model.ops.job_plan import Rolling
+from tui.model.ops.job_plan import JobOptions
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ class JobOperation:
     """A patch, a reboot or a rolling command. `fields` has the command's `argv`, or `patch`."""
 
     fields: Mapping[str, Any]
-    options: Rolling
+    options: JobOptions
     node_ids: Sequence[str]
     is_named: bool = False
     """True if the user named each host. The job then keeps their order, and leaves none out."""

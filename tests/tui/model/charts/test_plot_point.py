@@ -3,7 +3,7 @@
 import pytest
 
 from agent.core.lists.listing import Query
-from tui.model.charts.plot_point import PlotPoint, moved
+from tui.model.charts.plot_point import PlotPoint, move_point
 
 
 @pytest.mark.parametrize(
@@ -11,7 +11,7 @@ from tui.model.charts.plot_point import PlotPoint, moved
     [(None, -1, 1000), (1000, -1, 990), (990, 1, 1000), (1000, 1, None), (410, -1, 410)],
 )
 def test_cursor_stays_in_the_chart_and_disappears_after_the_present(start, by, end):
-    point = moved(start and PlotPoint(start, 10), by, span_ms=600, now_ms=1000)
+    point = move_point(start and PlotPoint(start, 10), by, span_ms=600, now_ms=1000)
     assert point == (end and PlotPoint(end, 10))
 
 

@@ -152,7 +152,7 @@ async def _print_node(scope: Scope, text: str) -> None:
             print_json({**NODE_PAGE_DEFAULTS, **page})
             return
 
-        from tui.model.page_data import with_lists
+        from tui.model.host_page.page_data import with_lists
 
         lists = await _read_page_lists(resolver, decode_node(page["node"]))
         with_agent = scope.options["all"] or not is_terminal(sys.stdout)

@@ -22,7 +22,7 @@ from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import list_arguments
 from tui.cli.lists import print_list, read_list, report_missing, sort_rows
 from tui.cli.row_selection import ListArguments, RowSelection
-from tui.model.ops.job_plan import Rolling
+from tui.model.ops.job_plan import JobOptions
 from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
@@ -126,7 +126,7 @@ def patch(
     Example:
       qd patch all --dry-run
     """
-    options = Rolling(batch or "1", apart, True, reboot, settle)
+    options = JobOptions(batch or "1", apart, True, reboot, settle)
     preview = partial(_preview, scope, security, reboot) if scope.options["dry_run"] else None
     return run_async(run_rolling(scope, selectors, {"patch": {"security": security}}, options, preview))
 

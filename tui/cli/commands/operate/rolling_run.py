@@ -33,7 +33,7 @@ from tui.cli.preview import confirm, prepare_for
 from tui.cli.send_op import needs_confirmation, send_op
 from tui.cli.targets import select_targets, targets_via_own_mesh
 from tui.exit_codes import FAILED, OK, TIMED_OUT, UNREACHABLE, USAGE, Fail
-from tui.model.ops.job_plan import Rolling, job_fields
+from tui.model.ops.job_plan import JobOptions, job_fields
 from tui.ops.op_result import exit_status
 from tui.ops.scope import Scope, print_notice
 
@@ -121,14 +121,16 @@ def reboot(
     Example:
       qd reboot all
     """
-    return run_async(run_rolling(scope, selectors, {}, Rolling(batch or "1", apart, True, "always", settle)))
+    return run_async(
+        run_rolling(scope, selectors, {}, JobOptions(batch or "1", apart, True, "always", settle))
+    )
 
 
 async def run_rolling(
     scope: Scope,
     selectors: Sequence[str],
     fields: Mapping[str, object],
-    options: Rolling,
+    options: JobOptions,
     preview: Preview | None = None,
 ) -> int:
     """Starts a rolling job, prints its progress until it ends, and returns the exit status.

@@ -21,7 +21,7 @@ from tui.cli.send_op import UnresolvedNames
 from tui.cli.targets import select_targets, targets_via_own_mesh
 from tui.cli.text_arguments import require_text
 from tui.exit_codes import FAILED, OK, TIMED_OUT, USAGE, Fail
-from tui.model.ops.job_plan import Rolling
+from tui.model.ops.job_plan import JobOptions
 from tui.ops.op_result import exit_status
 from tui.ops.scope import Scope, print_notice
 
@@ -163,7 +163,7 @@ def run_(
 
     if rolling:
         _check_rolling_options(scope, condition)
-        options = Rolling(batch or "1", apart, drain, reboot or "never", settle)
+        options = JobOptions(batch or "1", apart, drain, reboot or "never", settle)
         return run_async(run_rolling(scope, selectors, fields, options))
 
     if any((batch, apart, drain, reboot)) or settle is not None:
