@@ -1,14 +1,17 @@
-"""Other meshes that may read this one: those listed in the file `authorized_meshes`, and those of the same home that the
-same operators created.
+"""Decides which other meshes may read this mesh.
+
+A mesh has access if it is configured on this machine and was created by the same operators, or if the file
+`authorized_meshes` lists its identity key:
 
     environment="QD_ROLE=observe" ssh-ed25519 AAAA… beta
 
-A mesh logs in with its identity key, and its nodes may read what the role allows. An op is judged by its own signature,
-whichever mesh forwards it. A mesh that isn't listed gets the summary of this one, and nothing else.
+The role limits what that mesh's nodes may read. An op is authorized by its own signature, whichever mesh forwards it. A
+mesh without access gets only this mesh's summary.
 """
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable
 from typing import cast
@@ -19,10 +22,13 @@ from agent.process.home import Home
 from discovery.identity import openssh_pub
 from discovery.links.limits import Role
 
+logger = logging.getLogger(__name__)
+
+
 MAX_AGE_S = 1.0
-"""Greatest age of the list of this home's meshes."""
+"""Time for which the list of this machine's meshes is cached."""
 UNKNOWN_KEY_MAX_AGE_S = 0.1
-"""Greatest age of that list for a key that isn't in it: its mesh may have been founded just now."""
+"""Shorter cache time for looking up an unknown key, whose mesh may have just been created."""
 
 
 class AuthorizedMeshes:
@@ -41,22 +47,27 @@ class AuthorizedMeshes:
         name = self.home_meshes().get(pub) or self.home_meshes(UNKNOWN_KEY_MAX_AGE_S).get(pub)
         if name == self._mesh:
             # Members log in with their node keys. A host that was locked out still has the mesh's identity key.
+            logger.debug("mesh login refused: the key is this mesh's own identity")
             return None
         if name is not None and self._has_same_founders(name):
             return "observe"
-        listed = self._file.lookup(key_line, peer, now_ms)
-        return None if listed is None else cast("Role", listed.role)
+        operator = self._file.lookup(key_line, peer, now_ms)
+        return None if operator is None else cast("Role", operator.role)
 
     def _has_same_founders(self, other: str) -> bool:
-        """Returns True if the first operators of another mesh of this home are also first operators of this mesh. Joining
-        a colleague's mesh must not let the colleague read this one."""
-        theirs = first_operators(self._home, other).keys()
-        return bool(theirs) and theirs <= first_operators(self._home, self._mesh).keys()
+        """Returns True if all first operators of the local mesh `other` are also first operators of this mesh.
 
-    def home_meshes(self, age_s: float = MAX_AGE_S) -> dict[bytes, str]:
-        """Returns the meshes whose keys this home holds, as identity key → name, read at most `age_s` ago."""
+        Joining a colleague's mesh must not let the colleague read this mesh.
+        """
+        other_founders = first_operators(self._home, other).keys()
+        return bool(other_founders) and other_founders <= first_operators(self._home, self._mesh).keys()
+
+    def home_meshes(self, max_age_s: float = MAX_AGE_S) -> dict[bytes, str]:
+        """Returns the names of the meshes configured on this machine, by public key. The result is cached for
+        `max_age_s`.
+        """
         now = self._monotonic()
-        if now - self._read_at >= age_s:
+        if now - self._read_at >= max_age_s:
             self._read_at = now
             self._home_meshes = {}
             for mesh in self._home.meshes():
@@ -65,12 +76,14 @@ class AuthorizedMeshes:
                     line = path.with_name(path.name + ".pub").read_text(encoding="ascii")
                 except (OSError, UnicodeDecodeError):
                     continue
-                if pub := openssh_pub(line.strip()):
+                pub = openssh_pub(line.strip())
+                if pub:
                     self._home_meshes[pub] = mesh
         return self._home_meshes
 
     @property
     def problems(self) -> list[str]:
-        """Errors in the file, for `qd doctor`. A missing file is no error."""
-        missing = not self._file.path.exists()
-        return [] if missing else [str(p) for p in self._file.problems]
+        """The errors in `authorized_meshes`, for `qd doctor`. A missing file isn't an error."""
+        if not self._file.path.exists():
+            return []
+        return [str(problem) for problem in self._file.problems]

@@ -1,4 +1,4 @@
-"""Nodes of other meshes that join, change or leave: each change becomes an event, and departed nodes are remembered."""
+"""Emits events when nodes of other meshes join, change state or depart, and keeps a list of the departed nodes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ DEPARTED_MAX = 1_000
 
 
 class DepartedRemote(NamedTuple):
-    """A departed node: the evidence, and the time by this node's clock."""
+    """A node that has disappeared from another mesh. `evidence` says how, and `at` is the local monotonic time."""
 
     mesh: str
     name: str
@@ -24,39 +24,44 @@ class DepartedRemote(NamedTuple):
 
 
 class Departures:
-    """Nodes that were in the directory and are not any more. `emit` records an event."""
+    """Tracks the nodes that were removed from other meshes, and emits `node.*` events for membership changes there."""
 
     def __init__(self, directory: Directory, emit: Callable[..., object]) -> None:
         self._directory = directory
         self._emit = emit
         self.gone = BoundedDict[int, DepartedRemote](DEPARTED_MAX)
-        """Departed nodes by id, the latest last."""
+        """The departed nodes by id, oldest first."""
 
     def update(self, mesh: str, before: Mapping[int, tuple[str, State]], gone: Mapping[int, str]) -> None:
-        """Emits an event for each row of a mesh that differs from `before` (names and states by node id). `gone` has
-        the evidence for departed nodes, where the publisher gave it."""
+        """Compares a mesh's current nodes with `before`, and emits an event for each difference.
+
+        `before` maps node ids to (name, state). `gone` maps the ids of departed nodes to the way they departed, if the
+        mesh's publisher has reported it.
+        """
         listing = self._directory.meshes.get(mesh)
         members = listing.members if listing is not None else {}
         for node, member in members.items():
-            old = before.get(node)
-            about = {"node": member.record.name, "id": id_text(node), "mesh": mesh}
-            if old is None:
+            _, old_state = before.get(node, (None, None))
+            node_fields = {"node": member.record.name, "id": id_text(node), "mesh": mesh}
+            if old_state is None:
                 self.gone.pop(node, None)
-                self._emit("node.joined", **about, to=member.state.word, source="directory")
-            elif old[1] is not member.state:
+                self._emit("node.joined", **node_fields, to=member.state.word, source="directory")
+            elif old_state is not member.state:
                 self._emit(
                     "node.changed",
-                    **about,
-                    from_=old[1].word,
+                    **node_fields,
+                    from_=old_state.word,
                     to=member.state.word,
                     source=member.evidence.value if member.evidence else "directory",
                     by=list(member.by_names) or None,
                     reason=member.record.reason or None,
                 )
+
         for node in before.keys() - members.keys():
             name, state = before[node]
             if node not in gone and state is not State.DEAD:
-                continue  # The source doesn't know the node, as a console that has just started. That is no death.
+                # The source may just lack the node, like a console that has only just started.
+                continue
             evidence = _parse_evidence(gone.get(node))
             self.gone[node] = DepartedRemote(mesh, name, evidence, time.monotonic())
             self._emit(
@@ -69,15 +74,17 @@ class Departures:
             )
 
     def by_mesh(self) -> dict[str, list[tuple[int, str]]]:
-        """Returns the ids and evidence of all remembered nodes, by mesh."""
-        found: dict[str, list[tuple[int, str]]] = {}
+        """Returns (node id, evidence) for each departed node, grouped by mesh name."""
+        by_mesh: dict[str, list[tuple[int, str]]] = {}
         for node, gone in self.gone.items():
-            found.setdefault(gone.mesh, []).append((node, gone.evidence.value))
-        return found
+            by_mesh.setdefault(gone.mesh, []).append((node, gone.evidence.value))
+        return by_mesh
 
     def describe(self, node: int) -> str | None:
-        """Returns a sentence that says how a node of another mesh departed, or None when that isn't known: its mesh
-        expired, or it left, died or was evicted."""
+        """Returns a message that explains why a node of another mesh is unavailable, or None if no reason is known.
+
+        The node may have left or died, or its whole mesh may be unreachable.
+        """
         now = time.monotonic()
         member = self._directory.find(node)
         listing = self._directory.meshes.get(self._directory.mesh_of(node) or "")
@@ -98,8 +105,8 @@ class Departures:
         return f"{name}: dead; {EVIDENCE_TEXT[evidence]}"
 
 
-def _parse_evidence(word: str | None) -> Evidence:
+def _parse_evidence(text: str | None) -> Evidence:
     try:
-        return Evidence(str(word))
+        return Evidence(str(text))
     except ValueError:
         return Evidence.SILENT

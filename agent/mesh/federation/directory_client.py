@@ -1,8 +1,9 @@
-"""Follows other meshes over SSH: at the publisher of each mesh, or at one candidate of this node's own mesh.
+"""Keeps the directory of other meshes up to date by subscribing to their node lists over SSH.
 
-A candidate for the lease (gateway, console) follows every publisher itself, so that it can take over without help. Any
-other node asks one candidate of its mesh, and only while a reader needs the data. When a stream breaks, the directory
-keeps its rows and lets them age; the next full frame replaces them.
+A node that can publish its own mesh (a lease candidate, such as a gateway or console) subscribes to every other mesh's
+publisher, so that it is ready for a failover. Any other node subscribes to one candidate of its own mesh, called its
+source, and only while a reader needs the data. When a stream breaks, the directory keeps its rows until they expire or
+a full update replaces them.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import logging
 import random
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
@@ -32,6 +34,7 @@ from agent.process.system.addresses import host_fingerprint
 from agent.process.tasks import Tasks
 from discovery.backoff import Backoff
 from discovery.directory import Directory, NodeEntry, decode_entries
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text
 from discovery.links import Link
@@ -39,22 +42,33 @@ from discovery.member import Addr, Member, placeholder_member
 from discovery.rpc import Empty
 from discovery.summary import SignedSummary, Summary, unpack_summary
 
+logger = logging.getLogger(__name__)
+
+
 RETRY_BACKOFF_S = Backoff(0.3, 10.0)
 UNLISTED_BACKOFF_S = Backoff(RETRY_BACKOFF_S.initial, 30.0)
+"""Retry delays for a mesh that refuses this mesh's login."""
 HOME_CHECK_S = 1.0
 RTT_EVERY_S = 15.0
 HELLO_TIMEOUT_S = 3.0
 FRAME_TIMEOUT_S = 5.0
-"""A publisher sends a frame every 2 s. One that is silent for this long hangs or can't send to this node, and is
-dialled again. The limit is short enough that the publisher can then send its summary by gossip, as it does to nodes
-without a stream, before the old one expires."""
+"""Time without a frame after which a publisher is dialled again. A publisher sends a frame every 2 s.
+
+The timeout is short enough for the publisher to fall back to gossip before its last summary expires.
+"""
 SOURCE_TIMEOUT_S = 3.0
-"""A candidate that is asked sends a frame every second. Another one is asked before its data expires."""
+"""Time without a frame after which this node switches to another gateway or console, before its data expires.
+
+Those nodes send a frame every second.
+"""
+SOURCE_RETRY_S = 0.5
 VERIFY_BATCH = 32
-"""Records that are verified before other tasks run: 4 ms. Of the streams with more records than this, one at a time is
-verified."""
+"""Number of record signatures verified before yielding to the event loop, which takes about 4 ms.
+
+Larger updates are verified one stream at a time.
+"""
 LINGER_S = 60.0
-"""Time for which the source is followed after the last reader."""
+"""Time for which an on-demand directory subscription stays open after its last reader has finished."""
 READY_TIMEOUT_S = 1.0
 """Time for which a reader waits for the first frames."""
 ROWS_MAX = 20_000
@@ -63,20 +77,25 @@ _last_seen_decoder = msgspec.msgpack.Decoder(list[tuple[int, int]])
 
 
 class PublisherSilent(RemoteError):
-    """A stream that sent nothing in time."""
+    """Raised when a directory stream sends no frame within its timeout."""
 
 
 class PartialUpdate(msgspec.Struct):
-    """Frames of one update that is not complete yet."""
+    """Collects the rows of a directory update that spans several frames."""
 
     full: bool = False
     """True if the update replaces all rows of the mesh."""
     entries: list[NodeEntry] = msgspec.field(default_factory=list)
     gone: dict[int, str] = msgspec.field(default_factory=dict)
 
+    def reset(self, *, full: bool) -> None:
+        self.full = full
+        self.entries = []
+        self.gone = {}
+
 
 class Subscription(msgspec.Struct):
-    """The state in which one mesh is followed."""
+    """The connection state of the subscription to one other mesh's node list."""
 
     mesh: str
     publisher: bytes
@@ -84,9 +103,9 @@ class Subscription(msgspec.Struct):
     route: str | None = None
     rtt_s: float | None = None
     listed: bool | None = None
-    """True if the followed node lets this mesh log in; None while none has answered."""
+    """True if the other mesh accepts this mesh's login; None until one of its nodes has responded."""
     refused: bool = False
-    """True if the publisher doesn't let this mesh log in. A node of this home in that mesh is then followed instead."""
+    """True if the publisher refused this mesh's login. A node of that mesh on this machine is then used instead."""
     problem: str = ""
 
 
@@ -100,13 +119,12 @@ class Owner(Protocol):
     watch: MeshWatch
 
     def receive_summary(
-        self, signed: SignedSummary, age_s: float, addr: Addr | None, *, of_member: bool
+        self, signed: SignedSummary, age_s: float, addr: Addr | None, *, from_member: bool
     ) -> bool: ...
-    def feed(
+    def merge_rows(
         self, mesh: str, entries: list[NodeEntry], gone: dict[int, str], now: float, *, full: bool
     ) -> None: ...
     def clear_rows(self, mesh: str) -> None: ...
-    def refresh(self, mesh: str, now: float) -> None: ...
     def update_last_seen(self, mesh: str, seen: list[tuple[int, int]], now: float) -> None: ...
     def update_listening(self) -> None: ...
     def confirm_expiries(self) -> None: ...
@@ -115,7 +133,7 @@ class Owner(Protocol):
 
 
 class DirectoryClient:
-    """The streams of one node, in `subscriptions` by mesh."""
+    """Subscribes to the node lists of other meshes, directly or through a gateway or console of this mesh."""
 
     def __init__(self, context: NodeContext, tasks: Tasks, router: Router, federation: Owner) -> None:
         self._context = context
@@ -124,14 +142,14 @@ class DirectoryClient:
         self._federation = federation
         self.subscriptions: dict[str, Subscription] = {}
         self.mesh_rows: dict[str, tuple[float, MeshInfo]] = {}
-        """Rows of `qd meshes` from the candidate that this node follows, with the time when they came."""
-        self._source: asyncio.Task[None] | None = None
+        """(arrival time, row of `qd meshes`) by mesh name, as received from `source`."""
+        self._source_task: asyncio.Task[None] | None = None
         self.source: Member | None = None
-        """The candidate of this mesh that was asked last."""
+        """The member of this mesh from which the directory was last requested."""
         self.is_following = False
-        """True while this node follows a candidate, or tries to."""
+        """True while this node gets the directory from another member of its mesh, or is trying to."""
         self.is_current = False
-        """True while the stream from a candidate works, and has delivered the whole directory."""
+        """True while the stream from `source` is open and has delivered the whole directory."""
         self._complete = asyncio.Event()
         self._last_read_at = 0.0
         self._readers = 0
@@ -141,30 +159,31 @@ class DirectoryClient:
     # --- candidates follow every publisher
 
     def follow_publisher(self, summary: Summary) -> None:
-        """Follows the publisher in this summary, unless it is followed already."""
-        subscription = self.subscriptions.get(summary.mesh)
-        if self._closing or (
-            subscription is not None
-            and subscription.publisher == summary.publisher
-            and subscription.task is not None
-        ):
+        """Subscribes to the node that published this summary, unless that subscription already exists."""
+        if self._closing:
             return
+        subscription = self.subscriptions.get(summary.mesh)
         if subscription is None:
             subscription = self.subscriptions[summary.mesh] = Subscription(summary.mesh, summary.publisher)
         elif subscription.task is not None:
+            if subscription.publisher == summary.publisher:
+                return
             subscription.task.cancel()
-        subscription.publisher, subscription.refused = summary.publisher, False
+
+        logger.debug("mesh %s: subscribing to its publisher %s", summary.mesh, summary.publisher_name)
+        subscription.publisher = summary.publisher
+        subscription.refused = False
         subscription.task = self._tasks.keep_running(partial(self._run_subscription, subscription))
 
     def unfollow(self, mesh: str) -> None:
-        """Stops following a mesh that has expired. The next summary of it starts a new stream."""
+        """Ends the subscription to a mesh. The mesh's next summary starts a new subscription."""
         subscription = self.subscriptions.get(mesh)
         if subscription is not None and subscription.task is not None:
             subscription.task.cancel()
             subscription.task = subscription.route = subscription.rtt_s = None
 
     def unfollow_all(self) -> None:
-        """Stops following all publishers, because another node of this mesh follows them and can be asked."""
+        """Ends all subscriptions to other meshes, because another node of this mesh now provides the directory."""
         for mesh in self.subscriptions:
             self.unfollow(mesh)
 
@@ -176,32 +195,35 @@ class DirectoryClient:
                 await self._read_stream(subscription)
                 subscription.problem = "the stream has ended"
             except Refused as error:
+                logger.debug("mesh %s: subscription refused: %s", subscription.mesh, error.code)
                 subscription.problem = error.sentence
                 if error.code == "login":
-                    subscription.listed, subscription.refused = False, True
-                    if self._home_member(subscription.mesh) is None:
+                    subscription.listed = False
+                    subscription.refused = True
+                    if self._local_member(subscription.mesh) is None:
                         self._federation.clear_rows(subscription.mesh)
             except QuarterdeckError as error:
+                logger.debug("mesh %s: subscription failed: %s", subscription.mesh, type(error).__name__)
                 subscription.problem = str(error)
             subscription.route = subscription.rtt_s = None
             self._federation.mark_changed()
+
             if time.monotonic() - started_at > RETRY_BACKOFF_S.maximum:
                 retry_s = RETRY_BACKOFF_S.initial
-            await self._pause(subscription, retry_s * random.uniform(0.75, 1.25))
+            await self._wait_before_retry(subscription, retry_s * random.uniform(0.75, 1.25))
             backoff = UNLISTED_BACKOFF_S if subscription.listed is False else RETRY_BACKOFF_S
             retry_s = backoff.next_delay(retry_s)
 
-    async def _pause(self, subscription: Subscription, pause_s: float) -> None:
-        """Waits before the next try. While the publisher refuses this mesh, that ends as soon as a node of the other mesh
-        runs in this home."""
+    async def _wait_before_retry(self, subscription: Subscription, pause_s: float) -> None:
+        """Waits before a retry. After a refused login, returns early if a node of that mesh starts on this machine."""
         until = time.monotonic() + pause_s
-        while (left_s := until - time.monotonic()) > 0:
+        while (remaining_s := until - time.monotonic()) > 0:
             if not subscription.refused:
-                await asyncio.sleep(left_s)
+                await asyncio.sleep(remaining_s)
                 return
-            before = self._home_member(subscription.mesh)
-            await asyncio.sleep(min(left_s, HOME_CHECK_S))
-            if before is None and self._home_member(subscription.mesh) is not None:
+            before = self._local_member(subscription.mesh)
+            await asyncio.sleep(min(remaining_s, HOME_CHECK_S))
+            if before is None and self._local_member(subscription.mesh) is not None:
                 return
 
     async def _read_stream(self, subscription: Subscription) -> None:
@@ -210,7 +232,7 @@ class DirectoryClient:
             raise RemoteError(f"{subscription.mesh}: no node publishes it")
         member = publisher_member(listing.summary)
         if subscription.refused:
-            member = self._home_member(subscription.mesh) or member
+            member = self._local_member(subscription.mesh) or member
         await self._router.link_to(member)
         sent_at = time.monotonic()
         _, route = await self._router.call(member, HELLO, Empty(), HELLO_TIMEOUT_S)
@@ -223,7 +245,7 @@ class DirectoryClient:
         update = PartialUpdate()
         try:
             request = DirectoryRequest(scope="mesh", node=id_text(self._context.id))
-            async for frame in _frames(link.stream(DIRECTORY, request)):
+            async for frame in _read_frames(link.stream(DIRECTORY, request)):
                 subscription.problem = ""
                 await self._apply_frame(frame, update, mesh=subscription.mesh)
         except PublisherSilent:
@@ -246,8 +268,10 @@ class DirectoryClient:
             return False
         return True
 
-    def _home_member(self, mesh: str) -> Member | None:
-        """Returns a node of `mesh` that runs in this home, which lets all meshes of the home log in; None without one."""
+    def _local_member(self, mesh: str) -> Member | None:
+        """Returns a node of `mesh` that runs on this machine, or None. Such a node may accept a login that the
+        publisher refuses.
+        """
         running = self._context.home.running()
         return next((running_member(entry) for entry in running if entry.mesh == mesh), None)
 
@@ -256,7 +280,7 @@ class DirectoryClient:
         while not link.closed:
             await asyncio.sleep(RTT_EVERY_S)
             sent_at = time.monotonic()
-            with contextlib.suppress(QuarterdeckError):
+            with log_and_ignore(logger, "measuring the round-trip time", QuarterdeckError):
                 await link.call(HELLO, Empty(), HELLO_TIMEOUT_S)
                 subscription.rtt_s = time.monotonic() - sent_at
 
@@ -264,7 +288,7 @@ class DirectoryClient:
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:
-        """Returns a context for a reader. Within it, and for LINGER_S after it, this node follows a candidate."""
+        """Context manager that keeps the directory up to date during the block, and for LINGER_S afterwards."""
         self._readers += 1
         self._ensure_source()
         try:
@@ -287,50 +311,57 @@ class DirectoryClient:
         self._last_read_at = time.monotonic()
         if self._federation.candidates.active or self._closing:
             return
-        if self._source is None or self._source.done():
+        if self._source_task is None or self._source_task.done():
             self._complete.clear()
-            self._source = self._tasks.keep_running(self._run_source)
+            self._source_task = self._tasks.keep_running(self._run_source)
+
+    def _is_directory_needed(self) -> bool:
+        return bool(self._readers) or time.monotonic() - self._last_read_at < LINGER_S
 
     async def _run_source(self) -> None:
-        """Follows one candidate after the other while there are readers, the lease holder first."""
+        """Streams the directory from a member of this mesh while it has readers, and tries the next member on failure."""
         tried: set[int] = set()
         self._set_following(True)
-        while self._readers or time.monotonic() - self._last_read_at < LINGER_S:
+        while self._is_directory_needed():
             sources = self._federation.candidates.sources()
-            member = next((m for m in sources if m.id not in tried), None)
+            member = next((source for source in sources if source.id not in tried), None)
             if member is None:
                 tried.clear()
-                await asyncio.sleep(0.5)
+                await asyncio.sleep(SOURCE_RETRY_S)
                 continue
-            try:
+
+            with log_and_ignore(logger, "streaming the directory", QuarterdeckError, TimeoutError):
                 async with asyncio.timeout(READY_TIMEOUT_S):
                     link, _ = await self._router.link_to(member)
                 self.source = member
                 updates: dict[str, PartialUpdate] = {}
                 request = DirectoryRequest(scope="all")
-                async for frame in _frames(link.stream(DIRECTORY, request), SOURCE_TIMEOUT_S):
+                async for frame in _read_frames(link.stream(DIRECTORY, request), SOURCE_TIMEOUT_S):
                     tried.clear()
-                    if "mesh" in frame:
-                        await self._apply_frame(frame, updates.setdefault(frame["mesh"], PartialUpdate()))
-                    if rows := [row for row in frame.get("rows", ()) if "mesh" in row]:
-                        self.mesh_rows = {str(row["mesh"]): (time.monotonic(), row) for row in rows}
-                        self._context.topics.view_changed.publish(())
-                    for summary in frame.get("summaries", ()):
-                        self._take_summary(summary, of_member=True)
-                    if "watched" in frame:
-                        self._federation.watch.sync.merge(frame["watched"])
-                    if frame.get("whole"):
-                        self._complete.set()
-                        self.is_current = True
-                        self._federation.confirm_expiries()
-                    if not self._readers and time.monotonic() - self._last_read_at >= LINGER_S:
+                    await self._apply_source_frame(frame, updates)
+                    if not self._is_directory_needed():
                         break
-            except (QuarterdeckError, TimeoutError):
-                pass
             self.is_current = False
             tried.add(member.id)
         self._complete.clear()
         self._set_following(False)
+
+    async def _apply_source_frame(self, frame: Frame, updates: dict[str, PartialUpdate]) -> None:
+        """Applies a frame from a member of this mesh. `updates` holds the incomplete updates, by mesh name."""
+        if "mesh" in frame:
+            await self._apply_frame(frame, updates.setdefault(frame["mesh"], PartialUpdate()))
+        rows = [row for row in frame.get("rows", ()) if "mesh" in row]
+        if rows:
+            self.mesh_rows = {str(row["mesh"]): (time.monotonic(), row) for row in rows}
+            self._context.topics.view_changed.publish(())
+        for summary in frame.get("summaries", ()):
+            self._apply_summary(summary, from_member=True)
+        if "watched" in frame:
+            self._federation.watch.sync.merge(frame["watched"])
+        if frame.get("whole"):  # The source has now sent the whole directory once.
+            self._complete.set()
+            self.is_current = True
+            self._federation.confirm_expiries()
 
     def _set_following(self, is_following: bool) -> None:
         self.is_following = is_following
@@ -338,18 +369,25 @@ class DirectoryClient:
 
     # --- frames
 
-    def _take_summary(self, frame: PackedSummary, *, of_member: bool) -> None:
-        body, age_ms = frame.get("summary"), frame.get("age_ms", 0)
+    def _apply_summary(self, frame: PackedSummary, *, from_member: bool) -> None:
+        body = frame.get("summary")
+        age_ms = frame.get("age_ms", 0)
         if body is not None:
-            self._federation.receive_summary(unpack_summary(body), age_ms / 1000, None, of_member=of_member)
+            self._federation.receive_summary(
+                unpack_summary(body), age_ms / 1000, None, from_member=from_member
+            )
 
     async def _apply_frame(self, frame: Frame, update: PartialUpdate, mesh: str | None = None) -> None:
-        """Puts one frame into the directory. Raises RemoteError when it is malformed."""
-        meshes = self._federation
+        """Applies one frame of a stream to the directory. Raises RemoteError if the frame is malformed.
+
+        `mesh` is the only mesh that the stream may describe, or None for a stream from a member of this mesh.
+        """
+        federation = self._federation
         frame_mesh = frame.get("mesh")
         if frame_mesh is None or (mesh is not None and frame_mesh != mesh):
             raise RemoteError(f"a directory of {str(frame_mesh)[:64]!r}, not of {mesh}")
-        self._take_summary(frame, of_member=mesh is None)
+        self._apply_summary(frame, from_member=mesh is None)
+
         body = frame.get("entries")
         now = time.monotonic()
         if body is not None:
@@ -357,30 +395,33 @@ class DirectoryClient:
             if len(entries) > VERIFY_BATCH:
                 await self._verify_entries(entries)
             if frame.get("full"):
-                update.full, update.entries, update.gone = True, [], {}
+                update.reset(full=True)
             update.entries += entries
             update.gone |= dict(frame.get("gone", ()))
             if len(update.entries) > ROWS_MAX:
                 raise RemoteError("the directory has too many entries")
             if not frame.get("more"):
-                meshes.feed(frame_mesh, update.entries, update.gone, now, full=update.full)
-                update.full, update.entries, update.gone = False, [], {}
-        meshes.refresh(frame_mesh, now)
-        if (missing := frame.get("away")) is not None:
+                federation.merge_rows(frame_mesh, update.entries, update.gone, now, full=update.full)
+                update.reset(full=False)
+        federation.directory.mark_rows_current(frame_mesh, now)
+
+        missing = frame.get("away")
+        if missing is not None:
             entries = decode_entries(missing)
             await self._verify_entries(entries)
-            if meshes.missing_nodes.update(frame_mesh, entries):
-                meshes.mark_changed()
-                meshes.flush_soon()
+            if federation.missing_nodes.update(frame_mesh, entries):
+                federation.mark_changed()
+                federation.flush_soon()
+
         seen = frame.get("seen")
         if seen is not None:
             try:
-                meshes.update_last_seen(frame_mesh, _last_seen_decoder.decode(seen)[:ROWS_MAX], now)
+                federation.update_last_seen(frame_mesh, _last_seen_decoder.decode(seen)[:ROWS_MAX], now)
             except (msgspec.MsgspecError, ValueError) as error:
                 raise RemoteError("a list of known entries that can't be decoded") from error
 
     async def _verify_entries(self, entries: list[NodeEntry]) -> None:
-        """Verifies records in batches, so that the following feed takes little time."""
+        """Verifies record signatures in small batches, so that merging the records later doesn't block the event loop."""
         async with self._verify_lock:
             for start in range(0, len(entries), VERIFY_BATCH):
                 for entry in entries[start : start + VERIFY_BATCH]:
@@ -391,11 +432,13 @@ class DirectoryClient:
         self._closing = True
 
 
-async def _frames(
+async def _read_frames(
     stream: AsyncGenerator[Frame, None], timeout_s: float = FRAME_TIMEOUT_S
 ) -> AsyncIterator[Frame]:
-    """Yields the frames of a stream. Raises RemoteError for anything else, and PublisherSilent when
-    nothing comes for `timeout_s`."""
+    """Yields the validated frames of a directory stream.
+
+    Raises RemoteError for an invalid frame, and PublisherSilent if no frame arrives for `timeout_s`.
+    """
     async with contextlib.aclosing(stream):
         while True:
             try:
@@ -412,8 +455,7 @@ async def _frames(
 
 
 def publisher_member(summary: Summary) -> Member:
-    """Returns a Member for the publisher in a summary. Its row may have old addresses, the summary has the present
-    ones."""
+    """Returns a dialable Member for a summary's publisher. The summary's addresses can be newer than the directory's."""
     addrs = [(host, port) for host, port in summary.addrs]
     return placeholder_member(
         summary.publisher,
@@ -427,7 +469,7 @@ def publisher_member(summary: Summary) -> Member:
 
 
 def running_member(entry: RunEntry) -> Member:
-    """Returns a Member for a running node of this home, which gossip may not know."""
+    """Returns a dialable Member for a node on this machine, built from its run file instead of from gossip."""
     return placeholder_member(
         base64.b64decode(entry.pub),
         entry.mesh,

@@ -1,16 +1,17 @@
-"""Serves the directory: rows of this mesh to other meshes, and rows of other meshes to members of this one.
+"""Serves directory streams: this mesh's node list to other meshes, and the other meshes' lists to this mesh's members.
 
-A follower gets all rows once, and then the changes. Each change is computed once for all followers, as a `Delta` in a
-`DeltaLog`; a `Follower` is a position in that log. A follower that falls too far behind gets all rows again.
+A subscriber, called a follower, gets all rows once, and then only the changes. Each change is computed once and
+appended to a `DeltaLog` that all followers read. A follower that falls too far behind gets all rows again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import time
 from collections import Counter, deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Sequence
 from typing import Protocol, cast
 
 import msgspec
@@ -28,34 +29,38 @@ from discovery.errors import Refused, RemoteError
 from discovery.lifecycle import Evidence
 from discovery.links import Handler, Link
 from discovery.member import Member, Vitals
+from discovery.summary import pack_summary
 from discovery.swim import Swim
 
-DELTAS_KEPT = 512
+logger = logging.getLogger(__name__)
+
+
+DELTAS_MAX = 512
 ENTRIES_PER_FRAME = 400
 UPDATE_DELAY_S = 0.03
 """Changes within this time are sent together."""
 LOAD_CHECK_S = 1.0
-"""Interval at which loads are compared with the sent ones."""
+"""Interval at which each member's CPU, memory and disk usage is compared with the values last sent."""
 LOAD_STEP_PERMILLE = 20
+"""Change in CPU, memory or disk usage at which a member's load is sent again."""
 LOAD_REPEAT_S = 10.0
-"""A load is sent when one of its figures has moved by 2 points, or this long after it was sent last. Members are asked
-for their loads this often."""
+"""Interval at which the members' loads are requested, and are sent even if they haven't changed."""
 SEEN_EVERY_S = 2.5
+"""Minimum interval at which the nodes' last-seen times are sent."""
 SEEN_ROWS_PER_S = 40
-"""The times when nodes were last seen are sent every SEEN_EVERY_S, and less often if that would be more rows per second
-than this."""
+"""Rate limit for last-seen times, which makes a large mesh send them less often."""
 KEEPALIVE_S = 2.0
 REMOTE_UPDATE_S = 1.0
 """A member that follows the other meshes gets a frame this often."""
 FOLLOWERS_MAX = 1_000
 DEPARTED_MAX_AGE_S = 900.0
+"""Time for which a departed node is included in full updates. Longer than a follower keeps a silent mesh's rows."""
 DEPARTED_MAX = 1_000
-"""Number of departed nodes in a full update, with their evidence, up to an age of DEPARTED_MAX_AGE_S. A follower keeps
-the rows of a silent mesh for a shorter time."""
+"""Maximum number of departed nodes in a full update."""
 
 
 class Delta(msgspec.Struct, frozen=True):
-    """The changed rows of one mesh, and the departed nodes with their evidence."""
+    """One change to a mesh's node list: the updated rows, and (node id, way of departure) for the removed nodes."""
 
     mesh: str
     entries: tuple[NodeEntry, ...]
@@ -72,10 +77,10 @@ class Follower(msgspec.Struct, eq=False):
 
 
 class DeltaLog:
-    """Deltas in order, and the followers that read them."""
+    """A bounded log of node list changes, which each subscriber reads at its own pace."""
 
     def __init__(self) -> None:
-        self._deltas: deque[Delta] = deque(maxlen=DELTAS_KEPT)
+        self._deltas: deque[Delta] = deque(maxlen=DELTAS_MAX)
         self._end = 0
         self.followers: set[Follower] = set()
 
@@ -85,7 +90,7 @@ class DeltaLog:
         self.notify()
 
     def notify(self) -> None:
-        """Wakes the followers: something besides the rows has changed."""
+        """Wakes all followers. Also used without a new delta, such as when the summary has changed."""
         for follower in self.followers:
             follower.changed.set()
 
@@ -123,8 +128,6 @@ class Owner(Protocol):
     @property
     def rows(self) -> Callable[[], list[MeshInfo]]: ...
     def own_summary(self) -> PackedSummary: ...
-    def packed_summary(self, mesh: str) -> PackedSummary: ...
-    def packed_summaries(self) -> list[PackedSummary]: ...
     def flush_soon(self) -> None: ...
 
 
@@ -141,14 +144,15 @@ class DirectoryServer:
         self.own_log = DeltaLog()
         self.remote_log = DeltaLog()
         self.backbone_followers: Counter[str] = Counter()
-        """Backbone members (ids as text) that follow this mesh over a link. They need no summary by gossip."""
+        """Number of open streams by the id of the subscribed node. These nodes don't need the summary by gossip."""
         self.version = 0
-        """Grows with each change of this mesh's rows."""
+        """Incremented whenever a change to this mesh's node list is sent."""
         self._changed = swim.watch_changes(vitals=True)
-        """Members that have changed, or that gossip has heard from, since the last update."""
+        """Members that have changed or sent gossip since the last update."""
         self._unchecked_loads: set[int] = set()
         """Members whose load may differ from the one that was sent."""
-        self._sent_marks: dict[int, tuple[object, ...]] = {}
+        self._sent_change_keys: dict[int, tuple[object, ...]] = {}
+        """A value per member that changes with the member's row, as of the last time the row was sent."""
         self._sent_loads: dict[int, tuple[Vitals, float]] = {}
         self._loads_checked_at = self._loads_requested_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
@@ -167,21 +171,24 @@ class DirectoryServer:
         self._timer = loop.call_at(max(loop.time(), self._updated_at + UPDATE_DELAY_S), self._update)
 
     def _members(self) -> dict[int, Member]:
-        """Returns all members of this mesh. This node is one of them until it has said goodbye."""
-        mine = {} if self._leaving else {self._swim.local.id: self._swim.local}
-        return {**mine, **self._swim.members}
+        """Returns all members of this mesh by id, including this node unless it is leaving."""
+        this_node = {} if self._leaving else {self._swim.local.id: self._swim.local}
+        return {**this_node, **self._swim.members}
 
     def _departed(self, now: float) -> tuple[tuple[int, str], ...]:
-        """Returns the nodes that departed lately, with the evidence. A follower that comes from another publisher may
-        still have their rows, and could not tell a goodbye from a death."""
+        """Returns (node id, way of departure) for the recently departed nodes.
+
+        A follower that was subscribed to another publisher may still have their rows, and needs to distinguish a clean
+        leave from a failure.
+        """
         swim = self._swim
         gone = [
             (node, tombstone.evidence.value)
             for node, tombstone in swim.tombstones.items()
             if node not in swim.members and now - tombstone.at < DEPARTED_MAX_AGE_S
         ]
-        mine = [(self._context.id, Evidence.LEFT.value)] if self._leaving else []
-        return (*gone[-DEPARTED_MAX:], *mine)
+        this_node = [(self._context.id, Evidence.LEFT.value)] if self._leaving else []
+        return (*gone[-DEPARTED_MAX:], *this_node)
 
     def _member(self, node: int) -> Member | None:
         if node == self._swim.local.id:
@@ -189,10 +196,11 @@ class DirectoryServer:
         return self._swim.members.get(node)
 
     def announce_leave(self) -> None:
-        """Tells followers that this node leaves, before their streams end. They still hear of members that leave at the
-        same time."""
+        """Notifies followers that this node is leaving. The streams stay open, to report members that leave at the same
+        time.
+        """
         self._update()  # sends the last record of this node, which says how long it may be gone
-        self._sent_marks.pop(self._context.id, None)
+        self._sent_change_keys.pop(self._context.id, None)
         gone = ((self._context.id, Evidence.LEFT.value),)
         self.own_log.append(Delta(self._context.mesh, (), gone))
         self._leaving = True
@@ -207,9 +215,9 @@ class DirectoryServer:
         self._changed.clear()
         new_machines.clear()
         changed = self._changed_members(candidates, now)
-        gone = [node for node in candidates if node in self._sent_marks and self._member(node) is None]
+        gone = [node for node in candidates if node in self._sent_change_keys and self._member(node) is None]
         for node in gone:
-            del self._sent_marks[node]
+            del self._sent_change_keys[node]
             self._sent_loads.pop(node, None)
         if changed or gone:
             entries = tuple(self._entry(member, now) for member in changed)
@@ -218,18 +226,22 @@ class DirectoryServer:
             self.own_log.append(Delta(self._context.mesh, entries, departed))
 
     def _changed_members(self, nodes: Iterable[int], now: float) -> list[Member]:
-        """Returns the members among `nodes` whose rows differ from the sent ones. Loads are compared every LOAD_CHECK_S
-        only."""
+        """Returns the members whose row or load has to be sent again, and marks them as sent.
+
+        The rows of `nodes` are compared on every call, but loads only every LOAD_CHECK_S.
+        """
         changed = {}
         for node in nodes:
-            if (member := self._member(node)) is None:
+            member = self._member(node)
+            if member is None:
                 continue
             machine = self._federation.inventory.machine(node)
-            mark = (*member.change_key, machine and machine.host)
-            if self._sent_marks.get(node) != mark:
-                self._sent_marks[node] = mark
+            change_key = (*member.change_key, machine and machine.host)
+            if self._sent_change_keys.get(node) != change_key:
+                self._sent_change_keys[node] = change_key
                 changed[node] = member
             self._unchecked_loads.add(node)
+
         if now - self._loads_requested_at >= LOAD_REPEAT_S:
             self._loads_requested_at = now
             self._swim.request_loads(now)
@@ -240,7 +252,7 @@ class DirectoryServer:
                 member = self._member(node)
                 if member is None or member.vitals is None:
                     continue
-                if _load_changed(member.vitals, self._sent_loads.get(node), now):
+                if _should_send_load(member.vitals, self._sent_loads.get(node), now):
                     self._sent_loads[node] = member.vitals, now
                     changed[node] = member
             self._unchecked_loads.clear()
@@ -253,6 +265,32 @@ class DirectoryServer:
     def _evidence(self, node: int) -> str:
         tombstone = self._swim.tombstones.get(node)
         return (tombstone.evidence if tombstone is not None else Evidence.SILENT).value
+
+    def forward_rows(
+        self, mesh: str, changed: Iterable[int], gone: Sequence[int], *, full: bool = False
+    ) -> None:
+        """Sends changes to another mesh's node list to the members that get the directory from this node."""
+        listing = self._federation.directory.meshes.get(mesh)
+        if listing is None or not self.remote_log.followers:
+            return
+        now = time.monotonic()
+        departures = self._federation.departures.gone
+        departed = tuple((node, departures[node].evidence.value) for node in gone if node in departures)
+        if any(node not in departures for node in gone):
+            # Only a full list can remove a row without saying how its node departed.
+            full = True
+            changed = listing.members
+        members = listing.members
+        entries = tuple(entry_of(members[node], now, self._name_of) for node in changed if node in members)
+        self.remote_log.append(Delta(mesh, entries, departed, full))
+
+    def _packed_summary(self, mesh: str) -> PackedSummary:
+        """Returns the frame fields with another mesh's signed summary and its age; empty for an unknown mesh."""
+        listing = self._federation.directory.meshes.get(mesh)
+        if listing is None:
+            return {}
+        age_ms = max(0, round((time.monotonic() - listing.made_at) * 1000))
+        return {"summary": pack_summary(listing.signed), "age_ms": age_ms}
 
     # --- the stream
 
@@ -279,61 +317,78 @@ class DirectoryServer:
             raise RemoteError(f"no directory of scope {scope[:20]!r} for a {kind} login")
 
     async def _own_frames(self) -> AsyncIterator[Frame]:
-        mesh, summary_fields = self._context.mesh, self._federation.own_summary
+        """Yields this mesh's node list for a follower in another mesh: first all rows, and then the changes."""
+        mesh = self._context.mesh
+        summary_fields = self._federation.own_summary
         if self.own_log.followers:
-            self._update()  # sends earlier changes to the present followers
+            self._update()  # Only the existing followers need the pending changes.
         with self.own_log.follow() as follower:
-            members, now = self._members(), time.monotonic()
             if len(self.own_log.followers) == 1:
-                self._sent_marks.clear()
+                # Changes weren't tracked while there was no follower.
+                self._sent_change_keys.clear()
                 self._sent_loads.clear()
-                self._changed_members(members, now)
-            entries = [self._entry(m, now) for m in members.values()]
-            for frame in _row_frames(mesh, entries, self._departed(now), full=True):
+                self._changed_members(self._members(), time.monotonic())
+            for frame in _delta_frames([self._full_delta()]):
                 yield {**frame, **summary_fields()}
+
             sent_missing: object = None
             seen_at = sent_at = time.monotonic()
             while True:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(LOAD_CHECK_S):
-                        await follower.changed.wait()
-                if time.monotonic() - self._loads_checked_at >= LOAD_CHECK_S:
-                    self._update()
-                renewed = follower.changed.is_set()
-                deltas = self.own_log.read(follower)
-                if deltas is None:
-                    now = time.monotonic()
-                    entries_now = [self._entry(m, now) for m in self._members().values()]
-                    deltas = [Delta(mesh, tuple(entries_now), self._departed(now), full=True)]
+                deltas, was_notified = await self._wait_for_own_deltas(follower)
                 frame = cast("Frame", {"mesh": mesh, **summary_fields()})
-                for delta in deltas:
-                    for rows in _row_frames(mesh, delta.entries, delta.gone, full=delta.full):
-                        yield {**frame, **rows}
+                for rows in _delta_frames(deltas):
+                    yield {**frame, **rows}
+
                 now = time.monotonic()
-                if now - seen_at >= max(SEEN_EVERY_S, len(self._sent_marks) / SEEN_ROWS_PER_S):
+                if now - seen_at >= max(SEEN_EVERY_S, len(self._sent_change_keys) / SEEN_ROWS_PER_S):
                     seen_at = now
                     frame["seen"] = _encode_last_seen(self._context.id, self._members().values(), now)
-                missing = [e for e in self._federation.inventory.away() if e.id not in self._swim.members][
-                    :MISSING_MAX
-                ]
-                if sent_missing != (stamps := [(entry.id, entry.row_stamp) for entry in missing]):
-                    sent_missing = stamps
-                    frame["away"] = encode_missing(map(from_inventory, missing))
-                if (
-                    "seen" in frame
-                    or "away" in frame
-                    or (not deltas and (renewed or now - sent_at >= KEEPALIVE_S))
-                ):
+                sent_missing = self._add_missing_nodes(frame, sent_missing)
+                # Frames with rows have already carried the summary.
+                is_summary_due = not deltas and (was_notified or now - sent_at >= KEEPALIVE_S)
+                if "seen" in frame or "away" in frame or is_summary_due:
                     yield frame
                     sent_at = now
 
+    async def _wait_for_own_deltas(self, follower: Follower) -> tuple[list[Delta], bool]:
+        """Waits up to LOAD_CHECK_S for changes to this mesh.
+
+        Returns (unread deltas, was notified). A follower is notified without a delta when there is a new summary.
+        """
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LOAD_CHECK_S):
+                await follower.changed.wait()
+        if time.monotonic() - self._loads_checked_at >= LOAD_CHECK_S:
+            self._update()
+        was_notified = follower.changed.is_set()
+        deltas = self.own_log.read(follower)
+        if deltas is None:
+            logger.debug("a follower has fallen behind: sending all rows again")
+            deltas = [self._full_delta()]
+        return deltas, was_notified
+
+    def _full_delta(self) -> Delta:
+        now = time.monotonic()
+        entries = tuple(self._entry(member, now) for member in self._members().values())
+        return Delta(self._context.mesh, entries, self._departed(now), full=True)
+
+    def _add_missing_nodes(self, frame: Frame, sent_version: object) -> object:
+        """Adds this mesh's absent nodes to a frame if that list differs from `sent_version`. Returns the list's version."""
+        away = self._federation.inventory.away()
+        missing = [entry for entry in away if entry.id not in self._swim.members][:MISSING_MAX]
+        version = [(entry.id, entry.row_stamp) for entry in missing]
+        if version != sent_version:
+            frame["away"] = encode_missing(map(from_inventory, missing))
+        return version
+
     async def _remote_frames(self) -> AsyncIterator[Frame]:
-        meshes = self._federation
+        """Yields the directory of all other meshes for a member of this mesh: first everything, and then the changes."""
+        federation = self._federation
         with self.remote_log.follow() as follower:
             for frame in self._full_frames():
                 yield frame
-            watch_version = meshes.watch.version
-            yield {"whole": True, "rows": meshes.rows(), "watched": meshes.watch.sync.encode()}
+            watch_version = federation.watch.version
+            yield {"whole": True, "rows": federation.rows(), "watched": federation.watch.sync.encode()}
             sent_version = 0
             while True:
                 with contextlib.suppress(TimeoutError):
@@ -346,58 +401,66 @@ class DirectoryServer:
                     deltas = []
                 for delta in deltas:
                     for rows in _row_frames(delta.mesh, delta.entries, delta.gone, full=delta.full):
-                        yield {**meshes.packed_summary(delta.mesh), **rows}
-                if sent_version != meshes.missing_nodes.version:
-                    sent_version = meshes.missing_nodes.version
-                    for mesh in list(meshes.directory.meshes):
-                        yield {"mesh": mesh, "away": encode_missing(meshes.missing_nodes.in_mesh(mesh))}
-                if watch_version != meshes.watch.version:
-                    watch_version = meshes.watch.version
-                    yield {"watched": meshes.watch.sync.encode()}
-                yield {"rows": meshes.rows(), "summaries": meshes.packed_summaries()}
+                        yield {**self._packed_summary(delta.mesh), **rows}
+                if sent_version != federation.missing_nodes.version:
+                    sent_version = federation.missing_nodes.version
+                    for mesh in list(federation.directory.meshes):
+                        yield {"mesh": mesh, "away": encode_missing(federation.missing_nodes.in_mesh(mesh))}
+                if watch_version != federation.watch.version:
+                    watch_version = federation.watch.version
+                    yield {"watched": federation.watch.sync.encode()}
+                summaries = map(self._packed_summary, federation.directory.meshes)
+                yield {"rows": federation.rows(), "summaries": list(summaries)}
 
     def _full_frames(self) -> Iterator[Frame]:
-        meshes, now = self._federation, time.monotonic()
-        gone = meshes.departures.by_mesh()
-        for mesh, listing in list(meshes.directory.meshes.items()):
-            entries = [self._entry(m, now) for m in listing.members.values()]
+        federation = self._federation
+        now = time.monotonic()
+        gone = federation.departures.by_mesh()
+        for mesh, listing in list(federation.directory.meshes.items()):
+            entries = [self._entry(member, now) for member in listing.members.values()]
             departed = gone.get(mesh, ()) if listing.has_rows else ()
             for rows in _row_frames(mesh, entries, departed, full=True):
-                yield {**meshes.packed_summary(mesh), **rows}
+                yield {**self._packed_summary(mesh), **rows}
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
 
-def _load_changed(vitals: Vitals, last_sent: tuple[Vitals, float] | None, now: float) -> bool:
-    """Returns True if this load should be sent, given the one that was sent last."""
-    if last_sent is None or (now - last_sent[1] >= LOAD_REPEAT_S):
+def _should_send_load(vitals: Vitals, last_sent: tuple[Vitals, float] | None, now: float) -> bool:
+    """Returns True if a member's load has changed noticeably, or was last sent at least LOAD_REPEAT_S ago."""
+    if last_sent is None:
         return True
-    old = last_sent[0]
-    if (vitals.daemons_running, vitals.daemons_total, vitals.failures) != (
-        old.daemons_running,
-        old.daemons_total,
-        old.failures,
-    ):
-        return True
-    pairs = (
-        (vitals.cpu, old.cpu),
-        (vitals.mem, old.mem),
-        (displayed_disk_usage(vitals), displayed_disk_usage(old)),
+    old, sent_at = last_sent
+    return (
+        now - sent_at >= LOAD_REPEAT_S
+        or vitals.daemons_running != old.daemons_running
+        or vitals.daemons_total != old.daemons_total
+        or vitals.failures != old.failures
+        or _usage_differs(vitals.cpu, old.cpu)
+        or _usage_differs(vitals.mem, old.mem)
+        or _usage_differs(displayed_disk_usage(vitals), displayed_disk_usage(old))
     )
-    return any(
-        (new is None) != (was is None)
-        or (new is not None and was is not None and abs(new - was) >= LOAD_STEP_PERMILLE)
-        for new, was in pairs
-    )
+
+
+def _usage_differs(new: int | None, old: int | None) -> bool:
+    if new is None or old is None:
+        return new != old
+    return abs(new - old) >= LOAD_STEP_PERMILLE
+
+
+def _delta_frames(deltas: Iterable[Delta]) -> Iterator[Frame]:
+    for delta in deltas:
+        yield from _row_frames(delta.mesh, delta.entries, delta.gone, full=delta.full)
 
 
 def _row_frames(
     mesh: str, entries: Iterable[NodeEntry], gone: Iterable[tuple[int, str]], *, full: bool
 ) -> Iterator[Frame]:
-    """Yields frames of at most ENTRIES_PER_FRAME rows. All but the last have `more`; the last one lists the departed
-    nodes."""
+    """Splits an update into frames of at most ENTRIES_PER_FRAME rows.
+
+    Every frame but the last has `more` set. The last frame lists the departed nodes.
+    """
     rows = list(entries)
     for start in range(0, max(1, len(rows)), ENTRIES_PER_FRAME):
         more = start + ENTRIES_PER_FRAME < len(rows)
@@ -410,8 +473,11 @@ def _row_frames(
         }
 
 
-def _encode_last_seen(me: int, members: Iterable[Member], now: float) -> bytes:
+def _encode_last_seen(own_id: int, members: Iterable[Member], now: float) -> bytes:
     """Returns `[(id, ms since the node was last seen)]` of the present members."""
-    return msgspec.msgpack.encode(
-        [(m.id, 0 if m.id == me else max(0, round((now - m.heard_at) * 1000))) for m in members if m.present]
-    )
+    ages = []
+    for member in members:
+        if member.present:
+            age_s = 0 if member.id == own_id else now - member.heard_at
+            ages.append((member.id, max(0, round(age_s * 1000))))
+    return msgspec.msgpack.encode(ages)

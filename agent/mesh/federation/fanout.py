@@ -1,8 +1,9 @@
-"""Calls a method of many nodes in parallel, each with a short timeout. Nodes without a response are named."""
+"""Calls an RPC method on many nodes in parallel, with a short timeout, and reports which nodes didn't respond."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
@@ -21,6 +22,9 @@ from discovery.member import Member
 from discovery.rpc import Method, Request, Response
 from discovery.swim import Swim
 
+logger = logging.getLogger(__name__)
+
+
 CALL_TIMEOUT_S = 1.0
 CONCURRENT_MAX = 64
 
@@ -29,7 +33,7 @@ RowType = TypeVar("RowType")
 
 @dataclass
 class Responses(Generic[Response]):
-    """The nodes that responded, each with its response, and the names of the others."""
+    """The result of a parallel call: each successful node with its response, and the names of the nodes that failed."""
 
     given: list[tuple[Member, Response]] = field(default_factory=list)
     missing: Unanswered = field(default_factory=Unanswered)
@@ -40,7 +44,7 @@ class Responses(Generic[Response]):
 
 
 class Fanout:
-    """Calls to the live nodes in view."""
+    """Lists the running nodes of all visible meshes, and calls them in parallel."""
 
     def __init__(self, swim: Swim, federation: Federation, router: Router) -> None:
         self._swim = swim
@@ -50,42 +54,48 @@ class Fanout:
 
     @property
     def inventory(self) -> Inventory:
-        """The nodes of this mesh that are away."""
+        """The inventory of this mesh's nodes, which includes the absent ones."""
         return self._federation.inventory
 
     async def live_nodes(self, mesh: str | None = None) -> list[Member]:
         """Returns every other live node in view, or those of one mesh. Raises Refused `unknown_mesh`."""
         if mesh == self._swim.local.record.mesh:
             return self.live_members()
-        meshes = self._federation
-        with meshes.directory_client.reading():
-            await meshes.directory_client.ready()
-        meshes.mesh_names(mesh)
+        federation = self._federation
+        with federation.directory_client.reading():
+            await federation.directory_client.ready()
+        federation.mesh_names(mesh)
         nodes: list[Member] = self.live_members()
-        nodes += [m for listing, m in meshes.remote_nodes() if m.present and not listing.expired]
-        return [m for m in nodes if mesh in (None, m.record.mesh)]
+        nodes += [
+            member for listing, member in federation.remote_nodes() if member.present and not listing.expired
+        ]
+        return [member for member in nodes if mesh in (None, member.record.mesh)]
 
     def live_members(self) -> list[Member]:
         """Returns every other live node of this mesh."""
-        return [m for m in self._swim.members.values() if m.present]
+        return [member for member in self._swim.members.values() if member.present]
 
     def is_cut_off(self) -> bool:
-        """Returns True if this node sees no other node, and misses one."""
+        """Returns True if no other member is reachable, although the mesh has other nodes."""
         return not self.live_members() and bool(self._federation.inventory.away())
 
-    def away_notes(self, lacks: str, mesh: str | None, nodes: Container[str] | None = None) -> list[Note]:
-        """Returns a note for each host of this mesh that is dead or has left, if `mesh` and the ids in `nodes` include it.
-        `lacks` says what this means for the answer."""
+    def away_notes(
+        self, consequence: str, mesh: str | None, nodes: Container[str] | None = None
+    ) -> list[Note]:
+        """Returns a note "away, so <consequence>" for each host of this mesh that is dead or has left.
+
+        If `mesh` or `nodes` is set, only hosts of that mesh or with those ids are included.
+        """
         inventory = self._federation.inventory
-        # Just after this node has started or joined, an answer also lacks absent hosts whose end isn't known yet.
+        # Just after this node has started or joined, some hosts are absent although no departure is recorded yet.
         records = [entry.record for entry in (*inventory.away(), *inventory.awaited())]
-        return [
-            Note(record.name, f"away, so {lacks}", AWAY)
-            for record in sorted(records, key=lambda record: record.name)
-            if mesh in (None, record.mesh)
-            and not record.workstation
-            and (nodes is None or id_text(record.id) in nodes)
-        ]
+        notes = []
+        for record in sorted(records, key=lambda record: record.name):
+            if record.workstation or mesh not in (None, record.mesh):
+                continue
+            if nodes is None or id_text(record.id) in nodes:
+                notes.append(Note(record.name, f"away, so {consequence}", AWAY))
+        return notes
 
     async def ask(
         self,
@@ -96,8 +106,12 @@ class Fanout:
         *,
         needs: str | None = "rows",
     ) -> Responses[Response]:
-        """Returns the responses of these nodes. A map without a list under the key `needs` counts as no response. A
-        node's timeout, CALL_TIMEOUT_S by default, starts when one of CONCURRENT_MAX slots is free."""
+        """Calls a method on each member in parallel, and collects the responses and failures.
+
+        `request` can be a function that builds each member's request. A dict response counts as missing unless it has a
+        list under the key `needs`. At most CONCURRENT_MAX calls run at once, and each timeout (by default
+        CALL_TIMEOUT_S) starts with its call.
+        """
         node_timeout_s = CALL_TIMEOUT_S if timeout_s is None else timeout_s
 
         async def call(member: Member) -> Response | Refused | None:
@@ -108,7 +122,10 @@ class Fanout:
                 return response
             except Refused as error:
                 return error
-            except (QuarterdeckError, TimeoutError):
+            except (QuarterdeckError, TimeoutError) as error:
+                logger.debug(
+                    "%s: no response to a parallel call: %s", member.record.name, type(error).__name__
+                )
                 return None
 
         nodes = list(members)
@@ -139,7 +156,7 @@ def rows_of(response: object, key: str = "rows") -> list[Row]:
 
 
 def checked_rows(rows: Sequence[RowType] | None) -> list[RowType]:
-    """Returns the maps among the first ROWS_PER_NODE rows from another node, whose response wasn't validated."""
+    """Sanitizes unvalidated rows from another node: keeps the first ROWS_PER_NODE, and drops those that aren't dicts."""
     if not isinstance(rows, list):
         return []
     return list(filter(_is_map, rows[:ROWS_PER_NODE]))
@@ -150,5 +167,5 @@ def _is_map(value: object) -> bool:
 
 
 def node_fields(member: Member) -> dict[str, str]:
-    """Returns the fields by which a row names its node."""
+    """Returns the `node`, `node_id` and `mesh` fields that identify a node in a row."""
     return {"node": member.record.name, "node_id": id_text(member.id), "mesh": member.record.mesh}

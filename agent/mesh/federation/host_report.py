@@ -1,4 +1,4 @@
-"""Builds the part of a summary that tells other meshes whether silence is an outage. Pure."""
+"""Computes the host report of a mesh summary, from which other meshes decide whether silence is an outage. Pure."""
 
 from __future__ import annotations
 
@@ -12,27 +12,28 @@ from discovery.member import Member, Record
 from discovery.summary import GRACE_MAX_S, HostReport
 
 NO_KNOWLEDGE = HostReport(running=0, total=0, grace_s=0, by_host=False)
-"""Report of a console or workstation that has met no host. Watchers ignore it."""
+"""The report of a console or workstation that hasn't contacted any host yet. Other meshes ignore it."""
 
 
 def seconds_until(at_ms: int | None, now_ms: int) -> int | None:
-    """Returns a deadline as a grace period; None for no deadline."""
+    """Returns the seconds until a deadline, clamped to the range from 0 to GRACE_MAX_S. Returns None for no deadline."""
     if at_ms is None:
         return None
     return min(GRACE_MAX_S, max(0, round((at_ms - now_ms) / 1000)))
 
 
 def shortest_grace_s(periods: Iterable[int | None]) -> int | None:
-    """Returns the time until the first host is missed; None if none ever is."""
+    """Returns the shortest of the hosts' grace periods, where None means unlimited."""
     return min((period for period in periods if period is not None), default=None)
 
 
 def running_host_grace_s(
     record: Record, planned: Mapping[str, Planned], now_ms: int, *, may_be_stopping: bool
 ) -> int | None:
-    """Returns how long a running host may be silent from now on; None for no limit.
+    """Returns how long a running host may be silent before that counts as an outage, or None for no limit.
 
-    `may_be_stopping`: the publisher is shutting down. If nobody takes over, this host was shut down with it.
+    `may_be_stopping` is True if the mesh's publisher is shutting down. If no other node continues to publish, this host
+    is assumed to have been shut down too.
     """
     if record.back_within_s == 0:
         return None  # The host may be suspended at any time.
@@ -52,20 +53,20 @@ def running_host_grace_s(
 
 
 def infer_report(listing: MeshEntry, backbone_members: Iterable[Member]) -> HostReport:
-    """Estimates the report of a publisher before 0.6.0, whose counts include consoles."""
+    """Estimates the host report of a mesh that runs a version before 0.6.0, whose node counts include consoles."""
     summary = listing.summary
-    others = {member.id for member in listing.members.values() if not member.record.is_host}
+    non_hosts = {member.id for member in listing.members.values() if not member.record.is_host}
     for member in backbone_members:
         record = member.record
         if member.present and record.kind == "console" and record.tags.get("mesh") == summary.mesh:
-            others.add(member.id)
+            non_hosts.add(member.id)
     # Over NATS there are no member records, and only its default name identifies a console.
     if summary.publisher_name.startswith(f"{summary.mesh}.console"):
-        others.add(summary.publisher_id)
+        non_hosts.add(summary.publisher_id)
 
-    total = max(0, sum(summary.counts.values()) - len(others))
+    total = max(0, sum(summary.counts.values()) - len(non_hosts))
     absent = summary.counts.get(State.DEAD, 0) + summary.counts.get(State.LEAVING, 0)
-    by_host = summary.publisher_id not in others
+    by_host = summary.publisher_id not in non_hosts
     # A host that is shutting down is draining too, but it has given up the lease by then.
     all_drained = by_host and summary.counts.get(State.DRAINING, 0) >= max(1, total)
     return HostReport(

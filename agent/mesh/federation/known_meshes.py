@@ -1,4 +1,4 @@
-"""Meshes that a node knows: its own by its key, the others by the directory."""
+"""Loads this mesh's identity key and the directory of other meshes, and looks up nodes and relays in any mesh."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ PINS_KEY = "mesh_pins"
 
 
 class KnownMeshes:
-    """Directory of other meshes, and the key by which this node's mesh shows itself to them."""
+    """Holds the directory of other meshes, and the key with which this mesh authenticates to them."""
 
     def __init__(self, context: NodeContext, swim: Swim) -> None:
         self._mesh = context.mesh
         self._swim = swim
         self.identity = _mesh_identity(context)
-        """Key of this node's mesh; None if this home doesn't hold it."""
+        """The identity key of this node's mesh; None if this machine doesn't have it."""
         self.authorized = AuthorizedMeshes(context.home, context.mesh)
         self.directory = Directory(
             home=context.mesh,
@@ -39,12 +39,12 @@ class KnownMeshes:
         )
 
     def name_of(self, node: int) -> str | None:
-        """Name of a node of another mesh, even if its mesh is silent."""
+        """Returns the name of a node of another mesh, even if that mesh has expired. Returns None for an unknown node."""
         member = self.directory.find(node)
         return None if member is None else member.record.name
 
     def members(self, mesh: str) -> Iterable[Member]:
-        """Returns the other nodes of that mesh."""
+        """Returns the nodes of a mesh, excluding this node. Empty for an unknown or expired mesh."""
         if mesh == self._mesh:
             return self._swim.members.values()
         listing = self.directory.meshes.get(mesh)
@@ -57,8 +57,8 @@ class KnownMeshes:
         listing = self.directory.meshes.get(mesh)
         if listing is None or listing.expired:
             return []
-        first = listing.summary.publisher_id
-        others = (m for m in listing.members.values() if m.id != first)
+        publisher_id = listing.summary.publisher_id
+        others = (member for member in listing.members.values() if member.id != publisher_id)
         return [publisher_member(listing.summary), *relays_among(others)]
 
 
@@ -71,6 +71,6 @@ def _mesh_identity(context: NodeContext) -> Identity | None:
 
 
 def _read_pins(journal: Journal) -> dict[str, bytes]:
-    """Returns the key that was first seen for each mesh name, at earlier starts too."""
+    """Returns the pinned public key of each mesh name, which is the first key that this node ever saw for that name."""
     pins = journal.get(PINS_KEY, {}, dict[str, Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]])
     return {name: bytes.fromhex(pub) for name, pub in pins.items()}

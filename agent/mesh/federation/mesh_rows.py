@@ -1,4 +1,4 @@
-"""Rows of `qd meshes`: one for each mesh as a whole, as this node knows it."""
+"""Builds the rows of `qd meshes`, one per mesh."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Owner(Protocol):
 
 
 class _SourceFields(NamedTuple):
-    """Values of another mesh's row that come from the candidate that this node follows."""
+    """The connection details of a mesh row, which an ordinary host copies from the member that sends it the directory."""
 
     impostors: list[ImpostorInfo] | None = None
     backbone: str | None = None
@@ -69,7 +69,7 @@ def _source_fields(received: tuple[float, MeshInfo] | None) -> _SourceFields:
 
 
 class MeshRows:
-    """Builds the rows when it is called."""
+    """A callable that returns the current rows of `qd meshes`."""
 
     def __init__(
         self, context: NodeContext, swim: Swim, name_of: Callable[[int], str], federation: Owner
@@ -81,9 +81,8 @@ class MeshRows:
 
     def __call__(self) -> list[MeshInfo]:
         """Returns the rows of `qd meshes`: this node's own mesh first, then the others by name."""
-        source_rows = (
-            self._federation.directory_client.mesh_rows if not self._federation.candidates.active else {}
-        )
+        federation = self._federation
+        source_rows = {} if federation.candidates.active else federation.directory_client.mesh_rows
         own = self._own_row()
         if own["mesh"] in source_rows:
             _complete_own_row(own, *source_rows[own["mesh"]])
@@ -96,7 +95,7 @@ class MeshRows:
                 # A console of that mesh may still publish it, so the directory doesn't count.
                 rows.append(self._down_row(watch.table.entries[mesh], own, source_rows.get(mesh)))
             elif mesh in listings:
-                row = self._row(listings[mesh], source_rows.get(mesh))
+                row = self._remote_row(listings[mesh], source_rows.get(mesh))
                 if state is MeshState.OFF and row["listed"] is False:
                     # The counts of its last summary lack the hosts that stopped earlier.
                     row["hosts"] = _last_known_hosts(watch.table.entries[mesh])
@@ -107,28 +106,20 @@ class MeshRows:
     def _own_row(self) -> MeshInfo:
         swim = self._swim
         members = [swim.local, *swim.members.values()]
-        holder = self._federation.lease.holder
-        member = next((m for m in members if m.id == holder), None)
-        expires_s = self._federation.lease.expires_in_s(time.monotonic())
-        addr = (member.addr or (member.record.addrs[0] if member.record.addrs else None)) if member else None
+        lease = self._federation.lease
+        expires_s = lease.expires_in_s(time.monotonic())
         cpu, mem = summary_load(members)
         return {
             "mesh": self._context.mesh,
-            "publisher": {
-                "id": id_text(holder) if holder is not None else None,
-                "name": self._name_of(holder) if holder is not None else None,
-                "addr": addr_text(addr) if addr else None,
-            },
-            "epoch": self._federation.lease.epoch or None,
-            "version": self._federation.directory_server.version
-            if self._federation.lease.is_holder
-            else None,
+            "publisher": self._own_publisher(members),
+            "epoch": lease.epoch or None,
+            "version": self._federation.directory_server.version if lease.is_holder else None,
             "expires_in_ms": None if expires_s is None else _ms(expires_s),
             "expired": False,
-            "nodes": _counts(Counter(m.state for m in members)),
-            "hosts": _counts(Counter(m.state for m in members if m.record.is_host)),
-            "cpu": _share(cpu),
-            "mem": _share(mem),
+            "nodes": _counts(Counter(member.state for member in members)),
+            "hosts": _counts(Counter(member.state for member in members if member.record.is_host)),
+            "cpu": _fraction(cpu),
+            "mem": _fraction(mem),
             "age_ms": 0,
             "home": True,
             "pub": pub_fingerprint(self._federation.identity.pub) if self._federation.identity else None,
@@ -140,32 +131,43 @@ class MeshRows:
             "reason": None,
         }
 
-    def _row(self, listing: MeshEntry, source_rows: tuple[float, MeshInfo] | None) -> MeshInfo:
-        """Returns the row of another mesh. `source_rows` has the same row from the candidate that this node follows."""
+    def _own_publisher(self, members: Iterable[Member]) -> PublisherInfo:
+        holder = self._federation.lease.holder
+        if holder is None:
+            return {"id": None, "name": None, "addr": None}
+        publisher = next((member for member in members if member.id == holder), None)
+        addr = None
+        if publisher is not None:
+            addr = publisher.addr or next(iter(publisher.record.addrs), None)
+        return {
+            "id": id_text(holder),
+            "name": self._name_of(holder),
+            "addr": addr_text(addr) if addr else None,
+        }
+
+    def _remote_row(self, listing: MeshEntry, received: tuple[float, MeshInfo] | None) -> MeshInfo:
+        """Returns the row of another mesh. `received` is (arrival time, row) if a member has sent its row for that
+        mesh.
+        """
         now = time.monotonic()
         summary = listing.summary
         subscription = self._federation.directory_client.subscriptions.get(listing.mesh)
-        source = _source_fields(source_rows)
-        if listing.has_rows:
-            counts = Counter(m.state for m in listing.members.values())
-            hosts = Counter(m.state for m in listing.members.values() if m.record.is_host)
-        else:
-            counts = Counter(summary.counts)
-            hosts = _host_states(summary)
+        source = _source_fields(received)
+        counts, hosts = _count_states(listing)
         expired = self._federation.is_expired(listing)
-        left_s = self._federation.directory.expires_in_s(listing.mesh, now)
+        expires_s = self._federation.directory.expires_in_s(listing.mesh, now)
         rtt_s = subscription.rtt_s if subscription else None
         return {
             "mesh": listing.mesh,
             "publisher": _publisher(summary),
             "epoch": summary.epoch,
             "version": summary.version,
-            "expires_in_ms": _ms(left_s) if left_s is not None else None,
+            "expires_in_ms": _ms(expires_s) if expires_s is not None else None,
             "expired": expired,
             "nodes": _counts(counts, known=not listing.expired),
             "hosts": _counts(hosts, known=not listing.expired),
-            "cpu": _share(None if listing.expired else summary.cpu),
-            "mem": _share(None if listing.expired else summary.mem),
+            "cpu": _fraction(None if listing.expired else summary.cpu),
+            "mem": _fraction(None if listing.expired else summary.mem),
             "age_ms": _ms(listing.silent_s(now)),
             "home": listing.pub in self._federation.authorized_meshes.home_meshes(),
             "pub": pub_fingerprint(listing.pub),
@@ -178,12 +180,12 @@ class MeshRows:
         }
 
     def _down_row(
-        self, entry: WatchedMesh, own: MeshInfo, source_rows: tuple[float, MeshInfo] | None
+        self, entry: WatchedMesh, own: MeshInfo, received: tuple[float, MeshInfo] | None
     ) -> MeshInfo:
-        """Returns the row of a mesh whose hosts are unreachable, from their last sighting."""
+        """Returns the row of a mesh whose hosts are unreachable, based on its last summary."""
         summary = entry.summary
         subscription = self._federation.directory_client.subscriptions.get(entry.name)
-        source = _source_fields(source_rows)
+        source = _source_fields(received)
         listed = subscription.listed if subscription else source.listed
         nodes = hosts = _last_known_hosts(entry)
         listing = self._federation.directory.meshes.get(entry.name)
@@ -226,12 +228,15 @@ class MeshRows:
 
 
 def summary_load(members: Iterable[Member]) -> tuple[int | None, int | None]:
-    """Returns the mean CPU and memory use of the present members, in thousandths; None where no member has reported
-    any."""
-    loads = [m.vitals for m in members if m.present and m.vitals]
+    """Returns the mean (CPU, memory) usage of the running members, in permille. A value is None if no member reports
+    it.
+    """
+    loads = [member.vitals for member in members if member.present and member.vitals]
     cpu = [vitals.cpu for vitals in loads if vitals.cpu is not None]
     mem = [vitals.mem for vitals in loads if vitals.mem is not None]
-    return round(sum(cpu) / len(cpu)) if cpu else None, round(sum(mem) / len(mem)) if mem else None
+    mean_cpu = round(sum(cpu) / len(cpu)) if cpu else None
+    mean_mem = round(sum(mem) / len(mem)) if mem else None
+    return mean_cpu, mean_mem
 
 
 def _last_known_hosts(entry: WatchedMesh) -> dict[str, int]:
@@ -241,6 +246,16 @@ def _last_known_hosts(entry: WatchedMesh) -> dict[str, int]:
 def _publisher(summary: Summary) -> PublisherInfo:
     addr = addr_text(summary.addrs[0]) if summary.addrs else None
     return {"id": id_text(summary.publisher_id), "name": summary.publisher_name, "addr": addr}
+
+
+def _count_states(listing: MeshEntry) -> tuple[Counter[State], Counter[State]]:
+    """Returns (all nodes by state, hosts by state), from a mesh's node list if available, or else from its summary."""
+    if not listing.has_rows:
+        return Counter(listing.summary.counts), _host_states(listing.summary)
+    members = listing.members.values()
+    return Counter(member.state for member in members), Counter(
+        member.state for member in members if member.record.is_host
+    )
 
 
 def _host_states(summary: Summary) -> Counter[State]:
@@ -257,22 +272,25 @@ def _host_states(summary: Summary) -> Counter[State]:
 
 
 def _complete_own_row(own: MeshInfo, received_at: float, received: MeshInfo) -> None:
-    """Adds to this mesh's row the values that only candidates know, from the row that a candidate sent."""
+    """Fills in the version, backbone and lease expiry of this mesh's row, from the row of a member on the backbone."""
     if own["version"] is None:
         own["version"] = received.get("version")
     if own["backbone"] is None:
         own["backbone"] = received.get("backbone")
-    left_ms = received.get("expires_in_ms")
-    if own["publisher"]["id"] is not None and isinstance(left_ms, int):
-        own["expires_in_ms"] = max(0, left_ms - _ms(time.monotonic() - received_at))
+    expires_ms = received.get("expires_in_ms")
+    if own["publisher"]["id"] is not None and isinstance(expires_ms, int):
+        own["expires_in_ms"] = max(0, expires_ms - _ms(time.monotonic() - received_at))
 
 
 def _counts(states: Mapping[State, int], *, known: bool = True) -> dict[str, int]:
     """Returns the number of nodes, in total and by state. For an expired mesh (`known` is False) the states are 0."""
-    return {"total": sum(states.values()), **{s.word: states.get(s, 0) if known else 0 for s in State}}
+    counts = {"total": sum(states.values())}
+    for state in State:
+        counts[state.word] = states.get(state, 0) if known else 0
+    return counts
 
 
-def _share(permille: int | None) -> float | None:
+def _fraction(permille: int | None) -> float | None:
     return None if permille is None else permille / 1000
 
 

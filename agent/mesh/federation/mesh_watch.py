@@ -1,4 +1,4 @@
-"""Feeds the watch table from the directory, and keeps it in the journal."""
+"""Monitors other meshes for outages: records their summaries in the `WatchTable`, and persists that table."""
 
 from __future__ import annotations
 
@@ -18,13 +18,16 @@ from agent.process.event_log import wall_ms
 from discovery.directory import MeshEntry
 from discovery.member import Addr, Member
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 FACT_PREFIX = "watched mesh "
 
 
 class MeshWatch:
-    """This node's memory of other meshes. A console or workstation stores none: it gets that of the hosts."""
+    """Updates, stores and replicates the table of monitored meshes.
+
+    Only hosts store the table. A console or workstation receives it from the hosts.
+    """
 
     def __init__(self, context: NodeContext, table: WatchTable, sync: WatchSync, *, is_host: bool) -> None:
         self._journal = context.journal
@@ -32,9 +35,9 @@ class MeshWatch:
         self.table = table
         self.sync = sync
         self.deadline = inf
-        """Time at which `flush` is due without any input."""
+        """Monotonic time at which `flush` must be called, even if nothing has arrived."""
         self.version = 0
-        """Grows with each change that is worth a write."""
+        """Incremented whenever the table has a change that must be stored."""
         self._load()
 
     def _load(self) -> None:
@@ -42,7 +45,9 @@ class MeshWatch:
             try:
                 entry = msgspec.json.decode(self._journal.get(key, ""), type=WatchedMesh)
             except msgspec.MsgspecError as error:
-                _log.debug("%s is unreadable, and has to come from another member: %s", key, error)
+                logger.debug(
+                    "%s is unreadable, and has to come from another member: %s", key, type(error).__name__
+                )
                 continue
             self.table.merge(entry, time.monotonic(), wall_ms())
         self.table.to_store.clear()
@@ -58,7 +63,7 @@ class MeshWatch:
     def observe(
         self, listing: MeshEntry, backbone: Iterable[Member], source: Member | None, *, has_gateway: bool
     ) -> None:
-        """Takes a new summary. `source` is the member of this mesh that forwarded it, if one did."""
+        """Records a mesh's new summary in the table. `source` is the member of this mesh that forwarded it, if any."""
         from_operator_machine = source is not None and not source.record.is_host
         if from_operator_machine and self._is_host and listing.mesh not in self.table.entries:
             # A laptop may reach meshes that no host can. They would all be down when it is closed.
@@ -73,13 +78,16 @@ class MeshWatch:
         self.table.observe(sighting, listing.made_at)
 
     def note_expiry(self, listing: MeshEntry, missing: MissingNodes) -> None:
-        """Recognizes the orderly shutdown of a mesh before 0.6.0 by its rows, if this mesh may read them."""
+        """Records an expired mesh as shut down on purpose, if its node list shows that its last hosts left cleanly.
+
+        This is needed only for versions before 0.6.0, whose summaries can't announce a shutdown.
+        """
         entry = self.table.entries.get(listing.mesh)
         if entry is None or entry.summary.hosts is not None:
             return
         ended_with_host = entry.hosts.by_host and entry.summary.publisher == listing.summary.publisher
-        said_goodbye = listing.has_rows and missing.ended(listing)
-        if ended_with_host and said_goodbye and not missing.is_missed(listing.mesh):
+        has_left_cleanly = listing.has_rows and missing.ended(listing)
+        if ended_with_host and has_left_cleanly and not missing.is_missed(listing.mesh):
             periods = (host.record.back_within_s or None for host in missing.in_mesh(listing.mesh))
             self.table.note_shutdown(listing.mesh, shortest_grace_s(periods))
 

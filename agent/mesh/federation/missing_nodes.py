@@ -1,21 +1,21 @@
-"""Missing nodes of other meshes, as their publishers list them. The list is sent beside the rows of a mesh, complete,
-whenever it changes. Builds that don't know it ignore it.
+"""Tracks the nodes of other meshes that are dead or have left.
 
-The last nodes of a mesh have no publisher that could list them. They are kept from their rows, so that a mesh whose hosts
-were all shut down is missed.
+A publisher sends the complete list of its mesh's missing nodes whenever that list changes. Older versions ignore the
+list. No publisher remains to list the last nodes that leave a mesh, so those are taken from their last rows. This
+detects a mesh whose hosts were all shut down and haven't returned.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import logging
 import time
 from collections.abc import Iterable, Iterator
 from math import inf
 
 import msgspec
 
-from agent.mesh.inventory.inventory_entry import UNTRACKED_KIND, away_member
-from agent.mesh.inventory.inventory_entry import Entry as Kept
+from agent.mesh.inventory.inventory_entry import UNTRACKED_KIND, Entry, away_member
 from agent.process.event_log import wall_ms
 from discovery.directory import (
     Directory,
@@ -29,20 +29,24 @@ from discovery.directory import (
 from discovery.levels import ABSENCE, supports
 from discovery.lifecycle import Evidence, State
 
+logger = logging.getLogger(__name__)
+
+
 MISSING_MAX = 200
-"""Number of missing nodes that are listed for one mesh: the last ones to go."""
+"""Maximum number of missing nodes listed per mesh. The most recent departures are included."""
 
 
-GOODBYE_S = 1.0
-"""Longest time for which a publisher that has said goodbye still reports others."""
+LEAVE_LINGER_S = 1.0
+"""Maximum time for which a publisher keeps sending updates after announcing that it is leaving."""
 LISTED_WITHIN_S = 5.0
-"""Time within which a publisher has listed a node that said goodbye, if it is missed."""
+"""Time that a publisher needs at most to add a departed node to its list of missing nodes."""
 
 
-def from_inventory(entry: Kept) -> RemoteNode:
-    """Returns a missing node of this mesh in the form in which other meshes get it."""
+def from_inventory(entry: Entry) -> RemoteNode:
+    """Converts the inventory entry of an absent node to the form that is sent to other meshes."""
     member = away_member(entry, time.monotonic(), wall_ms())
-    gone, card = entry.known.gone, entry.card
+    gone = entry.known.gone
+    card = entry.card
     return RemoteNode(
         record=member.record,
         signed=member.signed,
@@ -69,60 +73,69 @@ class MissingNodes:
         self._directory = directory
         self._listed: dict[str, dict[int, RemoteNode]] = {}
         """Nodes in the last list of each mesh's publisher."""
-        self._last: dict[str, dict[int, RemoteNode]] = {}
-        """Nodes that have said goodbye lately. They count once their mesh has no other node."""
+        self._recently_left: dict[str, dict[int, RemoteNode]] = {}
+        """The nodes that have recently left, by mesh. They are reported only once their mesh has no running node."""
         self.version = 0
         self.deadline = inf
         """Time of the next `wake` call."""
 
     def update(self, mesh: str, entries: Iterable[NodeEntry]) -> bool:
-        """Replaces the missing nodes of a mesh. Returns True if they have changed. Nodes that don't prove to be of that
-        mesh are left out."""
-        now, missing = time.monotonic(), dict[int, RemoteNode]()
+        """Replaces the list of a mesh's missing nodes. Returns True if the list has changed.
+
+        Entries with an invalid signature, or that belong to another mesh, are skipped.
+        """
+        now = time.monotonic()
+        missing: dict[int, RemoteNode] = {}
         for entry in entries:
             record = self._directory.verified_record(entry.record)
             if record is not None and record.mesh == mesh and entry.state in (State.DEAD, State.LEAVING):
                 missing[record.id] = remote_of(entry, record, now)
         before = self._listed.get(mesh, {})
-        if [(m.id, m.signed, m.state) for m in before.values()] == [
-            (m.id, m.signed, m.state) for m in missing.values()
-        ]:
+        old_states = [(member.id, member.signed, member.state) for member in before.values()]
+        new_states = [(member.id, member.signed, member.state) for member in missing.values()]
+        if old_states == new_states:
             return False
         self._listed[mesh] = missing
-        self._changed()
+        self._mark_changed()
         return True
 
     def add_departed(self, mesh: str, members: Iterable[RemoteNode], now: float) -> None:
-        """Adds nodes that have just said goodbye, except those that are not missed."""
-        lately = {node: m for node, m in self._last.get(mesh, {}).items() if now - m.since < LISTED_WITHIN_S}
+        """Records nodes that have just left, except consoles and hosts that may stay away indefinitely."""
+        recent = {
+            node: member
+            for node, member in self._recently_left.get(mesh, {}).items()
+            if now - member.since < LISTED_WITHIN_S
+        }
         for member in members:
             if member.record.kind != UNTRACKED_KIND and member.record.back_within_s != 0:
-                lately[member.id] = dataclasses.replace(
+                recent[member.id] = dataclasses.replace(
                     member, state=State.LEAVING, evidence=Evidence.LEFT, since=now, last_seen=now
                 )
-        self._last[mesh] = lately
-        self._changed()
+        self._recently_left[mesh] = recent
+        self._mark_changed()
 
     def drop(self, mesh: str) -> None:
         """Forgets a mesh that has left the directory."""
-        self._last.pop(mesh, None)
+        self._recently_left.pop(mesh, None)
         if self._listed.pop(mesh, None):
-            self._changed()
+            self._mark_changed()
 
     def wake(self, now: float) -> bool:
-        """Marks nodes as dead that are not back in time. Returns True if there are any."""
-        late = [member for member, at in self._awaited() if at <= now]
-        for member in late:
-            member.state, member.evidence = State.DEAD, Evidence.LEFT
-        self._changed()
-        return bool(late)
+        """Marks the nodes whose return is overdue as dead. Returns True if there were any."""
+        overdue = [member for member, at in self._return_deadlines() if at <= now]
+        for member in overdue:
+            logger.debug("%s: not back in time, so it counts as dead", member.record.name)
+            member.state = State.DEAD
+            member.evidence = Evidence.LEFT
+        self._mark_changed()
+        return bool(overdue)
 
-    def _changed(self) -> None:
+    def _mark_changed(self) -> None:
         self.version += 1
-        self.deadline = min((at for _, at in self._awaited()), default=inf)
+        self.deadline = min((at for _, at in self._return_deadlines()), default=inf)
 
-    def _awaited(self) -> Iterator[tuple[RemoteNode, float]]:
-        """Yields the nodes that have said goodbye, with the time by which they have to be back."""
+    def _return_deadlines(self) -> Iterator[tuple[RemoteNode, float]]:
+        """Yields (node, deadline for its return) for each node that has left cleanly."""
         for member in self.all().values():
             has_left = member.evidence is Evidence.LEFT or member.record.state is State.LEAVING
             if member.state is State.LEAVING and has_left and member.record.back_within_s:
@@ -134,23 +147,31 @@ class MissingNodes:
         present = listing.members if listing is not None else {}
         missing = self._listed.get(mesh, {})
         if listing is None or self.ended(listing):
-            missing = {**self._last.get(mesh, {}), **missing}
+            missing = {**self._recently_left.get(mesh, {}), **missing}
         return [member for node, member in missing.items() if node not in present]
 
     def all(self) -> dict[int, RemoteNode]:
         """Returns the missing nodes of all meshes, by id."""
-        meshes = sorted(self._listed.keys() | self._last.keys())
+        meshes = sorted(self._listed.keys() | self._recently_left.keys())
         return {member.id: member for mesh in meshes for member in self.in_mesh(mesh)}
 
     def ended(self, listing: MeshEntry) -> bool:
-        """Returns True if the last message from a mesh was a goodbye. Nodes that left after its publisher may still have
-        rows."""
-        if not listing.members or not listing.expired:
-            return not listing.members
-        heard_at = (listing.rows_at or 0.0) - GOODBYE_S
-        return any(member.since >= heard_at for member in self._last.get(listing.mesh, {}).values())
+        """Returns True if a mesh has no nodes left, or went silent right after a node announced that it was leaving.
+
+        Nodes that left after the mesh's publisher may still have rows.
+        """
+        if not listing.members:
+            return True
+        if not listing.expired:
+            return False
+        cutoff = (listing.rows_at or 0.0) - LEAVE_LINGER_S
+        return any(member.since >= cutoff for member in self._recently_left.get(listing.mesh, {}).values())
 
     def is_missed(self, mesh: str) -> bool:
-        """Returns True if a mesh without nodes should have some: one counts as dead, or its version doesn't say how
-        long it may be gone."""
-        return any(m.state is State.DEAD or not supports(m.record, ABSENCE) for m in self.in_mesh(mesh))
+        """Returns True if one of a mesh's missing nodes is dead, or runs a version that can't announce its planned
+        downtime.
+        """
+        return any(
+            member.state is State.DEAD or not supports(member.record, ABSENCE)
+            for member in self.in_mesh(mesh)
+        )

@@ -1,14 +1,14 @@
-"""Detects two meshes of the same name that were founded apart. Their nodes can't read each other's packets, and would
-never notice.
+"""Detects two separately created meshes with the same name, whose nodes can't decrypt each other's gossip.
 
-Where a greeting gets no answer, a question follows that is sealed with a key made from the mesh's name. Nodes of any
-mesh of that name answer with their mesh's public key; others learn nothing. The result is a hint for people, in the log
-and in `qd doctor`, and changes nothing.
+If a seed address doesn't respond to gossip, this node sends it a probe that is encrypted with a key derived from the
+mesh name. A node of any mesh with that name responds with its mesh's public key; other nodes can't read the probe. A
+conflict is only reported, as an event and in `qd doctor`.
 """
 
 from __future__ import annotations
 
 import hashlib
+import logging
 import os
 import time
 from typing import Annotated
@@ -29,23 +29,27 @@ from discovery.seal import Keyring, Opener, Sealer
 from discovery.swim import Swim
 from discovery.udp_mux import UdpMux
 
+logger = logging.getLogger(__name__)
+
+
 KEY_CONTEXT = b"quarterdeck/namesake/1\0"
 CHECK_S = 5.0
-ASK_EVERY_S = 60.0
-"""Interval at which an address without an answer from this mesh is asked."""
-ASK_BATCH = 16
-ANSWER_EVERY_S = 5.0
-REPORT_MAX_AGE_S = 3 * ASK_EVERY_S
+PROBE_INTERVAL_S = 60.0
+"""Interval at which a seed address that doesn't respond to gossip is probed."""
+PROBE_BATCH = 16
+RESPONSE_INTERVAL_S = 5.0
+REPORT_MAX_AGE_S = 3 * PROBE_INTERVAL_S
 CONFLICTS_MAX = 16
 
 
 class ConflictNotice(msgspec.Struct, frozen=True, array_like=True):
-    """A question or an answer between nodes of meshes with the same name. Field order is that of the wire."""
+    """A probe or its response, exchanged by meshes with the same name. The order of the fields is the wire format."""
 
     asks: bool
+    """True for a probe, and False for a response."""
     mesh_pub: Annotated[bytes, Meta(min_length=32, max_length=32)]
     key: Annotated[bytes, Meta(min_length=8, max_length=8)]
-    """The `key_checksum` of the key that seals the mesh's gossip."""
+    """The `key_checksum` of the key that encrypts the sender's gossip."""
     name: Annotated[str, Meta(max_length=128)]
 
 
@@ -54,44 +58,48 @@ _decoder = msgspec.msgpack.Decoder(ConflictNotice)
 
 
 class NameConflicts:
-    """A receiver on the node's port (`discovery.udp_mux.Receiver`) for nodes of other meshes with the same name."""
+    """Sends and receives the UDP probes that detect another mesh with this mesh's name."""
 
     def __init__(
         self, context: NodeContext, port: UdpMux, swim: Swim, keys: KeyRotation, seeds: Seeds
     ) -> None:
-        name = Keyring([hashlib.sha256(KEY_CONTEXT + context.mesh.encode()).digest()])
-        self.opener = Opener(name, "namesakes")
-        self._sealer = Sealer(name, "namesakes", context.id, context.start_ms, os.urandom(8))
+        keyring = Keyring([hashlib.sha256(KEY_CONTEXT + context.mesh.encode()).digest()])
+        self.opener = Opener(keyring, "namesakes")
+        self._sealer = Sealer(keyring, "namesakes", context.id, context.start_ms, os.urandom(8))
         self._context = context
         self._port = port
         self._swim = swim
         self._keys = keys
         self._seeds = seeds
-        self._asked_at: dict[Addr, float] = {}
-        self._answered_at: dict[Addr, float] = {}
+        self._probed_at: dict[Addr, float] = {}
+        self._responded_at: dict[Addr, float] = {}
         self._mesh_pub: bytes | None = None
         self._conflicts: dict[int, tuple[str, float]] = {}
-        """Node id → sentence about the conflict, and when that node was last heard from."""
+        """(message, time of the last packet) for each conflicting node, by node id."""
 
     async def run(self) -> None:
-        """Asks at each address where greetings get no answer. A node without its mesh's identity key doesn't ask."""
+        """Probes the seed addresses that don't respond to gossip, until cancelled. Requires the mesh's identity key."""
         try:
             self._mesh_pub = self._context.mesh_identity().pub
         except LocalError:
+            logger.debug("name conflicts aren't detected: the mesh's identity key is unreadable")
             return
         self._port.attach(self)
         while True:
             await tick(longer_when_idle(CHECK_S))
             now = time.monotonic()
-            self._asked_at = {addr: at for addr, at in self._asked_at.items() if now - at < ASK_EVERY_S}
-            unanswered = [addr for addr in self._seeds.unanswered_addrs() if addr not in self._asked_at]
-            for addr in unanswered[:ASK_BATCH]:
-                self._asked_at[addr] = now
+            self._probed_at = {
+                addr: at for addr, at in self._probed_at.items() if now - at < PROBE_INTERVAL_S
+            }
+            unanswered = [addr for addr in self._seeds.unanswered_addrs() if addr not in self._probed_at]
+            for addr in unanswered[:PROBE_BATCH]:
+                self._probed_at[addr] = now
                 self._send(addr, asks=True)
 
     def checks(self) -> list[DoctorCheck]:
-        """Returns a warning for `qd doctor` for each node heard lately. It is no error: the node may belong to a
-        neighbour."""
+        """Returns a `qd doctor` warning for each recent conflict. It isn't an error, because the other mesh may be
+        unrelated.
+        """
         since = time.monotonic() - REPORT_MAX_AGE_S
         return [
             {"what": "namesake", "ok": None, "text": text}
@@ -109,7 +117,7 @@ class NameConflicts:
     # --- interface `discovery.udp_mux.Receiver`
 
     def receive(self, body: bytes, sender: int, addr: Addr, now: float) -> None:
-        """Takes another node's question or answer."""
+        """Handles a probe or a response from another node, and reports a conflict if there is one."""
         member = self._swim.members.get(sender)
         try:
             notice = _decoder.decode(body)
@@ -119,24 +127,30 @@ class NameConflicts:
             return
         if not self._swim.admits(sender):
             return  # a node that is locked out must not be offered a way back
-        if notice.asks and now - self._answered_at.get(addr, -ANSWER_EVERY_S) >= ANSWER_EVERY_S:
-            if len(self._answered_at) >= CONFLICTS_MAX:
-                self._answered_at = {}
-            self._answered_at[addr] = now
+
+        if notice.asks and now - self._responded_at.get(addr, -RESPONSE_INTERVAL_S) >= RESPONSE_INTERVAL_S:
+            if len(self._responded_at) >= CONFLICTS_MAX:
+                self._responded_at = {}
+            self._responded_at[addr] = now
             self._send(addr, asks=False)
         text = self._describe(notice, addr)
-        if text is None:
-            return
-        previous = self._conflicts.get(sender)
-        if previous is None and len(self._conflicts) >= CONFLICTS_MAX:
-            del self._conflicts[min(self._conflicts, key=lambda node: self._conflicts[node][1])]
+        if text is not None:
+            self._record_conflict(sender, addr, text, now)
+
+    def _record_conflict(self, sender: int, addr: Addr, text: str, now: float) -> None:
+        """Stores a conflict, and emits an event unless the same conflict was seen recently."""
+        previous_text, previous_at = self._conflicts.get(sender, (None, now))
+        if previous_text is None and len(self._conflicts) >= CONFLICTS_MAX:
+            oldest = min(self._conflicts, key=lambda node: self._conflicts[node][1])
+            del self._conflicts[oldest]
         self._conflicts[sender] = (text, now)
-        if previous is None or previous[0] != text or now - previous[1] > REPORT_MAX_AGE_S:
+        if text != previous_text or now - previous_at > REPORT_MAX_AGE_S:
             self._context.events.emit("mesh.namesake", addr=addr_text(addr), reason=text)
 
     def _describe(self, notice: ConflictNotice, addr: Addr) -> str | None:
-        """Returns a sentence about the conflict with a node, or None where that node may still become a member."""
-        home, mesh = self._context.home, self._context.mesh
+        """Returns a message that explains the conflict, or None if the sender has a valid mesh key and can still join."""
+        home = self._context.home
+        mesh = self._context.mesh
         if notice.key in map(key_checksum, self._keys.secrets()):
             return None
         name = notice.name if NODE_NAME.fullmatch(notice.name) else "a node"

@@ -1,13 +1,12 @@
-"""The backbone, on which meshes find each other: a gossip pool of every mesh's candidates, or a NATS cluster.
+"""Connects this node to the backbone, the channel on which meshes exchange their summaries.
 
-With NATS, the pool takes over while the cluster is away, and every view says so. Callers don't see which of the two
-carries a summary.
+The backbone is either a NATS cluster, or a gossip pool of the nodes that can publish their meshes. While a configured
+NATS cluster is unavailable, the pool is the fallback, and views show that. Callers use both through the same methods.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import logging
 import time
@@ -30,6 +29,7 @@ from agent.process.system import addresses
 from agent.process.tasks import PEER_ERRORS, Tasks
 from agent.process.ticker import longer_when_idle, tick
 from discovery.directory import Directory
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity, id_text
@@ -47,19 +47,21 @@ if TYPE_CHECKING:
     from discovery.backbone.nats_backbone import NatsBackbone
     from discovery.backbone.nats_login import NatsLogin
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 POLL_S = 1.0
 LONE_POLL_S = 5.0
-"""Interval while no other mesh is known. One that starts in this home greets this node by itself."""
+"""Poll interval while no other mesh is known. It can be long, because a new local mesh contacts this node itself."""
 GREET_EVERY_S = 20.0
 OLD_PEERS_KEY = "backbone_remembered"
 INTRODUCED_KEY = "backbone_introduced"
 INTRODUCED_MAX = 32
 LEAVE_MAX_S = 0.3
 LAST_SUMMARY_MAX_S = 1.0
-"""Longest delay of a shutdown for reaching the other meshes."""
+"""Maximum time by which sending the last summary may delay a shutdown."""
 JOIN_POLL_S = 0.05
+PUSH_PULL_TIMEOUT_S = 5.0
+EMPTY_MSGPACK_ARRAY = b"\x90"
 
 
 class Owner(Protocol):
@@ -79,8 +81,7 @@ class Owner(Protocol):
 
 
 class NodeBackbone:
-    """This node's connection to the other meshes, if it is a candidate. `members` are the links to this node's own
-    mesh."""
+    """Exchanges summaries with other meshes over NATS or gossip. Started only on nodes that can publish their mesh."""
 
     def __init__(
         self,
@@ -90,24 +91,24 @@ class NodeBackbone:
         mesh_connections: ConnectionPool,
         federation: Owner,
     ) -> None:
-        me = self._context = context
+        self._context = context
         self._port = pool.port
-        self._port.is_expected = self._is_greeting
+        self._port.is_expected = self._is_backbone_packet
         self._swim = pool.swim
         self._node_tasks = tasks
-        """Tasks without which the node can't go on. Single exchanges are in `_tasks`."""
+        """The node's supervised, long-running tasks. One-off exchanges run in `_tasks` instead."""
         self._mesh_connections = mesh_connections
         self._federation = federation
-        self._peer_cache = PeerCache(me.journal, "backbone_met", OLD_PEERS_KEY)
-        self._hosts = [host_port(text) for text in me.settings.backbone if "://" not in text]
-        self._urls = [text for text in me.settings.backbone if "://" in text]
+        self._peer_cache = PeerCache(context.journal, "backbone_met", OLD_PEERS_KEY)
+        self._hosts = [host_port(text) for text in context.settings.backbone if "://" not in text]
+        self._urls = [text for text in context.settings.backbone if "://" in text]
         self._key: bytes | None = None
         self._pool: GossipBackbone | None = None
         self._pool_connections: ConnectionPool | None = None
         self._nats: NatsBackbone | None = None
         self._nats_up = False
-        self._found: list[Addr] = []
-        self._starts = 0
+        self._lan_addrs: list[Addr] = []
+        self._pool_starts = 0
         self._problem = ""
         self._counters: Counter[str] = Counter()
         self._greet_task: asyncio.Task[None] | None = None
@@ -118,7 +119,7 @@ class NodeBackbone:
 
     @property
     def mode(self) -> str | None:
-        """`pool`, `nats` or `pool (nats away)`; None if this node takes no part, or can't."""
+        """The transport in use: `pool`, `nats` or `pool (nats away)`. None if this node isn't on the backbone."""
         if self._nats is not None and self._nats_up:
             return "nats"
         if self._pool is None:
@@ -132,9 +133,11 @@ class NodeBackbone:
 
     @property
     def has_readers(self) -> bool:
-        """True if another mesh is on the backbone, or the settings name a backbone on which one may be."""
+        """True if another mesh is on the backbone, or the settings configure a backbone that other meshes may use."""
         members = self._pool.members.values() if self._pool is not None else ()
-        return bool(self._hosts or self._urls) or any(m.record.mesh != self._context.mesh for m in members)
+        return bool(self._hosts or self._urls) or any(
+            member.record.mesh != self._context.mesh for member in members
+        )
 
     @property
     def healthy(self) -> bool:
@@ -149,12 +152,16 @@ class NodeBackbone:
                 self._problem
                 or "not used by this node: only gateways, consoles and the mesh's publisher connect to it"
             )
-        present = sum(m.present for m in self._pool.members.values()) if self._pool is not None else None
-        members = "" if present is None else f", {counted(present, 'other member')}"
-        return f"{self.mode}{members}" + (f": {self._problem}" if self._problem else "")
+        text = self.mode
+        if self._pool is not None:
+            present = sum(member.present for member in self._pool.members.values())
+            text += f", {counted(present, 'other member')}"
+        if self._problem:
+            text += f": {self._problem}"
+        return text
 
     def start(self) -> None:
-        """Starts to look for other meshes. Emits an event if this home lacks the backbone key."""
+        """Joins the backbone. Emits `backbone.changed` with the reason if the backbone key is unreadable."""
         try:
             self._key = read_secret(self._context.home.backbone_key_file, "backbone key")
             if self._urls:
@@ -167,9 +174,12 @@ class NodeBackbone:
         if self._nats is None:
             self._start_pool()
 
-    def _is_greeting(self, packet: bytes) -> bool:
-        """Returns True for a datagram of the backbone while this node isn't on it. Members greet every node that they hear
-        of, because any may stand in for its mesh."""
+    def _is_backbone_packet(self, packet: bytes) -> bool:
+        """Returns True for a valid backbone datagram that arrives while this node isn't on the backbone.
+
+        Such datagrams are expected: backbone members contact every node that they discover, because any node may be a
+        publisher.
+        """
         if self._pool is not None or self._opener is None:
             return False
         try:
@@ -181,9 +191,8 @@ class NodeBackbone:
     @functools.cached_property
     def _opener(self) -> Opener | None:
         try:
-            return Opener(
-                Keyring([read_secret(self._context.home.backbone_key_file, "backbone key")]), BACKBONE
-            )
+            key = read_secret(self._context.home.backbone_key_file, "backbone key")
+            return Opener(Keyring([key]), BACKBONE)
         except LocalError:
             return None
 
@@ -195,39 +204,46 @@ class NodeBackbone:
         record = self._swim.local.record
         if self._pool is not None or self._key is None:
             return
-        self._starts += 1
+        logger.debug("joining the backbone's gossip pool")
+        self._pool_starts += 1
         self._pool = GossipBackbone(
             self._port,
             self._key,
             self._context.identity,
-            msgspec.structs.replace(record, incarnation=record.incarnation * 1000 + self._starts),
-            self._context.start_ms + self._starts,
+            msgspec.structs.replace(record, incarnation=record.incarnation * 1000 + self._pool_starts),
+            self._context.start_ms + self._pool_starts,
             self,
         )
         self._pool_connections = self._mesh_connections.for_pool(self._pool.pool, "backbone")
         self._pool.start()
-        self.greet(self._found)
+        self.greet(self._lan_addrs)
         self._greet_task = self._node_tasks.keep_running(self._greet_possible_members)
 
     async def _stop_pool(self) -> None:
-        """Closes the pool, because NATS carries the summaries again. No goodbye is sent: the other members would take
-        it for the end of this node."""
-        pool, self._pool = self._pool, None
-        contacts, self._pool_connections = self._pool_connections, None
+        """Closes the gossip pool, because NATS is available again.
+
+        No leave message is sent, because the other members would conclude that this node has stopped.
+        """
+        pool = self._pool
+        self._pool = None
+        connections = self._pool_connections
+        self._pool_connections = None
         if self._greet_task is not None:
             self._greet_task.cancel()
         if pool is not None:
             pool.close()
-        if contacts is not None:
-            await contacts.close()
+        if connections is not None:
+            await connections.close()
 
     def receive_summary(self, signed: SignedSummary, age_s: float, now: float, addr: Addr | None) -> bool:
-        """Takes a summary from the gossip pool; returns True if it was news."""
+        """Handles a summary from the gossip pool. Returns True if the summary is newer than the stored one."""
         return self._federation.receive_summary(signed, age_s, addr)
 
     def live_summaries(self, now: float) -> list[tuple[SignedSummary, float]]:
-        mine = self._federation.newest_summary()
-        return [*([mine] if mine else []), *self._federation.directory.live_summaries(now)]
+        own_summary = self._federation.newest_summary()
+        summaries = [own_summary] if own_summary else []
+        summaries.extend(self._federation.directory.live_summaries(now))
+        return summaries
 
     def on_effect(self, effect: Effect) -> None:
         match effect:
@@ -235,27 +251,28 @@ class NodeBackbone:
                 self._tasks.spawn(self._push_pull(node))
             case Joined() if self._pool is not None:
                 self._peer_cache.schedule_write(self._pool.swim)
-                self._federation.set_calm(False)  # its summary is too old for the newcomer
+                self._federation.set_calm(False)  # The new member needs a fresh summary.
             case Evicted(id=node, evidence=Evidence.LEFT):
                 self._federation.remove_departed(node)
 
     async def _push_pull(self, member_id: int) -> None:
         pool = self._pool
-        contacts = self._pool_connections
+        connections = self._pool_connections
         member = pool.members.get(member_id) if pool is not None else None
-        if pool is None or contacts is None or member is None:
+        if pool is None or connections is None or member is None:
             return
         try:
             request = GossipMessage(body=pool.push_pull_request())
-            response = await contacts.call(member, BACKBONE_PUSH_PULL, request, 5.0)
+            response = await connections.call(member, BACKBONE_PUSH_PULL, request, PUSH_PULL_TIMEOUT_S)
             pool.push_pull_merge(response["body"], member_id)
-        except (QuarterdeckError, KeyError, TypeError):
+        except (QuarterdeckError, KeyError, TypeError) as error:
+            logger.debug("backbone push/pull with %s failed: %s", member.record.name, type(error).__name__)
             self._counters["push_pull_failed"] += 1
 
     def answer_push_pull(self, link: Link, body: bytes) -> bytes:
-        """Returns the answer to the push/pull of another backbone member."""
+        """Handles another backbone member's push/pull request, and returns the response body."""
         if self._pool is None or link.login.node is None:
-            return b"\x90"
+            return EMPTY_MSGPACK_ARRAY
         return self._pool.push_pull_answer(body, link.login.node)
 
     def member(self, node: int) -> Member | None:
@@ -272,59 +289,72 @@ class NodeBackbone:
             self._pool_connections.add_link(link)
 
     def update_addrs(self, addrs: list[Addr]) -> None:
-        """Tells the pool the new addresses of this node."""
+        """Announces this node's new addresses in the backbone's gossip pool."""
         if self._pool is not None:
             self._pool.update_self(addrs=addrs)
 
     def greet(self, addrs: list[Addr]) -> None:
-        """Greets possible candidates of any mesh at these addresses. Each proves its identity in its answer."""
+        """Sends a backbone join message to each address. A node that responds proves its own identity."""
         if self._pool is not None:
             own_addrs = set(self._swim.local.record.addrs) | {self._context.local_addr}
-            others = [a for a in dict.fromkeys(addrs) if a not in own_addrs]
+            others = [addr for addr in dict.fromkeys(addrs) if addr not in own_addrs]
             if others:
                 self._pool.join(others)
 
     def greet_found(self, addrs: list[Addr]) -> None:
-        """Greets a node of another mesh on the LAN, also later: a host browses only for a while, and may stand in then."""
-        self._found = [*self._found, *addrs][-INTRODUCED_MAX:]
+        """Contacts nodes of other meshes that mDNS has discovered, and keeps their addresses for later.
+
+        A host browses mDNS only for a while, and may join the backbone after that.
+        """
+        self._lan_addrs = [*self._lan_addrs, *addrs][-INTRODUCED_MAX:]
         self.greet(addrs)
 
     def introduce(self, addrs: list[Addr]) -> None:
-        """Greets nodes of other meshes, and stores their addresses: this node may publish its mesh later."""
-        known = list(dict.fromkeys([*addrs, *self._introduced()]))[:INTRODUCED_MAX]
-        with contextlib.suppress(Refused):  # a full disk is reported elsewhere
-            self._context.journal.set(INTRODUCED_KEY, known or None)
+        """Contacts nodes of other meshes, and stores their addresses in case this node joins the backbone later."""
+        introduced = list(dict.fromkeys([*addrs, *self._introduced_addrs()]))[:INTRODUCED_MAX]
+        # A full disk is reported elsewhere.
+        with log_and_ignore(logger, "storing backbone addresses", Refused):
+            self._context.journal.set(INTRODUCED_KEY, introduced or None)
         self.greet(addrs)
 
-    def _introduced(self) -> list[Addr]:
+    def _introduced_addrs(self) -> list[Addr]:
         addrs: list[Addr] = self._context.journal.get(INTRODUCED_KEY, [], list[Addr])
         return addrs
 
     async def _greet_possible_members(self) -> None:
-        """Greets possible backbone members again and again, and less often once one is present."""
+        """Periodically sends join messages to possible backbone members, less often once a member has been found."""
         loop = asyncio.get_running_loop()
         saved_addrs = self._peer_cache.addrs()
         while self._pool is not None:
             addrs = [
                 *self._nearby_addrs(),
                 *saved_addrs,
-                *self._introduced(),
+                *self._introduced_addrs(),
                 *self._federation.watch.addrs(),
             ]
             for addr in self._hosts:
                 addrs += await loop.run_in_executor(None, addresses.resolve, addr)
-            member_addrs = {a for m in self._pool.members.values() if m.present for a in m.record.addrs}
-            self.greet([a for a in addrs if a not in member_addrs])
+            member_addrs = {
+                addr
+                for member in self._pool.members.values()
+                if member.present
+                for addr in member.record.addrs
+            }
+            self.greet([addr for addr in addrs if addr not in member_addrs])
             greeted_at = time.monotonic()
             while self._pool is not None and time.monotonic() - greeted_at < GREET_EVERY_S:
                 await tick(POLL_S if addrs else longer_when_idle(LONE_POLL_S))
-                if not any(m.present for m in self._pool.members.values()) or self._has_new_candidate():
+                if (
+                    not any(member.present for member in self._pool.members.values())
+                    or self._has_new_candidate()
+                ):
                     break
 
     def _nearby_addrs(self) -> list[Addr]:
-        """Returns the addresses of candidates: those of this home's meshes on this host, those of this mesh on any
-        host, and known publishers."""
-        addrs = [e.host_port for e in (*self._local_candidates(), *self._local_stand_ins())]
+        """Returns the addresses of likely backbone members: local nodes, this mesh's gateways and consoles, and
+        publishers.
+        """
+        addrs = [entry.host_port for entry in (*self._local_candidates(), *self._local_stand_ins())]
         for member in self._swim.members.values():
             if member.record.kind in TIERS and member.present:
                 addrs += self._mesh_connections.usable_addrs(member)
@@ -334,25 +364,28 @@ class NodeBackbone:
 
     def _local_candidates(self) -> list[RunEntry]:
         own_id = id_text(self._context.id)
-        return [e for e in self._local_nodes() if e.kind in TIERS and e.id != own_id]
+        return [entry for entry in self._local_nodes() if entry.kind in TIERS and entry.id != own_id]
 
     def _local_stand_ins(self) -> list[RunEntry]:
-        """Returns nodes of this home whose mesh has no candidate here: one of them may be its stand-in."""
-        led_meshes = {e.mesh for e in self._local_candidates()} | {self._context.mesh}
-        return [e for e in self._local_nodes() if e.mesh not in led_meshes]
+        """Returns this machine's nodes of other meshes that have no gateway or console here. Any of them may be a
+        publisher.
+        """
+        covered_meshes = {entry.mesh for entry in self._local_candidates()} | {self._context.mesh}
+        return [entry for entry in self._local_nodes() if entry.mesh not in covered_meshes]
 
     def _has_new_candidate(self) -> bool:
-        """Returns True if a candidate of this home runs that isn't in the pool yet."""
+        """Returns True if a gateway or console runs on this machine, but isn't in the backbone pool yet."""
         assert self._pool is not None
-        member_ids = {id_text(m.id) for m in self._pool.members.values() if m.present}
-        return any(e.id not in member_ids for e in self._local_candidates())
+        member_ids = {id_text(member.id) for member in self._pool.members.values() if member.present}
+        return any(entry.id not in member_ids for entry in self._local_candidates())
 
     def _local_nodes(self) -> list[RunEntry]:
-        """Returns the running nodes of this home. Their run files are read again when one may have come or gone, and
-        every GREET_EVERY_S."""
-        now, stamp = time.monotonic(), self._context.home.run_mtimes()
+        """Returns the nodes that run on this machine. Cached until a run folder changes, for at most GREET_EVERY_S."""
+        now = time.monotonic()
+        stamp = self._context.home.run_mtimes()
         if stamp != self._run_files_stamp or now - self._run_read_at >= GREET_EVERY_S:
-            self._run_files_stamp, self._run_read_at = stamp, now
+            self._run_files_stamp = stamp
+            self._run_read_at = now
             self._run_entries = self._context.home.running()
         return self._run_entries
 
@@ -368,60 +401,60 @@ class NodeBackbone:
             mesh=self._context.mesh,
             mesh_pub=self._federation.identity.pub,
             me=self._context.id,
-            on_summary=self._on_summary,
-            on_status=self._on_status,
+            on_summary=self._on_nats_summary,
+            on_status=self._on_nats_status,
             may_take=self._federation.may_take_over,
             read_login=self._read_nats_login,
         )
         self._tasks.spawn(self._nats.start())
 
     def _read_nats_login(self) -> NatsLogin | None:
-        """Returns the login in the file of the settings; None if they name none."""
+        """Reads the NATS credentials file. Returns None if none is configured, and raises LocalError if it is unusable."""
         from discovery.backbone.nats_login import parse_login
 
         path = self._context.settings.nats_credentials
         if path is None:
             return None
-        what = f"NATS credentials {path}"
+        description = f"NATS credentials {path}"
         if not path.exists():
-            raise LocalError(f"{what}: missing; specify another file with --nats-credentials")
+            raise LocalError(f"{description}: missing; specify another file with --nats-credentials")
         text = read_private(path, "NATS credentials").decode("ascii", "replace")
         try:
             return parse_login(text)
         except LocalError as error:
-            raise LocalError(f"{what}: {error}") from error
+            raise LocalError(f"{description}: {error}") from error
 
-    def _on_summary(self, signed: SignedSummary, age_s: float) -> None:
+    def _on_nats_summary(self, signed: SignedSummary, age_s: float) -> None:
         self._federation.receive_summary(signed, age_s, None)
 
-    def _on_status(self, up: bool, reason: str) -> None:
-        before = self.mode
-        self._nats_up = up
-        self._problem = "" if up else reason
-        if up:
+    def _on_nats_status(self, is_up: bool, reason: str) -> None:
+        old_mode = self.mode
+        self._nats_up = is_up
+        self._problem = "" if is_up else reason
+        if is_up:
             self._tasks.spawn(self._stop_pool())
         else:
             self._start_pool()
-        now = "nats" if up else "pool (nats away)"
-        if now != before:
-            self._context.events.emit("backbone.changed", from_=before, to=now, reason=reason or None)
+        new_mode = "nats" if is_up else "pool (nats away)"
+        if new_mode != old_mode:
+            self._context.events.emit("backbone.changed", from_=old_mode, to=new_mode, reason=reason or None)
             self._federation.backbone_changed()
 
     # --- the lease and its summaries
 
     async def confirm_lease(self, epoch: int) -> bool:
-        """Returns True if this node may publish. With NATS, the lease's entry there must be its own."""
+        """Returns True if this node may publish. With NATS, that requires holding the mesh's lease entry there too."""
         if self._nats is not None and self._nats_up:
             return await self._nats.hold(epoch)
         return True
 
     def check_member(self, node: int) -> None:
-        """Has the pool check whether a member is alive, after a link to it broke."""
+        """Makes the gossip pool probe a member, after a link to that member broke."""
         if self._pool is not None and node in self._pool.members:
             self._pool.link_closed(node)
 
     def announce_update(self, deadline_ms: int) -> None:
-        """Tells the other meshes that this process is being replaced, so that they don't take that for its end."""
+        """Announces that this agent is restarting for an update, so that other meshes don't report it as dead."""
         if self._pool is not None:
             self._pool.update_self(state=State.UPDATING, deadline_ms=deadline_ms)
 
@@ -431,13 +464,15 @@ class NodeBackbone:
             self._pool.withdraw()
 
     def send_newer_summary(self, node: int, signed: SignedSummary, age_s: float) -> None:
-        """Sends a member a newer summary of its own mesh than the one that it seems to have."""
+        """Sends a publisher the newest known summary of its own mesh, after it has published an outdated one."""
         if self._pool is not None:
             self._pool.send_summary(node, signed, age_s)
 
     def publish(self, signed: SignedSummary, *, urgent: bool) -> None:
-        """Sends a summary to the other meshes: to all members if it is urgent, else only to those that don't follow
-        this mesh over a link."""
+        """Sends this mesh's summary to the other meshes.
+
+        Unless `urgent` is set, gossip skips the members that already get the summary through a directory stream.
+        """
         if self._nats is not None and self._nats_up:
             self._tasks.spawn(self._nats.publish(signed, urgent))
         elif self._pool is not None:
@@ -446,7 +481,9 @@ class NodeBackbone:
             else:
                 following = self._federation.directory_server.backbone_followers
                 others = [
-                    m.id for m in self._pool.members.values() if m.present and id_text(m.id) not in following
+                    member.id
+                    for member in self._pool.members.values()
+                    if member.present and id_text(member.id) not in following
                 ]
                 self._pool.renew(signed, others)
 
@@ -461,30 +498,30 @@ class NodeBackbone:
                 elif self._pool is not None:
                     self._pool.publish(signed)
         except TimeoutError:
-            _log.debug("no other mesh was reached with the last summary")
+            logger.debug("no other mesh was reached with the last summary")
 
     def _reaches_another_mesh(self) -> bool:
         meshes = {member.record.tags.get("mesh") for member in self.members() if member.present}
         return self._nats_up or bool(meshes - {self._context.mesh})
 
     async def leave(self) -> None:
-        """Says goodbye on the backbone, and releases the lease's entry in NATS."""
+        """Sends a leave message to the backbone pool, and releases the lease entry in NATS."""
         if self._nats is not None and self._nats_up:
-            with contextlib.suppress(QuarterdeckError, TimeoutError):
+            with log_and_ignore(logger, "releasing the lease in NATS", QuarterdeckError, TimeoutError):
                 async with asyncio.timeout(LEAVE_MAX_S):
                     await self._nats.release()
         if self._pool is not None:
             self._peer_cache.write(self._pool.swim)
             self._pool.leave()
-            with contextlib.suppress(TimeoutError):
+            with log_and_ignore(logger, "leaving the backbone", TimeoutError):
                 async with asyncio.timeout(LEAVE_MAX_S):
                     await self._pool.left.wait()
 
     def counters(self) -> Counter[str]:
-        totals = Counter({f"backbone_{code}": n for code, n in self._counters.items()})
-        for carrier in (self._pool, self._nats):
-            if carrier is not None:
-                totals.update({f"backbone_{code}": n for code, n in carrier.counters.items()})
+        totals = Counter({f"backbone_{code}": count for code, count in self._counters.items()})
+        for transport in (self._pool, self._nats):
+            if transport is not None:
+                totals.update({f"backbone_{code}": count for code, count in transport.counters.items()})
         return totals
 
     async def close(self) -> None:
@@ -493,7 +530,8 @@ class NodeBackbone:
         await self._tasks.close()
         if self._nats is not None:
             await self._nats.close()
-        pool, self._pool = self._pool, None
+        pool = self._pool
+        self._pool = None
         if pool is not None:
             pool.close()
         if self._pool_connections is not None:

@@ -13,12 +13,16 @@ from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import is_expected_away
 from agent.process.event_log import wall_ms
 from discovery.identity import id_text
+from discovery.member import Record
 from discovery.summary import HostReport
 from discovery.swim import Swim
 
 
 def report_hosts(swim: Swim, inventory: Inventory, admin: AdminState, *, leaving: bool) -> HostReport:
-    """Returns the report on this mesh's hosts. `leaving`: this node is shutting down."""
+    """Returns the number of this mesh's hosts, and how long the mesh may be silent before that counts as an outage.
+
+    `leaving` is True if this node is shutting down.
+    """
     own = swim.local.record
     running = [member.record for member in swim.present.values() if member.record.is_host]
     if not own.is_host and not running and not inventory.has_met_any_host():
@@ -26,18 +30,23 @@ def report_hosts(swim: Swim, inventory: Inventory, admin: AdminState, *, leaving
 
     now_ms = wall_ms()
     away = [entry for entry in inventory.away() if entry.record.is_host]
-    periods = [seconds_until(inventory.dead_from_ms(entry), now_ms) for entry in away]
+    grace_periods = [seconds_until(inventory.dead_from_ms(entry), now_ms) for entry in away]
     if own.is_host and leaving:
-        periods.append(own.back_within_s or None)
+        grace_periods.append(own.back_within_s or None)
     elif own.is_host:
         running.append(own)
 
     for record in running:
-        desired = admin.desired(id_text(record.id))
-        entry = inventory.entry(record.id)
-        is_being_killed = leaving and entry is not None and is_expected_away(entry, desired.ended)
-        if is_being_killed:
-            periods.append(None)
-        else:
-            periods.append(running_host_grace_s(record, desired.planned, now_ms, may_be_stopping=leaving))
-    return HostReport(len(running), len(periods), shortest_grace_s(periods), own.is_host)
+        grace_periods.append(_grace_s(record, inventory, admin, now_ms, leaving=leaving))
+    return HostReport(len(running), len(grace_periods), shortest_grace_s(grace_periods), own.is_host)
+
+
+def _grace_s(
+    record: Record, inventory: Inventory, admin: AdminState, now_ms: int, *, leaving: bool
+) -> int | None:
+    """Returns how long a running host may be silent, or None for no limit, as for a host that an operator is stopping."""
+    desired = admin.desired(id_text(record.id))
+    entry = inventory.entry(record.id)
+    if leaving and entry is not None and is_expected_away(entry, desired.ended):
+        return None
+    return running_host_grace_s(record, desired.planned, now_ms, may_be_stopping=leaving)

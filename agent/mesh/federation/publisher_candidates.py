@@ -1,9 +1,9 @@
-"""Members that may publish this mesh: gateways and consoles, and a few other nodes (stand-ins) while none of those is
-alive.
+"""Selects the members that may hold the lease to publish this mesh.
 
-Gateways and consoles take part in the backbone and follow the other meshes. A stand-in does so while it publishes. When
-a gateway is back, the stand-in stops following, but stays in the backbone until its process ends: other members there
-would take a goodbye for the end of the node.
+Gateways and consoles are the regular candidates, and are always on the backbone. While none of them is running, a few
+other nodes become candidates, called stand-ins. A stand-in subscribes to the other meshes only while it holds the
+lease. It stays on the backbone until its process exits, because other members would interpret a leave message as a
+shutdown.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from discovery.swim import Swim
 
 
 class PublisherCandidates:
-    """The candidates for the lease, and this node's own part."""
+    """Tracks which members may publish this mesh, and whether this node is one of them."""
 
     def __init__(
         self,
@@ -53,7 +53,9 @@ class PublisherCandidates:
 
     @property
     def active(self) -> bool:
-        """True if this node follows the other meshes itself."""
+        """True if this node is a gateway, a console or the current publisher, and so subscribes to other meshes
+        directly.
+        """
         return self._is_regular or self._is_stand_in
 
     @property
@@ -62,13 +64,16 @@ class PublisherCandidates:
         return any(member.record.kind == "gateway" for member in self._regulars.values())
 
     def update_if_holder_changed(self) -> None:
-        """Updates the candidates if another node has claimed the lease, because a stand-in that holds it is one of them."""
+        """Recomputes the candidates if the lease holder has changed, because an ordinary host that holds it stays
+        eligible.
+        """
         if self._lease.last_holder != self._holder:
             self.update()
 
     def update(self) -> None:
         """Updates the lease's candidates, and the gateways that relay to this node, after members have changed."""
-        swim, self._holder = self._swim, self._lease.last_holder
+        swim = self._swim
+        self._holder = self._lease.last_holder
         for node in (swim.local.id, *self._changed):
             member = swim.local if node == swim.local.id else swim.present.get(node)
             if member is not None and member.present and member.record.kind in TIERS:
@@ -83,15 +88,19 @@ class PublisherCandidates:
             candidates = self._stand_ins()
         self._lease.set_candidates(candidates, time.monotonic())
         if self._kind != "gateway":
-            self._connections.keep_gateway_link(tuple(m.id for m in self.relays()))
+            self._connections.keep_gateway_link(tuple(member.id for member in self.relays()))
 
     def relays(self) -> list[Member]:
         """Returns the other members that relay, best first."""
         return relays_among(member for node, member in self._regulars.items() if node != self._swim.local.id)
 
     def _stand_ins(self) -> dict[int, str]:
-        """Returns the first few nodes by id, and the lease holder. No more than these ever stand in."""
-        swim, holder = self._swim, self._holder
+        """Returns the nodes that may publish when no gateway or console can, as node kinds by id.
+
+        These are the first few eligible members by id, this node and the current lease holder.
+        """
+        swim = self._swim
+        holder = self._holder
         candidates = [swim.local] if self._may_hold(swim.local) else []
         others = (swim.present[node] for node in swim.ring)
         candidates += islice((member for member in others if self._may_hold(member)), STAND_INS)
@@ -108,26 +117,29 @@ class PublisherCandidates:
             return self._has_mesh_key and not self._shutdown.stopping and not self.is_locked_out
         return member.record.kind in TIERS or supports(member.record, STANDING_IN)
 
-    def set_publishing(self, mine: bool) -> bool:
-        """Returns True if this node has become a stand-in by getting the lease, or is none any more by losing it."""
-        if self._is_regular or mine is self._is_stand_in:
+    def set_publishing(self, is_holder: bool) -> bool:
+        """Records whether this node holds the lease. Returns True if an ordinary host has thereby started or stopped
+        publishing.
+        """
+        if self._is_regular or is_holder is self._is_stand_in:
             return False
-        self._is_stand_in = mine
+        self._is_stand_in = is_holder
         return True
 
     def sources(self) -> list[Member]:
-        """Returns the members that know the other meshes and can be asked for them: the lease holder first, suspects
-        last."""
+        """Returns the members that can provide the directory of other meshes: the lease holder first, suspected members
+        last.
+        """
         lease = self._lease
         members = dict(self._regulars)
-        if lease.holder is not None and (holder := self._swim.present.get(lease.holder)) is not None:
-            members[lease.holder] = holder
+        if lease.holder is not None and lease.holder in self._swim.present:
+            members[lease.holder] = self._swim.present[lease.holder]
         candidates = [member for node, member in members.items() if node != self._swim.local.id]
         return sorted(
             candidates,
-            key=lambda m: (
-                m.suspect_since is not None,
-                m.id != lease.holder,
-                m.record.kind != "gateway",
+            key=lambda member: (
+                member.suspect_since is not None,
+                member.id != lease.holder,
+                member.record.kind != "gateway",
             ),
         )

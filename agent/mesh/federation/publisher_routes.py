@@ -1,7 +1,7 @@
 """Routes to the publishers of other meshes, for operators who reach a mesh only through this one.
 
-A mesh's signed summary names its publisher, so a relay can find that one node even if the meshes share only counts.
-Nobody can dial a publisher behind NAT. It therefore keeps backbone links open, over which other meshes relay to it.
+A mesh's signed summary names its publisher, so a relay can find the publisher even if the meshes share only counts.
+A publisher behind NAT can't be dialled, so it keeps backbone links open, over which other meshes relay to it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from discovery.member import Member, Record
 from discovery.nat import has_only_private_ipv4, public_hosts
 from discovery.swim import Swim
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 MAX_HELD_LINKS = 8
 """Number of other meshes to which a publisher behind NAT keeps a link."""
@@ -79,7 +79,7 @@ class PublisherRoutes:
             publishers = {listing.summary.publisher_id for listing in federation.directory.meshes.values()}
             held = choose_held_links(self._swim.local.record, federation.backbone.members(), publishers)
         if held != self._held:
-            _log.debug("keeping backbone links to %d other meshes", len(held))
+            logger.debug("keeping backbone links to %d other meshes", len(held))
             self._held = held
         connections.keep_outside_links(held)
 
@@ -87,8 +87,10 @@ class PublisherRoutes:
 def choose_held_links(
     local: Record, backbone: Iterable[Member], publishers: Container[int]
 ) -> tuple[int, ...]:
-    """Returns the backbone members to which the publisher `local` keeps links: one public host per other mesh, and
-    none if `local` has a public address itself."""
+    """Returns the ids of the backbone members to which a publisher behind NAT keeps links open.
+
+    One public host is chosen per other mesh. The result is empty if the publisher, `local`, has a public address.
+    """
     if not has_only_private_ipv4(local):
         return ()
     by_mesh: dict[str, int] = {}

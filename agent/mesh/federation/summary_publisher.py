@@ -1,9 +1,12 @@
-"""Publishes this mesh's summary to the other meshes while this node holds the lease. The summary is built, signed and
-given to the backbone at each renewal of the lease, and sooner when a node joins, leaves or changes its state."""
+"""Publishes this mesh's summary to the other meshes while this node holds the lease.
+
+The summary is built, signed and sent at each lease renewal, and also when a node joins, leaves or changes state.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections import Counter
 from typing import Protocol
@@ -21,14 +24,19 @@ from discovery.lifecycle import State
 from discovery.summary import HostReport, SignedSummary, Summary, pack_summary, seal_summary
 from discovery.swim import Swim
 
+logger = logging.getLogger(__name__)
+
+
 SUMMARY_TTL_MS = 8_000
-"""Longer than a claim on the lease by the time of a takeover, so that no other mesh sees this one expire meanwhile."""
+"""Lifetime of a summary. It covers the lease's duration plus a failover, so that the mesh doesn't expire meanwhile."""
 HOLD_RETRY_S = 0.3
 FOREIGN_EPOCH_S = 6.0
-"""A higher epoch of this mesh that is not renewed for this long comes from the memory of other meshes. This node then
-claims an epoch above it."""
+"""Time without a renewal after which a higher lease epoch, reported by other meshes, counts as stale.
+
+This node then claims the lease with an even higher epoch.
+"""
 PUBLISH_GAP_S = 1.0
-"""A change of the counts is published at once, but at most this often."""
+"""Minimum interval between summaries that are triggered by changed node counts."""
 
 
 class Owner(Protocol):
@@ -45,7 +53,7 @@ class Owner(Protocol):
 
 
 class SummaryPublisher:
-    """The summaries that this node publishes while it holds the lease."""
+    """Builds, signs and sends this mesh's summaries while this node holds the lease."""
 
     def __init__(self, swim: Swim, tasks: Tasks, federation: Owner) -> None:
         self._swim = swim
@@ -54,13 +62,13 @@ class SummaryPublisher:
         self._summary: SignedSummary | None = None
         self._sealed_at = 0.0
         self._announced: Summary | None = None
-        """The last summary with important changes."""
+        """The last summary that had a material change, and was therefore sent to all backbone members."""
         self._published_at = 0.0
         self._renewal = 0
         self._known_order = (0, 0)
         """Epoch and renewal of the newest summary of this mesh that other meshes have."""
         self._known_since = time.monotonic()
-        """Time at which this node first heard of that summary."""
+        """Monotonic time at which `_known_order` last changed."""
         self._task: asyncio.Task[None] | None = None
         self._states: dict[int, State] = {}
         self._counts: Counter[State] = Counter()
@@ -81,22 +89,29 @@ class SummaryPublisher:
         }
 
     def may_take_over(self, holder: int, epoch: int) -> bool:
-        """Returns True if this node may replace that holder's entry in NATS before it expires. This needs the lease
-        with a higher epoch in the mesh's own gossip pool, in which the old holder is or was a member."""
-        swim, lease = self._swim, self._federation.lease
-        known = holder in swim.members or holder in swim.tombstones
-        return lease.is_holder and known and epoch < lease.epoch
+        """Returns True if this node may replace another holder's unexpired lease entry in NATS.
+
+        This node must hold the mesh's own lease with a higher epoch, and the old holder must be a current or former
+        member.
+        """
+        swim = self._swim
+        lease = self._federation.lease
+        was_member = holder in swim.members or holder in swim.tombstones
+        return lease.is_holder and was_member and epoch < lease.epoch
 
     def observe_published(self, order: tuple[int, int], now: float) -> None:
-        """Takes the epoch and renewal of the newest summary of this mesh that other meshes have. The next published one
-        must be above them."""
+        """Records the highest (epoch, renewal) that other meshes have for this mesh, which the next summary must
+        exceed.
+        """
         lease = self._federation.lease
         if order != self._known_order:
-            self._known_order, self._known_since = order, now
+            self._known_order = order
+            self._known_since = now
         if order > (lease.epoch, self._renewal):
-            lease.raise_epoch(order[0], now)
-            if lease.is_holder and order[0] == lease.epoch:
-                self._renewal = max(self._renewal, order[1])
+            epoch, renewal = order
+            lease.raise_epoch(epoch, now)
+            if lease.is_holder and epoch == lease.epoch:
+                self._renewal = max(self._renewal, renewal)
 
     def withdraw(self) -> None:
         """Stops publishing, because another node holds the lease."""
@@ -113,68 +128,73 @@ class SummaryPublisher:
         swim = self._swim
         for node in (swim.local.id, *self._changed):
             member = swim.local if node == swim.local.id else swim.members.get(node)
-            old, now = self._states.get(node), None if member is None else member.state
-            if now is old:
+            old_state = self._states.get(node)
+            new_state = None if member is None else member.state
+            if new_state is old_state:
                 continue
-            if old is not None:
-                self._counts[old] -= 1
-                if not self._counts[old]:
-                    del self._counts[old]
-            if now is None:
+            if old_state is not None:
+                self._counts[old_state] -= 1
+                if not self._counts[old_state]:
+                    del self._counts[old_state]
+            if new_state is None:
                 del self._states[node]
             else:
-                self._states[node] = now
-                self._counts[now] += 1
+                self._states[node] = new_state
+                self._counts[new_state] += 1
         self._changed.clear()
         return self._counts
 
     def publish_if_changed(self) -> None:
-        """Publishes soon if the counts differ from the published ones, so that other meshes need not wait for the next
-        renewal."""
-        counts = self._state_counts()  # on every node, or the ids of changed members would pile up
-        if (
-            not self._federation.lease.is_holder
-            or self._announced is None
-            or counts == self._announced.counts
-        ):
+        """Publishes soon if the node counts have changed, so that other meshes needn't wait for the next renewal."""
+        # Every node has to count, or the set of changed members would grow without limit.
+        counts = self._state_counts()
+        if not self._federation.lease.is_holder or self._announced is None:
             return
-        wait = self._published_at + PUBLISH_GAP_S - time.monotonic()
-        if wait <= 0:
+        if counts == self._announced.counts:
+            return
+        wait_s = self._published_at + PUBLISH_GAP_S - time.monotonic()
+        if wait_s <= 0:
             self.publish()
         else:
-            asyncio.get_running_loop().call_later(wait, self._federation.flush_soon)
+            asyncio.get_running_loop().call_later(wait_s, self._federation.flush_soon)
 
     async def _publish(self, epoch: int) -> None:
-        meshes = self._federation
-        lease, backbone = meshes.lease, meshes.backbone
-        if meshes.identity is None or not lease.is_holder:
+        federation = self._federation
+        lease = federation.lease
+        backbone = federation.backbone
+        if federation.identity is None or not lease.is_holder:
             return
-        if self._known_order[0] > epoch and time.monotonic() - self._known_since > FOREIGN_EPOCH_S:
-            meshes.reclaim_lease()
+        known_epoch, _ = self._known_order
+        if known_epoch > epoch and time.monotonic() - self._known_since > FOREIGN_EPOCH_S:
+            federation.reclaim_lease()
             return
-        while (
-            not (confirmed := await backbone.confirm_lease(epoch))
-            and lease.is_holder
-            and lease.epoch == epoch
-        ):
+
+        while True:
+            confirmed = await backbone.confirm_lease(epoch)
+            if confirmed or not lease.is_holder or lease.epoch != epoch:
+                break
+            logger.debug("NATS hasn't confirmed the lease of epoch %s: retrying", epoch)
             lease.on_publish_result(False, time.monotonic())
-            meshes.flush_soon()
+            federation.flush_soon()
             await asyncio.sleep(HOLD_RETRY_S)
+
         now = time.monotonic()
         lease.on_publish_result(confirmed, now)
         if confirmed and lease.is_holder:
             self._renewal += 1
-            summary = self._build_summary(epoch, meshes.identity.pub)
+            summary = self._build_summary(epoch, federation.identity.pub)
             urgent = self._announced is None or is_material_change(self._announced, summary)
-            self._announced = summary if urgent else self._announced
+            if urgent:
+                self._announced = summary
             self._published_at = now
-            self._summary, self._sealed_at = seal_summary(summary, meshes.identity.sign), now
+            self._summary = seal_summary(summary, federation.identity.sign)
+            self._sealed_at = now
             backbone.publish(self._summary, urgent=urgent)
-            meshes.directory_server.own_log.notify()
-        meshes.flush_soon()
+            federation.directory_server.own_log.notify()
+        federation.flush_soon()
 
     async def publish_last(self, identity: Identity) -> None:
-        """Tells the other meshes how long this one may be silent, because this host stops and no node has the lease.
+        """Publishes how long this mesh may be silent, because this host is stopping and no other node has the lease.
 
         The summary stays in the last epoch, so any successor outranks it. Its renewal number is the time, which outranks
         the summaries of the last holder and of hosts that stopped earlier.
@@ -184,7 +204,8 @@ class SummaryPublisher:
         await self._federation.backbone.publish_last(seal_summary(summary, identity.sign))
 
     def _build_summary(self, epoch: int, mesh_pub: bytes) -> Summary:
-        swim, record = self._swim, self._swim.local.record
+        swim = self._swim
+        record = self._swim.local.record
         cpu, mem = summary_load([swim.local, *swim.members.values()])
         return Summary(
             mesh=record.mesh,

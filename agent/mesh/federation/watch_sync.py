@@ -1,4 +1,4 @@
-"""Replicates the watch table between the members of a mesh.
+"""Replicates the table of monitored meshes between the members of a mesh.
 
 A change is sent to a few members at once. Every push/pull compares a checksum, and repairs any difference.
 """
@@ -27,7 +27,7 @@ from discovery.member import Member
 from discovery.rpc import Call
 from discovery.swim import Swim
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 CALL_TIMEOUT_S = 5.0
 ANNOUNCE_DELAY_S = 0.2
@@ -37,13 +37,16 @@ ANNOUNCE_TO = 8
 
 class WatchUpdate(msgspec.Struct):
     now_ms: Natural
-    """The sender's clock, which dates the entries."""
+    """The sender's wall clock, from which the receiver computes the age of each entry."""
     entries: Annotated[list[WatchedMesh], msgspec.Meta(max_length=WATCHED_MAX)]
     wants_reply: bool = False
 
 
 class WatchSync:
-    """`call` calls a member. `on_merge` runs after entries have arrived."""
+    """Keeps the `WatchTable` in sync with the other members.
+
+    `call` makes an RPC call to a member. `on_merge` is called after received entries have been merged.
+    """
 
     def __init__(
         self,
@@ -63,12 +66,12 @@ class WatchSync:
         return {**WATCHED_MESHES.serve(self.watched_meshes)}
 
     async def watched_meshes(self, link: Link, request: bytes) -> bytes | None:
-        """Takes the watched meshes of a member, and returns those of this node if it asks for them."""
+        """RPC handler that merges a member's entries, and returns this node's entries if the member requested them."""
         update = self.merge(request)
         return self.encode() if update.wants_reply else None
 
     def encode(self, names: Collection[str] | None = None, *, wants_reply: bool = False) -> bytes:
-        """Returns an update with the entries of these meshes, or with all."""
+        """Serializes the table entries of the named meshes, or all entries if `names` is None."""
         entries = [entry for name, entry in self._table.entries.items() if names is None or name in names]
         if not self._swim.local.record.is_host:
             entries = []  # What an operator's machine can reach says nothing about the hosts.
@@ -85,8 +88,8 @@ class WatchSync:
         now_ms = wall_ms()
         for entry in filter(self._is_valid, update.entries):
             age_ms = max(0, update.now_ms - entry.seen_ms)
-            dated = msgspec.structs.replace(entry, seen_ms=max(0, now_ms - age_ms))
-            self._table.merge(dated, time.monotonic(), now_ms)
+            local_entry = msgspec.structs.replace(entry, seen_ms=max(0, now_ms - age_ms))
+            self._table.merge(local_entry, time.monotonic(), now_ms)
         self._on_merge()
         return update
 
@@ -118,7 +121,11 @@ class WatchSync:
             if reply is not None:
                 self.merge(reply)
         except QuarterdeckError as error:
-            _log.debug("watched meshes wait for the next push/pull with %s: %s", member.record.name, error)
+            logger.debug(
+                "watched meshes wait for the next push/pull with %s: %s",
+                member.record.name,
+                type(error).__name__,
+            )
 
     def note(self) -> int:
         """Returns the checksum of the table, for a push/pull."""
@@ -126,7 +133,10 @@ class WatchSync:
         return crc32(msgspec.msgpack.encode(versions, order="sorted"))
 
     def heard(self, node: int, note: object, *, act: bool = False) -> None:
-        """Exchanges all entries with a member whose checksum differs. Versions before 0.6.0 send none."""
+        """Compares a member's table checksum with this node's. If they differ and `act` is set, exchanges all entries.
+
+        Versions before 0.6.0 send no checksum.
+        """
         member = self._swim.present.get(node)
         if act and member is not None and isinstance(note, int) and note != self.note():
             self._tasks.spawn(self._send(member, self.encode(wants_reply=True)))

@@ -1,4 +1,4 @@
-"""The other meshes that were seen with hosts, and the rules that say when one is down. Pure.
+"""The table of monitored meshes, with the rules that decide when a mesh is down. Pure.
 
 Each node has a copy. Copies converge because the entry with the higher rank wins, and no rank depends on a clock.
 """
@@ -16,11 +16,11 @@ from msgspec.structs import replace
 
 from discovery.summary import HostReport, Summary
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 WATCHED_MAX = 1_000
 SETTLE_S = 15.0
-"""Time that a remembered mesh has to appear after this node starts to listen for it."""
+"""Time that a stored mesh gets to send a summary after this node starts listening, before it counts as silent."""
 RENEWALS_PER_WRITE = 300
 """An unchanged entry is stored and replicated once per this many summaries: every ten minutes."""
 
@@ -32,26 +32,26 @@ class MeshState(Enum):
     FORGOTTEN = "forgotten"
     UP = "up"
     UNKNOWN = "unknown"
-    """Up when last heard of, and this node hasn't listened for long enough to know more."""
+    """The mesh was up when last seen, and this node hasn't been listening long enough to detect an outage."""
     OFF = "off"
-    """Silent as planned."""
+    """The mesh is silent, but within the downtime that it announced."""
     DOWN = "down"
 
 
 class WatchedMesh(msgspec.Struct, frozen=True, kw_only=True):
-    """The last sighting of a mesh's hosts, as it is stored and sent."""
+    """The last summary and host report received from a monitored mesh. Stored in the journal and sent to members."""
 
     summary: Summary
     hosts: HostReport
     seen_ms: Natural
     via_gateway: bool = False
-    """True if the watching mesh had a gateway at the time."""
+    """True if the monitoring mesh had a gateway when the summary arrived."""
     silent: bool = False
-    """True once a node has waited in vain for the next sighting."""
+    """True once a node has found the mesh's next summary to be overdue."""
     forget_serial: Natural = 0
-    """Serial number of the last `forget_mesh` before the sighting. A later op voids the entry."""
+    """Serial number of the last `forget_mesh` op before this summary arrived. A later op invalidates the entry."""
     generation: Natural = 0
-    """Grows when the mesh's epochs start again, as after a reinstallation of all its hosts."""
+    """Incremented when the mesh's lease epochs restart, such as after all its hosts were reinstalled."""
 
     @property
     def name(self) -> str:
@@ -59,18 +59,19 @@ class WatchedMesh(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def rank(self) -> tuple[int, int, tuple[int, int], bool]:
+        """The sort key that resolves conflicts between two entries for the same mesh. The higher rank wins."""
         return self.forget_serial, self.generation, self.summary.order, self.silent
 
     @property
     def status(self) -> tuple[object, ...]:
-        """The values whose change other members need at once."""
+        """A comparison key that changes whenever the entry must be sent to other members immediately."""
         grace_s = self.hosts.grace_s
         hosts = (self.hosts.total, self.hosts.running > 0, grace_s is None, grace_s == 0)
         return self.forget_serial, self.generation, self.summary.epoch, self.silent, hosts
 
     @property
     def version(self) -> tuple[object, ...]:
-        """The values whose change is worth a write."""
+        """A comparison key that changes whenever the entry must be written to disk."""
         return self.status, self.summary.renewal // RENEWALS_PER_WRITE
 
     def is_off_as_planned(self, now_ms: int) -> bool:
@@ -81,7 +82,7 @@ class WatchedMesh(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WatchTable:
-    """One node's copy. `now` is monotonic seconds, and `now_ms` Unix time."""
+    """One node's table of monitored meshes. In all methods, `now` is monotonic seconds and `now_ms` is Unix time."""
 
     def __init__(self) -> None:
         self.entries: dict[str, WatchedMesh] = {}
@@ -106,12 +107,12 @@ class WatchTable:
         return MeshState.DOWN if entry.silent else MeshState.UNKNOWN
 
     def observe(self, sighting: WatchedMesh, made_at: float) -> None:
-        """Takes a valid summary that was created at `made_at`."""
+        """Records a verified summary that this node has received. `made_at` is the monotonic time of its creation."""
         name = sighting.name
-        known = self.entries.get(name)
+        stored = self.entries.get(name)
         if made_at <= self._forgotten_at.get(name, -inf):
             return  # The last summary of an undeployed mesh may still be in transit.
-        if not _is_evidence(sighting.hosts, known) or not self._has_room_for(name):
+        if not _is_informative(sighting.hosts, stored) or not self._has_room_for(name):
             return
         valid_s = sighting.summary.ttl_ms / 1000 if sighting.hosts.running else 0.0
         self._up_until[name] = made_at + valid_s
@@ -119,23 +120,23 @@ class WatchTable:
 
         serial = self.forgotten.get(name, 0)
         generation = 0
-        if known is not None:
-            serial = max(serial, known.forget_serial)
-            generation = known.generation
-            if sighting.summary.order <= known.summary.order:
-                is_same_period = abs(sighting.seen_ms - known.seen_ms) <= known.summary.ttl_ms
+        if stored is not None:
+            serial = max(serial, stored.forget_serial)
+            generation = stored.generation
+            if sighting.summary.order <= stored.summary.order:
+                is_same_period = abs(sighting.seen_ms - stored.seen_ms) <= stored.summary.ttl_ms
                 if is_same_period:
                     return  # Another member was faster.
                 generation += 1
         self._put(replace(sighting, forget_serial=serial, generation=generation), announce=True)
 
     def merge(self, entry: WatchedMesh, now: float, now_ms: int) -> None:
-        """Takes an entry from disk or from another member."""
+        """Merges an entry from disk or from another member, unless it is outdated or its mesh was forgotten."""
         name = entry.name
-        known = self.entries.get(name)
+        stored = self.entries.get(name)
         if self._is_forgotten(entry) or not self._has_room_for(name):
             return
-        if known is not None and entry.rank <= known.rank:
+        if stored is not None and entry.rank <= stored.rank:
             return
         self._silent_at.setdefault(name, now + SETTLE_S)
         age_ms = now_ms - entry.seen_ms
@@ -146,21 +147,23 @@ class WatchTable:
         self._put(entry, announce=False)
 
     def note_shutdown(self, name: str, grace_s: int | None) -> None:
-        """Records that the last hosts of a mesh said goodbye, where its version can't say so in a summary."""
+        """Records the clean shutdown of a mesh whose version is too old to announce that in a summary."""
         entry = self.entries[name]
         # The higher generation outranks the copies of members that saw only silence.
         hosts = replace(entry.hosts, running=0, grace_s=grace_s)
         self._put(replace(entry, hosts=hosts, generation=entry.generation + 1), announce=True)
 
     def set_forgotten(self, serials: Mapping[str, int], now: float) -> None:
-        """Takes the `forget_mesh` ops of the admin chain, and deletes the entries that they void."""
+        """Deletes the meshes that operators have forgotten. `serials` has the number of each mesh's last `forget_mesh`
+        op.
+        """
         for name, serial in serials.items():
             if serial != self.forgotten.get(name):
                 self._forgotten_at[name] = now
         self.forgotten = serials
         for name, entry in list(self.entries.items()):
             if self._is_forgotten(entry):
-                _log.debug("mesh %s: forgotten", name)
+                logger.debug("mesh %s: forgotten", name)
                 del self.entries[name]
                 del self._silent_at[name]
                 self._up_until.pop(name, None)
@@ -168,14 +171,14 @@ class WatchTable:
                 self.to_store.add(name)
 
     def set_listening(self, listening: bool, now: float) -> None:
-        """Sets whether this node receives summaries. Silence means nothing to a node that doesn't."""
+        """Sets whether this node currently receives summaries. Meshes are marked as silent only while it does."""
         if listening and not self._listening:
             for name in self.entries:
                 self._silent_at[name] = now + SETTLE_S
         self._listening = listening
 
     def expire(self, now: float) -> float:
-        """Marks the meshes whose next sighting is overdue. Returns the time of the next call."""
+        """Marks the meshes whose summary is overdue as silent. Returns the time at which to call this method again."""
         deadline = inf
         if not self._listening:
             return deadline
@@ -195,23 +198,23 @@ class WatchTable:
         return name in self.entries or len(self.entries) < WATCHED_MAX
 
     def _put(self, entry: WatchedMesh, *, announce: bool) -> None:
-        known = self.entries.get(entry.name)
+        stored = self.entries.get(entry.name)
         self.entries[entry.name] = entry
-        if known is None or (known.version, known.via_gateway) != (entry.version, entry.via_gateway):
+        if stored is None or (stored.version, stored.via_gateway) != (entry.version, entry.via_gateway):
             self.to_store.add(entry.name)
-        if announce and (known is None or known.status != entry.status):
-            _log.debug("mesh %s: %s, silent: %s", entry.name, entry.hosts, entry.silent)
+        if announce and (stored is None or stored.status != entry.status):
+            logger.debug("mesh %s: %s, silent: %s", entry.name, entry.hosts, entry.silent)
             self.to_announce.add(entry.name)
 
 
-def _is_evidence(report: HostReport, known: WatchedMesh | None) -> bool:
-    """Returns True if a report shows running hosts, or how the last ones stopped."""
+def _is_informative(report: HostReport, stored: WatchedMesh | None) -> bool:
+    """Returns True if a host report should update the table: it shows running hosts, or how the last hosts stopped."""
     if report.running:
         return True
-    if known is None:
+    if stored is None:
         return False
     if report.by_host:
         return True
-    # A console outlives the hosts of its mesh. It may report a shutdown that it has just witnessed, but nothing that it
-    # says can excuse an outage that has already begun.
-    return report.grace_s != 0 and not known.silent
+    # A console can outlive the hosts of its mesh. It may report a planned shutdown that it has just observed, but it
+    # can't turn an outage in progress into planned downtime.
+    return report.grace_s != 0 and not stored.silent

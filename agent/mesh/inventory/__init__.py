@@ -1,2 +1,1 @@
-"""The known nodes of a mesh and their hosts. Nodes that are away stay listed until they return or are
-forgotten."""
+"""The inventory of a mesh's nodes and their hosts. An absent node stays listed until an operator forgets it."""

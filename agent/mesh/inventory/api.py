@@ -1,4 +1,4 @@
-"""Methods by which members exchange their inventories."""
+"""The RPC methods and messages with which members exchange their inventories."""
 
 from typing import Annotated, cast
 
@@ -10,33 +10,35 @@ from discovery.lifecycle import State
 from discovery.rpc import Empty, Method
 
 ENTRIES_PER_CALL = 100
-"""Entries per call: so many signatures are verified in 20 ms."""
+"""Maximum number of inventory entries per call. Verifying their signatures takes about 20 ms."""
 KNOWN_MAX = 20_000
 
 Age = Annotated[int, Meta(ge=0, le=2**48)]
 
 
 class Greeting(msgspec.Struct, array_like=True):
+    """A node's signed facts about its host, and the age of those facts."""
+
     card: SignedHostCard
     age_ms: Age
 
 
 class InventoryMessage(msgspec.Struct, array_like=True):
-    """Entries with the age of each host card, and the clock of the sender."""
+    """A batch of inventory entries, each with the age of its host facts. `now_ms` is the sender's wall clock."""
 
     now_ms: int
     entries: Annotated[list[tuple[KnownNode, Age | None]], Meta(max_length=ENTRIES_PER_CALL)] = []
     have: Annotated[list[tuple[int, EntryVersion]], Meta(max_length=KNOWN_MAX)] | None = None
-    """Versions of the sender's entries, if it wants to get those that it lacks."""
+    """(node id, version) of each entry that the sender has. If set, it requests the missing and newer entries."""
 
 
 InventoryResponse = InventoryMessage | Empty
-"""Empty if the request has no versions."""
+"""The entries that the caller lacks, or `Empty` if the request didn't set `have`."""
 StateAges = Annotated[list[tuple[int, State, Age]], Meta(max_length=KNOWN_MAX)]
 """Node ids, their states, and the milliseconds since each state began."""
 
 MACHINE = Method("machine", Greeting, Greeting)
-"""Exchanges the host cards of two members."""
+"""Exchanges the signed host facts of two members."""
 INVENTORY = Method("inventory", InventoryMessage, cast("type[InventoryResponse]", InventoryResponse))
 """Merges a member's entries, and returns those that the member lacks."""
 AGES = Method("ages", Empty, StateAges)

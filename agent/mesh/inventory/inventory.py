@@ -1,8 +1,9 @@
-"""The nodes of this mesh that a node has met. They are stored in its journal, so that absent nodes stay known
-after a restart.
+"""The inventory of all nodes that have been seen in this mesh. It is stored, so absent nodes stay listed after a
+restart.
 
-Members compare their inventories with every push/pull (`inventory_sync`). The admin chain says which nodes
-operators killed or forgot. Only changes are written: one line per node and incarnation, and one for its end.
+Members compare their inventories during every push/pull; see `inventory_sync`. The admin chain lists the nodes that
+operators have killed or forgotten. Only changes are written: one line per node and incarnation, and one for its
+departure.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from zlib import crc32
@@ -32,6 +34,7 @@ from agent.mesh.inventory.inventory_entry import (
     dead_from_ms,
     has_news,
     is_expected_away,
+    last_seen_ms,
     merge_entries,
     open_card,
     read_entry,
@@ -44,6 +47,7 @@ from agent.process.home.own_keys import key_fingerprint
 from agent.process.machine import machine
 from agent.process.system.os_info import host_facts
 from discovery.bounded_dict import BoundedDict
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused
 from discovery.host_facts import HostFacts, matches_host, with_later_uptime
 from discovery.identity import id_text, verify
@@ -51,30 +55,38 @@ from discovery.lifecycle import Evidence, State
 from discovery.member import Member, Record
 from discovery.swim import Swim
 
+logger = logging.getLogger(__name__)
+
+
 ENTRY_FACT_PREFIX = "known "
-"""Prefix of the journal facts that hold an entry each."""
-NAME_FACT_PREFIX, FORGOTTEN_NAMES_MAX = "called ", 2_000
-"""Prefix of the journal facts with the names of forgotten nodes, and their maximum number."""
+"""Prefix of the journal keys that store one inventory entry each."""
+NAME_FACT_PREFIX = "called "
+"""Prefix of the journal keys that store the names of forgotten nodes."""
+FORGOTTEN_NAMES_MAX = 2_000
 SETTLE_S = 5.0
-"""Time that the previously present nodes have to appear after this node starts."""
+"""Time after this node's start within which previously running nodes must reappear, or be marked as away."""
 CHECK_DELAY_S = 0.5
-"""Delay after a change until `Inventory` looks for nodes that count as dead, so that many changes cause one look."""
+"""Delay between a change and the check for overdue nodes, so that a burst of changes causes only one check."""
 
 
 class Inventory:
-    """The known nodes, their hosts, and the nodes that are away."""
+    """Tracks this mesh's nodes and their host facts, including the nodes that are away (dead or departed)."""
 
     def __init__(self, context: NodeContext, swim: Swim, name_of: Callable[[int], str]) -> None:
-        me = self._context = context
+        self._context = context
         self._swim = swim
         self._name_of = name_of
-        operator_key = key_fingerprint(me.home.operator_key_file) or ""
-        self._card = HostCard(me.start_ms, machine().facts(host_facts(me.system_name)), operator_key)
-        self._machines: dict[int, tuple[HostFacts, float]] = {me.id: (self._card.machine, time.monotonic())}
-        """Host facts of the present nodes, with the time of each by this host's monotonic clock."""
+        operator_key = key_fingerprint(context.home.operator_key_file) or ""
+        self._card = HostCard(
+            context.start_ms, machine().facts(host_facts(context.system_name)), operator_key
+        )
+        self._machines: dict[int, tuple[HostFacts, float]] = {
+            context.id: (self._card.machine, time.monotonic())
+        }
+        """(host facts, monotonic time of their collection) for each running node, by id."""
         self.changed_machines: set[int] = set()
         """Nodes whose host facts changed since a reader last emptied this set."""
-        self.card = sign_card(self._card, me.identity.sign)
+        self.card = sign_card(self._card, context.identity.sign)
         self._entries: dict[int, Entry] = {}
         self._forgotten_names: dict[int, str] = {}
         """Names of forgotten nodes, in the order in which they were forgotten."""
@@ -84,18 +96,19 @@ class Inventory:
         self._checksum: tuple[int, bytes] | None = None
         self.version = 0
         """Increases when the result of `away` may have changed."""
-        last = me.journal.tail(1)
-        self._last_run_ms = last[0].emitted_at_ms if last else 0
-        """Time of the last record of the previous process."""
+        last_records = context.journal.tail(1)
+        self._last_run_ms = last_records[0].emitted_at_ms if last_records else 0
+        """Unix time of the last journal record that the previous agent process wrote."""
         self._present: set[int] = set()
-        self._met = BoundedDict[int, None]()
-        self._news = swim.watch_changes()
+        self._seen_hosts = BoundedDict[int, None]()
+        self._changed_members = swim.watch_changes()
         self._expected: set[int] = set()
+        """Nodes that were running when this agent last ran, and haven't been seen since it started."""
         self._settled_at = time.monotonic() + SETTLE_S
         self._started = False
         self._timer: asyncio.TimerHandle | None = None
-        """Next check for nodes that count as dead."""
-        self._checked_ms = me.start_ms
+        """Timer of the next check for nodes whose return is overdue."""
+        self._checked_ms = context.start_ms
         self._load()
 
     def _load(self) -> None:
@@ -107,6 +120,7 @@ class Inventory:
                 # the signature was verified on arrival
                 entry = read_entry(known, self._context.mesh, lambda *_: True)
             except (QuarterdeckError, msgspec.MsgspecError, ValueError, TypeError):
+                logger.debug("deleting the unreadable inventory entry %s", key)
                 self._write(key, None)
                 continue
             self._entries[entry.id] = entry
@@ -118,48 +132,55 @@ class Inventory:
                 self._forgotten_names[int(key.removeprefix(NAME_FACT_PREFIX), 16)] = journal.get(key, "")
 
     def last_name(self, node: int) -> str | None:
-        """Returns the name of a node that was met once, even if it is forgotten, because old records mention
-        it."""
+        """Returns a node's last known name, or None. Forgotten nodes are included, because old records refer to them."""
         entry = self._entries.get(node)
         return self._forgotten_names.get(node) if entry is None else entry.record.name
 
     # --- changes
 
     def update_members(self) -> list[int]:
-        """Handles the members that came and left since the last call. Returns those that came or have a new
-        incarnation."""
-        news, present, came, left = set(self._news), self._swim.present, [], False
-        self._news.clear()
-        for node in news:
+        """Records the members that have joined or left since the last call.
+
+        Returns the ids of the members that have joined, or have a new incarnation.
+        """
+        changed = set(self._changed_members)
+        present = self._swim.present
+        arrived = []
+        has_departures = False
+        self._changed_members.clear()
+        for node in changed:
             member = present.get(node)
             if member is not None:
                 if self._add_arrival(member) or node not in self._present:
-                    came.append(node)
+                    arrived.append(node)
                 self._present.add(node)
                 if member.record.is_host:
-                    self._met[node] = None
+                    self._seen_hosts[node] = None
             elif node in self._present:
                 self._present.discard(node)
                 self._member_gone(node)
-                left = True
-        if left:
+                has_departures = True
+        if has_departures:
             self._context.journal.start_commit()  # so that the change survives a kill
-        if came or left:
+        if arrived or has_departures:
             self._invalidate()
-        return came
+        return arrived
 
     def _member_gone(self, node: int) -> None:
-        member, stone = self._swim.members.get(node), self._swim.tombstones.get(node)
+        member = self._swim.members.get(node)
+        tombstone = self._swim.tombstones.get(node)
         if member is not None:
             self._add_departure(member, member.evidence or Evidence.SILENT, member.evidence_by)
-        elif stone is not None:
-            gone = Member(stone.record, stone.signed, State.DEAD, stone.at, stone.at, stone.at)
-            self._add_departure(gone, stone.evidence, stone.by)
+        elif tombstone is not None:
+            gone = Member(
+                tombstone.record, tombstone.signed, State.DEAD, tombstone.at, tombstone.at, tombstone.at
+            )
+            self._add_departure(gone, tombstone.evidence, tombstone.by)
 
     def update_ended(self, state: AdminState) -> bool:
-        """Takes the killed and forgotten nodes from the admin chain. Returns True if they changed."""
+        """Reads the killed and forgotten nodes from the admin chain's state. Returns True if they have changed."""
         ended = {
-            int(node, 16): word for node, each in state.nodes.items() if (word := each.ended) is not None
+            int(node, 16): desired.ended for node, desired in state.nodes.items() if desired.ended is not None
         }
         if ended == self._ended:
             return False
@@ -169,28 +190,28 @@ class Inventory:
         return True
 
     def _add_arrival(self, member: Member) -> bool:
-        """Stores the incarnation of a present member, once. Returns True if it is a new one."""
-        held = self._entries.get(member.id)
+        """Stores the entry of a running member, if its incarnation is new. Returns True if the entry was stored."""
+        stored = self._entries.get(member.id)
         self._expected.discard(member.id)
-        if member.record.kind == UNTRACKED_KIND or (
-            held and held.record.incarnation >= member.record.incarnation
-        ):
+        if member.record.kind == UNTRACKED_KIND:
             return False
-        known = KnownNode(member.signed, wall_ms(), None, held.known.card if held is not None else None)
-        self._store(Entry(known, member.record, held.card if held is not None else None))
+        if stored is not None and stored.record.incarnation >= member.record.incarnation:
+            return False
+        known = KnownNode(member.signed, wall_ms(), None, stored.known.card if stored is not None else None)
+        self._store(Entry(known, member.record, stored.card if stored is not None else None))
         return True
 
     def _add_departure(self, member: Member, evidence: Evidence, by: Iterable[int]) -> None:
         self._machines.pop(member.id, None)
         if member.record.kind == UNTRACKED_KIND:
             return
-        held = self._entries.get(member.id)
+        stored = self._entries.get(member.id)
         names = [self._name_of(node) for node in by][:NAMES_MAX]
         at_ms = wall_ms() - round((time.monotonic() - member.last_seen) * 1000)
-        met_ms = held.known.met_ms if held is not None else at_ms
-        card = held.known.card if held is not None else None
+        met_ms = stored.known.met_ms if stored is not None else at_ms
+        card = stored.known.card if stored is not None else None
         known = KnownNode(member.signed, met_ms, DepartedNode(evidence, max(0, at_ms), names), card)
-        self._store(Entry(known, member.record, held.card if held is not None else None))
+        self._store(Entry(known, member.record, stored.card if stored is not None else None))
         self.prune()
 
     def _store(self, entry: Entry) -> None:
@@ -201,7 +222,7 @@ class Inventory:
         )
         self._invalidate()
 
-    def _keep_name(self, node: int, name: str) -> None:
+    def _store_forgotten_name(self, node: int, name: str) -> None:
         self._forgotten_names.pop(node, None)
         self._forgotten_names[node] = name
         self._write(f"{NAME_FACT_PREFIX}{id_text(node)}", name)
@@ -212,28 +233,28 @@ class Inventory:
 
     def _write(self, key: str, value: str | None) -> None:
         # the journal counts the failure, and a full disk is reported elsewhere
-        with contextlib.suppress(Refused):
+        with log_and_ignore(logger, "storing an inventory entry", Refused):
             self._context.journal.set(key, value)
 
     def _invalidate(self) -> None:
         self._away = self._checksum = self._replaced = None
         self.version += 1
         self._context.topics.view_changed.publish(())
-        self._check_dead_in(CHECK_DELAY_S)
+        self._schedule_dead_check(CHECK_DELAY_S)
 
     # --- nodes that don't come back in time
 
     def start(self) -> None:
-        """Begins to report nodes that said goodbye and don't come back in time."""
+        """Starts reporting nodes that have left cleanly, but don't return within their announced time."""
         self._started = True
-        self._check_dead_in(SETTLE_S)
+        self._schedule_dead_check(SETTLE_S)
 
     def close(self) -> None:
         self._started = False
         if self._timer is not None:
             self._timer.cancel()
 
-    def _check_dead_in(self, delay_s: float) -> None:
+    def _schedule_dead_check(self, delay_s: float) -> None:
         """Schedules the next check, unless an earlier one is due."""
         if not self._started:
             return
@@ -245,15 +266,26 @@ class Inventory:
             self._timer = loop.call_at(at, self._check_dead)
 
     def _check_dead(self) -> None:
-        """Reports the nodes that count as dead since the last check, and schedules the next one."""
+        """Reports the absent nodes that have become overdue since the last check, and schedules the next check."""
         self._timer = None
-        now_ms, last_ms = wall_ms(), self._checked_ms
+        now_ms = wall_ms()
+        last_ms = self._checked_ms
         self._checked_ms = now_ms
-        found = [(entry, self.dead_from_ms(entry)) for entry in self.away()]
-        late = [entry for entry, at_ms in found if at_ms is not None and last_ms < at_ms <= now_ms]
-        for entry in late:
+        overdue = []
+        upcoming_ms = []
+        for entry in self.away():
+            deadline_ms = self.dead_from_ms(entry)
+            if deadline_ms is None:
+                continue
+            if deadline_ms > now_ms:
+                upcoming_ms.append(deadline_ms)
+            elif deadline_ms > last_ms:
+                overdue.append(entry)
+
+        for entry in overdue:
             gone = entry.known.gone
-            if gone is not None and not gone.by:  # gossip has reported a death that somebody saw
+            # Gossip has already reported a failure that other nodes detected.
+            if gone is not None and not gone.by:
                 self._context.events.emit(
                     "node.changed",
                     node=entry.record.name,
@@ -262,24 +294,28 @@ class Inventory:
                     to=State.DEAD.word,
                     source=gone.evidence.value,
                 )
-        if late:
+        if overdue:
             self._invalidate()
             self._context.topics.members_changed.publish()
-        elif later := [at_ms for _, at_ms in found if at_ms is not None and at_ms > now_ms]:
-            self._check_dead_in((min(later) - now_ms) / 1000)
+        elif upcoming_ms:
+            self._schedule_dead_check((min(upcoming_ms) - now_ms) / 1000)
 
     def prune(self) -> None:
-        """Drops the entries of nodes that are not missed, and the oldest ones beyond AWAY_MAX."""
-        there = self._present_ids()
-        gone = [e for node, e in self._entries.items() if e.known.gone is not None and node not in there]
-        drop = [e for e in gone if is_expected_away(e, self._ended.get(e.id))]
-        if len(gone) - len(drop) > AWAY_MAX:
-            left = sorted(
-                (e for e in gone if e not in drop), key=lambda e: e.known.gone.at_ms if e.known.gone else 0
-            )
-            drop += left[:-AWAY_MAX]
-        for entry in drop:
-            self._keep_name(entry.id, entry.record.name)
+        """Deletes the absent nodes that were stopped on purpose or forgotten, and the oldest ones beyond AWAY_MAX."""
+        present = self._present_ids()
+        absent = [
+            entry
+            for node, entry in self._entries.items()
+            if entry.known.gone is not None and node not in present
+        ]
+        to_delete = [entry for entry in absent if is_expected_away(entry, self._ended.get(entry.id))]
+        if len(absent) - len(to_delete) > AWAY_MAX:
+            remaining = [entry for entry in absent if entry not in to_delete]
+            remaining.sort(key=last_seen_ms)
+            to_delete += remaining[:-AWAY_MAX]
+        for entry in to_delete:
+            logger.debug("%s: removed from the inventory", entry.record.name)
+            self._store_forgotten_name(entry.id, entry.record.name)
             del self._entries[entry.id]
             self._write(f"{ENTRY_FACT_PREFIX}{id_text(entry.id)}", None)
 
@@ -289,8 +325,9 @@ class Inventory:
         return {self._context.id, *self._swim.present}
 
     def away(self) -> list[Entry]:
-        """Returns the nodes that are away, the last one to leave first. This includes nodes that others still
-        list as dead."""
+        """Returns the nodes that are dead or have left, most recent first, including those that gossip still lists as
+        dead.
+        """
         if self._expected and time.monotonic() >= self._settled_at:
             self._mark_missing()
         if self._away is None:
@@ -302,8 +339,10 @@ class Inventory:
         return self._away
 
     def awaited(self) -> list[Entry]:
-        """Returns the absent nodes that aren't `away` yet, because nobody has reported their end. They were present when
-        this node last ran, or when the member that sent their entry did."""
+        """Returns the absent nodes for which no departure is recorded yet, and which `away` therefore omits.
+
+        These nodes were running when this node, or the member that sent their entry, last ran.
+        """
         present = self._present_ids()
         return [
             entry
@@ -319,16 +358,17 @@ class Inventory:
         return self._context.start_ms if self._swim.local.record.is_host else None
 
     def dead_from_ms(self, entry: Entry) -> int | None:
-        """Returns the time from which a node that is away counts as dead, or None if it is not missed."""
+        """Returns the Unix time from which an absent node counts as dead, or None if it may stay away indefinitely."""
         return dead_from_ms(entry, self._host_start_ms)
 
     def _mark_missing(self) -> None:
-        """Marks nodes as away that were present when this node last ran and have not returned. Nobody saw how
-        they left."""
-        missed, self._expected = self._expected - self._present_ids(), set()
+        """Records a silent departure for each node that was running when this agent last ran, and hasn't reappeared."""
+        missed = self._expected - self._present_ids()
+        self._expected = set()
         for node in missed & self._entries.keys():
             entry = self._entries[node]
             if entry.known.gone is None:
+                logger.debug("%s: not seen since this node started, so it counts as away", entry.record.name)
                 at_ms = max(self._last_run_ms, entry.known.met_ms)
                 known = msgspec.structs.replace(entry.known, gone=DepartedNode(Evidence.SILENT, at_ms))
                 self._store(Entry(known, entry.record, entry.card))
@@ -356,71 +396,81 @@ class Inventory:
 
     def uptimes_ms(self) -> list[int]:
         """Returns the uptime of each other host that is present."""
-        me = self._swim.local.record
-        records = (member.record for member in self._swim.members.values() if member.present)
-        hosts = (r for r in records if r.is_host and r.host != me.host)
-        return [facts.up_ms for r in hosts if (facts := self.machine(r.id)) and facts.up_ms is not None]
+        own_host = self._swim.local.record.host
+        uptimes = []
+        for member in self._swim.members.values():
+            record = member.record
+            if not member.present or not record.is_host or record.host == own_host:
+                continue
+            facts = self.machine(record.id)
+            if facts is not None and facts.up_ms is not None:
+                uptimes.append(facts.up_ms)
+        return uptimes
 
     def is_everybody_here(self) -> bool:
-        """Returns True if no host is dead or has gone without a goodbye, also before this node started."""
-        missed = (
-            entry.dead
-            or (entry.record.is_host and entry.known.gone and entry.known.gone.evidence is not Evidence.LEFT)
-            for entry in self.away()
-        )
-        return not any(missed) and self._expected <= self._present_ids()
+        """Returns True if every host is running or has left cleanly and isn't overdue, including hosts from before a
+        restart.
+        """
+        for entry in self.away():
+            gone = entry.known.gone
+            has_vanished = gone is not None and gone.evidence is not Evidence.LEFT
+            if entry.dead or (entry.record.is_host and has_vanished):
+                return False
+        return self._expected <= self._present_ids()
 
     def has_met(self, node: int) -> bool:
         """Returns True if a host has been present at some time since this process started."""
-        return node in self._met
+        return node in self._seen_hosts
 
     def has_met_any_host(self) -> bool:
-        return bool(self._met)
+        return bool(self._seen_hosts)
 
     def machine(self, node: int) -> HostFacts | None:
         """Returns the current facts about a node's host. For an absent node the uptime is left out."""
         reported = self._machines.get(node)
         if reported is not None:
-            return with_later_uptime(reported[0], (time.monotonic() - reported[1]) * 1000)
+            facts, collected_at = reported
+            return with_later_uptime(facts, (time.monotonic() - collected_at) * 1000)
         entry = self._entries.get(node)
         if entry is None or entry.card is None:
             return None
         return msgspec.structs.replace(entry.card.machine, up_ms=None)
 
     def on_host(self, text: str, nodes: Iterable[int]) -> list[int]:
-        """Returns those of the nodes that run on the host with this name."""
+        """Filters `nodes` to those that run on the host named `text`."""
         return [node for node in nodes if matches_host(self.machine(node), text)]
 
     # --- exchange with members
 
     def _all_entries(self) -> Iterator[Entry]:
-        """Yields all entries, and the current one of this node."""
-        me = self._swim.local
-        yield Entry(KnownNode(me.signed, self._context.start_ms, None, self.card), me.record, self._card)
+        """Yields an up-to-date entry for this node, and then all stored entries."""
+        local = self._swim.local
+        yield Entry(
+            KnownNode(local.signed, self._context.start_ms, None, self.card), local.record, self._card
+        )
         yield from self._entries.values()
 
     def _shared_entries(self) -> Iterator[Entry]:
         """Yields the entries that other members should have too."""
         for entry in self._all_entries():
-            gone = entry.known.gone
-            if entry.record.kind != UNTRACKED_KIND and not (
-                gone and is_expected_away(entry, self._ended.get(entry.id))
-            ):
+            if entry.record.kind == UNTRACKED_KIND:
+                continue
+            if entry.known.gone is None or not is_expected_away(entry, self._ended.get(entry.id)):
                 yield entry
 
     def checksum(self) -> bytes:
-        """Returns eight bytes that are equal on nodes with the same entries."""
-        life = self._swim.local.record.incarnation
-        if self._checksum is None or self._checksum[0] != life:
-            mark = 0
+        """Returns an 8-byte checksum of the replicated entries, independent of their order."""
+        incarnation = self._swim.local.record.incarnation
+        if self._checksum is None or self._checksum[0] != incarnation:
+            checksum = 0
             for node, stamp in self.stamps():
                 packed = msgspec.msgpack.encode([node, *stamp])
-                mark ^= crc32(packed) << 32 | crc32(packed[::-1])
-            self._checksum = life, mark.to_bytes(8, "big")
+                checksum ^= crc32(packed) << 32 | crc32(packed[::-1])
+            self._checksum = incarnation, checksum.to_bytes(8, "big")
         return self._checksum[1]
 
     def stamps(self) -> list[tuple[int, EntryVersion]]:
-        """Returns the versions of the shared entries, so that a member can find what it lacks."""
+        """Returns (node id, version) for each replicated entry, so that a member can compute the difference."""
         return [(entry.id, entry.stamp) for entry in self._shared_entries()]
 
     def entries_lacking_at(self, stamps: Mapping[int, EntryVersion]) -> list[Entry]:
@@ -430,36 +480,40 @@ class Inventory:
     def card_age_ms(self, node: int) -> int | None:
         """Returns the age of the facts about a present node's host."""
         reported = self._machines.get(node)
-        return None if reported is None else round((time.monotonic() - reported[1]) * 1000)
+        if reported is None:
+            return None
+        _, collected_at = reported
+        return round((time.monotonic() - collected_at) * 1000)
 
     def set_host_card(self, member: Member, signed: SignedHostCard, age_ms: int) -> None:
-        """Stores the facts that a member reports about its host. Raises RemoteError if the signature is not by
-        that member."""
+        """Stores the facts that a member reports about its host. Raises RemoteError unless that member signed them."""
         card = open_card(signed, member.record.pub, verify)
         self._machines[member.id] = card.machine, time.monotonic() - age_ms / 1000
         self.changed_machines.add(member.id)
-        held = self._entries.get(member.id)
-        if held is None or held.stamp[2] >= card.start_ms:
+        stored = self._entries.get(member.id)
+        if stored is None or stored.card_start_ms >= card.start_ms:
             self._context.topics.view_changed.publish(())
             return
-        self._store(Entry(msgspec.structs.replace(held.known, card=signed), held.record, card))
+        self._store(Entry(msgspec.structs.replace(stored.known, card=signed), stored.record, card))
 
     def merge_entry(self, known: KnownNode, ahead_ms: int, card_age_ms: int | None) -> None:
-        """Merges an entry from another member, whose clock is `ahead_ms` ahead of this one's. Raises
-        RemoteError if its signatures are invalid."""
+        """Merges an entry from another member, whose wall clock is `ahead_ms` ahead of this node's.
+
+        Raises RemoteError if the entry's signatures are invalid.
+        """
         gone = known.gone
         if gone is not None:
             gone = msgspec.structs.replace(gone, at_ms=max(0, gone.at_ms - ahead_ms))
         shifted = msgspec.structs.replace(known, met_ms=max(0, known.met_ms - ahead_ms), gone=gone)
         entry = read_entry(shifted, self._context.mesh, verify)
-        held = self._entries.get(entry.id)
+        stored = self._entries.get(entry.id)
         if entry.id == self._context.id or (gone and is_expected_away(entry, self._ended.get(entry.id))):
             return
-        if held is not None and not has_news(held.stamp, entry.stamp):
+        if stored is not None and not has_news(stored.stamp, entry.stamp):
             return
-        now = merge_entries(held, entry) if held is not None else entry
-        if now.card is not None and card_age_ms is not None and now.known.gone is None:
-            self._machines[entry.id] = now.card.machine, time.monotonic() - card_age_ms / 1000
+        merged = merge_entries(stored, entry) if stored is not None else entry
+        if merged.card is not None and card_age_ms is not None and merged.known.gone is None:
+            self._machines[entry.id] = merged.card.machine, time.monotonic() - card_age_ms / 1000
             self.changed_machines.add(entry.id)
         self._expected.discard(entry.id)
-        self._store(now)
+        self._store(merged)

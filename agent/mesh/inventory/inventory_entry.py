@@ -1,9 +1,7 @@
-"""The stored entry of a node, and the rules that decide which nodes are away. Pure: clock readings are
-arguments.
+"""A node's inventory entry, and the rules that decide when a node counts as away or dead. Pure.
 
-A node signs its own records, so they are valid whoever sends them. Its end is what other nodes saw, and counts
-only while the node is absent. Two nodes that compare their entries reach the same result: the newest
-incarnation, with its best-known end.
+A node signs its own record, so any member can forward it. A departure is recorded by other nodes, and applies only
+while the node is absent. Merging converges on the newest incarnation, with the most specific evidence of its departure.
 """
 
 from __future__ import annotations
@@ -26,20 +24,20 @@ NAMES_MAX = 8
 CARD_CONTEXT = b"quarterdeck/machine/1\0"
 CARD_MAX_BYTES = 512
 FORGOTTEN_GRACE_MS = 10 * 60_000
-"""Time after which a node's death counts as a new one although the node was forgotten, whatever the clocks say."""
+"""A forgotten node is listed again if it departs more than this long after it was forgotten. Allows for clock skew."""
 UNTRACKED_KIND = "console"
 """Kind of node that is never reported as away."""
 
 EntryVersion = tuple[int, int, int]
-"""Version of an entry: incarnation, quality of the evidence about its end, and start time in its host card. The
-greater one is newer."""
+"""The version of an entry: (incarnation, rank of the departure's evidence, start time in the host facts)."""
 Verify = Callable[[bytes, bytes, bytes], bool]
 Time = Annotated[int, Meta(ge=0, le=2**53)]
 
 
 class HostCard(msgspec.Struct, frozen=True, array_like=True):
-    """A node's own facts about its host. `start_ms` is when its process began, and always later than that of
-    its earlier processes."""
+    """The facts that a node reports about its host. `start_ms` is the agent's start time, which grows with each
+    restart.
+    """
 
     start_ms: Time
     machine: HostFacts
@@ -48,14 +46,14 @@ class HostCard(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SignedHostCard(msgspec.Struct, frozen=True, array_like=True):
-    """The exact bytes of a host card and the signature of its node."""
+    """An encoded `HostCard`, with the signature of the node that it describes."""
 
     blob: Annotated[bytes, Meta(max_length=CARD_MAX_BYTES)]
     sig: Annotated[bytes, Meta(min_length=64, max_length=64)]
 
 
 class DepartedNode(msgspec.Struct, frozen=True, array_like=True):
-    """The end of a node, as other nodes saw it."""
+    """How and when a node departed, as observed by other nodes."""
 
     evidence: Evidence
     at_ms: Time
@@ -64,8 +62,7 @@ class DepartedNode(msgspec.Struct, frozen=True, array_like=True):
 
 
 class KnownNode(msgspec.Struct, frozen=True, array_like=True):
-    """One node as it is stored and sent. The order of the fields is the format on disk and wire: only append
-    fields."""
+    """The serialized form of an inventory entry. The field order is the disk and wire format, so only append fields."""
 
     record: SignedRecord
     """The last record of the node."""
@@ -89,13 +86,19 @@ class Entry(msgspec.Struct, frozen=True):
         return self.record.id
 
     @property
+    def card_start_ms(self) -> int:
+        """The agent's start time according to its host facts; 0 if there are none."""
+        return self.card.start_ms if self.card else 0
+
+    @property
     def stamp(self) -> EntryVersion:
-        gone, card = self.known.gone, self.card
-        return self.record.incarnation, _RANK[gone.evidence] if gone else 0, card.start_ms if card else 0
+        gone = self.known.gone
+        evidence_rank = _EVIDENCE_RANK[gone.evidence] if gone else 0
+        return self.record.incarnation, evidence_rank, self.card_start_ms
 
     @property
     def row_stamp(self) -> tuple[EntryVersion, bool]:
-        """Returns a value that changes whenever viewers should get the row of this node again while it is away."""
+        """A comparison key that changes whenever an absent node's row must be sent to clients again."""
         return self.stamp, self.dead
 
     @property
@@ -104,10 +107,10 @@ class Entry(msgspec.Struct, frozen=True):
         return self.card.start_ms if self.card is not None else self.known.met_ms
 
 
-_RANK = {Evidence.SILENT: 1, Evidence.EXITED: 2, Evidence.LEFT: 3}
+_EVIDENCE_RANK = {Evidence.SILENT: 1, Evidence.EXITED: 2, Evidence.LEFT: 3}
 
 _encode = msgspec.msgpack.Encoder().encode
-_card = msgspec.msgpack.Decoder(HostCard)
+_card_decoder = msgspec.msgpack.Decoder(HostCard)
 
 
 def sign_card(card: HostCard, sign: Callable[[bytes], bytes]) -> SignedHostCard:
@@ -116,9 +119,11 @@ def sign_card(card: HostCard, sign: Callable[[bytes], bytes]) -> SignedHostCard:
 
 
 def open_card(signed: SignedHostCard, pub: bytes, verify: Verify) -> HostCard:
-    """Returns the host card. Raises RemoteError if this key did not sign it."""
+    """Decodes and verifies a node's signed host facts. Raises RemoteError if they are malformed or `pub` didn't sign
+    them.
+    """
     try:
-        card = _card.decode(signed.blob)
+        card = _card_decoder.decode(signed.blob)
     except (msgspec.MsgspecError, ValueError) as error:
         raise RemoteError(f"the record of a machine can't be decoded: {error}") from error
     if not verify(pub, CARD_CONTEXT + signed.blob, signed.sig):
@@ -135,19 +140,20 @@ def read_entry(known: KnownNode, mesh: str, verify: Verify) -> Entry:
     return Entry(known, record, card)
 
 
-def merge_entries(mine: Entry, theirs: Entry) -> Entry:
-    """Returns the combination of two entries of the same node."""
-    carded = max(mine, theirs, key=lambda entry: entry.stamp[2])
-    newer = max(mine, theirs, key=lambda entry: entry.stamp[:2])  # for equal versions the local entry wins
-    known = msgspec.structs.replace(newer.known, card=carded.known.card)
-    if newer.record.incarnation == min(mine.record.incarnation, theirs.record.incarnation):
-        known = msgspec.structs.replace(known, met_ms=min(mine.known.met_ms, theirs.known.met_ms))
-    return Entry(known, newer.record, carded.card)
+def merge_entries(local: Entry, remote: Entry) -> Entry:
+    """Merges two entries for the same node, keeping the newer record and the newer host facts."""
+    with_newer_card = max(local, remote, key=lambda entry: entry.card_start_ms)
+    # Compare the incarnation, and then the evidence. In a tie, the local entry wins.
+    newer = max(local, remote, key=lambda entry: entry.stamp[:2])
+    known = msgspec.structs.replace(newer.known, card=with_newer_card.known.card)
+    if newer.record.incarnation == min(local.record.incarnation, remote.record.incarnation):
+        known = msgspec.structs.replace(known, met_ms=min(local.known.met_ms, remote.known.met_ms))
+    return Entry(known, newer.record, with_newer_card.card)
 
 
-def has_news(mine: EntryVersion | None, theirs: EntryVersion) -> bool:
-    """Returns True if a node with the version `mine` would learn something from one with `theirs`."""
-    return mine is None or theirs[:2] > mine[:2] or theirs[2] > mine[2]
+def has_news(local: EntryVersion | None, remote: EntryVersion) -> bool:
+    """Returns True if the `remote` version of an entry has a newer record, departure or host facts than `local`."""
+    return local is None or remote[:2] > local[:2] or remote[2] > local[2]
 
 
 def is_expected_away(entry: Entry, ended: Ended | None) -> bool:
@@ -158,50 +164,54 @@ def is_expected_away(entry: Entry, ended: Ended | None) -> bool:
         return False
     if ended.incarnation is None:
         return entry.began_ms <= ended.at_ms
+    if entry.record.incarnation > ended.incarnation:
+        return False
     gone = entry.known.gone
-    return entry.record.incarnation <= ended.incarnation and (
-        gone is None or gone.at_ms <= ended.at_ms + FORGOTTEN_GRACE_MS
-    )
+    return gone is None or gone.at_ms <= ended.at_ms + FORGOTTEN_GRACE_MS
 
 
 def replaced_nodes(entries: Iterable[Entry]) -> set[int]:
     """Returns the ids of the nodes whose host was installed again: a newer node has the same name and hostname."""
-    namesakes: dict[tuple[str, str], list[Entry]] = {}
+    by_name: dict[tuple[str, str], list[Entry]] = {}
     for entry in entries:
         if entry.card is not None:
-            namesakes.setdefault((entry.record.name, entry.card.machine.host), []).append(entry)
-    return {
-        entry.id for same in namesakes.values() for entry in sorted(same, key=lambda each: -each.began_ms)[1:]
-    }
+            by_name.setdefault((entry.record.name, entry.card.machine.host), []).append(entry)
+    replaced: set[int] = set()
+    for group in by_name.values():
+        _newest, *older = sorted(group, key=lambda entry: -entry.began_ms)
+        replaced.update(entry.id for entry in older)
+    return replaced
 
 
-def away_entries(entries: Iterable[Entry], there: Container[int], ended: Mapping[int, Ended]) -> list[Entry]:
-    """Returns the absent nodes that no other has replaced, the last one to leave first. `there` contains the present
-    ones."""
+def away_entries(
+    entries: Iterable[Entry], present: Container[int], ended: Mapping[int, Ended]
+) -> list[Entry]:
+    """Returns the departed nodes, most recent first, except those that were replaced, forgotten or stopped on purpose."""
     entries = list(entries)
     replaced = replaced_nodes(entries)
-    found = [
-        entry
-        for entry in entries
-        if entry.id not in there and entry.id not in replaced
-        if entry.known.gone is not None and not is_expected_away(entry, ended.get(entry.id))
-    ]
-    return sorted(found, key=lambda entry: (-last_seen_ms(entry), entry.id))
+    away = []
+    for entry in entries:
+        if entry.id in present or entry.id in replaced:
+            continue
+        if entry.known.gone is not None and not is_expected_away(entry, ended.get(entry.id)):
+            away.append(entry)
+    return sorted(away, key=lambda entry: (-last_seen_ms(entry), entry.id))
 
 
 def may_be_suspended(record: Record, evidence: Evidence | None) -> bool:
-    """Returns True if a host with `back_within = "never"` has gone silent. A host that suspends says no goodbye."""
+    """Returns True if a host with `back_within = "never"` has gone silent. A suspending host sends no leave message."""
     return record.is_host and record.back_within_s == 0 and evidence is Evidence.SILENT
 
 
 def dead_from_ms(entry: Entry, start_ms: int | None) -> int | None:
-    """Returns the time from which a node that is away counts as dead, or None if it is not missed.
+    """Returns the Unix time from which an absent node counts as dead, or None if it may stay away indefinitely.
 
-    A node that said goodbye has as long as its goodbye says. If nobody saw a node go, because all others were off too,
-    it has that long from `start_ms`, the start of the node that asks. That is None for a console or workstation,
-    whose start is no sign that the hosts are booting.
+    A node that left cleanly gets its `back_within` time. If no node observed the departure, because all were off, that
+    time counts from `start_ms`, the start of the calling node. A console or workstation passes None, because its start
+    doesn't suggest that the hosts are booting.
     """
-    gone, within_s = entry.known.gone, entry.record.back_within_s
+    gone = entry.known.gone
+    within_s = entry.record.back_within_s
     if gone is None or entry.record.workstation or may_be_suspended(entry.record, gone.evidence):
         return None
     if gone.evidence is Evidence.LEFT:
@@ -216,7 +226,7 @@ def dead_from_ms(entry: Entry, start_ms: int | None) -> int | None:
 
 
 def with_death(entry: Entry, now_ms: int, start_ms: int | None) -> Entry:
-    """Returns the entry of a node that is away, with `dead` as it is at `now_ms`."""
+    """Returns a copy of an absent node's entry, with `dead` set if the node is overdue at `now_ms`."""
     at_ms = dead_from_ms(entry, start_ms)
     return msgspec.structs.replace(entry, dead=at_ms is not None and at_ms <= now_ms)
 
@@ -227,8 +237,9 @@ def last_seen_ms(entry: Entry) -> int:
 
 
 def away_member(entry: Entry, now: float, wall_ms: int) -> Member:
-    """Returns the member row of an absent node, with times of this host's clock."""
-    gone, at = entry.known.gone, now - max(0, wall_ms - last_seen_ms(entry)) / 1000
+    """Returns a Member that represents an absent node, with its times converted to this host's monotonic clock."""
+    gone = entry.known.gone
+    at = now - max(0, wall_ms - last_seen_ms(entry)) / 1000
     return Member(
         record=entry.record,
         signed=entry.known.record,
@@ -241,14 +252,17 @@ def away_member(entry: Entry, now: float, wall_ms: int) -> Member:
 
 
 def evidence_text(entry: Entry) -> str:
-    """Returns a description of a node's end that stays true however long ago it was."""
+    """Describes how a node departed, without a relative time that would become stale."""
     gone = entry.known.gone
     return "" if gone is None else departure_text(gone.evidence, gone.by, dead=entry.dead)
 
 
 def departure_text(evidence: Evidence, by: Iterable[str], *, dead: bool) -> str:
-    """Returns the description for evidence and the names of its witnesses. `dead`: the node counts as dead."""
+    """Describes how a node departed. `by` names the nodes that detected it, and `dead` is True if the node counts as
+    dead.
+    """
     if evidence is Evidence.LEFT and dead:
         return "stopped or shut down, and not back in time"
-    text, names = EVIDENCE_TEXT[evidence], ", ".join(by)
+    text = EVIDENCE_TEXT[evidence]
+    names = ", ".join(by)
     return f"{text}: refused to {names}" if evidence is Evidence.EXITED and names else text

@@ -1,14 +1,14 @@
-"""Exchanges host facts and absent nodes between members, over links.
+"""Replicates host facts and absent nodes between the members of a mesh.
 
-When two members meet, one asks the other for its host card and sends its own. Everything else is compared by a
-checksum in every push/pull. If the checksums differ, one call exchanges what each side lacks. Builds without
-this feature send nothing.
+When a member joins, it exchanges host facts with other members. In addition, every push/pull compares a checksum of the
+inventory. If the checksums differ, the two members exchange the entries that each lacks. Older versions send no
+checksum.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import logging
 import random
 import time
 from bisect import bisect_left, bisect_right
@@ -27,56 +27,66 @@ from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import Entry
 from agent.process.event_log import wall_ms
 from agent.process.tasks import PEER_ERRORS, Tasks
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.links import Handler, Link
 from discovery.member import Member
 from discovery.rpc import Call, Empty
 from discovery.swim import Swim
 
+logger = logging.getLogger(__name__)
+
+
 CALL_TIMEOUT_S = 5.0
 GREETING_DELAY_S = 0.2
-"""Random delay before a greeting, so that members that arrive together are not all called at the same moment."""
+"""Maximum random delay before exchanging host facts, so that members that join together aren't all called at once."""
 RETRY_PAUSES_S = (1.0, 4.0, 15.0)
-"""Pauses after a member could not be reached; then push/pull takes over."""
-SMALL_MESH, ASKED_MEMBERS = 16, 3
-"""In a mesh with more members than the first number, a node greets only the next few in the order of ids (the
-second number). It has links to those anyway, and links to all would take longer than everything else if all
-nodes start at once. Push/pull brings the other cards."""
+"""Delays between attempts to exchange host facts. After the last attempt, a later push/pull delivers the facts."""
+SMALL_MESH = 16
+"""Maximum mesh size at which every pair of members exchanges host facts directly."""
+DIRECT_EXCHANGES = 3
+"""Number of members, next in the order of ids, with which a node in a large mesh exchanges host facts directly.
+
+The node has links to these members anyway, whereas connecting to all would dominate a simultaneous start of all nodes.
+Push/pull delivers the facts of the other members.
+"""
 ROUNDS_MAX = 16
 AGES_FROM_MEMBERS = 3
 
 
 class InventorySync:
-    """Keeps the inventory of a node equal to that of other members. `call`
-    calls a member."""
+    """Keeps this node's inventory in sync with the other members. `call` makes an RPC call to a member."""
 
     def __init__(self, inventory: Inventory, swim: Swim, call: Call[Member]) -> None:
         self._inventory = inventory
         self._swim = swim
         self._call = call
-        self._comparing: set[int] = set()
-        self._ages_asked = 0
-        """Number of members that were asked for the ages of states. A new node did not see those states begin."""
+        self._syncing: set[int] = set()
+        self._age_requests = 0
+        """Number of members queried for how long each node has been in its state, which a new node can't know itself."""
         self._tasks = Tasks("inventory", PEER_ERRORS)
 
     def methods(self) -> dict[str, Handler]:
         return {**MACHINE.serve(self.machine), **INVENTORY.serve(self.inventory), **AGES.serve(self.ages)}
 
     def update_members(self) -> None:
-        """Handles members that came or left."""
+        """Updates the inventory after a membership change, and exchanges host facts with new members."""
         for node in self._inventory.update_members():
-            if self._should_ask(node):
-                self._tasks.spawn(self._greet(node))
+            if self._should_initiate(node):
+                self._tasks.spawn(self._exchange_facts(node))
 
-    def _should_ask(self, node: int) -> bool:
-        """Returns True if this node greets the other one: of two nodes only one asks, and in a large mesh each
-        asks the next few."""
-        me, ring = self._swim.local.id, self._swim.ring
+    def _should_initiate(self, node: int) -> bool:
+        """Returns True if this node starts the exchange of host facts with `node`.
+
+        In a small mesh, the node with the lower id starts. In a large mesh, each node contacts the next few ids.
+        """
+        own_id = self._swim.local.id
+        ring = self._swim.ring
         if len(ring) <= SMALL_MESH:
-            return me < node
-        return (bisect_left(ring, node) - bisect_right(ring, me)) % len(ring) < ASKED_MEMBERS
+            return own_id < node
+        return (bisect_left(ring, node) - bisect_right(ring, own_id)) % len(ring) < DIRECT_EXCHANGES
 
-    async def _greet(self, node: int) -> None:
+    async def _exchange_facts(self, node: int) -> None:
         await asyncio.sleep(random.uniform(0, GREETING_DELAY_S))
         for pause_s in (*RETRY_PAUSES_S, None):
             member = self._swim.members.get(node)
@@ -86,11 +96,12 @@ class InventorySync:
                 response = await self._call(member, MACHINE, self._greeting(), CALL_TIMEOUT_S)
                 self._on_greeting(member, response)
                 return
-            except Refused as error:
-                if error.code == "unknown_method":
+            except QuarterdeckError as error:
+                logger.debug(
+                    "exchanging host facts with %s failed: %s", member.record.name, type(error).__name__
+                )
+                if isinstance(error, Refused) and error.code == "unknown_method":
                     return
-            except QuarterdeckError:
-                pass
             if pause_s is not None:
                 await asyncio.sleep(pause_s * random.uniform(0.75, 1.25))
 
@@ -101,13 +112,14 @@ class InventorySync:
 
     def _on_greeting(self, member: Member, greeting: Greeting) -> None:
         self._inventory.set_host_card(member, greeting.card, greeting.age_ms)
-        if self._ages_asked < AGES_FROM_MEMBERS:
-            self._ages_asked += 1
-            self._tasks.spawn(self._learn_ages(member))
+        if self._age_requests < AGES_FROM_MEMBERS:
+            self._age_requests += 1
+            self._tasks.spawn(self._fetch_state_ages(member))
 
-    async def _learn_ages(self, elder: Member) -> None:
-        with contextlib.suppress(QuarterdeckError):  # includes builds without this method
-            response = await self._call(elder, AGES, Empty(), CALL_TIMEOUT_S)
+    async def _fetch_state_ages(self, source: Member) -> None:
+        # Older versions don't have this method.
+        with log_and_ignore(logger, "fetching the ages of states", QuarterdeckError):
+            response = await self._call(source, AGES, Empty(), CALL_TIMEOUT_S)
             now = time.monotonic()
             for node, state, age_ms in response:
                 member = self._swim.members.get(node)
@@ -118,12 +130,13 @@ class InventorySync:
         swim = self._swim
         now = time.monotonic()
         return [
-            (m.id, m.state, max(0, round((now - m.since) * 1000)))
-            for m in (swim.local, *swim.members.values())
+            (member.id, member.state, max(0, round((now - member.since) * 1000)))
+            for member in (swim.local, *swim.members.values())
         ]
 
     async def machine(self, link: Link, request: Greeting) -> Greeting:
-        if (member := self._swim.members.get(link.login.node or 0)) is not None:
+        member = self._swim.members.get(link.login.node or 0)
+        if member is not None:
             self._on_greeting(member, request)
         return self._greeting()
 
@@ -134,17 +147,14 @@ class InventorySync:
         return self._inventory.checksum()
 
     def heard(self, node: int, note: object, *, act: bool = False) -> None:
-        """Handles the checksum of a member. Older builds send none."""
-        if (
-            act
-            and isinstance(note, bytes)
-            and note != self._inventory.checksum()
-            and node not in self._comparing
-        ):
-            self._comparing.add(node)
-            self._tasks.spawn(self._compare(node))
+        """Compares a member's inventory checksum with this node's. If they differ and `act` is set, starts a sync."""
+        if not act or not isinstance(note, bytes):  # Older versions send no checksum.
+            return
+        if note != self._inventory.checksum() and node not in self._syncing:
+            self._syncing.add(node)
+            self._tasks.spawn(self._sync_with(node))
 
-    async def _compare(self, node: int) -> None:
+    async def _sync_with(self, node: int) -> None:
         """Fetches the entries that are missing here and sends those that the member lacks."""
         inventory = self._inventory
         try:
@@ -157,16 +167,16 @@ class InventorySync:
                 if not isinstance(response, InventoryMessage):
                     return
                 self._merge(response)
-                theirs = dict(response.have or ())
-                lacking = inventory.entries_lacking_at(theirs)[:ENTRIES_PER_CALL]
+                remote_versions = dict(response.have or ())
+                lacking = inventory.entries_lacking_at(remote_versions)[:ENTRIES_PER_CALL]
                 if lacking:
                     await self._call(member, INVENTORY, self._message(lacking), CALL_TIMEOUT_S)
                 if max(len(lacking), len(response.entries)) < ENTRIES_PER_CALL:
                     return
-        except QuarterdeckError:
-            pass  # the next push/pull tries again
+        except QuarterdeckError as error:
+            logger.debug("inventory sync waits for the next push/pull: %s", type(error).__name__)
         finally:
-            self._comparing.discard(node)
+            self._syncing.discard(node)
 
     async def inventory(self, link: Link, request: InventoryMessage) -> InventoryResponse:
         self._merge(request)
@@ -184,7 +194,7 @@ class InventorySync:
     def _merge(self, message: InventoryMessage) -> None:
         ahead_ms = message.now_ms - wall_ms()
         for known, card_age_ms in message.entries:
-            with contextlib.suppress(RemoteError):
+            with log_and_ignore(logger, "merging an inventory entry", RemoteError):
                 self._inventory.merge_entry(known, ahead_ms, card_age_ms)
         if message.entries:
             self._inventory.prune()

@@ -36,12 +36,12 @@ class Meshes:
     def verified_record(self, signed: SignedRecord) -> None:
         self.opened.append(self.turn)
 
-    def feed(self, mesh: str, entries: list[NodeEntry], gone: Any, now: float, *, full: bool) -> None:
+    def merge_rows(self, mesh: str, entries: list[NodeEntry], gone: Any, now: float, *, full: bool) -> None:
         self.fed.append(len(entries))
         self.full.append(full)
         self.gone.append(dict(gone))
 
-    def refresh(self, mesh: str, now: float) -> None: ...
+    def mark_rows_current(self, mesh: str, now: float) -> None: ...
 
 
 def follower() -> tuple[DirectoryClient, Meshes]:

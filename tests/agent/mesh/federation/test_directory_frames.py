@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from agent.mesh.federation.directory_client import _frames
+from agent.mesh.federation.directory_client import _read_frames
 from discovery.errors import RemoteError
 
 
@@ -13,7 +13,7 @@ async def received(frame: Any) -> list[Any]:
     async def stream() -> Any:
         yield frame
 
-    return [each async for each in _frames(stream())]
+    return [each async for each in _read_frames(stream())]
 
 
 def test_mesh_row_of_another_version_is_accepted() -> None:
