@@ -32,7 +32,7 @@ from discovery.errors import LocalError
 from tests.hosts.local_host import LocalHost
 from tests.needs import small_disk
 from tests.tui.deploy.python_mirror import archive_of
-from tui.cli.commands.setup.undeploy import _report_nothing
+from tui.cli.commands.setup.undeploy import _report_not_installed
 from tui.deploy import host_facts, packages
 from tui.deploy.agent_service import Loop, run_command
 from tui.deploy.connected_host import ConnectedHost
@@ -299,12 +299,12 @@ def test_undeploy_of_nothing_names_the_agent_of_another_user(capsys: pytest.Capt
     agent = {"user": "ops1", "mesh": "lab", "node": "web-4", "deployed": True}
     scope: Any = SimpleNamespace(mesh=None)
     host = inspected("root@db", {"user": "root", "root": True}, others=[agent])
-    _report_nothing(scope, host, {(None, None)})
+    _report_not_installed(scope, host, {(None, None)})
     assert host.task.status and "web-4 of lab runs there as ops1" in host.task.row["reason"]
     assert "`qd undeploy ops1@db`" in host.task.row["reason"]
     for meant, others in (({("web-4", "lab")}, [agent]), (set(), [])):
         host = inspected("root@db", {"user": "root", "root": True}, others=others)
-        _report_nothing(scope, host, meant)
+        _report_not_installed(scope, host, meant)
         assert (host.task.status, host.task.row["result"]) == (0, "unchanged")
     assert "Quarterdeck is not installed there" in capsys.readouterr().err
 

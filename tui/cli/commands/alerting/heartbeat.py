@@ -12,7 +12,7 @@ import msgspec
 
 from agent.process.home.heartbeat_spool import Report, last_lines
 from agent.process.host_text import host_text
-from tui.cli.commands.alerting.watched_job import WatchedJob, end_as
+from tui.cli.commands.alerting.watched_job import WatchedJob, exit_like_job
 from tui.client.heartbeat_agents import deliver, find_agents
 from tui.client.heartbeat_marks import RunMarks
 from tui.exit_codes import FAILED, OK, USAGE, Fail, error_line
@@ -95,7 +95,7 @@ def _run_job(
         if failure:
             os.write(2, f"{error_line(str(failure), failure.status, 'heartbeat')}\n".encode())
     finally:
-        end_as(status)
+        exit_like_job(status)
 
 
 def _send_report(report: Report, home: str | None, mesh: str | None, via: str | None) -> Fail | None:

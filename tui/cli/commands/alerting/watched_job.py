@@ -154,7 +154,7 @@ class WatchedJob:
         return without_first_line(output) if is_truncated else output
 
 
-def end_as(status: int) -> NoReturn:
+def exit_like_job(status: int) -> NoReturn:
     """Exits with the job's exit status. For a negative status, kills this process with the job's fatal signal."""
     with contextlib.suppress(OSError, ValueError, AttributeError):
         sys.stderr.flush()

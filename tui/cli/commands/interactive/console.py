@@ -63,9 +63,9 @@ def console(scope: Scope, view: tuple[str, ...]) -> int:
       qd console fleet state:degraded sort:-cpu
     """
     if not scope.json and (scope.options["plain"] or os.environ.get("TERM") == "dumb"):
-        from tui.cli.commands.interactive.plain import run_here
+        from tui.cli.commands.interactive.plain import run_plain_console
 
-        return run_here(scope, " ".join(view))
+        return run_plain_console(scope, " ".join(view))
     if scope.json or not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
         alternative = (
             f"`qd view {shlex.quote(' '.join(view))}`" if view else "`qd status`, `qd nodes` or `qd view`"
@@ -108,7 +108,7 @@ async def _run_attached(scope: Scope, locator: str) -> int:
     notices: list[str] = []
     try:
         # The splash screen would hide the passphrase prompt.
-        with contextlib.nullcontext() if key_is_locked(scope.home, scope.operator_key) else Splash():
+        with contextlib.nullcontext() if key_has_passphrase(scope.home, scope.operator_key) else Splash():
             return await _attach_and_run(scope, locator, notices.append)
     finally:
         for line in notices:
@@ -257,7 +257,7 @@ class LateSigner:
 
     async def unlock(self) -> None:
         """Prompts for the key's passphrase, if it has one. Must run before the console takes over the terminal."""
-        if key_is_locked(self._home, self._operator_key):
+        if key_has_passphrase(self._home, self._operator_key):
             await self.find()
 
     def label(self) -> str:
@@ -300,7 +300,7 @@ class LateSigner:
         return self._signer
 
 
-def key_is_locked(home: Home, operator_key: Path | None) -> bool:
+def key_has_passphrase(home: Home, operator_key: Path | None) -> bool:
     """Returns True if the operator's private key has a passphrase. Reads the file without loading the SSH library."""
     try:
         text = (operator_key or home.operator_key_file).read_bytes()

@@ -41,7 +41,7 @@ HELP_TEXT = """\
 Type a view, with filters if you like: fleet state:dead, daemons, failures, events, alerts, audit, chains, meshes.
 Or type a qd command: node NAME, alerts show ID, logs NODE/NAME, logs for all programs, search TEXT, drain NODE.
 Press Enter alone for a summary. Type more for the rest of long output, help for this text, quit to leave."""
-PAGE = 30
+PAGE_ROWS = 30
 """Number of rows that are printed before the user has to type `more`."""
 Command = Callable[[list[str]], int]
 """Runs one command of `qd` and returns its exit status."""
@@ -56,7 +56,7 @@ def drawable() -> bool:
     )
 
 
-def run_here(scope: Scope, first_line: str) -> int:
+def run_plain_console(scope: Scope, first_line: str) -> int:
     """Runs the plain console on this machine, with `first_line` as its first input.
 
     If there is no agent to connect to, starts console nodes for the duration of the session.
@@ -79,7 +79,7 @@ def run_here(scope: Scope, first_line: str) -> int:
 
     meshes = meshes_to_join(scope.home, scope.mesh)
     if not meshes:
-        return first_start(scope.home, partial(run_here, first_line=""))
+        return first_start(scope.home, partial(run_plain_console, first_line=""))
     logger.debug("no agent is running; starting console nodes in %s meshes", len(meshes))
     nodes = start_console_nodes(scope.home, meshes)
     try:
@@ -117,7 +117,7 @@ class SpokenOutput:
         return getattr(self._stream, name)
 
 
-class Rows:
+class RowPager:
     """Splits the rows of a view into pages of sentences."""
 
     def __init__(self) -> None:
@@ -138,8 +138,8 @@ class Rows:
 
     def more(self) -> str:
         """Returns the next page, followed by the number of remaining rows."""
-        lines = self._rest[:PAGE]
-        self._rest = self._rest[PAGE:]
+        lines = self._rest[:PAGE_ROWS]
+        self._rest = self._rest[PAGE_ROWS:]
         if self._rest:
             lines.append(f"{len(self._rest)} more; type more to hear them")
         return "\n".join(lines) or "no more output"
@@ -150,7 +150,7 @@ def converse(scope: Scope, first_line: str, command: Command) -> int:
 
     An empty `first_line` prints the summary of the fleet.
     """
-    pager = Rows()
+    pager = RowPager()
     _handle_line(scope, first_line, command, pager)
     print_text(HELP_TEXT)
     while True:
@@ -172,7 +172,7 @@ def converse(scope: Scope, first_line: str, command: Command) -> int:
             print_text("")
 
 
-def _handle_line(scope: Scope, text: str, command: Command, pager: Rows) -> None:
+def _handle_line(scope: Scope, text: str, command: Command, pager: RowPager) -> None:
     """Runs one line of input. Prints any error as one line instead of raising it."""
     try:
         if text in HELP_COMMANDS:
@@ -198,7 +198,7 @@ def _run_command(command: Command, argv: list[str]) -> None:
     from tui.cli.text_table import SPOKEN
 
     if argv[0] == "logs" and not any(arg.startswith("-") for arg in argv):
-        argv = [*argv, "--limit", str(PAGE)]
+        argv = [*argv, "--limit", str(PAGE_ROWS)]
     output = SpokenOutput(sys.stdout)
     token = SPOKEN.set(True)
     try:

@@ -99,6 +99,11 @@ def _is_configured(scope: Scope, name: str) -> bool:
     return attach.given_client is None and name in KnownHosts(scope.home).meshes()
 
 
+def _is_known_locally(scope: Scope, name: str) -> bool:
+    """Returns True if this machine has stored hosts or keys of the mesh."""
+    return _is_configured(scope, name) or name in scope.home.meshes()
+
+
 async def _forget(scope: Scope, name: str) -> list[OpResult]:
     """Sends `forget_mesh` to each mesh that may monitor the mesh `name`, and returns the results."""
     from tui.client.attach_meshes import NoMeshAnswers
@@ -126,8 +131,7 @@ async def _forget(scope: Scope, name: str) -> list[OpResult]:
 async def _watchers(scope: Scope, client: Client, name: str) -> list[str]:
     """Returns the meshes that must forget the mesh `name`. Raises Refused (`unknown_mesh`) if the name is unknown."""
     rows = {str(row["mesh"]): row for row in await client.meshes()}
-    is_known = name in rows or _is_configured(scope, name) or name in scope.home.meshes()
-    if not is_known:
+    if name not in rows and not _is_known_locally(scope, name):
         raise Refused(
             "unknown_mesh", f"mesh {name}: not known, or already forgotten; known meshes: {', '.join(rows)}"
         )
@@ -136,10 +140,10 @@ async def _watchers(scope: Scope, client: Client, name: str) -> list[str]:
             f"mesh {name} is still running, so it will be monitored again immediately; `qd undeploy` removes its hosts"
         )
     if scope.mesh is not None or scope.via is not None:
-        mesh = scope.mesh or client.mesh
-        return [] if mesh == name else [mesh]
-    with_hosts = [mesh for mesh, row in rows.items() if (row.get("hosts") or row["nodes"])["total"]]
-    return [mesh for mesh in with_hosts if mesh != name]
+        candidates = [scope.mesh or client.mesh]
+    else:
+        candidates = [mesh for mesh, row in rows.items() if (row.get("hosts") or row["nodes"])["total"]]
+    return [mesh for mesh in candidates if mesh != name]
 
 
 def _confirm(scope: Scope, name: str) -> None:

@@ -315,7 +315,7 @@ class _FileCopy:
         try:
             outcomes = await exec_on_all(len(self._targets), self._copy_to, MAX_PARALLEL_HOSTS)
         finally:
-            self._progress.end()
+            self._progress.clear()
         return [self._result(index, outcome) for index, outcome in enumerate(outcomes)]
 
     async def _copy_to(self, index: int) -> ExecResult:
@@ -341,7 +341,7 @@ class _FileCopy:
         async def on_item(item: ExecItem) -> None:
             if isinstance(item.get("done"), int):
                 self._bytes_done[index] = item["done"]
-                self._progress.at(sum(self._bytes_done))
+                self._progress.update(sum(self._bytes_done))
             elif "path" in item:
                 written_file.update(item)
             output.extend(item.get("out") or item.get("err") or b"")

@@ -10,7 +10,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from tui.cli.commands.operate.when_back import GONE_STATES, HINT, leave_orders, split_away, when_back_options
+from tui.cli.commands.operate.when_back import (
+    GONE_STATES,
+    WHEN_BACK_HINT,
+    queue_orders,
+    split_offline,
+    when_back_options,
+)
 from tui.cli.common import complete_node_names, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.preview import confirm, prepare_for, show_forecast
@@ -37,9 +43,9 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-ACTING = ("dry_run", "yes", "wait", "timeout")
+OP_OPTIONS = ("dry_run", "yes", "wait", "timeout")
 """The shared options of all commands that act on nodes or services."""
-OF_A_DAEMON = ("running", "stopped")
+DAEMON_STATES = ("running", "stopped")
 """States of a daemon that `--wait` accepts."""
 CHAIN_NAME_MAX_CHARS = 128
 """Longest name of a chain, in characters, that an op can carry."""
@@ -62,7 +68,7 @@ for_option = click.option(
 
 @click.command(cls=QdCommand)
 @nodes_argument
-@scoped(*ACTING)
+@scoped(*OP_OPTIONS)
 def kill(scope: Scope, nodes: tuple[str, ...]) -> int:
     """Stop the agents of NODEs, and the daemons that they run.
 
@@ -81,7 +87,7 @@ def kill(scope: Scope, nodes: tuple[str, ...]) -> int:
 @for_option
 @when_back_options
 @scoped(
-    *ACTING,
+    *OP_OPTIONS,
     "deadline",
     deadline="How long the daemons may take to stop or move. A node that misses the deadline stays draining, and shows "
     "the remaining work. Default: 5m.",
@@ -123,7 +129,7 @@ def _downtime_fields(scope: Scope, verb: str, reason: str | None, duration: str 
 @click.command(cls=QdCommand)
 @nodes_argument
 @when_back_options
-@scoped(*ACTING, "at_once", timeout="How long to wait for each node.")
+@scoped(*OP_OPTIONS, "at_once", timeout="How long to wait for each node.")
 def update(scope: Scope, nodes: tuple[str, ...], order_ms: int | None) -> int:
     """Restart the agents of NODEs with the version that is installed on their hosts.
 
@@ -143,7 +149,7 @@ def update(scope: Scope, nodes: tuple[str, ...], order_ms: int | None) -> int:
 
 @click.command(cls=QdCommand)
 @nodes_argument
-@scoped(*ACTING)
+@scoped(*OP_OPTIONS)
 def resume(scope: Scope, nodes: tuple[str, ...]) -> int:
     """End a drain: NODEs start their daemons and accept new work again.
 
@@ -161,7 +167,7 @@ def resume(scope: Scope, nodes: tuple[str, ...]) -> int:
 @reason_option
 @for_option
 @when_back_options
-@scoped(*ACTING)
+@scoped(*OP_OPTIONS)
 def cordon(
     scope: Scope, nodes: tuple[str, ...], reason: str | None, lasting: str | None, order_ms: int | None
 ) -> int:
@@ -181,7 +187,7 @@ def cordon(
 @click.command(cls=QdCommand)
 @nodes_argument
 @when_back_options
-@scoped(*ACTING)
+@scoped(*OP_OPTIONS)
 def uncordon(scope: Scope, nodes: tuple[str, ...], order_ms: int | None) -> int:
     """End a cordon: NODEs accept new work again.
 
@@ -201,7 +207,7 @@ def uncordon(scope: Scope, nodes: tuple[str, ...], order_ms: int | None) -> int:
 @for_option
 @when_back_options
 @scoped(
-    *ACTING,
+    *OP_OPTIONS,
     "deadline",
     deadline="Only for enter: how long stopping and moving may take. Default: 10m.",
 )
@@ -235,7 +241,7 @@ def maintenance(
 
 @click.command(cls=QdCommand)
 @nodes_argument
-@scoped(*ACTING, "at_once", timeout="How long to wait for each node.")
+@scoped(*OP_OPTIONS, "at_once", timeout="How long to wait for each node.")
 def restart_daemons(scope: Scope, nodes: tuple[str, ...]) -> int:
     """Restart all daemons of NODEs, except those in backoff after a crash.
 
@@ -253,7 +259,7 @@ def restart_daemons(scope: Scope, nodes: tuple[str, ...]) -> int:
 
 @click.command(cls=QdCommand)
 @nodes_argument
-@scoped(*ACTING)
+@scoped(*OP_OPTIONS)
 def clear_avoid(scope: Scope, nodes: tuple[str, ...]) -> int:
     """Clear the list of slow nodes that NODEs avoid. NODEs then re-evaluate all other nodes.
 
@@ -269,7 +275,7 @@ def clear_avoid(scope: Scope, nodes: tuple[str, ...]) -> int:
 @click.command(cls=QdCommand)
 @click.argument("node", metavar="NODE", shell_complete=complete_node_names)
 @click.argument("chains", nargs=-1, required=True, metavar="CHAIN...")
-@scoped(*ACTING)
+@scoped(*OP_OPTIONS)
 def drop_replicas(scope: Scope, node: str, chains: tuple[str, ...]) -> int:
     """Remove copies of chains and files from NODE, once enough other nodes have them.
 
@@ -288,7 +294,7 @@ def drop_replicas(scope: Scope, node: str, chains: tuple[str, ...]) -> int:
 
 @click.command(cls=QdCommand)
 @nodes_argument
-@scoped(*ACTING)
+@scoped(*OP_OPTIONS)
 def invalidate_placement(scope: Scope, nodes: tuple[str, ...]) -> int:
     """Recalculate which nodes store the copies of chains and files that NODEs manage.
 
@@ -318,7 +324,7 @@ async def act_on_nodes(
 
     _check_usage(scope, verb, nodes)
     can_queue = order_ms is not None
-    hint = HINT if VERBS[verb].can_be_queued and not can_queue else ""
+    hint = WHEN_BACK_HINT if VERBS[verb].can_be_queued and not can_queue else ""
     async with scope.resolver() as resolver:
         selection, offline = await _select_nodes(scope, resolver, verb, nodes, hint, can_queue=can_queue)
         targets = selection.targets
@@ -345,7 +351,7 @@ async def act_on_nodes(
 
         results = [result for _, result in sent]
         if order_ms is not None:
-            results += await leave_orders(scope, verb, [*offline, *to_queue], fields, order_ms)
+            results += await queue_orders(scope, verb, [*offline, *to_queue], fields, order_ms)
         wait_status = await _wait_for_state(scope, verb, sent, deadline_s)
 
     already_printed = len(sent) if is_rolling else 0
@@ -354,7 +360,7 @@ async def act_on_nodes(
 
 def _check_usage(scope: Scope, verb: str, nodes: Sequence[str]) -> None:
     state = scope.options["wait"]
-    if state in OF_A_DAEMON:
+    if state in DAEMON_STATES:
         raise Fail(
             USAGE,
             f"{verb}: --wait {state}: this is a daemon state; use a node state, such as alive or drained",
@@ -369,7 +375,7 @@ async def _select_nodes(
     """Returns (selection, offline): the nodes that get the op now, and the nodes for which the op is queued."""
     offline: list[Target] = []
     if can_queue:
-        nodes, offline = await split_away(resolver, nodes)
+        nodes, offline = await split_offline(resolver, nodes)
     if not nodes:
         return Selection([], []), offline
 

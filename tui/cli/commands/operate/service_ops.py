@@ -18,7 +18,7 @@ from agent.core.lists.services import SERVICES
 from agent.spec.selector import ALL_HOSTS
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused
-from tui.cli.commands.operate.node_ops import ACTING, OF_A_DAEMON
+from tui.cli.commands.operate.node_ops import DAEMON_STATES, OP_OPTIONS
 from tui.cli.common import run_async, scoped
 from tui.cli.completion import service_names
 from tui.cli.help_layout import QdCommand
@@ -48,7 +48,7 @@ names_argument = click.argument(
 
 @click.command(cls=QdCommand)
 @names_argument
-@scoped(*ACTING, wait=WAIT_HELP)
+@scoped(*OP_OPTIONS, wait=WAIT_HELP)
 def start(scope: Scope, names: tuple[str, ...]) -> int:
     """Start services, containers or daemons that were stopped, or that are in backoff after a crash.
 
@@ -63,7 +63,7 @@ def start(scope: Scope, names: tuple[str, ...]) -> int:
 
 @click.command(cls=QdCommand)
 @names_argument
-@scoped(*ACTING, wait=WAIT_HELP)
+@scoped(*OP_OPTIONS, wait=WAIT_HELP)
 def stop(scope: Scope, names: tuple[str, ...]) -> int:
     """Stop services, containers or daemons.
 
@@ -80,7 +80,7 @@ def stop(scope: Scope, names: tuple[str, ...]) -> int:
 
 @click.command(cls=QdCommand)
 @names_argument
-@scoped(*ACTING, wait=WAIT_HELP)
+@scoped(*OP_OPTIONS, wait=WAIT_HELP)
 def restart(scope: Scope, names: tuple[str, ...]) -> int:
     """Restart services, containers or daemons immediately, even during the backoff after a crash.
 
@@ -191,8 +191,8 @@ async def _act_on_services(verb: str, scope: Scope, names: Sequence[str]) -> int
     from tui.model.services.compose_projects import operation_stages
 
     state: str | None = scope.options["wait"]
-    if state is not None and state not in OF_A_DAEMON:
-        raise Fail(USAGE, f"{verb}: --wait {state}: this is a node state; use {' or '.join(OF_A_DAEMON)}")
+    if state is not None and state not in DAEMON_STATES:
+        raise Fail(USAGE, f"{verb}: --wait {state}: this is a node state; use {' or '.join(DAEMON_STATES)}")
     async with scope.resolver() as resolver:
         services = _ServiceResolver(resolver)
         op_names = services.op_names

@@ -7,7 +7,7 @@ from functools import partial
 
 import click
 
-from tui.cli.commands.operate.node_ops import ACTING, act_on_nodes
+from tui.cli.commands.operate.node_ops import OP_OPTIONS, act_on_nodes
 from tui.cli.common import complete_node_names, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.exit_codes import USAGE, Fail
@@ -25,7 +25,7 @@ FILTER_PREFIX = "tag."
 @click.option(
     "--untag", metavar="KEY", multiple=True, help="Remove the tag with this key. Can be given several times."
 )
-@scoped(*ACTING)
+@scoped(*OP_OPTIONS)
 def tag(scope: Scope, words: tuple[str, ...], untag: tuple[str, ...]) -> int:
     """Add or change tags of NODEs, such as rack=3. Filters and the spec can select nodes by them.
 
@@ -42,7 +42,7 @@ def tag(scope: Scope, words: tuple[str, ...], untag: tuple[str, ...]) -> int:
     nodes = [word for word in words if word not in tags]
     if not nodes or not (tags or untag):
         raise Fail(USAGE, "tag: specify at least one node, and a tag as KEY=VALUE or --untag KEY")
-    add = typed_tags(tags, untag)
+    add = parse_tag_arguments(tags, untag)
     remove = list(dict.fromkeys(untag))
     update_known_host = partial(KnownHosts(scope.home).retag, add=add, remove=remove)
     return run_async(
@@ -50,7 +50,7 @@ def tag(scope: Scope, words: tuple[str, ...], untag: tuple[str, ...]) -> int:
     )
 
 
-def typed_tags(assignments: Sequence[str], untag: Sequence[str]) -> dict[str, str]:
+def parse_tag_arguments(assignments: Sequence[str], untag: Sequence[str]) -> dict[str, str]:
     """Parses KEY=VALUE arguments with the agent's rules. Raises Fail if an `untag` key has a value or is also set."""
     from agent.core.settings.config import resolve
     from agent.core.settings.options import AGENT_OPTIONS

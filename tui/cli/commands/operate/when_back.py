@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tui.keys.signers import Fields
     from tui.ops.sender import Target, TargetResolver
 
-HINT = "add --when-back to queue the command until the host is back"
+WHEN_BACK_HINT = "add --when-back to queue the command until the host is back"
 GONE_STATES = ("dead", "leaving")
 DEFAULT_UNTIL = "7d"
 
@@ -65,7 +65,7 @@ def _parse_until_ms(ctx: click.Context, param: click.Parameter, value: str | Non
         raise Fail(USAGE, f"--until {value}: {error}") from error
 
 
-async def split_away(resolver: TargetResolver, selectors: Sequence[str]) -> tuple[list[str], list[Target]]:
+async def split_offline(resolver: TargetResolver, selectors: Sequence[str]) -> tuple[list[str], list[Target]]:
     """Returns (remaining, offline): the selectors that don't name an offline node, and the named offline nodes."""
     from tui.ops.sender import unlisted_target
 
@@ -84,7 +84,7 @@ async def split_away(resolver: TargetResolver, selectors: Sequence[str]) -> tupl
     return remaining, list(offline.values())
 
 
-async def leave_orders(
+async def queue_orders(
     scope: Scope, verb: str, away: Sequence[Target], fields: Fields, within_ms: int
 ) -> list[OpResult]:
     """Queues the op for each offline node, and returns one result per node. A queued op has the state `waiting`."""

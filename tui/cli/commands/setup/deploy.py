@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from discovery.wording import some_names
-from tui.cli.commands.operate.tag import typed_tags
+from tui.cli.commands.operate.tag import parse_tag_arguments
 from tui.cli.commands.setup.host_logins import hosts_argument, inspect_hosts, print_results
 from tui.cli.common import must_confirm, run_async, scoped
 from tui.cli.help_layout import QdCommand
@@ -19,6 +19,12 @@ from tui.deploy.node_settings import KIND, choose_settings
 from tui.exit_codes import FAILED, USAGE, Fail
 from tui.ops.scope import Scope, print_notice, suggest_mesh
 from tui.prompts import ask_yes
+
+if TYPE_CHECKING:
+    from tui.deploy.console_keys import ConsoleKeys
+    from tui.deploy.membership import MeshMembership
+    from tui.deploy.planned_host import PlannedHost
+    from tui.deploy.procedure import RunningHost
 
 
 @click.command(cls=QdCommand)
@@ -101,44 +107,51 @@ def deploy(
     Example:
       qd deploy root@web-1 root@db-1 --mesh lab
     """
-    given = {
-        **_typed_options(kind=kind, name=name, max_role=max_role, bind=bind),
-        "metrics": _typed_metrics(metrics),
-        "tag": typed_tags(tags, untag),
+    settings = {
+        **_parse_agent_options(kind=kind, name=name, max_role=max_role, bind=bind),
+        "metrics": _parse_metrics(metrics),
+        "tag": parse_tag_arguments(tags, untag),
         "untag": untag,
     }
-    return run_async(_deploy(scope, hosts, given, python))
+    return run_async(_deploy(scope, hosts, settings, python))
 
 
-def _typed_options(**given: Any) -> dict[str, Any]:
-    """Returns the typed options, checked as the agent checks them. QD_KIND and config.toml don't count, as they belong
-    to this host."""
+def _parse_agent_options(**settings: Any) -> dict[str, Any]:
+    """Validates command-line values with the agent's option parsers. An omitted option becomes None.
+
+    Ignores variables such as QD_KIND and config.toml, because they configure this machine and not the target hosts.
+    """
     from agent.core.settings.config import resolve
     from agent.core.settings.options import AGENT_OPTIONS
 
-    options = [option for option in AGENT_OPTIONS if option.name in given]
-    values = resolve(options, given, None, {})
-    return {key: values[key] if given[key] else None for key in given}
+    options = [option for option in AGENT_OPTIONS if option.name in settings]
+    values = resolve(options, settings, None, {})
+    return {key: values[key] if settings[key] else None for key in settings}
 
 
-def _typed_metrics(text: str | None) -> str | None:
-    """Returns the setting as it is written on the hosts. An empty text removes it."""
+def _parse_metrics(text: str | None) -> str | None:
+    """Returns the hosts' setting for --metrics: an address, "" to remove the setting, or None to leave it unchanged."""
     from discovery.member import addr_text
 
-    if text in (None, "off"):
-        return text and ""
-    addr = _typed_options(metrics=text)["metrics"]
+    if text is None:
+        return None
+    if text == "off":
+        return ""
+    addr = _parse_agent_options(metrics=text)["metrics"]
     if addr is None or addr[1] == 0:
         raise Fail(USAGE, "deploy: --metrics needs a port from 1 to 65535; write it as 9420 or 0.0.0.0:9420")
     return addr_text(addr)
 
 
-# --- deploy
+def _check_usage(scope: Scope, settings: dict[str, Any], host_count: int) -> None:
+    if settings["name"] and host_count > 1:
+        raise Fail(USAGE, "deploy: --name works for one host only; without it each node gets its hostname")
+    wheels = scope.options["wheels"]
+    if wheels is not None and not wheels.is_dir():
+        raise Fail(USAGE, f"--wheels {wheels}: not a folder; specify one that contains wheels (*.whl)")
 
 
-async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], python: str | None) -> int:
-    from tui.cli.commands.alerting.contacts import say_alert_gap
-    from tui.cli.commands.setup.workstation_offer import offer_to_end
+async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], python: str | None) -> int:
     from tui.deploy.access_warnings import check_access, warn_of_former_keys
     from tui.deploy.console_keys import ConsoleKeys
     from tui.deploy.membership import MeshMembership
@@ -146,54 +159,79 @@ async def _deploy(scope: Scope, hosts: Sequence[str], given: dict[str, Any], pyt
     from tui.deploy.python_choice import Planner
 
     tasks = host_tasks(hosts)
-    if given["name"] and len(tasks) > 1:
-        raise Fail(USAGE, "deploy: --name works for one host only; without it each node gets its hostname")
-    wheels = scope.options["wheels"]
-    if wheels is not None and not wheels.is_dir():
-        raise Fail(USAGE, f"--wheels {wheels}: not a folder; specify one that contains wheels (*.whl)")
+    _check_usage(scope, settings, len(tasks))
     async with AsyncExitStack() as stack:
-        there = await inspect_hosts(scope, tasks, stack)
-        if not there:
+        inspected = await inspect_hosts(scope, tasks, stack)
+        if not inspected:
             return print_results(scope, tasks)
-        membership = MeshMembership(scope, target_mesh(scope, there))
+        membership = MeshMembership(scope, target_mesh(scope, inspected))
         stack.push_async_callback(membership.close)
-        await membership.add_running_hosts(there)
-        survey = await membership.survey(there)
-        named = await choose_settings(without_stolen(there, survey), membership, given)
-        planner = Planner(python, wheels, scope.home, print_notice)
-        plans = await gather_successful(each.host.task.guarded(planner.plan(each)) for each in named)
+        await membership.add_running_hosts(inspected)
+        survey = await membership.survey(inspected)
+
+        configured = await choose_settings(without_stolen(inspected, survey), membership, settings)
+        planner = Planner(python, scope.options["wheels"], scope.home, print_notice)
+        plans = await gather_successful(each.host.task.guarded(planner.plan(each)) for each in configured)
         plans = [replace(plan, key_source=survey.key_source(plan.host)) for plan in plans]
         await check_access(scope, membership.mesh, plans, survey)
         if scope.options["dry_run"]:
             for plan in plans:
                 preview(plan)
             return print_results(scope, tasks)
+
         console_keys = ConsoleKeys(scope, membership)
         await console_keys.find([plan.host.ssh for plan in plans])
-        asks = bool(plans) and must_confirm(scope.options["yes"], scope.json)
-        for plan in plans:
-            host = plan.host
-            if asks or (host.is_new and (host.sudo_obstacle or host.other_nodes() or plan.former)):
-                host.task.report(plan.plan_text())
-        if asks:
-            if not ask_yes("continue?"):
-                raise Fail(FAILED, "deploy: not confirmed; nothing was changed")
-            console_keys.ask()
+        is_interactive = bool(plans) and must_confirm(scope.options["yes"], scope.json)
+        _review_plans(plans, console_keys, is_interactive=is_interactive)
+
         running = await install(scope, plans, membership) if plans else []
         for each in running:
             for note in each.plan.notes():
                 each.task.report(note)
             warn_of_former_keys(scope, each.plan, each.row["id"], survey)
-        if behind := await membership.behind_nat():
-            print_notice(f"behind NAT, and reached through the other hosts: {some_names(behind)}")
+        behind_nat = await membership.behind_nat()
+        if behind_nat:
+            print_notice(f"behind NAT, and reached through the other hosts: {some_names(behind_nat)}")
         status = print_results(scope, tasks)
         if running:
-            place = f"-p {running[0].port} operator@{running[0].plan.host.name}"
-            await console_keys.grant(place, new_hosts=any(each.plan.host.is_new for each in running))
-            await membership.introduce_meshes()
-            if len(scope.home.meshes()) > 1:
-                suggest_mesh(membership.mesh)
-            await offer_to_end(scope, membership.mesh, asks)
-            if not membership.is_apart:
-                await say_alert_gap(membership.client)
+            await _finish_setup(scope, membership, console_keys, running, is_interactive=is_interactive)
     return status
+
+
+def _review_plans(plans: Sequence[PlannedHost], console_keys: ConsoleKeys, *, is_interactive: bool) -> None:
+    """Prints the plans and asks for confirmation. Without a prompt, prints only the unusual plans for new hosts."""
+    for plan in plans:
+        if is_interactive or _is_unusual_install(plan):
+            plan.host.task.report(plan.plan_text())
+    if is_interactive:
+        if not ask_yes("continue?"):
+            raise Fail(FAILED, "deploy: not confirmed; nothing was changed")
+        console_keys.ask()
+
+
+def _is_unusual_install(plan: PlannedHost) -> bool:
+    """Returns True for a new host that can't use sudo, runs other nodes, or replaces a former node."""
+    host = plan.host
+    return host.is_new and bool(host.sudo_obstacle or host.other_nodes() or plan.former)
+
+
+async def _finish_setup(
+    scope: Scope,
+    membership: MeshMembership,
+    console_keys: ConsoleKeys,
+    running: Sequence[RunningHost],
+    *,
+    is_interactive: bool,
+) -> None:
+    """Grants access to the console over ssh, connects the operator's meshes, and suggests remaining setup steps."""
+    from tui.cli.commands.alerting.contacts import say_alert_gap
+    from tui.cli.commands.setup.workstation_offer import offer_to_stop
+
+    ssh_args = f"-p {running[0].port} operator@{running[0].plan.host.name}"
+    await console_keys.grant(ssh_args, new_hosts=any(each.plan.host.is_new for each in running))
+    await membership.introduce_meshes()
+    if len(scope.home.meshes()) > 1:
+        suggest_mesh(membership.mesh)
+    await offer_to_stop(scope, membership.mesh, is_interactive)
+    if not membership.is_apart:
+        await say_alert_gap(membership.client)

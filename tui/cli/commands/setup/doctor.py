@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import logging
 import os
 import shlex
 import socket
@@ -24,6 +24,7 @@ from agent.core.lists.nodes import ListedNode
 from agent.core.suggested_commands import with_mesh_option
 from agent.process.home import Home, RunEntry, read_identity
 from agent.process.home.host_home import LOST_KEYS, deployed_home, has_lost_keys
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.member import addr_text
 from discovery.rpc import Empty
@@ -36,13 +37,16 @@ from tui.ops.scope import Scope
 if TYPE_CHECKING:
     from tui.client.client import Client
 
+logger = logging.getLogger(__name__)
+
 
 class Check(TypedDict):
     """One line of `qd doctor`."""
 
     what: str
+    """The subject of the check, such as `clock`."""
     ok: bool | None
-    """None is a warning."""
+    """True if the check passed, False if it failed, and None for a warning."""
     text: str
     node: str | None
     reason: NotRequired[str | None]
@@ -62,7 +66,7 @@ OTHER_VARIABLES = frozenset(
 )
 """Variables that only the demo or a single command reads."""
 RUN_VARIABLES = frozenset({"QD_NODE", "QD_NODE_ID", "QD_NODE_NAME"})
-"""Variables that `qd run` sets for the programs that it starts; this command may be one."""
+"""Variables that `qd run` sets for the programs that it starts, which can include `qd doctor`."""
 
 
 @click.command(cls=QdCommand)
@@ -93,30 +97,30 @@ async def _doctor(scope: Scope, self_test: bool) -> int:
     if self_test:
         checks = await _run_self_tests(scope)
     elif scope.via is not None:
-        asked = time.time()
+        requested_at_s = time.time()
         async with await scope.attach() as client:
-            checks = await _checks_of_agent(scope.home, client, asked)
+            checks = await _check_agent(scope.home, client, requested_at_s)
     else:
-        checks = await _of_home(scope)
-    wrong = any(check["ok"] is False for check in checks)
+        checks = await _check_home(scope)
+    has_failure = any(check["ok"] is False for check in checks)
     if scope.json:
-        print_json({"ok": not wrong, "build": build, "checks": checks})
+        print_json({"ok": not has_failure, "build": build, "checks": checks})
     elif self_test or scope.options["all"] or not is_terminal(sys.stdout):
-        print_text("\n".join(map(_line, checks)))
+        print_text("\n".join(map(_format_check, checks)))
     else:
         print_text("\n".join(brief_lines(checks)))
-    return FAILED if wrong else OK
+    return FAILED if has_failure else OK
 
 
 def brief_lines(checks: list[Check]) -> list[str]:
-    """Returns the problems, the worst last, after one line for all that is ok."""
-    found = sorted((check for check in checks if not check["ok"]), key=lambda check: check["ok"] is False)
-    good = _check(counted(len(checks) - len(found), "check"), True, "`qd doctor --all` lists them")
-    return [_line(check) for check in (good, *found)]
+    """Returns one line that counts the passed checks, followed by the warnings and then the failures."""
+    problems = sorted((check for check in checks if not check["ok"]), key=lambda check: check["ok"] is False)
+    passed = _result(counted(len(checks) - len(problems), "check"), True, "`qd doctor --all` lists them")
+    return [_format_check(check) for check in (passed, *problems)]
 
 
 async def _run_self_tests(scope: Scope) -> list[Check]:
-    """Has the nodes of this home run their self-test, or the one of --via."""
+    """Runs the self-test on each running node of this home, or only on the node of --via."""
     from tui.client.connect import BUSY_TIMEOUT_S, attach_entry
     from tui.client.mesh_agent import no_agent_text
 
@@ -143,157 +147,165 @@ async def _run_self_test(client: Client) -> Check:
             raise Fail(USAGE, f"{client.name}: not a node of this machine; run this on its host") from error
         if error.code != "unknown_method":
             raise
-        return _check(SELF_TEST, *OLDER, client.name)
+        return _result(SELF_TEST, *OLDER, client.name)
     return {
-        **_check(SELF_TEST, *self_test_verdict(result, None), client.name),
+        **_result(SELF_TEST, *self_test_verdict(result, None), client.name),
         "reason": result.reason,
     }
 
 
-async def _of_home(scope: Scope) -> list[Check]:
-    """Returns the checks of this home, of its running nodes, and of a host of each mesh that has none here."""
+async def _check_home(scope: Scope) -> list[Check]:
+    """Checks this home, its running nodes, and one remote host of each mesh that no local node serves."""
     from tui.cli.commands.setup.workstation_offer import needless_nodes
-    from tui.client.mesh_config import local_agents, meshes_with_hosts
+    from tui.client.mesh_config import local_agents
+
+    home = scope.home
+    meshes = _meshes_to_check(scope)
+    entries = [entry for entry in local_agents(home, scope.mesh) if scope.mesh in (None, entry.mesh)]
+    results = await asyncio.gather(
+        *(_check_local_agent(home, entry) for entry in entries),
+        *(_check_remote_agent(scope, mesh) for mesh in meshes),
+    )
+    agent_checks = [check for result in results for check in result]
+    workstations = await needless_nodes(home, scope.mesh)
+
+    checks = [*local_checks(home, entries, has_agent=bool(agent_checks)), *agent_checks]
+    checks += [_result("workstation", None, node.advice, node.entry.name) for node in workstations]
+    # Agents of the same mesh report some identical checks.
+    return [check for index, check in enumerate(checks) if check not in checks[:index]]
+
+
+def _meshes_to_check(scope: Scope) -> list[str]:
+    """Returns the selected meshes that have known hosts. A forgotten mesh is included only if --mesh names it."""
+    from tui.client.mesh_config import meshes_with_hosts
     from tui.keys.known_hosts import KnownHosts
 
     home = scope.home
-    known = [mesh for mesh in meshes_with_hosts(home) if scope.mesh in (None, mesh)]
-    if scope.mesh is not None and scope.mesh not in (*home.meshes(), *known):
-        has = ", ".join(home.meshes()) or "none"
-        raise Fail(USAGE, f"mesh {scope.mesh}: not known on this machine; known meshes: {has}")
+    meshes = [mesh for mesh in meshes_with_hosts(home) if scope.mesh in (None, mesh)]
     if scope.mesh is None:
         forgotten = KnownHosts(home).forgotten_meshes()
-        known = [mesh for mesh in known if mesh not in forgotten]
-    entries = [e for e in local_agents(home, scope.mesh) if scope.mesh in (None, e.mesh)]
-    asked = await asyncio.gather(
-        *(_ask(home, entry) for entry in entries),
-        *(_ask_a_host(scope, mesh) for mesh in known),
-    )
-    of_nodes = [check for found in asked for check in found]
-    offers = [
-        _check("workstation", None, n.advice, n.entry.name) for n in await needless_nodes(home, scope.mesh)
-    ]
-    checks = [*local_checks(home, entries, asks_hosts=bool(of_nodes)), *of_nodes, *offers]
-    return [check for at, check in enumerate(checks) if check not in checks[:at]]
+        return [mesh for mesh in meshes if mesh not in forgotten]
+    if scope.mesh not in (*home.meshes(), *meshes):
+        names = ", ".join(home.meshes()) or "none"
+        raise Fail(USAGE, f"mesh {scope.mesh}: not known on this machine; known meshes: {names}")
+    return meshes
 
 
-async def _ask_a_host(scope: Scope, mesh: str) -> list[Check]:
-    """Returns the checks of the host that answers the commands for a mesh; none if a node of this home does."""
+async def _check_remote_agent(scope: Scope, mesh: str) -> list[Check]:
+    """Checks the remote agent that commands for the mesh connect to. Skips a local agent, which is checked separately."""
     from tui.client.attach import attach
 
     try:
         async with await attach(scope.home, None, mesh, scope.operator_key) as client:
             if client.entry is not None:
-                return [_check("hosts", False, client.read_only_reason)] if client.read_only_reason else []
-            asked = time.time()
-            client.hello = await client.ask(
-                HELLO, Empty()
-            )  # the search for a host is no part of its response time
-            return [*await _checks_of_agent(scope.home, client, asked), *await _cut_off_hosts(scope, client)]
+                return [_result("hosts", False, client.read_only_reason)] if client.read_only_reason else []
+            # Time a new request, so that the search for a host doesn't count as response time.
+            requested_at_s = time.time()
+            client.hello = await client.ask(HELLO, Empty())
+            return [
+                *await _check_agent(scope.home, client, requested_at_s),
+                *await _check_cut_off_hosts(scope, client),
+            ]
     except QuarterdeckError as error:
-        return [_check("hosts", False, str(error))]
+        return [_result("hosts", False, str(error))]
 
 
-def local_checks(home: Home, entries: list[RunEntry], asks_hosts: bool = False) -> list[Check]:
-    """Returns the checks that need no node. `asks_hosts`: commands don't need a node of this home."""
-    if asks_hosts and not home.meshes():  # an operator with a key of their own
-        return [_config(home), *_environment()]
+def local_checks(home: Home, entries: list[RunEntry], has_agent: bool = False) -> list[Check]:
+    """Checks this machine's keys, folders, configuration and network, without contacting an agent.
+
+    `has_agent` means that commands have an agent to connect to, so the lack of a local node is not a problem.
+    """
+    if has_agent and not home.meshes():  # This operator has only a personal key, and no mesh keys.
+        return [_check_config(home), *_check_environment()]
     if has_lost_keys(home):
-        return [_check("meshes", False, f"{home.root}: {LOST_KEYS}")]
+        return [_result("meshes", False, f"{home.root}: {LOST_KEYS}")]
     checks = [
-        *_key_checks(home),
-        *_folders(home),
-        _disk(home),
-        _operators(home),
-        _config(home),
-        *_environment(),
+        *_check_keys(home),
+        *_check_folders(home),
+        _check_disk(home),
+        _check_operators(home),
+        _check_config(home),
+        *_check_environment(),
+        _check_ports(),
+        _check_multicast(home),
     ]
-    checks += [_ports(), _multicast(home)]
-    if not entries and not asks_hosts:
+    if not entries and not has_agent:
         from tui.client.mesh_agent import no_agent_text
 
-        checks.append(
-            _check(
-                "nodes",
-                False if home == deployed_home() else None,
-                no_agent_text(
-                    home,
-                    "`qd deploy HOST` adds a host or finishes its setup without a local agent; `qd agent` starts one",
-                ),
-            )
+        advice = (
+            "`qd deploy HOST` adds a host or finishes its setup without a local agent; `qd agent` starts one"
         )
+        # A deployed host must run an agent. On any other machine this is only a warning.
+        verdict = False if home == deployed_home() else None
+        checks.append(_result("nodes", verdict, no_agent_text(home, advice)))
     return checks
 
 
-def _key_checks(home: Home) -> list[Check]:
+def _check_keys(home: Home) -> list[Check]:
     from tui.deploy.key_check import key_files
 
-    deployed = home == deployed_home()
-    meshes = sorted(path.name for path in home.config.glob("meshes/*")) if deployed else home.meshes()
+    is_deployed = home == deployed_home()
+    meshes = sorted(path.name for path in home.config.glob("meshes/*")) if is_deployed else home.meshes()
     if not meshes:
-        return [
-            _check(
-                "meshes",
-                False,
-                f"no mesh in {home.config}; create one with `qd init --mesh NAME`, or add hosts with `qd deploy`",
-            )
-        ]
-    wanted = key_files(home, meshes)
-    wanted.insert(2, ("operator key", home.operator_key_file, _readable))
+        text = (
+            f"no mesh in {home.config}; create one with `qd init --mesh NAME`, or add hosts with `qd deploy`"
+        )
+        return [_result("meshes", False, text)]
+
+    keys = key_files(home, meshes)
+    keys.insert(2, ("operator key", home.operator_key_file, _read_operator_key))
     checks = []
-    for what, path, read in wanted:
+    for subject, path, read in keys:
         try:
-            read(path, what)
+            read(path, subject)
         except LocalError as error:
-            missing = not path.exists() and what == "operator key"
+            is_optional = not path.exists() and subject == "operator key"
             text = str(error)
-            if deployed and what != "operator key":
+            if is_deployed and subject != "operator key":
                 text = f"{text.rpartition('; ')[0] or text}; run `qd deploy` for this host, from your own machine"
-            checks.append(_check(what, None if missing else False, text))
+            checks.append(_result(subject, None if is_optional else False, text))
         else:
-            checks.append(_check(what, True, f"{path}, mode {stat.S_IMODE(path.stat().st_mode):04o}"))
+            checks.append(_result(subject, True, f"{path}, mode {stat.S_IMODE(path.stat().st_mode):04o}"))
+
     for path in sorted(home.state.glob("*/*/identity_ed25519")):
         node = path.parent.name
         try:
             read_identity(path, "node key", f"restore it from a backup, or run `qd rekey {node}`")
         except LocalError as error:
-            checks.append(_check("node key", False, str(error), node))
+            checks.append(_result("node key", False, str(error), node))
     return checks
 
 
-def _folders(home: Home) -> list[Check]:
+def _check_folders(home: Home) -> list[Check]:
     from agent.process.home.permissions import writable_by_others
 
-    return [
-        _check(
-            "folder",
-            False,
-            f"{folder}: others can write to it; run `chmod go-w {shlex.quote(str(folder))}`, or `qd init`",
-        )
-        for folder in writable_by_others(home)
-    ]
+    checks = []
+    for folder in writable_by_others(home):
+        text = f"{folder}: others can write to it; run `chmod go-w {shlex.quote(str(folder))}`, or `qd init`"
+        checks.append(_result("folder", False, text))
+    return checks
 
 
-def _disk(home: Home) -> Check:
+def _check_disk(home: Home) -> Check:
     from agent.rpc.disk_check import disk_check
 
     check = disk_check(home.state)
-    return _check(check["what"], check["ok"], check["text"])
+    return _result(check["what"], check["ok"], check["text"])
 
 
-def _readable(path: Path, what: str) -> object:
-    """Checks an operator's key file by its place and mode only: it may be of any type and have a passphrase."""
+def _read_operator_key(path: Path, subject: str) -> object:
+    """Reads the key file and checks its permissions. Doesn't parse the key, which may have any type or a passphrase."""
     from agent.process.home import read_private
 
-    return read_private(path, what)
+    return read_private(path, subject)
 
 
-def _operators(home: Home) -> Check:
+def _check_operators(home: Home) -> Check:
     from agent.core.ops.operators_file import Operators
 
     path = home.operators_file
     if not path.exists():
-        return _check(
+        return _result(
             "operators",
             False,
             f"{path}: missing, so only the mesh's operators can control the nodes on this machine; `qd init` creates it",
@@ -302,45 +314,42 @@ def _operators(home: Home) -> Check:
     count = len(operators.lines)
     problems = [str(problem) for problem in operators.problems]
     if problems:
-        return _check("operators", False, "; ".join(problems))
-    return _check("operators", True, f"{counted(count, 'key')} in {path}")
+        return _result("operators", False, "; ".join(problems))
+    return _result("operators", True, f"{counted(count, 'key')} in {path}")
 
 
-def _config(home: Home) -> Check:
+def _check_config(home: Home) -> Check:
     from agent.core.settings.config import CONFIG_FILE, check_file
 
     path = home.config / CONFIG_FILE
     try:
         check_file(home.config)
     except LocalError as error:
-        return _check("config", False, str(error))
+        return _result("config", False, str(error))
     if not path.exists():
-        return _check("config", True, "no config.toml, so the defaults are used")
+        return _result("config", True, "no config.toml, so the defaults are used")
     if path.stat().st_size == 0:
         text = (
             f"{path}: empty, so the defaults are used; maybe the host crashed while it was "
             "written: restore it or delete it"
         )
-        return _check("config", None, text)
-    return _check("config", True, f"{path} is valid")
+        return _result("config", None, text)
+    return _result("config", True, f"{path} is valid")
 
 
-def _environment() -> list[Check]:
+def _check_environment() -> list[Check]:
     from agent.core.settings.config import unknown_variables
 
-    return [
-        _check(
-            "environment",
-            None,
-            f"{name} has no effect; {f'did you mean {nearest}?' if nearest else 'remove it'}",
-        )
-        for name, nearest in unknown_variables()
-        if name not in OTHER_VARIABLES | RUN_VARIABLES
-    ]
+    checks = []
+    for name, nearest in unknown_variables():
+        if name not in OTHER_VARIABLES | RUN_VARIABLES:
+            advice = f"did you mean {nearest}?" if nearest else "remove it"
+            checks.append(_result("environment", None, f"{name} has no effect; {advice}"))
+    return checks
 
 
-def _ports() -> Check:
-    """Checks that one port number is free for both UDP and TCP, as each node needs it."""
+def _check_ports() -> Check:
+    """Checks that a port number is free for both UDP and TCP, because a node uses the same number for both."""
     try:
         with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as tcp:
             tcp.bind(("", 0))
@@ -348,173 +357,195 @@ def _ports() -> Check:
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
                 udp.bind(("", port))
     except OSError as error:
-        return _check(
+        return _result(
             "ports", False, f"no port is free for both UDP and TCP ({error.strerror}); see `ss -tulpn`"
         )
-    return _check("ports", True, "a port is free for both UDP and TCP")
+    return _result("ports", True, "a port is free for both UDP and TCP")
 
 
-def _multicast(home: Home) -> Check:
+def _check_multicast(home: Home) -> Check:
     """Checks that the multicast groups of mDNS can be joined, unless mDNS is off. One address family is enough."""
     from tui.client.nearby_agents import is_mdns_off
 
     if is_mdns_off(home):
-        return _check("mDNS", True, "disabled by QD_NO_MDNS or no_mdns, so multicast was not tried")
+        return _result("mDNS", True, "disabled by QD_NO_MDNS or no_mdns, so multicast was not tried")
     groups = (
         (socket.AF_INET, socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, MDNS_GROUP, struct.pack("=l", 0)),
         (socket.AF_INET6, socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, MDNS_GROUP_IPV6, struct.pack("@I", 0)),
     )
-    refusal = ""
+    first_error = ""
     for family, level, option, group, any_interface in groups:
         try:
             with socket.socket(family, socket.SOCK_DGRAM, socket.IPPROTO_UDP) as sock:
                 sock.setsockopt(level, option, socket.inet_pton(family, group) + any_interface)
         except OSError as error:
-            refusal = refusal or str(error.strerror)
+            first_error = first_error or str(error.strerror)
         else:
-            return _check("mDNS", True, f"multicast group {group} can be joined")
+            return _result("mDNS", True, f"multicast group {group} can be joined")
     text = (
-        f"multicast doesn't work here ({refusal}), so nodes can't discover each other on the local "
+        f"multicast doesn't work here ({first_error}), so nodes can't discover each other on the local "
         "network; start them with --join HOST:PORT"
     )
-    return _check("mDNS", None, text)
+    return _result("mDNS", None, text)
 
 
-async def _ask(home: Home, entry: RunEntry) -> list[Check]:
-    """Returns the checks that a running node reports, and those of its connection and clock."""
+async def _check_local_agent(home: Home, entry: RunEntry) -> list[Check]:
+    """Connects to a running node of this home and checks it. A failed connection becomes a failed check."""
     from agent.process.home.hanging import hanging_text, is_hanging
     from tui.client.connect import BUSY_TIMEOUT_S, attach_entry
 
     hanging = await asyncio.to_thread(is_hanging, entry)
-    asked = time.time()
+    requested_at_s = time.time()
     try:
         client = await attach_entry(home, entry, timeout_s=None if hanging else BUSY_TIMEOUT_S)
     except QuarterdeckError as error:
         text = f"process {entry.pid} is running but doesn't respond: {error}; see its log, or stop it"
         if hanging:
             text = hanging_text(entry).removeprefix(f"{entry.name}: ")
-        return [_check("answers", False, text, entry.name)]
+        return [_result("answers", False, text, entry.name)]
     async with client:
-        return await _checks_of_agent(home, client, asked)
+        return await _check_agent(home, client, requested_at_s)
 
 
-async def _cut_off_hosts(scope: Scope, client: Client) -> list[Check]:
-    """Returns a check for each host that the others count as dead, but whose agent this machine reaches over ssh."""
+async def _check_cut_off_hosts(scope: Scope, client: Client) -> list[Check]:
+    """Returns a failed check for each host that the mesh reports as dead, although ssh shows its agent running."""
     from tui.client.all_nodes import list_all_nodes
     from tui.client.any_host import LOGINS_TRIED, agent_runs
     from tui.keys.known_hosts import KnownHosts
 
     dead = {row.id for row in await list_all_nodes(client, client.mesh) if row.state == "dead"}
     hosts = [host for host in KnownHosts(scope.home).all() if host.id in dead and host.login and host.addr]
-    runs = await asyncio.gather(*map(agent_runs, hosts[:LOGINS_TRIED]))
+    running = await asyncio.gather(*map(agent_runs, hosts[:LOGINS_TRIED]))
     text = (
         "its agent is running, but can't reach {}; check port 7420 between them, and use `--via {}` meanwhile"
     )
     return [
-        _check("cut off", False, text.format(client.name, host.name), host.name)
-        for host, is_running in zip(hosts, runs, strict=False)
+        _result("cut off", False, text.format(client.name, host.name), host.name)
+        for host, is_running in zip(hosts, running, strict=False)
         if is_running
     ]
 
 
-async def _checks_of_agent(home: Home, client: Client, asked: float) -> list[Check]:
-    """Returns the checks that a node reports, its response time and its clock. `asked` is the Unix time of the
-    question."""
+async def _check_agent(home: Home, client: Client, requested_at_s: float) -> list[Check]:
+    """Returns the checks of an agent's response time and clock, and the checks that the agent runs itself.
+
+    `requested_at_s` is the Unix time at which `client.hello` was requested.
+    """
     from agent.core.unanswered import Unanswered
     from tui.client.all_nodes import list_all_nodes
 
-    took_s, name = time.time() - asked, client.name
-    where = f"through {client.through}" if client.through else f"at {addr_text(client.link.addr)}"
-    checks = [_check("answers", True, f"{where}, in {took_s * 1000:.0f} ms", name)]
-    checks += _clock(client.hello, asked, took_s, name)
+    took_s = time.time() - requested_at_s
+    name = client.name
+    route = f"through {client.through}" if client.through else f"at {addr_text(client.link.addr)}"
+    checks = [_result("answers", True, f"{route}, in {took_s * 1000:.0f} ms", name)]
+    checks += _check_clock(client.hello, requested_at_s, took_s, name)
     try:
         response = await client.ask(DOCTOR, Empty())
-        checks += [
-            _check(str(c.get("what")), c.get("ok"), str(c.get("text") or "no details"), node)
-            for c in response.get("checks") or ()
-            if isinstance(c, dict) and c.get("what") != "clock"
-            for node in [None if c.get("of_mesh") else name]  # each node that is asked would repeat it
-        ]
+        for reported in response.get("checks") or ():
+            if not isinstance(reported, dict) or reported.get("what") == "clock":
+                continue
+            # A check of the whole mesh gets no node name, so that the copies from several agents are merged.
+            node = None if reported.get("of_mesh") else name
+            text = str(reported.get("text") or "no details")
+            checks.append(_result(str(reported.get("what")), reported.get("ok"), text, node))
         missing = Unanswered.read(response) if "hosts" in response else Unanswered(old={name})
-        checks += [_check("not checked", None, line, name) for line in missing.lines()]
-        checks += await _of_hosts(
-            await list_all_nodes(client, client.mesh), response.get("hosts") or {}, missing.old
-        )
+        checks += [_result("not checked", None, line, name) for line in missing.lines()]
+        rows = await list_all_nodes(client, client.mesh)
+        checks += await _check_hosts(rows, response.get("hosts") or {}, missing.old)
     except QuarterdeckError as error:
-        checks.append(_check("its own checks", None, f"not available: {error}", name))
+        checks.append(_result("its own checks", None, f"not available: {error}", name))
     if len(home.meshes()) > 1:
-        # Without --mesh, a suggested command would change the default mesh.
-        for check in checks:
-            check["text"] = with_mesh_option(check["text"], client.mesh)
+        _add_mesh_option(checks, client.mesh)
     return checks
 
 
-async def _of_hosts(rows: list[ListedNode], hosts: Mapping[str, HostRuntime], old: set[str]) -> list[Check]:
-    """Returns the checks of a mesh's hosts, from their rows and what each has reported. `old` ones have no self-test."""
+def _add_mesh_option(checks: list[Check], mesh: str) -> None:
+    """Adds --mesh to the commands that the checks suggest, which would otherwise change the default mesh."""
+    for check in checks:
+        check["text"] = with_mesh_option(check["text"], mesh)
+
+
+async def _check_hosts(
+    rows: list[ListedNode], hosts: Mapping[str, HostRuntime], old: set[str]
+) -> list[Check]:
+    """Checks the state, version, last self-test and Python of each host. Hosts in `old` don't support self-tests."""
     from agent.process.system.interpreter import AgentPython
-    from discovery.lifecycle import CauseCode
     from tui.deploy.python_builds import list_builds
     from tui.deploy.python_check import is_deploy_target, python_problems
     from tui.deploy.python_choice import BUNDLED
     from tui.deploy.self_test_check import self_test_verdict
-    from tui.model.agent_version import older_version
 
     checks = []
     pythons = {}
     builds = []
-    here = socket.gethostname()
+    local_hostname = socket.gethostname()
     for row in sorted(rows, key=lambda row: row.name):
         name = row.name
-        if row.state == "dead":
-            expected = not row.is_host or row.planned
-            checks.append(
-                _check("state", None if expected else False, f"dead; `qd node {name}` shows why", name)
-            )
-        elif row.state == "degraded":
-            # This code stands for a state disk that can't be written, and for a Python that is gone.
-            broken = any(cause.code == CauseCode.OTHER for cause in row.causes or ())
-            text = f"degraded: {row.reason}; `qd node {name}` shows more"
-            checks.append(_check("state", False if broken else None, text, name))
-        version = older_version(row.level)
-        if version and row.is_host:
-            checks.append(
-                _check("version", None, f"{version}, older than this qd; `qd deploy` upgrades it", name)
-            )
-        if (host := hosts.get(name)) is None:
+        checks += _check_state_and_version(row)
+        host = hosts.get(name)
+        if host is None:
             continue
-        if is_target := is_deploy_target(row, here):
-            with contextlib.suppress(msgspec.ValidationError):
+        is_target = is_deploy_target(row, local_hostname)
+        if is_target:
+            with log_and_ignore(logger, "decoding a host's Python details", msgspec.ValidationError):
                 pythons[str(row.host)] = msgspec.convert(host.get("python"), AgentPython)
         if name not in old and (is_target or host.get("self_test")):
-            checks.append(_check(SELF_TEST, *self_test_verdict(host.get("self_test"), row.build), name))
-    if (os.environ.get("QD_DEPLOY_PYTHON") or BUNDLED) == BUNDLED:  # else `qd deploy` brings none of these
-        with contextlib.suppress(LocalError):  # `qd deploy` says more about a list that can't be read
+            checks.append(_result(SELF_TEST, *self_test_verdict(host.get("self_test"), row.build), name))
+
+    # The bundled builds matter only if `qd deploy` would install them. That command also reports an unreadable list.
+    if (os.environ.get("QD_DEPLOY_PYTHON") or BUNDLED) == BUNDLED:
+        with log_and_ignore(logger, "listing the bundled Python builds", LocalError):
             builds = await asyncio.to_thread(list_builds)
-    return [*checks, *(_check("Python", None, text) for text in python_problems(pythons, builds))]
+    return [*checks, *(_result("Python", None, text) for text in python_problems(pythons, builds))]
 
 
-def _clock(hello: Hello, asked: float, took_s: float, name: str) -> list[Check]:
-    wall = hello.get("wall_ms")
-    if not isinstance(wall, int | float):
+def _check_state_and_version(row: ListedNode) -> list[Check]:
+    """Returns a check if the node is dead or degraded, and another if its version is outdated."""
+    from discovery.lifecycle import CauseCode
+    from tui.model.agent_version import older_version
+
+    name = row.name
+    checks = []
+    if row.state == "dead":
+        is_expected = not row.is_host or row.planned
+        text = f"dead; `qd node {name}` shows why"
+        checks.append(_result("state", None if is_expected else False, text, name))
+    elif row.state == "degraded":
+        # OTHER means that the state disk can't be written, or that the agent's Python was removed.
+        is_broken = any(cause.code == CauseCode.OTHER for cause in row.causes or ())
+        text = f"degraded: {row.reason}; `qd node {name}` shows more"
+        checks.append(_result("state", False if is_broken else None, text, name))
+    version = older_version(row.level)
+    if version and row.is_host:
+        checks.append(
+            _result("version", None, f"{version}, older than this qd; `qd deploy` upgrades it", name)
+        )
+    return checks
+
+
+def _check_clock(hello: Hello, requested_at_s: float, took_s: float, name: str) -> list[Check]:
+    wall_ms = hello.get("wall_ms")
+    if not isinstance(wall_ms, int | float):
         return []
-    skew = wall - (asked + took_s / 2) * 1000
-    off = max(0.0, abs(skew) - took_s * 500)
-    if off > CLOCK_LIMIT_MS:
-        text = f"{off / 1000:.0f} s {'ahead of' if skew > 0 else 'behind'} this host; check its time sync"
-        return [_check("clock", False, text, name)]
-    return [_check("clock", True, f"within {max(1, round(took_s * 500))} ms of this host", name)]
+    skew_ms = wall_ms - (requested_at_s + took_s / 2) * 1000
+    uncertainty_ms = took_s * 500  # half the round trip
+    min_skew_ms = max(0.0, abs(skew_ms) - uncertainty_ms)
+    if min_skew_ms > CLOCK_LIMIT_MS:
+        text = f"{min_skew_ms / 1000:.0f} s {'ahead of' if skew_ms > 0 else 'behind'} this host; check its time sync"
+        return [_result("clock", False, text, name)]
+    return [_result("clock", True, f"within {max(1, round(uncertainty_ms))} ms of this host", name)]
 
 
-def _check(what: str, ok: bool | None, text: str, node: str | None = None) -> Check:
-    return {"what": what, "ok": ok, "text": text, "node": node}
+def _result(subject: str, ok: bool | None, text: str, node: str | None = None) -> Check:
+    return {"what": subject, "ok": ok, "text": text, "node": node}
 
 
-def _line(check: Check) -> str:
+def _format_check(check: Check) -> str:
     from agent.core.safe_text import clean, pad
 
-    word, colour = MARKS[check["ok"]]
-    mark = pad(word, 5)
-    where = f"{clean(check['node'])}: " if check["node"] else ""
+    label, colour = MARKS[check["ok"]]
+    mark = pad(label, 5)
+    prefix = f"{clean(check['node'])}: " if check["node"] else ""
     if use_colours():
         mark = click.style(mark, fg=colour)
-    return f"{mark}  {where}{clean(check['what'])}: {clean(check['text'])}"
+    return f"{mark}  {prefix}{clean(check['what'])}: {clean(check['text'])}"

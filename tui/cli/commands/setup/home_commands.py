@@ -1,4 +1,4 @@
-"""Commands for this home: init, spawn, completion."""
+"""Commands that set up this machine: `qd init`, `qd spawn` and `qd completion`."""
 
 from __future__ import annotations
 
@@ -38,46 +38,47 @@ def init(scope: Scope) -> None:
         raise Fail(USAGE, "init: the new mesh needs a name; add --mesh NAME")
     check_mesh(scope.mesh)
     try:
-        founding = create_mesh(scope.home, scope.mesh)
+        plan = create_mesh(scope.home, scope.mesh)
     except LocalError as error:
         raise Fail(FAILED, str(error)) from error
     home = scope.home
-    mended = [str(folder) for folder in fix_permissions(home)]
-    for folder in mended:
+    fixed_folders = [str(folder) for folder in fix_permissions(home)]
+    for folder in fixed_folders:
         print_notice(f"{folder}: was writable by other users; permissions fixed")
     if scope.json:
         print_json(
             {
                 "home": str(home.root) if home.root else None,
                 "config": str(home.config),
-                "mesh": founding.mesh,
-                "created": not founding.existed,
-                "made": [str(path) for path in founding.made],
-                "operator": founding.operator_fingerprint,
-                "mended": mended,
+                "mesh": plan.mesh,
+                "created": not plan.existed,
+                "made": [str(path) for path in plan.made],
+                "operator": plan.operator_fingerprint,
+                "mended": fixed_folders,
             }
         )
     else:
-        print_text(init_text(scope, founding))
+        print_text(init_text(scope, plan))
 
 
-def init_text(scope: Scope, founding: BootstrapPlan) -> str:
-    """Describes what was made, and the next steps on this host and the next one."""
-    config, mesh = scope.home.config, founding.mesh
-    here = f" --home {shlex.quote(str(scope.home.root))}" if scope.home.root else ""
+def init_text(scope: Scope, plan: BootstrapPlan) -> str:
+    """Returns the output of `qd init`: the created files, and how to start a node and add another host."""
+    config = scope.home.config
+    mesh = plan.mesh
+    home_option = f" --home {shlex.quote(str(scope.home.root))}" if scope.home.root else ""
     lines = [
-        f"mesh {mesh} already exists in {config}" if founding.existed else f"mesh {mesh} created in {config}"
+        f"mesh {mesh} already exists in {config}" if plan.existed else f"mesh {mesh} created in {config}"
     ]
-    lines += [f"  created {path}" for path in founding.made]
+    lines += [f"  created {path}" for path in plan.made]
     lines += [
-        f"  your key {founding.operator_fingerprint} is its admin",
+        f"  your key {plan.operator_fingerprint} is its admin",
         "",
         "start a node here, and list it:",
-        f"  qd agent --mesh {mesh} --kind gateway{here}",
-        f"  qd nodes{here}",
+        f"  qd agent --mesh {mesh} --kind gateway{home_option}",
+        f"  qd nodes{home_option}",
         "",
         "add another host, while a node runs here:",
-        f"  qd invite --mesh {mesh}{here}      (here: prints a token that works once, for 10 minutes)",
+        f"  qd invite --mesh {mesh}{home_option}      (here: prints a token that works once, for 10 minutes)",
         "  qd join TOKEN                      (there)",
         f"  qd agent --mesh {mesh}              (there)",
     ]
@@ -110,21 +111,22 @@ async def _spawn(scope: Scope) -> None:
     from tui.client.spawner import SpawnFailed, mesh_choices, restart_hanging, start, wait_until_ready
 
     mesh = scope.mesh
-    known = scope.home.meshes()
+    meshes = scope.home.meshes()
+    if mesh is None and len(meshes) == 1:
+        mesh = meshes[0]
     if mesh is None:
-        mesh = known[0] if len(known) == 1 else None
-    if mesh is None:
-        raise Fail(USAGE, f"spawn: which mesh? {mesh_choices(known)}")
+        raise Fail(USAGE, f"spawn: which mesh? {mesh_choices(meshes)}")
+
     try:
         kind = scope.options["kind"]
         name = scope.options["name"]
         tags = scope.options["tag"]
-        seat = None
+        slot = None
         if name:
-            given_kind = click.get_current_context().params["kind"]
-            seat = named_slot(scope.home, mesh, name, given_kind, kind)
-            kind = seat.kind
-        found = await wait_until_ready(start(scope.home, mesh, kind, name, tags, seat))
+            explicit_kind = click.get_current_context().params["kind"]
+            slot = named_slot(scope.home, mesh, name, explicit_kind, kind)
+            kind = slot.kind
+        node = await wait_until_ready(start(scope.home, mesh, kind, name, tags, slot))
     except Hanging as error:
         hanging = error.entry
         question = f"{hanging.name} is unresponsive: terminate process {hanging.pid} and restart it?"
@@ -132,16 +134,17 @@ async def _spawn(scope: Scope) -> None:
             raise Fail(
                 FAILED, f"{hanging.name}: not confirmed; its process {hanging.pid} is still unresponsive"
             ) from error
-        found = await restart_hanging(scope.home, hanging)
+        node = await restart_hanging(scope.home, hanging)
     except SpawnFailed as error:
         raise Fail(USAGE if error.status == USAGE else FAILED, str(error)) from error
+
     if scope.json:
-        print_json(found)
+        print_json(node)
     else:
-        print_text("{name}  {id}  pid {pid}  {addr}\nlog {log}".format_map(found))
+        print_text("{name}  {id}  pid {pid}  {addr}\nlog {log}".format_map(node))
 
 
-SHELLS = {
+INSTALL_HINTS = {
     "bash": 'add to ~/.bashrc:  eval "$(qd completion bash)"',
     "zsh": 'add to ~/.zshrc:  eval "$(qd completion zsh)"',
     "fish": "run:  qd completion fish > ~/.config/fish/completions/qd.fish",
@@ -149,7 +152,7 @@ SHELLS = {
 
 
 @click.command(cls=QdCommand)
-@click.argument("shell", type=click.Choice(sorted(SHELLS)))
+@click.argument("shell", type=click.Choice(sorted(INSTALL_HINTS)))
 def completion(shell: str) -> None:
     """Print the completion script of SHELL, for `qd` and `quarterdeck`.
 
@@ -161,8 +164,8 @@ def completion(shell: str) -> None:
 
     from tui.cli.program import program
 
-    source = get_completion_class(shell)
-    assert source is not None
+    completion_class = get_completion_class(shell)
+    assert completion_class is not None
     for name in ("qd", "quarterdeck"):
-        click.echo(source(program, {}, name, f"_{name.upper()}_COMPLETE").source())
-    print_notice(SHELLS[shell])
+        click.echo(completion_class(program, {}, name, f"_{name.upper()}_COMPLETE").source())
+    print_notice(INSTALL_HINTS[shell])

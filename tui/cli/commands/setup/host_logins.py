@@ -1,4 +1,4 @@
-"""Logs in at the hosts of one `qd deploy` or `qd undeploy`, and prints their results."""
+"""Logs in to the hosts of `qd deploy` and `qd undeploy`, and prints the result for each host."""
 
 from __future__ import annotations
 
@@ -17,16 +17,18 @@ from tui.ops.scope import Scope
 if TYPE_CHECKING:
     from tui.deploy.inspected_host import InspectedHost
 
-DETOUR_S = 45
-"""Time for `qd connect`, which may need an ssh login of its own."""
+PROXY_TIMEOUT_S = 45
+"""Connect timeout of ssh through `qd connect`, which may need an ssh login of its own."""
 hosts_argument = click.argument("hosts", nargs=-1, required=True, metavar="[USER@]HOST...")
 
 
 async def inspect_hosts(
     scope: Scope, tasks: Sequence[HostTask], stack: AsyncExitStack, *, removes: bool = False
 ) -> list[InspectedHost]:
-    """Logs in at all hosts at the same time, gets sudo's password for those that need it, and inspects them. Returns those
-    that haven't failed."""
+    """Logs in to all hosts in parallel, obtains sudo passwords where necessary, and inspects the hosts.
+
+    Returns the hosts that succeeded; failures are recorded in their tasks. `removes` is True for `qd undeploy`.
+    """
     from tui.cli.commands.setup.sudo_password import SudoPasswords
     from tui.deploy.connected_host import ConnectedHost, probe_host
     from tui.deploy.inspected_host import InspectedHost
@@ -36,33 +38,50 @@ async def inspect_hosts(
     passwords = SudoPasswords(scope.options["sudo_password_file"])
     meshes = [scope.mesh] if scope.mesh else scope.home.meshes()
     request = Request(meshes, removes, bool(scope.options.get("user_service")), passwords.available)
-    turn = asyncio.Lock()
+    prompt_lock = asyncio.Lock()
 
     async def log_in(task: HostTask) -> ConnectedHost:
-        detour = () if removes else _detour(scope, task.row["host"])  # it would end with the agent
+        # A connection through the mesh would break when the host's agent is removed.
+        proxy_options = () if removes else _proxy_options(scope, task.row["host"])
         ssh = await stack.enter_async_context(
-            login(task.to, (*scope.options["ssh_option"], *task.ssh_options), task.report, turn, detour)
+            login(
+                task.to,
+                (*scope.options["ssh_option"], *task.ssh_options),
+                task.report,
+                prompt_lock,
+                proxy_options,
+            )
         )
         return await probe_host(task, ssh, request)
 
-    met = await gather_successful(task.guarded(log_in(task)) for task in tasks)
-    await passwords.unlock([host for host in met if host.needs_password])
+    connected = await gather_successful(task.guarded(log_in(task)) for task in tasks)
+    await passwords.unlock([host for host in connected if host.needs_password])
     return await gather_successful(
-        host.task.guarded(InspectedHost.inspect(host)) for host in met if not host.task.status
+        host.task.guarded(InspectedHost.inspect(host)) for host in connected if not host.task.status
     )
 
 
-def _detour(scope: Scope, typed: str) -> tuple[str, ...]:
-    """Returns the ssh options that lead to a member behind NAT through the other hosts; none for any other host."""
+def _proxy_options(scope: Scope, host_argument: str) -> tuple[str, ...]:
+    """Returns ssh options that relay the login through the mesh, in case the host is behind NAT.
+
+    Returns no options unless the argument names exactly one known host, whose mesh has another host to relay.
+    """
     from tui.client.host_shell import through_mesh
     from tui.keys.known_hosts import KnownHosts
 
-    known = [host for host in KnownHosts(scope.home).all() if host.listed and scope.mesh in (None, host.mesh)]
-    meant = [host for host in known if typed == (host.login.host if host.login else host.name)]
-    if len(meant) != 1 or sum(host.mesh == meant[0].mesh for host in known) < 2:
+    known_hosts = [
+        host for host in KnownHosts(scope.home).all() if host.listed and scope.mesh in (None, host.mesh)
+    ]
+    matches = [
+        host for host in known_hosts if host_argument == (host.login.host if host.login else host.name)
+    ]
+    if len(matches) != 1:
         return ()
-    proxy = through_mesh(meant[0].id, ("--mesh", meant[0].mesh), scope.home, scope.operator_key)
-    return (*proxy, f"ConnectTimeout={DETOUR_S}")
+    (target,) = matches
+    if sum(host.mesh == target.mesh for host in known_hosts) < 2:
+        return ()
+    proxy = through_mesh(target.id, ("--mesh", target.mesh), scope.home, scope.operator_key)
+    return (*proxy, f"ConnectTimeout={PROXY_TIMEOUT_S}")
 
 
 def print_results(scope: Scope, tasks: Sequence[HostTask]) -> int:

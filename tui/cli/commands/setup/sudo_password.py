@@ -23,56 +23,62 @@ if TYPE_CHECKING:
     from tui.deploy.connected_host import ConnectedHost
 
 FILE_MAX_BYTES = 4096
-TRIES = 3
-"""Passwords that are asked for one host, as by sudo itself."""
-NAMED = 4
+MAX_ATTEMPTS = 3
+"""Number of passwords that can be entered for one host, as with sudo itself."""
+NAMES_SHOWN = 4
 
 
 class SudoPasswords:
-    """The passwords of one command. They stay in memory."""
+    """Obtains the sudo passwords for the hosts of one command. The passwords are never stored on disk."""
 
     def __init__(self, file: str | None) -> None:
-        """`file` has the password. It is read at once, so that a wrong name stops the command before any login."""
+        """Reads the password from `file` immediately, so that a wrong path fails before any login."""
         self._can_ask = is_terminal(sys.stdin) and is_terminal(sys.stderr)
-        typed = file == STDIN and self._can_ask  # a plain read would show it
-        self._given = None if file is None or typed else read_password(file)
-        self.available = self._can_ask or self._given is not None
+        needs_prompt = file == STDIN and self._can_ask  # Reading a terminal directly would echo the password.
+        self._file_password = None if file is None or needs_prompt else read_password(file)
+        self.available = self._can_ask or self._file_password is not None
 
     async def unlock(self, hosts: Sequence[ConnectedHost]) -> None:
-        """Finds the password of each host: the same one for all, then a host's own. Hosts without one have failed."""
+        """Tries one password on all hosts, then prompts for each host that refused it. Fails hosts that stay locked."""
         if not hosts:
             return
-        names = some_names([_login(host) for host in hosts], NAMED)
-        common = self._given or _ask(f"sudo password for {names}")
-        refused: dict[tuple[str, str], set[bytes]] = {}
-
-        async def attempt(some: Sequence[ConnectedHost], password: bytes) -> None:
-            for host in some:
-                await host.task.guarded(_try(host, password, refused.setdefault(_account(host), set())))
-
-        accounts = {
-            _account(host): [each for each in hosts if _account(each) == _account(host)] for host in hosts
-        }
-        await asyncio.gather(*(attempt(some, common) for some in accounts.values()))
+        names = some_names([_login_label(host) for host in hosts], NAMES_SHOWN)
+        shared_password = self._file_password or _prompt_password(f"sudo password for {names}")
+        hosts_by_account: dict[tuple[str, str], list[ConnectedHost]] = {}
         for host in hosts:
-            password = common
-            for _ in range(TRIES - 1):
-                if not (password and self._can_ask and _is_locked(host)):
-                    break
-                host.task.report("sudo refused the password")
-                password = _ask(f"sudo password for {_login(host)} (leave empty to skip this host)")
-                await attempt([host], password)
-            if _is_locked(host):
-                why = "refused the password of" if refused[_account(host)] else "got no password for"
-                user = host.facts["user"]
-                host.task.fail(
-                    f"sudo {why} {user}; run the command again for this host, with its own password",
-                    NOT_AUTHORISED,
-                )
+            hosts_by_account.setdefault(_account(host), []).append(host)
+        refused = {account: set[bytes]() for account in hosts_by_account}
+
+        async def try_account(account: tuple[str, str]) -> None:
+            # Logins to the same account run in sequence, so that a wrong password is tried there only once.
+            for host in hosts_by_account[account]:
+                await host.task.guarded(_try_password(host, shared_password, refused[account]))
+
+        await asyncio.gather(*map(try_account, hosts_by_account))
+        for host in hosts:
+            await self._retry_or_fail(host, shared_password, refused[_account(host)])
+
+    async def _retry_or_fail(self, host: ConnectedHost, password: bytes, refused: set[bytes]) -> None:
+        """Prompts for other passwords while the host is locked. `password` is the last attempt; an empty one skips."""
+        for _ in range(MAX_ATTEMPTS - 1):
+            if not (password and self._can_ask and _is_locked(host)):
+                break
+            host.task.report("sudo refused the password")
+            password = _prompt_password(
+                f"sudo password for {_login_label(host)} (leave empty to skip this host)"
+            )
+            await host.task.guarded(_try_password(host, password, refused))
+        if _is_locked(host):
+            problem = "refused the password of" if refused else "got no password for"
+            user = host.facts["user"]
+            host.task.fail(
+                f"sudo {problem} {user}; run the command again for this host, with its own password",
+                NOT_AUTHORISED,
+            )
 
 
 def read_password(file: str) -> bytes:
-    """Returns the first line of a file, whatever editor saved it. Spaces and bytes that are not UTF-8 belong to it."""
+    """Returns the first line of the file as the password, preserving spaces and bytes that aren't UTF-8."""
     data = read_input(
         file, FILE_MAX_BYTES, "sudo password file", "; specify a file that contains only the password"
     )
@@ -82,7 +88,7 @@ def read_password(file: str) -> bytes:
     return line.encode("utf-8", "surrogateescape")
 
 
-async def _try(host: ConnectedHost, password: bytes, refused: set[bytes]) -> None:
+async def _try_password(host: ConnectedHost, password: bytes, refused: set[bytes]) -> None:
     """Tries a password, unless this account has refused it: a host may lock an account after a few failures."""
     if password and password not in refused and not await host.unlock(password):
         refused.add(password)
@@ -96,14 +102,14 @@ def _account(host: ConnectedHost) -> tuple[str, str]:
     return host.facts["id"], host.facts["user"]
 
 
-def _login(host: ConnectedHost) -> str:
-    return f"{_account(host)[1]}@{host.name}"
+def _login_label(host: ConnectedHost) -> str:
+    return f"{host.facts['user']}@{host.name}"
 
 
-def _ask(question: str) -> bytes:
-    """Returns what was typed, without showing it."""
+def _prompt_password(question: str) -> bytes:
+    """Prompts for a password without echo. Returns b"" if the input can't be decoded."""
     try:
-        # unlike click.prompt, getpass stops the echo before it asks
+        # Unlike click.prompt, getpass disables the echo before it prints the prompt.
         with interruptible():
             return os.fsencode(getpass.getpass(f"{clean(question)}: ", stream=sys.stderr))
     except EOFError:

@@ -1,8 +1,9 @@
-"""`qd undeploy`: removes hosts from a mesh, and the agent from them."""
+"""`qd undeploy`: removes hosts from their mesh, and uninstalls their agents."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING
@@ -22,7 +23,10 @@ if TYPE_CHECKING:
     from tui.deploy.inspected_host import InspectedHost
     from tui.deploy.membership import MeshMembership
 
-DRAIN_MS = 300_000
+logger = logging.getLogger(__name__)
+
+
+DEFAULT_DRAIN_MS = 300_000
 
 
 @click.command(cls=QdCommand)
@@ -51,74 +55,122 @@ def undeploy(scope: Scope, hosts: tuple[str, ...]) -> int:
     return run_async(_undeploy(scope, hosts))
 
 
-async def _undeploy(scope: Scope, hosts: Sequence[str]) -> int:
-    from tui.deploy.membership import MeshMembership
-
-    tasks = [_by_node_name(scope, task) for task in host_tasks(hosts)]
+async def _undeploy(scope: Scope, host_arguments: Sequence[str]) -> int:
+    tasks = [_with_saved_login(scope, task) for task in host_tasks(host_arguments)]
     async with AsyncExitStack() as stack:
-        there = await inspect_hosts(scope, tasks, stack, removes=True)
-        of_mesh: dict[str, MeshMembership] = {}
-        for host in there:
-            mesh = host.mesh
-            if mesh is None and not host.installed["there"]:
-                _report_nothing(scope, host, {(other.task.row["node"], other.mesh) for other in there})
-            elif mesh is not None and scope.mesh not in (None, mesh):
-                host.task.fail(f"is in mesh {mesh}, not in {scope.mesh}", USAGE)
-            elif mesh is not None and mesh not in of_mesh:
-                of_mesh[mesh] = MeshMembership(scope, mesh)
-                stack.push_async_callback(of_mesh[mesh].close)
-                await of_mesh[mesh].add_running_hosts(there)
-        there = [host for host in there if host.task.row["result"] is None]
-        leaving = {host.node for host in there if host.node}
-        lost = [name for mesh in of_mesh.values() for name in await mesh.chains_lost(leaving)]
-        if lost:
-            print_notice(
-                f"no other node can take over what only these hosts store. This will be lost: {', '.join(lost)}"
-            )
-        for host in (
-            there if scope.options["dry_run"] or must_confirm(scope.options["yes"], scope.json) else ()
-        ):
-            plan = f"will drain {host.task.row['node'] or 'its node'}, then delete its service, code, state and keys"
-            host.task.report(plan)
-            if scope.options["dry_run"]:
-                host.task.row |= {"dry_run": True, "plan": plan}
+        inspected = await inspect_hosts(scope, tasks, stack, removes=True)
+        memberships = await _open_memberships(scope, inspected, stack)
+        hosts = [host for host in inspected if host.task.row["result"] is None]
+        leaving = {host.node for host in hosts if host.node}
+
+        loses_data = await _warn_of_data_loss(memberships, leaving)
         if scope.options["dry_run"]:
+            _print_plans(hosts, is_dry_run=True)
             return print_results(scope, tasks)
-        if there and must_confirm(scope.options["yes"], scope.json):
-            if not ask_yes("continue?"):
-                raise Fail(FAILED, "undeploy: not confirmed; nothing was changed")
-        elif lost and not scope.options["yes"]:
-            raise Fail(
-                FAILED,
-                "undeploy: nothing was changed; save a copy with `qd get NAME`, then run it again with --yes",
-            )
-        stay = {name: await mesh.others_stay(leaving) for name, mesh in of_mesh.items()}
-        await _take_all_out(scope, there, of_mesh, leaving)
-        for name, membership in of_mesh.items():
-            if stay[name]:
-                await _warn_of_own_keys(scope, there, membership, leaving)
-        for mesh in sorted({host.mesh or "" for host in there if host.task.row["result"] == "done"} - {""}):
-            if stay[mesh] or any(host.task.status for host in there if host.mesh == mesh):
-                print_notice(
-                    f"if anyone copied the key of {mesh} from there, it still works; "
-                    f"`qd rotate-key --retire 1s --mesh {mesh}` replaces it"
-                )
-                continue
-            await _end_watches(of_mesh[mesh])
-            if mesh in scope.home.meshes():
-                print_notice(f"mesh {mesh} has no hosts left; its keys stay in {scope.home.mesh_dir(mesh)}")
+        _confirm(scope, hosts, loses_data=loses_data)
+
+        # Query this before the removal, while the meshes still have an agent that responds.
+        has_other_hosts = {
+            mesh: await membership.others_stay(leaving) for mesh, membership in memberships.items()
+        }
+        await _remove_hosts(scope, hosts, memberships, leaving)
+        for mesh, membership in memberships.items():
+            if has_other_hosts[mesh]:
+                await _warn_of_own_keys(scope, hosts, membership, leaving)
+        await _finish_meshes(scope, hosts, memberships, has_other_hosts)
     return print_results(scope, tasks)
 
 
-async def _warn_of_own_keys(
-    scope: Scope, there: Sequence[InspectedHost], membership: MeshMembership, leaving: Collection[str]
+async def _open_memberships(
+    scope: Scope, hosts: Sequence[InspectedHost], stack: AsyncExitStack
+) -> dict[str, MeshMembership]:
+    """Returns a `MeshMembership` for each mesh of the hosts, by name.
+
+    Ends the task of each host that has no installation, or that isn't in the mesh of --mesh.
+    """
+    from tui.deploy.membership import MeshMembership
+
+    memberships: dict[str, MeshMembership] = {}
+    for host in hosts:
+        mesh = host.mesh
+        if mesh is None:
+            if not host.installed["there"]:
+                _report_not_installed(scope, host, {(other.task.row["node"], other.mesh) for other in hosts})
+        elif scope.mesh not in (None, mesh):
+            host.task.fail(f"is in mesh {mesh}, not in {scope.mesh}", USAGE)
+        elif mesh not in memberships:
+            memberships[mesh] = MeshMembership(scope, mesh)
+            stack.push_async_callback(memberships[mesh].close)
+            await memberships[mesh].add_running_hosts(hosts)
+    return memberships
+
+
+async def _warn_of_data_loss(memberships: Mapping[str, MeshMembership], leaving: Collection[str]) -> bool:
+    """Prints the files and chains that would be lost with the leaving nodes. Returns True if there are any."""
+    lost: list[str] = []
+    for membership in memberships.values():
+        lost += await membership.chains_lost(leaving)
+    if lost:
+        print_notice(
+            f"no other node can take over what only these hosts store. This will be lost: {', '.join(lost)}"
+        )
+    return bool(lost)
+
+
+def _print_plans(hosts: Sequence[InspectedHost], *, is_dry_run: bool) -> None:
+    for host in hosts:
+        plan = (
+            f"will drain {host.task.row['node'] or 'its node'}, then delete its service, code, state and keys"
+        )
+        host.task.report(plan)
+        if is_dry_run:
+            host.task.row |= {"dry_run": True, "plan": plan}
+
+
+def _confirm(scope: Scope, hosts: Sequence[InspectedHost], *, loses_data: bool) -> None:
+    """Raises Fail if the user declines, or if data would be lost and there is neither a prompt nor --yes."""
+    if must_confirm(scope.options["yes"], scope.json) and hosts:
+        _print_plans(hosts, is_dry_run=False)
+        if not ask_yes("continue?"):
+            raise Fail(FAILED, "undeploy: not confirmed; nothing was changed")
+    elif loses_data and not scope.options["yes"]:
+        raise Fail(
+            FAILED,
+            "undeploy: nothing was changed; save a copy with `qd get NAME`, then run it again with --yes",
+        )
+
+
+async def _finish_meshes(
+    scope: Scope,
+    hosts: Sequence[InspectedHost],
+    memberships: Mapping[str, MeshMembership],
+    has_other_hosts: Mapping[str, bool],
 ) -> None:
-    """Names the own keys of the mesh's removed hosts that still have a role."""
+    """Suggests a key rotation for each mesh that lost a host, or stops the monitoring of a mesh that is now empty."""
+    meshes = {host.mesh for host in hosts if host.mesh and host.task.row["result"] == "done"}
+    for mesh in sorted(meshes):
+        has_failed_host = any(host.task.status for host in hosts if host.mesh == mesh)
+        if has_other_hosts[mesh] or has_failed_host:
+            print_notice(
+                f"if anyone copied the key of {mesh} from there, it still works; "
+                f"`qd rotate-key --retire 1s --mesh {mesh}` replaces it"
+            )
+            continue
+        logger.debug("mesh %s has no hosts left; ending its monitoring by other meshes", mesh)
+        await _end_watches(memberships[mesh])
+        if mesh in scope.home.meshes():
+            print_notice(f"mesh {mesh} has no hosts left; its keys stay in {scope.home.mesh_dir(mesh)}")
+
+
+async def _warn_of_own_keys(
+    scope: Scope, hosts: Sequence[InspectedHost], membership: MeshMembership, leaving: Collection[str]
+) -> None:
+    """Warns of each removed host whose local operator key still has a role in the mesh."""
     from tui.deploy.access_warnings import warn_of_leftover_key
     from tui.deploy.lost_access import own_key
 
     keys = await membership.operator_rows(with_hosts=True)
-    for host in there:
+    for host in hosts:
         if host.mesh == membership.mesh and host.task.row["result"] == "done":
             fingerprint = own_key(host.installed["operators"])
             warn_of_leftover_key(scope, membership.mesh, host.name, fingerprint, keys, leaving)
@@ -133,52 +185,58 @@ async def _end_watches(membership: MeshMembership) -> None:
         )
 
 
-def _by_node_name(scope: Scope, task: HostTask) -> HostTask:
-    """Returns the task with the login that deployed a node, if the name of that node was typed."""
+def _with_saved_login(scope: Scope, task: HostTask) -> HostTask:
+    """Returns a task with the ssh login that `qd deploy` saved if the argument is a node's name, or else `task`."""
     from tui.keys.known_hosts import KnownHosts
 
-    known = [host for host in KnownHosts(scope.home).all() if scope.mesh in (None, host.mesh)]
-    named = [host.login for host in known if host.login and host.name == task.to]
-    if len(named) != 1 or any(host.login and host.login.to == task.to for host in known):
+    known_hosts = [host for host in KnownHosts(scope.home).all() if scope.mesh in (None, host.mesh)]
+    logins = [host.login for host in known_hosts if host.login and host.name == task.to]
+    if len(logins) != 1 or any(host.login and host.login.to == task.to for host in known_hosts):
         return task
-    task.report(f"was deployed as {named[0].to}")
-    return HostTask(named[0].to, ssh_options=named[0].options)
+    task.report(f"was deployed as {logins[0].to}")
+    return HostTask(logins[0].to, ssh_options=logins[0].options)
 
 
-async def _take_all_out(
+async def _remove_hosts(
     scope: Scope,
-    there: Sequence[InspectedHost],
-    of_mesh: Mapping[str, MeshMembership],
+    hosts: Sequence[InspectedHost],
+    memberships: Mapping[str, MeshMembership],
     leaving: Collection[str],
 ) -> None:
-    """Drains all hosts, removes them, and has those that stay forget them. One of them may be the host that answers this
-    command, so each step ends on all hosts before the next one begins."""
+    """Drains the hosts, uninstalls their agents, and removes their nodes from the remaining hosts' lists.
+
+    This command may be connected to one of the hosts, so each step finishes on all hosts before the next begins.
+    """
     for step in (_drain, _remove, _forget):
-        await asyncio.gather(
-            *(
-                host.task.guarded(step(scope, host, of_mesh.get(host.mesh or ""), leaving))
-                for host in there
-                if not host.task.status
-            )
-        )
+        runs = []
+        for host in hosts:
+            if not host.task.status:
+                membership = memberships.get(host.mesh or "")
+                runs.append(host.task.guarded(step(scope, host, membership, leaving)))
+        await asyncio.gather(*runs)
 
 
-def _report_nothing(
-    scope: Scope, host: InspectedHost, meant: Collection[tuple[str | None, str | None]]
+def _report_not_installed(
+    scope: Scope, host: InspectedHost, selected: Collection[tuple[str | None, str | None]]
 ) -> None:
-    """Reports that the login user has no agent on the host. Names another user's agent that runs there and how to
-    reach it, unless another argument means that one (`meant`: node and mesh)."""
+    """Ends the task of a host on which the login user has no agent.
+
+    If another user's agent runs there, the task fails with advice on removing that agent. Agents in `selected`, the
+    (node, mesh) pairs that this command already removes, are ignored.
+    """
     from tui.deploy.inspected_host import agent_text
 
     user = host.facts["user"]
     for agent in host.installed["others"]:
-        if (agent["node"], agent["mesh"]) in meant or scope.mesh not in (None, agent["mesh"]):
+        if (agent["node"], agent["mesh"]) in selected or scope.mesh not in (None, agent["mesh"]):
             continue
-        how = f"as {agent['user']}, started manually; stop it there"
+        advice = f"as {agent['user']}, started manually; stop it there"
         if agent["deployed"]:
-            how = f"as {agent['user']}, not as {user}; `qd undeploy {agent['user']}@{host.name}` removes it"
+            advice = (
+                f"as {agent['user']}, not as {user}; `qd undeploy {agent['user']}@{host.name}` removes it"
+            )
         host.task.step = "look"
-        host.task.fail(f"{agent_text(agent)} runs there {how}")
+        host.task.fail(f"{agent_text(agent)} runs there {advice}")
         return
     host.task.end("unchanged")
     host.task.report("Quarterdeck is not installed there" + (f" for user {user}" if host.place.user else ""))
@@ -187,27 +245,30 @@ def _report_nothing(
 async def _drain(
     scope: Scope, host: InspectedHost, membership: MeshMembership | None, leaving: Collection[str]
 ) -> None:
-    if membership is not None and host.node is not None:
-        host.task.step = "drain"
-        row = await membership.row(host.node)
-        if row is not None and host.installed["row"] is not None:
-            host.task.report("draining")
-            deadline_ms = scope.options["deadline"] or DRAIN_MS
-            await host.leave(True)
-            await membership.announce_end(host.node)
-            if left := await membership.drain(host.node, leaving, deadline_ms):
-                why = (
-                    f"not stopped or moved after {deadline_ms / 1000:g} s: {left}; nothing was "
-                    "removed, and the node stays drained"
-                )
-                host.task.fail(
-                    f"{why}. To remove it anyway, run `qd kill {host.task.row['node']}`, then undeploy again"
-                )
-                await host.leave(False)
-        else:
-            host.task.report(
-                "its agent is not running, so files and logs that only this host stores were not moved"
-            )
+    if membership is None or host.node is None:
+        return
+    host.task.step = "drain"
+    row = await membership.row(host.node)
+    if row is None or host.installed["row"] is None:
+        host.task.report(
+            "its agent is not running, so files and logs that only this host stores were not moved"
+        )
+        return
+
+    host.task.report("draining")
+    deadline_ms = scope.options["deadline"] or DEFAULT_DRAIN_MS
+    await host.leave(True)
+    await membership.announce_end(host.node)
+    remaining = await membership.drain(host.node, leaving, deadline_ms)
+    if remaining:
+        reason = (
+            f"not stopped or moved after {deadline_ms / 1000:g} s: {remaining}; nothing was "
+            "removed, and the node stays drained"
+        )
+        host.task.fail(
+            f"{reason}. To remove it anyway, run `qd kill {host.task.row['node']}`, then undeploy again"
+        )
+        await host.leave(False)
 
 
 async def _remove(
@@ -224,9 +285,10 @@ async def _forget(
 ) -> None:
     if membership is not None and host.node is not None:
         host.task.step = "forget"
-        if why := await membership.forget(host.node):
+        reason = await membership.forget(host.node)
+        if reason:
             name = host.task.row["node"]
-            host.task.report(f"{name} is still listed as away: {why}; run `qd forget {name}` later")
-        # Again, because a host that responded in the meantime still listed the node.
+            host.task.report(f"{name} is still listed as away: {reason}; run `qd forget {name}` later")
+        # Remove the stored host again, because a response from another host may have added it back.
         await membership.remove_stored_host(host.node)
     host.task.end("done")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -43,8 +44,11 @@ if TYPE_CHECKING:
     from agent.spec.spec_file import FleetSpec
     from tui.ops.sender import TargetResolver
 
+logger = logging.getLogger(__name__)
+
+
 LINES_SHOWN = 200
-"""Lines of the preview on a terminal; `--json` has all."""
+"""Maximum number of preview lines before a spec is applied. `--dry-run` and `--json` print all changes."""
 
 
 @dataclass(frozen=True)
@@ -52,12 +56,12 @@ class Proposal:
     """A valid spec that a command wants to apply."""
 
     source: str
-    """Where the text comes from, for error messages."""
+    """The origin of the text, such as a path, for error messages."""
     text: str
     spec: FleetSpec
     condition: Condition | None = None
     base: str | None = None
-    """Id of the spec that has to be active."""
+    """If set, the proposal is refused unless the spec with this id is still active."""
     command: str = "apply"
     is_earlier: bool = False
     """True for a spec from the history, which the mesh has accepted before."""
@@ -109,15 +113,11 @@ def apply(
             raise Fail(USAGE, "apply: use only one of --check, --schema, --show and --restore")
         if base is not None:
             raise Fail(USAGE, "apply: --base needs a mesh; use it with --dry-run instead")
-        return _check(scope, spec) if check else _print_schema(spec)
+        return _validate_file(scope, spec) if check else _print_schema(spec)
     if scope.options["show"]:
-        if spec is not None:
-            raise Fail(USAGE, "apply: --show prints the active spec; omit SPEC.toml")
-        if restore is not None:
-            raise Fail(USAGE, "apply: --show prints the active spec; `qd specs show ID` prints another one")
-        if base is not None:
-            raise Fail(USAGE, "apply: --show prints the active spec; omit --base")
+        _check_show_usage(spec, restore, base)
         return run_async(_show(scope))
+
     condition = None if confirm is None else new_condition(confirm)
     if restore is not None:
         if spec is not None:
@@ -130,7 +130,16 @@ def apply(
     return run_async(_apply(choose_mesh(scope), proposal))
 
 
-def _check(scope: Scope, path: str | None) -> int:
+def _check_show_usage(path: str | None, restore: str | None, base: str | None) -> None:
+    if path is not None:
+        raise Fail(USAGE, "apply: --show prints the active spec; omit SPEC.toml")
+    if restore is not None:
+        raise Fail(USAGE, "apply: --show prints the active spec; `qd specs show ID` prints another one")
+    if base is not None:
+        raise Fail(USAGE, "apply: --show prints the active spec; omit --base")
+
+
+def _validate_file(scope: Scope, path: str | None) -> int:
     from tui.cli.commands.spec.validate_spec import validate
 
     if path is None:
@@ -162,9 +171,9 @@ async def _restore(scope: Scope, name: str, condition: Condition | None, base: s
 
 async def _apply(scope: Scope, proposal: Proposal) -> int:
     async with scope.resolver() as resolver:
-        goal = await _goal(resolver, scope.mesh)
-        now = await read_current(goal, scope.timeout_s)
-        result = await review_and_send(scope, goal, now, proposal)
+        target = await _find_spec_target(resolver, scope.mesh)
+        current = await read_current(target, scope.timeout_s)
+        result = await review_and_send(scope, target, current, proposal)
     if result is None:
         return OK
     status = print_result(scope, "apply", result)
@@ -173,70 +182,99 @@ async def _apply(scope: Scope, proposal: Proposal) -> int:
 
 
 async def review_and_send(
-    scope: Scope, goal: SpecTarget, now: CurrentSpec, proposal: Proposal
+    scope: Scope, target: SpecTarget, current: CurrentSpec, proposal: Proposal
 ) -> ApplyResult | None:
     """Shows the changes, asks for confirmation and sends the spec. Returns None after a dry run."""
     from tui.keys.signers import choose_signer
     from tui.ops.spec_coordinator import send_in_order
-    from tui.ops.spec_files import save_copy
     from tui.ops.stale_spec import is_active, revert_warnings
 
-    if proposal.base is not None and not await is_active(goal, now, proposal.base):
-        return _refused(goal, now, "superseded", _superseded_reason(scope, now, proposal))
-    if now.unconfirmed is not None and not scope.options["dry_run"]:
-        return _refused(goal, now, "unconfirmed", _unconfirmed_reason(now.unconfirmed))
-    refusal = "" if proposal.is_earlier else why_refused(proposal.spec, now)
-    # A route to a contact that was removed since must not block a rollback or an unrelated edit. Those get a warning.
-    if not refusal and not proposal.is_edit and not proposal.is_earlier:
-        refusal = await why_routes_refused(goal, proposal.spec)
-    if refusal:
-        raise Fail(USAGE, f"{proposal.source}: {refusal}")
+    if proposal.base is not None and not await is_active(target, current, proposal.base):
+        return _refusal_result(target, current, "superseded", _superseded_reason(scope, current, proposal))
+    if current.unconfirmed is not None and not scope.options["dry_run"]:
+        return _refusal_result(target, current, "unconfirmed", _unconfirmed_reason(current.unconfirmed))
+    await _require_acceptable(target, current, proposal)
 
-    diff = diff_with_current(now, proposal.spec, goal.rows)
-    warnings = await spec_warnings(goal, now, proposal.spec, proposal.text, is_edit=proposal.is_edit)
+    diff = diff_with_current(current, proposal.spec, target.rows)
+    warnings = await spec_warnings(target, current, proposal.spec, proposal.text, is_edit=proposal.is_edit)
     has_known_base = proposal.base is not None or proposal.is_edit
     if not has_known_base:
-        warnings += await revert_warnings(goal, now, proposal.spec, scope.signer)
+        warnings += await revert_warnings(target, current, proposal.spec, scope.signer)
     if scope.options["dry_run"]:
-        _show_difference(scope, goal, now, diff, warnings)
+        _print_dry_run(scope, target, current, diff, warnings)
         return None
 
-    signer = await choose_signer(await scope.signer(), goal.client, goal.target, "apply")
-    if not scope.json:
-        lines = preview_lines(goal, now, diff)
-        for line in lines[:LINES_SHOWN]:
-            print_notice(line)
-        if len(lines) > LINES_SHOWN:
-            print_notice(f"  … and {len(lines) - LINES_SHOWN} more lines; --dry-run shows all")
-    for line in warnings:  # also behind a long difference, and beside JSON
-        print_notice(f"  {line}")
+    signer = await choose_signer(await scope.signer(), target.client, target.target, "apply")
+    _print_preview(scope, target, current, diff, warnings)
     if needs_confirmation(scope):
         require_yes(proposal.command, "apply it?", f"signed as {signer.fingerprint}")
+
     send = send_in_order if has_known_base else send_spec
     result = await send(
-        goal, now, proposal.text, signer, scope.timeout_s, proposal.condition, is_edit=proposal.is_edit
+        target, current, proposal.text, signer, scope.timeout_s, proposal.condition, is_edit=proposal.is_edit
     )
     result["diff"] = None if diff is None else diff.document()
     # A spec that may still be rolled back is saved by `qd confirm`.
     if result["result"] in TAKEN and proposal.condition is None:
-        warning = save_copy(scope.home, goal.mesh, proposal.text)
-        if warning:
-            print_notice(warning)
+        save_local_copy(scope, target.mesh, proposal.text)
     return result
 
 
-def _refused(goal: SpecTarget, now: CurrentSpec, code: str, reason: str) -> ApplyResult:
-    return blank_apply(goal, now) | {"result": "refused", "code": code, "reason": reason, "took_ms": 0.0}
+async def _require_acceptable(target: SpecTarget, current: CurrentSpec, proposal: Proposal) -> None:
+    """Raises a usage error if the spec adds an invalid entry or route. A rollback is always accepted."""
+    if proposal.is_earlier:
+        return
+    refusal = why_refused(proposal.spec, current)
+    # A route to a contact that has since been removed must not block an unrelated edit, which only gets a warning.
+    if not refusal and not proposal.is_edit:
+        refusal = await why_routes_refused(target, proposal.spec)
+    if refusal:
+        raise Fail(USAGE, f"{proposal.source}: {refusal}")
 
 
-def _superseded_reason(scope: Scope, now: CurrentSpec, proposal: Proposal) -> str:
+def _print_preview(
+    scope: Scope, target: SpecTarget, current: CurrentSpec, diff: SpecDiff | None, warnings: list[str]
+) -> None:
+    """Prints the changes on stderr. The warnings are always printed in full, even with --json."""
+    if not scope.json:
+        lines = preview_lines(target, current, diff)
+        for line in lines[:LINES_SHOWN]:
+            print_notice(line)
+        if len(lines) > LINES_SHOWN:
+            print_notice(f"  … and {len(lines) - LINES_SHOWN} more lines; --dry-run shows all")
+    for line in warnings:
+        print_notice(f"  {line}")
+
+
+def save_local_copy(scope: Scope, mesh: str, text: str) -> None:
+    """Saves the text of the active spec on this machine. Prints a warning if that fails."""
+    from tui.ops.spec_files import save_copy
+
+    warning = save_copy(scope.home, mesh, text)
+    if warning:
+        print_notice(warning)
+
+
+def _refusal_result(target: SpecTarget, current: CurrentSpec, code: str, reason: str) -> ApplyResult:
+    logger.debug("mesh %s: not sending the spec: %s", target.mesh, code)
+    return blank_apply(target, current) | {
+        "result": "refused",
+        "code": code,
+        "reason": reason,
+        "took_ms": 0.0,
+    }
+
+
+def _superseded_reason(scope: Scope, current: CurrentSpec, proposal: Proposal) -> str:
     from agent.core.suggested_commands import with_mesh_option
 
     if proposal.is_edit:
-        reason = f"the spec was changed while you were editing ({describe_spec(now)}); run `qd edit` again"
-    elif now.op_id:
         reason = (
-            f"the active spec is {now.op_id} ({describe_spec(now)}), not {proposal.base!r}; "
+            f"the spec was changed while you were editing ({describe_spec(current)}); run `qd edit` again"
+        )
+    elif current.op_id:
+        reason = (
+            f"the active spec is {current.op_id} ({describe_spec(current)}), not {proposal.base!r}; "
             "merge `qd apply --show` into your file, and pass the new id to --base"
         )
     else:
@@ -253,7 +291,7 @@ def _unconfirmed_reason(change: UnconfirmedChange) -> str:
     )
 
 
-async def _goal(resolver: TargetResolver, mesh: str | None) -> SpecTarget:
+async def _find_spec_target(resolver: TargetResolver, mesh: str | None) -> SpecTarget:
     client = await resolver.first()
     return await find_target(client, await resolver.rows(client), mesh or await default_mesh(client, "apply"))
 
@@ -261,30 +299,30 @@ async def _goal(resolver: TargetResolver, mesh: str | None) -> SpecTarget:
 @retry_on_lost_link
 async def _show(scope: Scope) -> int:
     async with scope.resolver() as resolver:
-        goal = await _goal(resolver, scope.mesh)
-        now = await read_current(goal, scope.options["timeout"] / 1000)
-        say_omitted(scope, goal.mesh)
-        await tell_split(scope, goal.client, goal.mesh)
-    if now.unread is not None and now.text is None:
-        raise Fail(FAILED, f"apply --show: {now.unread}; ask a node of mesh {goal.mesh} with --via")
+        target = await _find_spec_target(resolver, scope.mesh)
+        current = await read_current(target, scope.options["timeout"] / 1000)
+        say_omitted(scope, target.mesh)
+        await tell_split(scope, target.client, target.mesh)
+    if current.unread is not None and current.text is None:
+        raise Fail(FAILED, f"apply --show: {current.unread}; ask a node of mesh {target.mesh} with --via")
     if scope.json:
         import msgspec
 
         print_json(
             {
-                "mesh": goal.mesh,
-                "op_id": now.op_id or None,
-                "by": now.by,
-                "at_ms": now.at_ms,
-                "spec": None if now.text is None else msgspec.to_builtins(now.spec),
-                "text": now.text,
+                "mesh": target.mesh,
+                "op_id": current.op_id or None,
+                "by": current.by,
+                "at_ms": current.at_ms,
+                "spec": None if current.text is None else msgspec.to_builtins(current.spec),
+                "text": current.text,
             }
         )
-    elif now.text is None:
-        print_notice(f"mesh {goal.mesh}: no active spec")
+    elif current.text is None:
+        print_notice(f"mesh {target.mesh}: no active spec")
     else:
-        print_notice(f"mesh {goal.mesh}: {describe_spec(now)}")
-        print_spec(now.text)
+        print_notice(f"mesh {target.mesh}: {describe_spec(current)}")
+        print_spec(current.text)
     return OK
 
 
@@ -294,26 +332,26 @@ def read_spec_file(path: str) -> str:
     return read_text(path, SPEC_MAX_BYTES, "spec file", "; remove what the mesh doesn't need")
 
 
-def parse_spec(path: str, text: str, mend: str = "") -> FleetSpec:
+def parse_spec(path: str, text: str, advice: str = "") -> FleetSpec:
     from agent.spec.parser import read_spec
 
     try:
         return read_spec(text)
     except LocalError as error:
-        raise Fail(USAGE, f"{path}: {error}{mend}") from error
+        raise Fail(USAGE, f"{path}: {error}{advice}") from error
 
 
-def _show_difference(
-    scope: Scope, goal: SpecTarget, now: CurrentSpec, diff: SpecDiff | None, warnings: list[str]
+def _print_dry_run(
+    scope: Scope, target: SpecTarget, current: CurrentSpec, diff: SpecDiff | None, warnings: list[str]
 ) -> None:
     if scope.json:
         for line in warnings:
             print_notice(f"  {line}")
-        row = blank_apply(goal, now)
+        row = blank_apply(target, current)
         print_json([{**row, "dry_run": True, "diff": None if diff is None else diff.document()}])
     else:
         print_text(
-            "\n".join([*map(_printable, preview_lines(goal, now, diff, warnings)), "nothing was sent"])
+            "\n".join([*map(_printable, preview_lines(target, current, diff, warnings)), "nothing was sent"])
         )
 
 
@@ -322,7 +360,8 @@ def print_result(scope: Scope, command: str, result: ApplyResult) -> int:
     if scope.json:
         print_json([result])
     warn_of_clock(f"mesh {result['mesh']}", result["skew_ms"])
-    if status := print_failure(command, result["target"], result):
+    status = print_failure(command, result["target"], result)
+    if status:
         return status
     if result["result"] == "accepted":
         print_notice(str(result["reason"]))

@@ -18,7 +18,14 @@ from typing import TYPE_CHECKING
 import click
 
 from discovery.errors import LocalError
-from tui.cli.commands.spec.apply import Proposal, parse_spec, print_result, read_spec_file, review_and_send
+from tui.cli.commands.spec.apply import (
+    Proposal,
+    parse_spec,
+    print_result,
+    read_spec_file,
+    review_and_send,
+    save_local_copy,
+)
 from tui.cli.common import is_terminal, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import choose_mesh
@@ -36,7 +43,7 @@ from tui.ops.apply_spec import (
 )
 from tui.ops.op_result import TAKEN
 from tui.ops.scope import Scope, print_notice
-from tui.ops.spec_files import TEMPLATE, configured_editor, drafts_folder, editor, save_copy
+from tui.ops.spec_files import TEMPLATE, configured_editor, drafts_folder, editor
 from tui.prompts import ask_yes
 
 if TYPE_CHECKING:
@@ -55,7 +62,7 @@ async def _read_active(scope: Scope, client: Client) -> tuple[SpecTarget, Curren
 
 
 async def apply_edit(scope: Scope, command: str, change: SpecEdit) -> int:
-    """Applies a small change. If another change wins the race, repeats this one on the newer spec."""
+    """Applies `change` to the active spec. After a concurrent update, retries on the newer spec until --timeout."""
     from tui.model.spec.spec_edits import edited_text
 
     deadline = time.monotonic() + scope.timeout_s
@@ -63,23 +70,23 @@ async def apply_edit(scope: Scope, command: str, change: SpecEdit) -> int:
     async with await connect_to_mesh(scope) as client:
         while True:
             target, current = await _read_active(scope, client)
-            where = f"mesh {target.mesh}"
+            source = f"mesh {target.mesh}"
             if current.spec is None:
-                raise Fail(FAILED, f"{where}: {current.unread}")
+                raise Fail(FAILED, f"{source}: {current.unread}")
             before = current.text or ""
             if is_retry and change.is_in(current.spec):
                 logger.debug("spec %s already contains this change", current.op_id)
-                warning = save_copy(scope.home, target.mesh, before)
-                if warning:
-                    print_notice(warning)
+                save_local_copy(scope, target.mesh, before)
                 return _print_unchanged(scope, command, target, current, "done")
+
             try:
                 text = edited_text(before, current.spec, change)
             except LocalError as error:
-                raise Fail(USAGE, f"{where}: {error}") from error
+                raise Fail(USAGE, f"{source}: {error}") from error
             if text == before:
                 return _print_unchanged(scope, command, target, current)
-            proposal = Proposal(where, text, parse_spec(where, text), command=command, is_edit=True)
+
+            proposal = Proposal(source, text, parse_spec(source, text), command=command, is_edit=True)
             result = await review_and_send(scope, target, current, proposal)
             if result is None:
                 return OK
@@ -194,7 +201,7 @@ def _edit_until_valid(
 
 
 def _run_editor(argv: list[str]) -> None:
-    # Ctrl+C belongs to the editor. Unlike SIG_IGN, a handler is not inherited.
+    # Only the editor should react to Ctrl+C. Unlike SIG_IGN, a handler is not inherited.
     previous_handler = signal.signal(signal.SIGINT, lambda number, frame: None)
     try:
         status = subprocess.call(argv)

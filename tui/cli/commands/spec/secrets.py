@@ -1,4 +1,4 @@
-"""`qd secrets`, and the steps that it shares with `qd contacts`: both keep a value that no command shows again."""
+"""`qd secrets`, and the functions for entering and removing secret values, which `qd contacts` also uses."""
 
 from __future__ import annotations
 
@@ -90,30 +90,34 @@ def remove(scope: Scope, name: str) -> int:
 
 
 def check_name(command: str, name: str) -> None:
-    """Fails for an invalid name, without quoting it: it may be the value."""
+    """Raises a usage error for an invalid name. The message omits the name, which may be a misplaced secret."""
     if not re.fullmatch(NAME_PATTERN, name):
         raise Fail(USAGE, f"{command}: NAME is invalid; {NAME_RULE}")
 
 
-def read_value(what: str, noun: str) -> bytes:
-    """Returns standard input without one line end at its end. A terminal doesn't show what is typed."""
+def read_value(command: str, noun: str) -> bytes:
+    """Reads a secret from a hidden prompt, or from piped input without its trailing newline."""
     if is_terminal(sys.stdin):
-        typed = ask_text(noun, default="", hide_input=True)
-        return checked_value(what, noun, str(typed).encode("utf-8", "surrogateescape"))
+        entered = ask_text(noun, default="", hide_input=True)
+        return checked_value(command, noun, str(entered).encode("utf-8", "surrogateescape"))
+    # Allow for CRLF, and one more byte to detect a value that is too large.
     data = sys.stdin.buffer.read(VALUE_MAX_BYTES + 3) if sys.stdin is not None else b""
-    return checked_value(what, noun, re.sub(rb"\r?\n\Z", b"", data))
+    return checked_value(command, noun, re.sub(rb"\r?\n\Z", b"", data))
 
 
-def checked_value(what: str, noun: str, value: bytes) -> bytes:
-    """Returns the value if a mesh can keep it."""
+def checked_value(command: str, noun: str, value: bytes) -> bytes:
+    """Returns the value. Raises a usage error if it is empty, is too large, or contains a NUL byte."""
     if not value:
-        raise Fail(USAGE, f"{what}: the {noun} is empty; pass it on standard input")
+        raise Fail(USAGE, f"{command}: the {noun} is empty; pass it on standard input")
     if len(value) > VALUE_MAX_BYTES:
-        raise Fail(USAGE, f"{what}: the {noun} is larger than 8 KiB; use at most {VALUE_MAX_BYTES:,} bytes")
+        raise Fail(
+            USAGE, f"{command}: the {noun} is larger than 8 KiB; use at most {VALUE_MAX_BYTES:,} bytes"
+        )
     if b"\0" in value:
         raise Fail(
             USAGE,
-            f"{what}: the {noun} has a NUL byte, which environment variables can't hold; encode it, for example with base64",
+            f"{command}: the {noun} has a NUL byte, which environment variables can't hold; "
+            "encode it, for example with base64",
         )
     return value
 
@@ -124,7 +128,7 @@ async def remove_named(
     name: str,
     find_warnings: Callable[[Client, str], Awaitable[list[str]]] | None = None,
 ) -> int:
-    """Removes a secret or a contact. The warnings come before the question, and also if nobody is asked."""
+    """Removes a secret or a contact, depending on `noun`. Prints the result of `find_warnings` first, even with --yes."""
     from tui.ops.sender import Target
 
     command = f"{noun}s remove"
@@ -138,13 +142,13 @@ async def remove_named(
     return print_outcome(scope, command, name, result, f"{noun} {name}: removed from mesh {client.mesh}")
 
 
-def print_outcome(scope: Scope, command: str, name: str, result: OpResult, done: str) -> int:
-    """Prints the line `done` or the error, and returns the exit status."""
+def print_outcome(scope: Scope, command: str, name: str, result: OpResult, success_text: str) -> int:
+    """Prints `success_text` or the op's error, and returns the exit status."""
     status = print_failure(command, name, result)
     if scope.json:
         print_json([{**printed_row(result), "name": name}])
     elif not status:
-        print_text(done)
+        print_text(success_text)
     if not status and result["reason"]:
         print_notice(result["reason"])
     return status

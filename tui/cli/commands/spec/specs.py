@@ -1,7 +1,8 @@
-"""`qd specs`: which specs were applied to a mesh, the text of each, and the difference between two."""
+"""`qd specs`: lists, prints and compares the specs that were applied to a mesh."""
 
 from __future__ import annotations
 
+import logging
 import sys
 from typing import TYPE_CHECKING
 
@@ -21,6 +22,11 @@ from tui.ops.spec_history import SpecHistory, read_history
 
 if TYPE_CHECKING:
     from tui.client.client import Client
+
+logger = logging.getLogger(__name__)
+
+
+DIFF_COLOURS = {"+": "green", "-": "red", "@": "cyan"}
 
 
 @click.group(cls=ListGroup)
@@ -71,7 +77,7 @@ async def _show(scope: Scope, name: str) -> None:
                 "at_ms": spec.at_ms,
                 "by": spec.by,
                 "in_force": spec.in_force,
-                "spec": _content(text),
+                "spec": _spec_json(text),
                 "text": text,
             }
         )
@@ -115,18 +121,25 @@ async def _diff(scope: Scope, name: str, other: str | None) -> None:
 
     async with await scope.attach_across() as client:
         history = await _history_with(scope, client, name)
-        found = history.find(name)
-        old, new = (history.before(found), found) if other is None else (found, history.find(other))
-        before, after = await history.text(old), await history.text(new)
-    names = ("no spec" if old is None else old.id), new.id
-    lines = list(unified_diff(before.splitlines(), after.splitlines(), *names, lineterm=""))
+        spec = history.find(name)
+        if other is None:
+            old = history.before(spec)
+            new = spec
+        else:
+            old = spec
+            new = history.find(other)
+        before = await history.text(old)
+        after = await history.text(new)
+
+    old_label = "no spec" if old is None else old.id
+    lines = list(unified_diff(before.splitlines(), after.splitlines(), old_label, new.id, lineterm=""))
     if scope.json:
         print_json(
             {
                 "mesh": history.mesh,
                 "from": None if old is None else old.id,
                 "to": new.id,
-                **_entries(before, after),
+                **_entry_changes(before, after),
                 "text": "".join(f"{line}\n" for line in lines),
             }
         )
@@ -136,28 +149,24 @@ async def _diff(scope: Scope, name: str, other: str | None) -> None:
     if not lines:
         print_notice("no difference: the same text")
     elif is_terminal(sys.stdout):
-        print_text(
-            "\n".join(
-                click.style(clean(line.replace("\t", "    ")), fg=_COLOURS.get(line[:1])) for line in lines
-            )
-        )
+        styled = [
+            click.style(clean(line.replace("\t", "    ")), fg=DIFF_COLOURS.get(line[:1])) for line in lines
+        ]
+        print_text("\n".join(styled))
     else:
         print_text("\n".join(lines))
 
 
-_COLOURS = {"+": "green", "-": "red", "@": "cyan"}
-
-
 def describe(history: SpecHistory, spec: ListedSpec) -> str:
-    """Describes a spec in a few words."""
+    """Returns a line with the spec's id, author and age, which also marks the active spec."""
     from agent.core.formatting import age
 
-    now = ", active" if spec.in_force else ""
-    return f"{spec.id} by {spec.by}, {age(history.wall_ms - spec.at_ms)} ago{now}"
+    suffix = ", active" if spec.in_force else ""
+    return f"{spec.id} by {spec.by}, {age(history.wall_ms - spec.at_ms)} ago{suffix}"
 
 
 def print_spec(text: str) -> None:
-    """Prints the text of a spec: exactly to a file or a program, without control characters on a terminal."""
+    """Prints the text of a spec. Removes control characters on a terminal, but not in piped output."""
     from tui.model.spec.spec_change import text_lines
 
     if is_terminal(sys.stdout):
@@ -166,7 +175,7 @@ def print_spec(text: str) -> None:
         click.echo(text, nl=not text.endswith("\n"))
 
 
-def _content(text: str) -> object:
+def _spec_json(text: str) -> object:
     """Returns the spec as JSON; None if this version can't read it."""
     import msgspec
 
@@ -175,17 +184,19 @@ def _content(text: str) -> object:
     try:
         return msgspec.to_builtins(read_spec(text, in_force=True))
     except LocalError:
+        logger.debug("this version can't parse the spec; returning only its text")
         return None
 
 
-def _entries(before: str, after: str) -> dict[str, object]:
-    """Returns the entries that differ, as `qd apply --json` lists them; None if this version can't read both specs."""
+def _entry_changes(before: str, after: str) -> dict[str, object]:
+    """Returns the added, removed, changed and unchanged entries. Each value is None if a spec can't be parsed."""
     from agent.spec.diff import diff_specs
     from agent.spec.parser import read_spec
 
     keys = ("added", "removed", "changed", "unchanged")
     try:
-        found = diff_specs(read_spec(before, in_force=True), read_spec(after, in_force=True)).document()
+        changes = diff_specs(read_spec(before, in_force=True), read_spec(after, in_force=True)).document()
     except LocalError:
+        logger.debug("this version can't parse both specs; comparing only their texts")
         return dict.fromkeys(keys)
-    return {key: found[key] for key in keys}
+    return {key: changes[key] for key in keys}

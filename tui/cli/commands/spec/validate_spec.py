@@ -1,4 +1,4 @@
-"""`qd apply --check`: finds the mistakes in a spec that show without keys or a mesh."""
+"""`qd apply --check`: validates a spec offline, without keys or a mesh."""
 
 from __future__ import annotations
 

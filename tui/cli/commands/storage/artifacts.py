@@ -29,12 +29,12 @@ if TYPE_CHECKING:
     from tui.client.client import Client
     from tui.ops.put_artifact import Stored
 
-NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
-REPLICAS = 3
+NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
+DEFAULT_REPLICAS = 3
 REPLICAS_MAX = 64
 REDRAW_EVERY_S = 0.1
-STANDARD = Path("-")
-"""Stands for standard input or output."""
+STDIO_PATH = Path("-")
+"""The file argument that means standard input or standard output."""
 
 
 class Download(TypedDict):
@@ -56,7 +56,7 @@ class Download(TypedDict):
 @click.option(
     "--replicas",
     type=click.IntRange(0, REPLICAS_MAX),
-    default=REPLICAS,
+    default=DEFAULT_REPLICAS,
     show_default=True,
     envvar="QD_REPLICAS",
     metavar="N",
@@ -81,54 +81,59 @@ def put(scope: Scope, file: Path, replicas: int, name: str | None) -> None:
       qd put app.tar.gz
     """
     scope = choose_mesh(scope)
-    if file != STANDARD:
+    if file != STDIO_PATH:
         run_async(_put(scope, file, replicas, name))
         return
     if name is None:
         raise Fail(USAGE, "put -: standard input has no name; add --name NAME")
-    with tempfile.TemporaryDirectory(prefix="qd-put-") as place:
-        given = Path(place, "stdin")
-        with given.open("wb") as kept:
-            shutil.copyfileobj(sys.stdin.buffer, kept)
-        run_async(_put(scope, given, replicas, name))
+    with tempfile.TemporaryDirectory(prefix="qd-put-") as folder:
+        spool_path = Path(folder, "stdin")
+        with spool_path.open("wb") as spool:
+            shutil.copyfileobj(sys.stdin.buffer, spool)
+        run_async(_put(scope, spool_path, replicas, name))
 
 
 async def _put(scope: Scope, file: Path, replicas: int, name: str | None) -> None:
     from agent.programs.copies.upload import UploadSource
 
-    name = _name(name if name is not None else file.name.lower(), file, given=name is not None)
-    offer = UploadSource(file)
-    try:
-        bar = Progress(f"reading {name}", offer.size)
-        await asyncio.to_thread(offer.compute_hash, bar.at)
-        bar.end()
-        began = time.monotonic()
-        async with await attach_to_keeper(scope) as client:
-            result = await _send(scope, client, offer, name, replicas)
-    finally:
-        offer.close()
-    if scope.json:
-        print_json({**result, "took_ms": round((time.monotonic() - began) * 1000, 1)})
+    if name is None:
+        name = file.name.lower()
+        _check_name(name, derived_from=file)
     else:
-        wanted = "no further copies" if not replicas else f"{replicas} copies requested"
+        _check_name(name)
+
+    upload = UploadSource(file)
+    try:
+        bar = Progress(f"reading {name}", upload.size)
+        await asyncio.to_thread(upload.compute_hash, bar.update)
+        bar.clear()
+        started_s = time.monotonic()
+        async with await attach_to_keeper(scope) as client:
+            result = await _send(scope, client, upload, name, replicas)
+    finally:
+        upload.close()
+    if scope.json:
+        print_json({**result, "took_ms": round((time.monotonic() - started_s) * 1000, 1)})
+    else:
+        copies = "no further copies" if not replicas else f"{replicas} copies requested"
         print_text(
-            f"{name}: {size(offer.size)} stored on {result['node']}, {wanted}; "
-            f"sha256 {offer.hash}; see `qd chains`"
+            f"{name}: {size(upload.size)} stored on {result['node']}, {copies}; "
+            f"sha256 {upload.hash}; see `qd chains`"
         )
 
 
-async def _send(scope: Scope, client: Client, offer: UploadSource, name: str, replicas: int) -> Stored:
-    """Signs the put for the node that answers, and serves the file to it."""
+async def _send(scope: Scope, client: Client, upload: UploadSource, name: str, replicas: int) -> Stored:
+    """Signs a `put` op for the connected node, and uploads the file to that node."""
     from tui.keys.signers import choose_signer, find_signer
     from tui.ops.put_artifact import put_artifact
 
     signer = await find_signer(scope.home, scope.operator_key)
     signer = await choose_signer(signer, client, client.id, "put")
-    bar = Progress(f"uploading {name}", offer.size)
+    bar = Progress(f"uploading {name}", upload.size)
     try:
-        return await put_artifact(client, signer, offer, name, replicas, bar.at)
+        return await put_artifact(client, signer, upload, name, replicas, bar.update)
     finally:
-        bar.end()
+        bar.clear()
 
 
 @click.command(cls=QdCommand)
@@ -152,23 +157,25 @@ def get(scope: Scope, name: str, output: Path | None) -> None:
     Example:
       qd get app.tar.gz --output /tmp/app.tar.gz
     """
-    if output != STANDARD:
+    if output != STDIO_PATH:
         result = run_async(_get(scope, name, output))
         if scope.json:
             print_json(result)
         else:
-            print_text(f"{result['file']}: {_got(result)}")
+            print_text(f"{result['file']}: {_download_summary(result)}")
         return
     if scope.json:
         raise Fail(USAGE, "get: --json and --output - both write to standard output; use one of them")
-    with tempfile.TemporaryDirectory(prefix="qd-get-") as place:
-        print_notice(f"{name}: {_got(run_async(_get(scope, name, Path(place, 'file'))))}")
-        with Path(place, "file").open("rb") as got:
-            shutil.copyfileobj(got, sys.stdout.buffer)
+    with tempfile.TemporaryDirectory(prefix="qd-get-") as folder:
+        path = Path(folder, "file")
+        result = run_async(_get(scope, name, path))
+        print_notice(f"{name}: {_download_summary(result)}")
+        with path.open("rb") as downloaded:
+            shutil.copyfileobj(downloaded, sys.stdout.buffer)
         sys.stdout.buffer.flush()
 
 
-def _got(result: Download) -> str:
+def _download_summary(result: Download) -> str:
     return f"{size(result['size'])}, verified; stored by {result['put_by']}"
 
 
@@ -181,17 +188,19 @@ async def _get(scope: Scope, name: str, output: Path | None) -> Download:
     from agent.programs.copies.put_op import decode_put
     from discovery import sshsig
 
-    _name(name, None, given=True)
+    _check_name(name)
     target = Path(name) if output is None else output
     if target.is_dir():
         target = target / name
     if not target.parent.is_dir():
         raise Fail(USAGE, f"{target.parent}: no such directory; specify a writable directory")
     target, _ = resolve_guarded(target)
-    began = time.monotonic()
+
+    started_s = time.monotonic()
     async with await attach_in_mesh(scope) as client:
-        found = await retry_during_node_update(client, lambda: client.artifact(name))
-        message, signature = found.get("message"), found.get("signature")
+        artifact = await retry_during_node_update(client, lambda: client.artifact(name))
+        message = artifact.get("message")
+        signature = artifact.get("signature")
         if not isinstance(message, bytes) or not isinstance(signature, str):
             raise RemoteError(
                 f"get {name}: {client.name} sent no valid signature; is it running a different version?"
@@ -207,18 +216,21 @@ async def _get(scope: Scope, name: str, output: Path | None) -> Download:
         bar = Progress(f"downloading {name}", put.size)
         path = target.with_name(f".{target.name}.{put.hash[:12]}.part")
         source = LinkSource(client.name, link, FETCH_METHODS)
-        want = WantedBlob(put.hash, put.size, put.list)
+        blob = WantedBlob(put.hash, put.size, put.list)
         try:
-            part = await fetch(
-                want, [source], lambda hashes: PartialFile(path, put.hash, put.size, hashes), progress=bar.at
+            partial_file = await fetch(
+                blob,
+                [source],
+                lambda hashes: PartialFile(path, put.hash, put.size, hashes),
+                progress=bar.update,
             )
-            await asyncio.to_thread(part.finish)
+            await asyncio.to_thread(partial_file.finish)
         except Refused as error:
             raise Refused(error.code, f"get {name}: {error.sentence}") from error
         except QuarterdeckError as error:
             raise type(error)(f"get {name}: {error}; run the same command again to continue") from error
         finally:
-            bar.end()
+            bar.clear()
         move_into_place(path, target)
         return {
             "result": "done",
@@ -227,51 +239,53 @@ async def _get(scope: Scope, name: str, output: Path | None) -> Download:
             "hash": put.hash,
             "size": put.size,
             "put_by": signer.fingerprint,
-            "holders": found.get("holders"),
+            "holders": artifact.get("holders"),
             "node": client.name,
-            "took_ms": round((time.monotonic() - began) * 1000, 1),
+            "took_ms": round((time.monotonic() - started_s) * 1000, 1),
         }
 
 
 class Progress:
     """Shows the progress of a transfer on one line, if there is a terminal."""
 
-    def __init__(self, what: str, total: int) -> None:
-        self._what = what
+    def __init__(self, label: str, total: int) -> None:
+        self._label = label
         self._total = total
-        self._drawn = 0.0
-        self._terminal = is_terminal(sys.stderr)
-        self._shown = False
+        self._drawn_at_s = 0.0
+        self._is_terminal = is_terminal(sys.stderr)
+        self._is_shown = False
 
-    def at(self, done: int) -> None:
-        """Shows that `done` bytes are transferred."""
+    def update(self, done: int) -> None:
+        """Redraws the line for `done` transferred bytes. Limits the redraw rate, but always draws the final update."""
         now = time.monotonic()
-        if not self._terminal or (now - self._drawn < REDRAW_EVERY_S and done != self._total):
+        if not self._is_terminal or (now - self._drawn_at_s < REDRAW_EVERY_S and done != self._total):
             return
-        self._drawn, self._shown = now, True
-        line = f"{self._what}: {share_words(done, self._total)} of {size(self._total)}"
+        self._drawn_at_s = now
+        self._is_shown = True
+        line = f"{self._label}: {_percent_text(done, self._total)} of {size(self._total)}"
         click.echo(f"\r{line}\x1b[K", err=True, nl=False)
 
-    def end(self) -> None:
+    def clear(self) -> None:
         """Clears the line for further output."""
-        if self._shown:
+        if self._is_shown:
             click.echo("\r\x1b[K", err=True, nl=False)
-            self._shown = False
+            self._is_shown = False
 
 
-def share_words(done: int | None, total: int | None) -> str:
-    """Formats a share in per cent; – if it isn't known yet."""
+def _percent_text(done: int | None, total: int | None) -> str:
+    """Returns `done` as a percentage of `total`, or a dash if a value is unknown or the total is zero."""
     if not isinstance(done, int) or not isinstance(total, int) or total <= 0:
         return "–"
     return f"{100 * done // total} %"
 
 
-def _name(name: str, file: Path | None, *, given: bool) -> str:
-    """Returns the artifact's name, if it is a legal one."""
-    if NAME.fullmatch(name):
-        return name
-    what = name if given or file is None else file.name
+def _check_name(name: str, derived_from: Path | None = None) -> None:
+    """Raises a usage error for an invalid artifact name. `derived_from` is the file that provided a default name."""
+    if NAME_PATTERN.fullmatch(name):
+        return
+    label = name
     fix = "use a-z, 0-9, dot, dash and underscore"
-    if not given:
+    if derived_from is not None:
+        label = derived_from.name
         fix = f"name it with --name; {fix}"
-    raise Fail(USAGE, f"{what}: not a valid name for a stored file; {fix}")
+    raise Fail(USAGE, f"{label}: not a valid name for a stored file; {fix}")

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import logging
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
-from itertools import cycle
 from typing import TYPE_CHECKING
 
 import click
@@ -25,10 +25,14 @@ from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
     from tui.client.client import Client
+    from tui.ops.op_result import OpResult
+
+logger = logging.getLogger(__name__)
+
 
 RECORDS_SHOWN = 2_048
 NOT_WRITTEN_CODES = ("not_held", "in_update", "leaving", "unknown")
-"""Refusals after which another holder may be tried."""
+"""Error codes that guarantee that the record wasn't written, so that retrying on another node can't duplicate it."""
 
 
 @click.command(cls=QdCommand)
@@ -44,10 +48,10 @@ def append(scope: Scope, chain: str, file: str) -> int:
     Example:
       qd append notes today.txt
     """
-    return run_async(_append(choose_mesh(scope), _named(chain), _read(file)))
+    return run_async(_append(choose_mesh(scope), _checked_chain_name(chain), _read_record(file)))
 
 
-def _named(chain: str) -> str:
+def _checked_chain_name(chain: str) -> str:
     from agent.programs.copies.user_chains import is_user_chain
 
     if not is_user_chain(chain):
@@ -55,43 +59,55 @@ def _named(chain: str) -> str:
     return chain
 
 
-def _read(file: str) -> bytes:
+def _read_record(file: str) -> bytes:
     from agent.core.ops.message import APPEND_MAX_BYTES
 
     too_large = ", the limit for a record; store larger files with `qd put`"
     return read_input(file, APPEND_MAX_BYTES, "file", too_large)
 
 
-async def _append(scope: Scope, chain: str, content: bytes) -> int:
-    """Hands the record to the first holder that takes it. One that is being updated is waited for."""
-    from agent.core.formatting import elapsed
+async def _send_record(scope: Scope, client: Client, chain: str, content: bytes) -> OpResult:
+    """Tries each node that stores the chain until one accepts the record, and returns the last result.
+
+    If a node is being updated, repeats the attempts until --timeout.
+    """
     from agent.core.ops.message import RETRY_CODES
     from tui.ops.sender import OpSender
 
-    async with await attach_in_mesh(scope) as client:
-        holders = (await client.ask(HOLDERS, HoldersRequest(chain=chain))).get("holders")
-        if not isinstance(holders, list) or not holders or not all(isinstance(h, dict) for h in holders):
-            raise RemoteError(
-                f"append {chain}: {client.name} lists no node that stores the chain; is it running a different version?"
-            )
-        sender = OpSender(client, await scope.signer())
-        fields = {"chain": chain, "sha256": hashlib.sha256(content).hexdigest()}
-        until, updating = time.monotonic() + scope.timeout_s, False
-        for holder in cycle(holders):
+    holders = (await client.ask(HOLDERS, HoldersRequest(chain=chain))).get("holders")
+    if not isinstance(holders, list) or not holders or not all(isinstance(each, dict) for each in holders):
+        raise RemoteError(
+            f"append {chain}: {client.name} lists no node that stores the chain; is it running a different version?"
+        )
+
+    sender = OpSender(client, await scope.signer())
+    fields = {"chain": chain, "sha256": hashlib.sha256(content).hexdigest()}
+    deadline_s = time.monotonic() + scope.timeout_s
+    should_retry = False
+    while True:
+        for holder in holders:
             result = await sender.attempt(
                 "append", str(holder.get("id")), fields, scope.timeout_s, content=content
             )
             result |= {"target": holder.get("name"), "id": holder.get("id"), "mesh": client.mesh}
             if result["result"] != "unreachable" and result["code"] not in NOT_WRITTEN_CODES:
-                break
-            updating = updating or result["code"] in RETRY_CODES
-            if holder is holders[-1]:
-                if not updating or time.monotonic() >= until:
-                    break
-                await asyncio.sleep(RETRY_INTERVAL_S)
+                return result
+            logger.debug("%s didn't store the record: %s", holder.get("name"), result["result"])
+            should_retry = should_retry or result["code"] in RETRY_CODES
+        if not should_retry or time.monotonic() >= deadline_s:
+            return result
+        await asyncio.sleep(RETRY_INTERVAL_S)
+
+
+async def _append(scope: Scope, chain: str, content: bytes) -> int:
+    from agent.core.formatting import elapsed
+
+    async with await attach_in_mesh(scope) as client:
+        result = await _send_record(scope, client, chain, content)
     if scope.json:
         print_json([printed_row({**result, "chain": chain})])
-    if status := print_failure("append", chain, result):
+    status = print_failure("append", chain, result)
+    if status:
         return status
     if result["recorded"] == "local":
         print_notice(f"append {chain}: so far only {result['target']} has the record")
@@ -119,14 +135,15 @@ def tail(scope: Scope, chain: str) -> None:
     Example:
       qd tail notes --follow
     """
-    run_async(_tail(scope, _named(chain)))
+    run_async(_tail(scope, _checked_chain_name(chain)))
 
 
 async def _tail(scope: Scope, chain: str) -> None:
     from agent.views.event_dedup import SeenLines
 
     limit = RECORDS_SHOWN if scope.options["limit"] is None else scope.options["limit"]
-    follow, printed = scope.options["follow"], SeenLines()
+    follow = scope.options["follow"]
+    printed = SeenLines()
 
     @contextlib.asynccontextmanager
     async def connect() -> AsyncIterator[Client]:
@@ -152,8 +169,8 @@ async def _tail(scope: Scope, chain: str) -> None:
 
     @retry_on_lost_link
     async def show_all() -> None:
-        async with connect() as client, contextlib.aclosing(rows(client)) as found:
-            async for row in found:
+        async with connect() as client, contextlib.aclosing(rows(client)) as records:
+            async for row in records:
                 show(row)
 
     if follow:

@@ -19,13 +19,13 @@ pytestmark = pytest.mark.real_time
 ROOT = Path(__file__).parents[5]
 WATCH = """
 import os, sys
-from tui.cli.commands.alerting.watched_job import WatchedJob, end_as
+from tui.cli.commands.alerting.watched_job import WatchedJob, exit_like_job
 os.environ["SSL_CERT_FILE"] = "from sitecustomize"
 job = WatchedJob(sys.argv[2:])
 status = job.wait()
 with open(sys.argv[1], "wb") as file:
     file.write(job.tail())
-end_as(status)
+exit_like_job(status)
 """
 QD = "import sys; from tui.cli import main; sys.exit(main())"
 

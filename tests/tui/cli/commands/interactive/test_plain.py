@@ -11,21 +11,21 @@ import click
 from agent.views.locator import Locator
 from agent.views.registry import VIEWS
 from tests.tui.console.fake_client import daemons, event
-from tui.cli.commands.interactive.plain import PAGE, Rows, SpokenOutput
+from tui.cli.commands.interactive.plain import PAGE_ROWS, RowPager, SpokenOutput
 from tui.cli.text_table import SPOKEN, table
 
 
 def test_newest_events_come_first_and_the_rest_where_it_is_wanted() -> None:
-    events = [event("daemon.started", "web-1", at, daemon=f"job-{at}") for at in range(PAGE + 2)]
-    rows = Rows()
+    events = [event("daemon.started", "web-1", at, daemon=f"job-{at}") for at in range(PAGE_ROWS + 2)]
+    rows = RowPager()
     printed = rows.begin(VIEWS["events"], events, Locator("events"), "").splitlines()
-    assert f"job-{PAGE + 1} started" in printed[0] and printed[-1] == "2 more; type more to hear them"
+    assert f"job-{PAGE_ROWS + 1} started" in printed[0] and printed[-1] == "2 more; type more to hear them"
     assert "job-0 started" in rows.more().splitlines()[-1]
     assert rows.more() == "no more output"
 
 
 def test_services_are_told_with_their_reasons() -> None:
-    printed = Rows().begin(VIEWS["daemons"], daemons(), Locator("daemons"), "").splitlines()
+    printed = RowPager().begin(VIEWS["daemons"], daemons(), Locator("daemons"), "").splitlines()
     assert printed[0].startswith("crasher: crash looping, exit status 1")
 
 

@@ -11,7 +11,7 @@ import pytest
 from agent.core.lists.nodes import decode_node
 from agent.process.home import Home
 from tests.tui.deploy.test_python_check import BUILDS
-from tui.cli.commands.setup.doctor import _of_hosts, local_checks
+from tui.cli.commands.setup.doctor import _check_hosts, local_checks
 
 
 @pytest.mark.parametrize("off", ["1", ""])
@@ -57,7 +57,7 @@ def test_first_line_of_a_host_names_its_trouble(
     row: dict[str, object], state: Any, ok: bool | None, text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("QD_DEPLOY_PYTHON", "system")
-    first = asyncio.run(_of_hosts([decode_node({**ROW, **row})], {"web-1": state}, set()))[0]
+    first = asyncio.run(_check_hosts([decode_node({**ROW, **row})], {"web-1": state}, set()))[0]
     assert (first["node"], first["ok"]) == ("web-1", ok) and text in first["text"]
 
 
@@ -68,10 +68,10 @@ def test_newer_python_is_offered_only_if_deploy_would_bring_it(
     monkeypatch.setenv("QD_DEPLOY_PYTHON", chosen)
     monkeypatch.setattr("tui.deploy.python_builds.list_builds", lambda: BUILDS)
     assert (
-        "newer Python" in str(asyncio.run(_of_hosts([decode_node(ROW)], {"web-1": WELL}, set())))
+        "newer Python" in str(asyncio.run(_check_hosts([decode_node(ROW)], {"web-1": WELL}, set())))
     ) is warns
 
 
 def test_host_with_an_older_version_gets_a_warning() -> None:
-    checks = asyncio.run(_of_hosts([decode_node({**ROW, "level": 5})], {}, set()))
+    checks = asyncio.run(_check_hosts([decode_node({**ROW, "level": 5})], {}, set()))
     assert "0.5, older than this qd" in str(checks)
