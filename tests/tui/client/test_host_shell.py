@@ -176,6 +176,12 @@ def test_options_stand_before_the_command_and_not_in_it(args: str, options: Any,
     assert given == {"node": "web", **({"words": words} if words else {}), **options}
 
 
+def test_an_option_without_its_value_is_a_usage_error() -> None:
+    for args in (["--via"], ["web", "--via"]):
+        with pytest.raises(click.UsageError, match="requires an argument"):
+            ssh.parse_args(click.Context(ssh, info_name="ssh"), args)
+
+
 def test_settings_of_ssh_neither_redirect_nor_hang_a_command(
     home: Home, sshd: Sshd, tmp_path: Path, socket_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

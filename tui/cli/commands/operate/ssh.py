@@ -42,14 +42,19 @@ class SshCommand(QdCommand):
         before = args[:node_index]
         after = args[node_index + 1 :]
         count = 0 if "--" in before else self._count_option_args(after)
-        if count:
+        if count > len(after):
+            args = [*before, *after]  # The last option lacks its value, which click reports.
+        elif count:
             # Move these options in front of NODE, where click stops parsing options.
             options = [arg for arg in after[:count] if arg != "--"]
             args = [*before, *options, "--", args[node_index], *after[count:]]
         return super().parse_args(ctx, args)
 
     def _count_option_args(self, args: list[str]) -> int:
-        """Returns the number of leading arguments that are options, their values, or a final `--`."""
+        """Returns the number of leading arguments that are options, their values, or a final `--`.
+
+        The number exceeds `len(args)` if the last option lacks its value.
+        """
         takes_value: set[str] = set()
         for param in self.params:
             if isinstance(param, click.Option) and not param.is_flag:
@@ -58,9 +63,9 @@ class SshCommand(QdCommand):
         index = 0
         while index < len(args) and args[index].startswith("-"):
             index += 2 if args[index] in takes_value else 1
-            if args[index - 1] == "--":
+            if index > len(args) or args[index - 1] == "--":
                 break
-        return min(index, len(args))
+        return index
 
 
 @click.command(cls=SshCommand)
