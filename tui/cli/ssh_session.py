@@ -170,24 +170,24 @@ def run(words: Sequence[str]) -> int:
 @scoped("read_only", "plain", reach=("mesh",))
 def console(scope: Scope, view: tuple[str, ...]) -> int:
     """Runs the console on VIEW."""
-    from tui.cli.commands.interactive.plain import converse, drawable
+    from tui.cli.commands.interactive.plain import run_prompt_loop, supports_full_screen
 
     locator = " ".join(view)
-    if scope.options["plain"] or not drawable():
-        return converse(scope, locator, run)
+    if scope.options["plain"] or not supports_full_screen():
+        return run_prompt_loop(scope, locator, run)
     return asyncio.run(_console(scope, locator))
 
 
 async def _console(scope: Scope, locator: str) -> int:
     from discovery.links import agent_keys
-    from tui.cli.commands.interactive.console import LateSigner
+    from tui.cli.commands.interactive.console import LazySigner
     from tui.client import attach
     from tui.console.app import QuarterdeckApp
     from tui.console.options import ConsoleOptions
 
     assert attach.given_client is not None
     keys = await agent_keys()
-    signer = LateSigner(scope.home, None)
+    signer = LazySigner(scope.home, None)
     forwarding_hint = "connect with `ssh -A`, so that your ssh-agent can sign commands"
     options = ConsoleOptions(
         locator=locator,

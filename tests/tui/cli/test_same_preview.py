@@ -200,7 +200,7 @@ def test_every_interface_shows_the_same_preview(mesh, home, qd, questions, capfd
 
     monkeypatch.setenv("QD_HOME", str(home.root))
     monkeypatch.setattr("sys.stdin", io.StringIO())
-    plain.converse(Scope(home, None, None, None, False, {}), case.command, main)
+    plain.run_prompt_loop(Scope(home, None, None, None, False, {}), case.command, main)
     assert_same_preview(capfd.readouterr().err, forecast)
     assert questions == [case.count, case.count]
     assert mesh.ops == []

@@ -254,7 +254,7 @@ class FakeFleet:
         patch.setattr(membership, "POLL_INTERVAL_S", 1.0)
         patch.setattr("tui.keys.signers.agent_keys", no_keys)
         patch.setattr("tui.ops.sender.OpSender", lambda client, signer: client)
-        patch.setattr("tui.cli.commands.alerting.contacts.say_alert_gap", do_nothing)
+        patch.setattr("tui.cli.commands.alerting.contacts.warn_of_alert_gap", do_nothing)
         patch.setattr("tui.cli.commands.setup.deploy.run_async", self.run)
         patch.setattr("tui.cli.commands.setup.undeploy.run_async", self.run)
         patch.setattr("os.fsync", lambda descriptor: None)

@@ -11,7 +11,7 @@ from agent.views.overview import all_healthy_text, overview, without_lasting_not
 from agent.views.registry import LIST_VIEWS
 from tests.tui.console.console_fixture import NORMAL, console
 from tests.tui.console.fake_client import FakeClient, first_frame, row
-from tui.cli.commands.monitor.status import sentence
+from tui.cli.commands.monitor.status import problem_sentence
 
 ON_NAS = {"node": "nas", "node_id": f"{1:016x}", "mesh": "alpha"}
 
@@ -32,7 +32,7 @@ def lines_of(name: str, *rows: dict[str, Any], nodes: Any = ()) -> list[Any]:
 
 
 def sentences(name: str, *rows: dict[str, Any]) -> list[str]:
-    return [sentence(each) for each in lines_of(name, *rows)]
+    return [problem_sentence(each) for each in lines_of(name, *rows)]
 
 
 def test_each_trouble_is_named_with_its_place_and_reason() -> None:
@@ -64,7 +64,7 @@ def test_check_that_nobody_probes_is_noted() -> None:
         "lost": True,
     }
     [found] = lines_of("unwatched", unknown)
-    assert found.is_note and sentence(found) == "check api not watched: secret tok is missing"
+    assert found.is_note and problem_sentence(found) == "check api not watched: secret tok is missing"
     assert all_healthy_text([found]) == "all healthy, but not watched: check api"
     never = lines_of("unwatched", {**ON_NAS, "subject": "/dev/sda", "reason": "no smartctl"})
     assert all_healthy_text(never) == "all healthy" and without_lasting_notes([found, *never]) == [found]
@@ -80,7 +80,7 @@ def test_check_that_is_down_with_all_its_hosts_is_a_note() -> None:
         for name, hosts in (("files", "a"), ("shop", "ab"), ("far", ""))
     ]
     found = lines_of("checks", *rows, nodes=[NodeRow({"id": "a", "state": "dead"}, 0.0)])
-    assert [(sentence(each), each.is_note) for each in found] == [
+    assert [(problem_sentence(each), each.is_note) for each in found] == [
         ("shop down", False),
         ("far down", False),
         ("files down with a dead host", True),
@@ -126,9 +126,12 @@ def test_full_disk_is_on_the_first_screen_and_its_key_leads_to_it() -> None:
 def test_service_counts_as_its_alert_judges_it() -> None:
     unit = {**ON_NAS, "kind": "unit", "name": "shop.service"}
     [ignored] = lines_of("daemons", {**unit, "state": "failed", "failing": False})
-    assert ignored.is_note and sentence(ignored) == "shop.service on nas failed; nothing is sent"
+    assert ignored.is_note and problem_sentence(ignored) == "shop.service on nas failed; nothing is sent"
     [between_crashes] = lines_of("daemons", {**unit, "state": "running", "failing": True, "age_ms": 2000})
-    assert not between_crashes.is_note and sentence(between_crashes) == "shop.service on nas crash looping"
+    assert (
+        not between_crashes.is_note
+        and problem_sentence(between_crashes) == "shop.service on nas crash looping"
+    )
 
 
 def test_row_that_is_not_understood_is_never_taken_for_well() -> None:

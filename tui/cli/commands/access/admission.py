@@ -120,7 +120,7 @@ def join(scope: Scope, token: str) -> None:
     run_async(_join(scope, decode_token(token)))
 
 
-def join_with(scope: Scope, text: str) -> str:
+def join_with_token(scope: Scope, text: str) -> str:
     """Joins the mesh of the invitation token `text`, and returns the mesh's name."""
     from agent.mesh.admission.invitations import decode_token
 

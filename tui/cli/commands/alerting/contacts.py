@@ -22,7 +22,13 @@ from agent.spec.schedule import check_timezone, local_text, next_time
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from discovery.wording import span_text
-from tui.cli.commands.spec.secrets import check_name, checked_value, print_outcome, read_value, remove_named
+from tui.cli.commands.spec.secrets import (
+    check_name,
+    checked_value,
+    print_outcome,
+    read_value,
+    remove_stored_value,
+)
 from tui.cli.common import STDIN, print_json, print_text, run_async, scoped
 from tui.cli.completion import contact_names
 from tui.cli.list_arguments import ListGroup, list_arguments
@@ -227,10 +233,10 @@ def remove(scope: Scope, name: str) -> int:
     Example:
       qd contacts remove phone
     """
-    return run_async(remove_named(choose_mesh(scope), "contact", name, removal_warnings))
+    return run_async(remove_stored_value(choose_mesh(scope), "contact", name, removal_warnings))
 
 
-async def say_alert_gap(connect: Callable[[], Awaitable[Client]]) -> None:
+async def warn_of_alert_gap(connect: Callable[[], Awaitable[Client]]) -> None:
     """Warns on stderr if a mesh's alerts would reach no contact, or if only one host can send them."""
     with log_and_ignore(logger, "listing the contacts", QuarterdeckError):
         _print_gaps(await (await connect()).fetch(CONTACTS))

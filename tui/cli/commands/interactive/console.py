@@ -158,7 +158,7 @@ async def run_app(
     from agent.core.settings.config import custom_commands, read_section
 
     settings = read_section("console", scope.home.config)
-    signer = LateSigner(scope.home, scope.operator_key)
+    signer = LazySigner(scope.home, scope.operator_key)
     await signer.unlock()
 
     from tui.cli.commands.interactive.splash import Splash
@@ -247,7 +247,7 @@ async def _shell_command(scope: Scope, client: Client, row: ListedNode, argv: Se
     return await shell_command(scope.home, scope.operator_key, client, row, argv)
 
 
-class LateSigner:
+class LazySigner:
     """Loads the operator's key on first use, so that loading the key doesn't delay the console's start."""
 
     def __init__(self, home: Home, operator_key: Path | None) -> None:

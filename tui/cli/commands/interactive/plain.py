@@ -47,7 +47,7 @@ Command = Callable[[list[str]], int]
 """Runs one command of `qd` and returns its exit status."""
 
 
-def drawable() -> bool:
+def supports_full_screen() -> bool:
     """Returns True if stdin and stdout are a terminal that supports the full-screen console."""
     return (
         is_terminal(sys.stdin)
@@ -75,7 +75,7 @@ def run_plain_console(scope: Scope, first_line: str) -> int:
     if scope.home.root is not None:
         os.environ["QD_HOME"] = str(scope.home.root)
     if scope.via is not None or scope.home.running() or KnownHosts(scope.home).meshes():
-        return converse(scope, first_line, qd)
+        return run_prompt_loop(scope, first_line, qd)
 
     meshes = meshes_to_join(scope.home, scope.mesh)
     if not meshes:
@@ -84,7 +84,7 @@ def run_plain_console(scope: Scope, first_line: str) -> int:
     nodes = start_console_nodes(scope.home, meshes)
     try:
         asyncio.run(_wait_until_ready(nodes[0]))
-        return converse(scope, first_line, qd)
+        return run_prompt_loop(scope, first_line, qd)
     finally:
         asyncio.run(stop_console_nodes(nodes))
 
@@ -145,7 +145,7 @@ class RowPager:
         return "\n".join(lines) or "no more output"
 
 
-def converse(scope: Scope, first_line: str, command: Command) -> int:
+def run_prompt_loop(scope: Scope, first_line: str, command: Command) -> int:
     """Handles `first_line`, and then prompts for more lines until the user quits or the input ends.
 
     An empty `first_line` prints the summary of the fleet.
@@ -231,10 +231,10 @@ async def _print_summary(scope: Scope) -> None:
     """Prints the node counts of each mesh, and then all problems, worst first."""
     from agent.views.overview import without_lasting_notes
     from agent.views.plain_text import describe_meshes
-    from tui.cli.commands.monitor.status import read_status, sentence
+    from tui.cli.commands.monitor.status import problem_sentence, read_status
 
     status = await read_status(scope)
-    problems = list(map(sentence, without_lasting_notes(status.problems)))
+    problems = list(map(problem_sentence, without_lasting_notes(status.problems)))
     firing = status.fleet.firing
     if firing:
         problems.insert(0, f"{counted(firing, 'alert')} firing; type alerts to see them")

@@ -189,7 +189,7 @@ def _top_at(scope: Scope, selection: RowSelection, at_ms: int, by: str, limit: i
         first = listing
         listing = run_async(read_list(scope, USAGE, selection.hosts, at_ms=max(0, at_ms + MINUTE_MS - 1)))
         end_times |= {row.at_ms for row in listing.typed_rows()}
-        listing.rows = whole_minute([*first.rows, *listing.rows], at_ms + MINUTE_MS)
+        listing.rows = merge_minute_samples([*first.rows, *listing.rows], at_ms + MINUTE_MS)
     _keep_largest(listing, selection, by, limit)
     listing.notes = [note for note in listing.notes if note.code != AWAY]
 
@@ -214,7 +214,7 @@ def _keep_largest(listing: Listing[ListedProcess], selection: RowSelection, by: 
     del listing.rows[limit:]
 
 
-def whole_minute(rows: Sequence[Row], end_ms: int) -> list[Row]:
+def merge_minute_samples(rows: Sequence[Row], end_ms: int) -> list[Row]:
     """Merges per-minute usage samples into one row per service, for the minute that ends at `end_ms`.
 
     Memory is the peak of the samples. CPU is their average, weighted by each sample's overlap with that minute.

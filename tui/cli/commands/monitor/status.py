@@ -87,7 +87,7 @@ def status(scope: Scope) -> int:
         print_json({"well": not faults, "hosts": count_hosts(fleet), **msgspec.to_builtins(sections)})
     else:
         has_several_meshes = len(fleet.meshes()) > 1 or len(scope.home.meshes()) > 1
-        describe = _sentence_with_mesh if has_several_meshes else sentence
+        describe = _sentence_with_mesh if has_several_meshes else problem_sentence
         note_texts = [*map(describe, notes), *gap_notes(fleet, name_meshes=has_several_meshes)]
         lines = [*map(describe, faults), *(f"note: {note}" for note in note_texts)]
         if len(lines) > LINES_MAX:
@@ -218,7 +218,7 @@ def _outdated_agent_notes(client: Client, fleet: Fleet) -> list[ProblemLine]:
     return [ProblemLine(NOTED, "", ("newer checks",), "may be missing", reason=reason, is_blind_spot=True)]
 
 
-def sentence(problem: ProblemLine) -> str:
+def problem_sentence(problem: ProblemLine) -> str:
     """Returns the problem's line of `qd status`, with a remark if no notification is sent for the problem."""
     text = plain_sentence(problem)
     return f"{text}; nothing is sent" if problem.is_unsent else text
@@ -228,8 +228,8 @@ def _sentence_with_mesh(problem: ProblemLine) -> str:
     """Returns the problem's line with the name of its mesh, because two meshes may use the same host names."""
     meshes = sorted({case.mesh for case in problem.cases} - {""})
     if len(meshes) != 1 or problem.view == "meshes":
-        return sentence(problem)
-    return f"{with_mesh_option(sentence(problem), meshes[0])} (mesh {meshes[0]})"
+        return problem_sentence(problem)
+    return f"{with_mesh_option(problem_sentence(problem), meshes[0])} (mesh {meshes[0]})"
 
 
 def _entries(problems: list[ProblemLine]) -> Iterator[Entry]:
@@ -237,11 +237,11 @@ def _entries(problems: list[ProblemLine]) -> Iterator[Entry]:
     for problem in problems:
         if not problem.cases:
             subject = ", ".join(problem.names) or problem.brief or problem.what
-            yield Entry(None, None, subject, sentence(problem))
+            yield Entry(None, None, subject, problem_sentence(problem))
         for case in problem.cases:
             single_case = replace(problem, names=(case.title,), reason=case.reason, cases=(case,))
             if not problem.names:  # a notice has the whole sentence in each case
                 single_case = replace(problem, what=case.reason)
-            text = sentence(problem if len(problem.cases) == 1 else single_case)
+            text = problem_sentence(problem if len(problem.cases) == 1 else single_case)
             since_ms = None if case.since_ms is None else round(case.since_ms)
             yield Entry(case.node or None, case.mesh or None, case.subject, text, since_ms)

@@ -240,7 +240,7 @@ async def _copy(
     else:
         _print_results(results)
         _print_then_results(results, destination.then)
-    warn(results, destination)
+    warn_of_permissions(results, destination)
     say_unconfirmed(condition, not destination.then and any(row["confirm_id"] for row in results))
     statuses = [FAILED if row["status"] else exit_status(row) for row in results]
     statuses += [status for _, status, _ in missed]
@@ -443,7 +443,7 @@ def _incomplete_hosts(rows: Sequence[CopyResult]) -> list[str]:
     return sorted(failed & succeeded)
 
 
-def warn(rows: Sequence[CopyResult], destination: Destination) -> None:
+def warn_of_permissions(rows: Sequence[CopyResult], destination: Destination) -> None:
     """Warns if a copied file may have wider permissions than the operator expects."""
     done = [row for row in rows if row["result"] == "done"]
     old = sorted({row["node"] for row in done if row["old_build"]})

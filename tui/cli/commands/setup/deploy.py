@@ -224,7 +224,7 @@ async def _finish_setup(
     is_interactive: bool,
 ) -> None:
     """Grants access to the console over ssh, connects the operator's meshes, and suggests remaining setup steps."""
-    from tui.cli.commands.alerting.contacts import say_alert_gap
+    from tui.cli.commands.alerting.contacts import warn_of_alert_gap
     from tui.cli.commands.setup.workstation_offer import offer_to_stop
 
     ssh_args = f"-p {running[0].port} operator@{running[0].plan.host.name}"
@@ -234,4 +234,4 @@ async def _finish_setup(
         suggest_mesh(membership.mesh)
     await offer_to_stop(scope, membership.mesh, is_interactive)
     if not membership.is_apart:
-        await say_alert_gap(membership.client)
+        await warn_of_alert_gap(membership.client)

@@ -86,7 +86,7 @@ def remove(scope: Scope, name: str) -> int:
     Example:
       qd secrets remove db
     """
-    return run_async(remove_named(choose_mesh(scope), "secret", name))
+    return run_async(remove_stored_value(choose_mesh(scope), "secret", name))
 
 
 def check_name(command: str, name: str) -> None:
@@ -122,7 +122,7 @@ def checked_value(command: str, noun: str, value: bytes) -> bytes:
     return value
 
 
-async def remove_named(
+async def remove_stored_value(
     scope: Scope,
     noun: str,
     name: str,

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.tui.cli.run_qd import Qd, one_line
-from tui.cli.commands.operate.copy_files import Destination, warn
+from tui.cli.commands.operate.copy_files import Destination, warn_of_permissions
 
 
 @pytest.mark.parametrize(
@@ -67,5 +67,5 @@ def test_copy_of_a_closed_file_warns_only_where_others_can_read_it(
     file = tmp_path / "secret"
     file.touch(mode=0o600)
     row = {"node": "web-1", "file": str(file), "result": "done", "created": True, "old_build": False}
-    warn([{**row, "open_to_all": open_to_all}], Destination("/srv/secret", False, None, None))
+    warn_of_permissions([{**row, "open_to_all": open_to_all}], Destination("/srv/secret", False, None, None))
     assert ("all users can read the new file on web-1" in capsys.readouterr().err) is warned
