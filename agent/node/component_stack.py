@@ -32,8 +32,9 @@ class ComponentStack(AsyncExitStack):
         self.push_async_callback(self._close, component)
 
     def add_log(self, events: EventLog, writer: LineWriter) -> None:
-        """Registers the log writer to be closed. Errors are emitted to `events` until then, and printed to stderr
-        afterwards.
+        """Registers the log writer to be closed.
+
+        Errors are emitted to `events` until then, and printed to stderr afterwards.
         """
         self.add(writer)
         self._events = events

@@ -50,7 +50,7 @@ def make_api(resources: NodeResources, gossip: Gossip, network: Network, workloa
         is_across_nat=lambda member: is_across_nat(member, swim.local.record),
         is_host=swim.local.record.is_host,
     )
-    rows.keep_admin_state(workload.chains.admin.state())
+    rows.apply_admin_state(workload.chains.admin.state())
     code = CodeWatch(context.name, context.build, workload.engine.daemons.outdated_classes)
     link_auth = LinkAuth(
         context,

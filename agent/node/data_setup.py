@@ -127,9 +127,7 @@ class NodePutPolicy:
         )
 
     def authorize(self, message: bytes, signature: str, peer_addr: str | None) -> AuthorizedPut:
-        """Verifies a signed upload request and returns it decoded. Raises Refused, and records that, if it isn't
-        allowed.
-        """
+        """Verifies a signed upload request and returns it decoded. Raises Refused, and records that, if it isn't allowed."""
         try:
             authorized = self._authorize(message, signature, peer_addr)
             # Replicas go to other hosts, so the signer must be an operator of the whole mesh.

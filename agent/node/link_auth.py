@@ -257,8 +257,9 @@ class LinkAuth:
             self._report(code, addr, key_fingerprint)
 
     def _report(self, code: str, addr: Addr, key_fingerprint: str | None) -> None:
-        """Emits `login.refused`, at most REPORTS_PER_MINUTE times a minute. Repeats of a reported refusal are only
-        counted.
+        """Emits `login.refused`, at most REPORTS_PER_MINUTE times a minute.
+
+        Repeats of a reported refusal are only counted.
         """
         refusal_key = (code, addr[0], key_fingerprint)
         if refusal_key in self._repeats:
@@ -274,9 +275,7 @@ class LinkAuth:
             self._tasks.spawn(self._report_repeats(code, addr, key_fingerprint))
 
     async def _report_repeats(self, code: str, addr: Addr, key_fingerprint: str | None) -> None:
-        """Emits the number of repeats of a refusal every REPEATS_COUNTED_FOR_S, and stops after a period without
-        repeats.
-        """
+        """Emits the number of repeats of a refusal every REPEATS_COUNTED_FOR_S, and stops after a period without repeats."""
         refusal_key = (code, addr[0], key_fingerprint)
         while True:
             await asyncio.sleep(REPEATS_COUNTED_FOR_S)

@@ -257,7 +257,7 @@ class NodeMethods:
             chains=chains,
             host_failures=workload.host_failures,
             last_copies=workload.last_copies,
-            changes=self._related_changes.own_soon,
+            changes=self._related_changes.own_changes_if_ready,
         )
         self._spec_methods = SpecMethods(context, chains)
         self._audit_methods = AuditMethods(
@@ -408,7 +408,7 @@ class NodeMethods:
             member_rows,
             self._network.federation.inventory,
             others=self._remote_rows,
-            daemons_by_spec=self._missing_daemons.belonging_to,
+            daemons_by_spec=self._missing_daemons.assigned_to_dead_node,
             turns=self._workload.jobs.turns,
             report_sources=self._report_sources,
         )
@@ -433,7 +433,7 @@ class NodeMethods:
             host_search,
             self._alert_methods.alerts,
             self._name_of,
-            self.changes.known_rows,
+            self.changes.stored_rows,
             lambda hits: self._remote_logs.search(hits, self._missing_daemons.rows()),
         )
 
@@ -551,8 +551,8 @@ class NodeMethods:
             **self._op_methods.methods(),
             **self._fleet_methods.methods(),
             **reads.methods(),
-            **NODE.serve(self._related_changes.added_to(reads.node)),
-            **LAST.serve(self._related_changes.added_to(reads.last)),
+            **NODE.serve(self._related_changes.with_changes(reads.node)),
+            **LAST.serve(self._related_changes.with_changes(reads.last)),
             **self._event_collector.methods(),
             **self._chain_methods.methods(),
             **SPEC_TEXT.serve(self._spec_methods.spec_text),

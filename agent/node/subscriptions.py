@@ -124,7 +124,7 @@ def _subscribe_to_admin_state(components: Components, orders: OrderPickup) -> No
         tasks.of("keys").retrying(workload.access.lock_outs.admin_changed),
         tasks.of("operators").retrying(workload.access.copied_lines.admin_changed),
         tasks.of("secrets").retrying(workload.secrets.admin_changed),
-        tasks.of("members").retrying(components.api.rows.keep_admin_state),
+        tasks.of("members").retrying(components.api.rows.apply_admin_state),
         tasks.of("inventory").retrying(update_forgotten_nodes),
         tasks.of("federation").retrying(federation.admin_changed),
         tasks.of("orders").retrying(orders.admin_changed),

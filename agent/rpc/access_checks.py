@@ -1,4 +1,4 @@
-"""The checks of `qd doctor` about who can command the hosts. They use the rows of `qd operators --all`. Pure."""
+"""Checks for `qd doctor` which operator keys the hosts accept, using the rows of `qd operators --all`. Pure."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from discovery.wording import some_names
 def access_checks(listing: Listing[ListedOperator], spec: Spec | None, now_ms: int) -> list[DoctorCheck]:
     """Returns the problems with the keys that the hosts accept, or one passed check. `spec` is the active spec."""
     keys = listing.typed_rows()
-    failures = list(_copied_keys(keys))
+    failures = list(_copied_key_failures(keys))
     if not has_admin(roster_lines(keys), now_ms):
         failures.append(
             "the mesh has no unexpired admin; add your key to genesis_operators on every host, as the disaster "
             "recovery guide describes"
         )
     warnings = [f"{note.node}: {note.text}" for note in listing.notes if note.code != AWAY]
-    warnings += _unexpected_keys(keys, set(listing.more.get("own_keys", {}).values()))
+    warnings += _unexpected_key_warnings(keys, set(listing.more.get("own_keys", {}).values()))
     if spec is not None and any(key.revoked and key.fingerprint == spec.fingerprint for key in keys):
         warnings.append(
             f"the active spec was applied by {spec.by}, whose key is revoked, and its programs still run; review it "
@@ -39,7 +39,7 @@ def access_checks(listing: Listing[ListedOperator], spec: Spec | None, now_ms: i
     return checks or [_check(True, "the responding hosts accept only the keys in `qd operators --all`")]
 
 
-def _copied_keys(keys: Sequence[ListedOperator]) -> Iterator[str]:
+def _copied_key_failures(keys: Sequence[ListedOperator]) -> Iterator[str]:
     for key in keys:
         if key.source == COPIED:
             yield (
@@ -49,7 +49,7 @@ def _copied_keys(keys: Sequence[ListedOperator]) -> Iterator[str]:
             )
 
 
-def _unexpected_keys(keys: Sequence[ListedOperator], host_keys: set[str]) -> Iterator[str]:
+def _unexpected_key_warnings(keys: Sequence[ListedOperator], host_keys: set[str]) -> Iterator[str]:
     """Yields a warning for each key that has more access on a host than its mesh role suggests."""
     mesh_roles = {key.fingerprint: key.role for key in keys if key.node is None}
     for key in keys:

@@ -1,8 +1,9 @@
-"""Methods about the mesh's records: the audit of its ops, and its chains with their holders."""
+"""Serves the audit log of signed operations, and the list of replicated chains with the nodes that store them."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+import logging
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -40,12 +41,14 @@ from agent.rpc.lists import ONLY_COPIES
 from discovery.links import Handler, Link
 from discovery.rpc import Empty
 
+logger = logging.getLogger(__name__)
+
 AUDIT_MAX = 10_000_000
 REFUSALS_MAX = 2000
 
 
-def kept_chains(rows: Sequence[ReplicaRow]) -> list[StoredChainRow]:
-    """Returns the chains that this node keeps, from the rows of its replicas."""
+def stored_chains(rows: Sequence[ReplicaRow]) -> list[StoredChainRow]:
+    """Returns (name, bytes, records, missing records) for each non-empty chain that this node stores."""
     return [
         (row["chain"], row["bytes"], row["records"], row["missing"])
         for row in rows
@@ -54,66 +57,73 @@ def kept_chains(rows: Sequence[ReplicaRow]) -> list[StoredChainRow]:
 
 
 def mesh_rows(
-    kept_by_node: Mapping[int, Sequence[StoredChainRow]],
+    stored_by_node: Mapping[int, Sequence[StoredChainRow]],
     mesh: str,
     name_of: Callable[[int], str],
     hosts: Set[int],
 ) -> list[Row]:
-    """Returns the rows for the chains of the mesh itself. Only `hosts` keep those of other nodes. For users'
-    chains see `with_size`."""
-    live = set(kept_by_node)
-    found: dict[str, dict[int, StoredChainRow]] = {}
-    for holder, chains in kept_by_node.items():
+    """Returns the rows of `qd chains` for the built-in chains, such as the admin chain and the nodes' journals.
+
+    `hosts` are the nodes that may store other nodes' journals. `with_size` handles user-defined chains.
+    """
+    live = set(stored_by_node)
+    copies_by_chain: dict[str, dict[int, StoredChainRow]] = {}
+    for holder, chains in stored_by_node.items():
         for chain in chains:
-            found.setdefault(chain[0], {})[holder] = chain
-    shown = []
-    for name, holders in sorted(found.items()):
+            copies_by_chain.setdefault(chain[0], {})[holder] = chain
+
+    rows = []
+    for name, copies in sorted(copies_by_chain.items()):
         if is_user_chain(name):
             continue
-        writer = int(name.removeprefix(NODE_CHAIN), 16) if name.startswith(NODE_CHAIN) else None
+        label = name
+        leader = None
         desired = len(live)
-        if writer is not None:
-            desired = min(REPLICAS_PER_CHAIN, len((live & hosts) - {writer})) + (writer in live)
-        shown.append(
-            _row(
-                name if writer is None else f"{NODE_CHAIN}{name_of(writer)}",
-                mesh,
-                len(holders),
-                desired,
-                leader=None if writer is None or writer not in live else name_of(writer),
-                holders=sorted(name_of(holder) for holder in holders),
-                size=max((size for _, size, _, _ in holders.values() if size is not None), default=None),
-                records=max(records for _, _, records, _ in holders.values()),
-                missing=sum(missing for _, _, _, missing in holders.values()),
-            )
-        )
-    return shown
+        if name.startswith(NODE_CHAIN):
+            # A node's journal is stored on a few other hosts, and on the node itself while it is alive.
+            writer = int(name.removeprefix(NODE_CHAIN), 16)
+            label = f"{NODE_CHAIN}{name_of(writer)}"
+            desired = min(REPLICAS_PER_CHAIN, len((live & hosts) - {writer}))
+            if writer in live:
+                leader = name_of(writer)
+                desired += 1
+        holders = sorted(name_of(holder) for holder in copies)
+        sizes = _size_fields(copies.values(), default_size=None)
+        rows.append(_row(label, mesh, len(copies), desired, leader=leader, holders=holders, **sizes))
+    return rows
 
 
 def unheld_rows(unheld: Mapping[str, tuple[int, str]], mesh: str) -> list[Row]:
-    """Returns the rows for chains of the spec that have no holder. `unheld`: their replica counts and the reasons."""
-    return [_row(name, mesh, 0, count, held_back=why) for name, (count, why) in unheld.items()]
+    """Returns rows for the spec's chains that no node stores. `unheld` maps each name to (replica count, reason)."""
+    return [_row(name, mesh, 0, count, held_back=reason) for name, (count, reason) in unheld.items()]
 
 
-def with_size(row: Row, kept_by_node: Mapping[int, Sequence[StoredChainRow]]) -> Row:
+def with_size(row: Row, stored_by_node: Mapping[int, Sequence[StoredChainRow]]) -> Row:
     """Returns a row from `agent.programs.copies`, with the sizes that the holders reported if the row is a chain."""
     listed = decode_row(ListedChain, row)
     if listed.kind != "chain":
         return row
-    found = [chain for chains in kept_by_node.values() for chain in chains if chain[0] == listed.name]
-    size = max((size for _, size, _, _ in found if size is not None), default=0)
-    records = max((records for _, _, records, _ in found), default=0)
-    return {**row, "size": size, "records": records, "missing": sum(chain[3] for chain in found)}
+    copies = [chain for chains in stored_by_node.values() for chain in chains if chain[0] == listed.name]
+    return {**row, **_size_fields(copies, default_size=0)}
 
 
-def _row(name: str, mesh: str, held: int, desired: int, **more: object) -> Row:
+def _size_fields(copies: Collection[StoredChainRow], default_size: int | None) -> Row:
+    """Returns the largest size and record count among a chain's copies, and their total of missing records."""
+    return {
+        "size": max((size for _, size, _, _ in copies if size is not None), default=default_size),
+        "records": max((records for _, _, records, _ in copies), default=0),
+        "missing": sum(missing for _, _, _, missing in copies),
+    }
+
+
+def _row(name: str, mesh: str, held: int, desired: int, **fields: object) -> Row:
     row: Row = {"name": name, "kind": "chain", "mesh": mesh, "held": held, "desired": desired, "leader": None}
     row |= {"holders": [], "size": None, "hash": None, "stabilising_ms": 0, "pulls": []}
-    return row | {"records": 0, "missing": 0} | more
+    return row | {"records": 0, "missing": 0} | fields
 
 
 class AuditMethods:
-    """Methods `audit` and `chains`, and those by which each node contributes to them."""
+    """Serves `audit` and `chains`, and the per-node methods `own_refusals` and `own_chains` that they call."""
 
     def __init__(
         self,
@@ -132,7 +142,7 @@ class AuditMethods:
         self._name_of = name_of
         self._jobs = jobs
         self._open_audits = WeakKeyDictionary[Link, tuple[list[AuditEntry | AuditRecord], bool, Unanswered]]()
-        """Audits that a caller reads page by page, True for those with the signed bytes, and the nodes they lack."""
+        """The audit that each link is paging through, as (rows, include signed bytes, nodes that didn't respond)."""
 
     def methods(self) -> dict[str, Handler]:
         return {
@@ -142,8 +152,10 @@ class AuditMethods:
         }
 
     async def audit(self, link: Link, request: AuditRequest) -> AuditResponse:
-        """Returns rows of the audit from `offset` on, and the nodes whose own rows may be missing. With
-        `bytes` also the signed bytes."""
+        """Returns one page of the audit log from `offset`, and the nodes whose entries may be missing.
+
+        With `bytes`, the rows include the signed messages, which requires the role `operate`.
+        """
         offset = checked_count("offset", request.get("offset", 0), AUDIT_MAX)
         audit = self._chains.audit
         open_audit = self._open_audits.get(link)
@@ -152,21 +164,21 @@ class AuditMethods:
             if with_bytes:
                 require_role(link.login, OPERATE, "an export")
             own_rows = await audit.entries()
-            remote_rows, missing = await self._remote_refusals(own_rows, with_bytes)
+            remote_rows, missing = await self._remote_audit_rows(own_rows, with_bytes)
             open_audit = (sorted([*own_rows, *remote_rows], key=_by_time), with_bytes, missing)
             self._open_audits[link] = open_audit
         rows, with_bytes, missing = open_audit
         response = await audit.page(rows, offset, self._chains.with_names, with_bytes=with_bytes)
         if response["next"] is None:
             self._open_audits.pop(link, None)
-        self._add_job_ends(
+        self._add_job_results(
             [row for row in response["rows"] if row["op"] == "job" and row["result"] == "accepted"]
         )
         away = self._fanout.away_notes(ONLY_COPIES, None)
         return {**response, **missing.fields(), "notes": msgspec.to_builtins(away)}
 
-    def _add_job_ends(self, rows: list[AuditRecord]) -> None:
-        """Gives the rows that started a job the state of that job, once it has stopped."""
+    def _add_job_results(self, rows: list[AuditRecord]) -> None:
+        """Replaces the result "accepted" with the job's final state, in the audit rows of jobs that have finished."""
         if not rows:
             return
         listed = (decode_row(ListedJob, job) for job in self._jobs())
@@ -177,21 +189,24 @@ class AuditMethods:
                 row["result"] = job.state
                 row["reason"] = job.reason
 
-    async def _remote_refusals(
+    async def _remote_audit_rows(
         self, known: list[AuditEntry], with_bytes: bool
     ) -> tuple[list[AuditRecord], Unanswered]:
-        """Returns ops that other live nodes of the mesh refused or accepted, and of which this node has no copy."""
+        """Fetches the audit rows of other live nodes that aren't in `known`.
+
+        Returns them and the nodes that didn't respond.
+        """
         known_ops = {(self._name_of(entry.node), entry.at_ms, entry.op_id) for entry in known}
         responses = await self._fanout.ask(
             self._fanout.live_members(), OWN_REFUSALS, OwnRefusalsRequest(bytes=with_bytes)
         )
-        return [
-            {**row, "node": member.record.name}
-            for member, response in responses.given
-            for row in checked_rows(response["rows"])
-            if _is_audit_row(row)
-            and (member.record.name, row["at_ms"], str(row["op_id"] or "")) not in known_ops
-        ], responses.missing
+        rows: list[AuditRecord] = []
+        for member, response in responses.given:
+            name = member.record.name
+            for row in checked_rows(response["rows"]):
+                if _is_audit_row(row) and (name, row["at_ms"], str(row["op_id"] or "")) not in known_ops:
+                    rows.append({**row, "node": name})
+        return rows, responses.missing
 
     async def own_refusals(self, link: Link, request: OwnRefusalsRequest) -> OwnRefusalsResponse:
         """Returns the newest refusals of this node, as many as fit into a frame."""
@@ -205,27 +220,31 @@ class AuditMethods:
         mesh = self._context.mesh
         members = self._fanout.live_members()
         responses = await self._fanout.ask(members, OWN_CHAINS, Empty())
-        kept = {self._context.id: kept_chains(self._chains.replicas.rows())}
+        stored_by_node = {self._context.id: stored_chains(self._chains.replicas.rows())}
         for member, response in responses.given:
             try:
-                kept[member.id] = msgspec.convert(response["rows"], list[StoredChainRow])
+                stored_by_node[member.id] = msgspec.convert(response["rows"], list[StoredChainRow])
             except msgspec.ValidationError:
+                logger.debug("ignoring the invalid chain list of %s", member.record.name)
                 responses.missing.silent.add(member.record.name)
+
         artifacts = await self._data.requests.chains()
-        rows = [with_size(row, kept) for row in artifacts]
+        rows = [with_size(row, stored_by_node) for row in artifacts]
         listed = (decode_row(ListedChain, row) for row in rows)
         known_chains = {row.name for row in listed if row.kind == "chain"}
         unheld = {
-            name: each
-            for name, each in self._chains.users.chains_without_holders().items()
+            name: count_and_reason
+            for name, count_and_reason in self._chains.users.chains_without_holders().items()
             if name not in known_chains
         }
         rows += unheld_rows(unheld, mesh)
-        rows += mesh_rows(kept, mesh, self._name_of, kept.keys() - self._chains.replicas.non_hosts())
+        rows += mesh_rows(
+            stored_by_node, mesh, self._name_of, stored_by_node.keys() - self._chains.replicas.non_hosts()
+        )
         return Listing([CHAINS.complete(row) for row in rows], responses.missing)
 
     async def own_chains(self, link: Link, request: Empty) -> OwnChainsResponse:
-        return {"rows": kept_chains(self._chains.replicas.rows())}
+        return {"rows": stored_chains(self._chains.replicas.rows())}
 
 
 def _by_time(row: AuditEntry | AuditRecord) -> tuple[int, str]:

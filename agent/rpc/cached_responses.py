@@ -1,4 +1,4 @@
-"""Keeps the responses of healthy hosts, so that the notifier polls only the hosts that announced a change."""
+"""Caches the list responses of healthy hosts, so that the alert sender polls only hosts that announced a change."""
 
 from __future__ import annotations
 
@@ -12,55 +12,66 @@ from agent.core.lists.problem import Rank
 from agent.mesh.federation.fanout import rows_of
 from discovery.member import Member
 
-KEPT_S = 175.0
-"""Each host is asked every three minutes all the same, in case that something has changed unannounced."""
-NEWS_S = 70.0
-"""Time after a host's announcement in which its rows may change without another one, which comes a minute later."""
-AGES = ("age_ms", "since_ms")
+TTL_S = 175.0
+"""Lifetime of a cached response. Each host is still polled about every three minutes, to catch unannounced changes."""
+SETTLE_S = 70.0
+"""Time after a host's announcement during which its responses aren't cached.
+
+Announcements are at least a minute apart, so the host can't announce further changes in this time.
+"""
+AGE_KEYS = ("age_ms", "since_ms")
 
 
-class _Kept(NamedTuple):
+class _Entry(NamedTuple):
     change_key: tuple[object, ...]
     at_s: float
     response: OwnListResponse
 
 
-class KeptAnswers:
-    """The last responses to the brief query for one list."""
+class ResponseCache:
+    """Caches each healthy host's latest response to the brief query for one list."""
 
     def __init__(self, spec: ListSpec) -> None:
         self._spec = spec
-        self._kept: dict[int, _Kept] = {}
+        self._entries: dict[int, _Entry] = {}
 
-    def take(
+    def lookup(
         self, members: Iterable[Member], now_s: float
     ) -> tuple[list[Member], list[tuple[Member, OwnListResponse]]]:
-        """Returns the members that have to be asked, and the responses of the others with their ages as of now."""
-        self._kept = {node: kept for node, kept in self._kept.items() if now_s < kept.at_s + KEPT_S}
+        """Returns (due, cached): the members that must be polled, and the other members' responses with updated ages."""
+        self._entries = {node: entry for node, entry in self._entries.items() if now_s < entry.at_s + TTL_S}
         due = []
-        known = []
+        cached = []
         for member in members:
-            kept = self._kept.get(member.id)
-            if kept is None or kept.change_key != member.change_key:
+            entry = self._entries.get(member.id)
+            if entry is None or entry.change_key != member.change_key:
                 due.append(member)
             else:
-                rows = [_older(row, round((now_s - kept.at_s) * 1000)) for row in rows_of(kept.response)]
-                known.append((member, kept.response | {"rows": rows}))
-        return due, known
+                rows = [
+                    _with_added_age(row, round((now_s - entry.at_s) * 1000))
+                    for row in rows_of(entry.response)
+                ]
+                cached.append((member, entry.response | {"rows": rows}))
+        return due, cached
 
-    def keep(self, responses: Iterable[tuple[Member, OwnListResponse]], asked_s: float) -> None:
-        """Keeps the responses of hosts that have neither a recent change nor a problem."""
+    def store(self, responses: Iterable[tuple[Member, OwnListResponse]], polled_s: float) -> None:
+        """Caches the responses of hosts that have neither a recent change nor a problem."""
         for member, response in responses:
-            if asked_s > member.received + NEWS_S and self._is_healthy(response):
-                self._kept[member.id] = _Kept(member.change_key, asked_s, response)
+            if polled_s > member.received + SETTLE_S and self._is_healthy(response):
+                self._entries[member.id] = _Entry(member.change_key, polled_s, response)
 
     def _is_healthy(self, response: OwnListResponse) -> bool:
-        found = (each for row in rows_of(response) for each in self._spec.problems(row))
-        is_whole = all(each.get("is_absent") for each in rows_of(response, UNREAD))
-        return is_whole and all(
-            each.is_event or (each.rank <= Rank.NOTE and each.is_current) for each in found
+        problems = (problem for row in rows_of(response) for problem in self._spec.problems(row))
+        is_complete = all(source.get("is_absent") for source in rows_of(response, UNREAD))
+        return is_complete and all(
+            problem.is_event or (problem.rank <= Rank.NOTE and problem.is_current) for problem in problems
         )
 
 
-def _older(row: Row, by_ms: int) -> Row:
-    return row | {key: age_ms + by_ms for key in AGES if isinstance(age_ms := row.get(key), int)}
+def _with_added_age(row: Row, elapsed_ms: int) -> Row:
+    aged = row.copy()
+    for key in AGE_KEYS:
+        age_ms = row.get(key)
+        if isinstance(age_ms, int):
+            aged[key] = age_ms + elapsed_ms
+    return aged

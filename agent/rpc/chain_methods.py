@@ -1,7 +1,8 @@
-"""Methods that read chains: the spec in force, orders, secrets, and the records of users."""
+"""Serves data from the replicated chains: the active spec, queued commands, secret names and user-defined chains."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncGenerator, Callable
 
 from agent.context.node_context import NodeContext
@@ -29,12 +30,14 @@ from discovery.identity import id_text
 from discovery.links import Handler, Link
 from discovery.swim import Swim
 
+logger = logging.getLogger(__name__)
+
 SPEC_TIMEOUT_S = 2.0
 RECORDS_DEFAULT = 2048
 
 
 class ChainMethods:
-    """Methods that read the chains of this node, or ask a holder of the chain."""
+    """RPC methods that read a chain locally, or forward the request to a node that stores the chain."""
 
     def __init__(
         self,
@@ -57,9 +60,11 @@ class ChainMethods:
         return {**SPEC.serve(self.spec), **HOLDERS.serve(self.holders), **TAIL.serve(self.tail)}
 
     async def spec(self, link: Link, request: SpecRequest) -> SpecResponse:
-        """Returns the spec in force on this node, or on the target. A spec may hold secrets, so a login
-        of another mesh with the role observe gets no content."""
-        me = self._context
+        """Returns the active spec of this node, or of the node `target`.
+
+        A spec may contain secrets, so its text is withheld from another mesh that has only the role `observe`.
+        """
+        context = self._context
         chains = self._chains
         target_id = request.get("target")
         target = None if target_id is None else await self._forwarder.resolve_target(link, target_id)
@@ -68,45 +73,52 @@ class ChainMethods:
             forwarded = SpecRequest(target=id_text(target.id))
             response, _ = await self._forwarder.call(target, SPEC, forwarded, SPEC_TIMEOUT_S)
             return response
+
         spec = chains.spec_record
-        withheld = link.login.kind == MESH and not has_role(link.login, OPERATE)
-        content = None if spec is None or withheld else chains.admin.spec_bytes(spec)
+        is_withheld = link.login.kind == MESH and not has_role(link.login, OPERATE)
+        content = None if spec is None or is_withheld else chains.admin.spec_bytes(spec)
         return {
             "op_id": spec.op_id if spec else None,
             "by": spec.by if spec else None,
             "at_ms": spec.at_ms if spec else None,
             "sha256": spec.sha256 if spec else None,
             "content": content,
-            "withheld": withheld,
+            "withheld": is_withheld,
             "unconfirmed": next(iter(chains.trial.rows()), None),
             "nodes": chains.spec_reach(),
-            "keeps": {id_text(key): sorted(names) for key, names in self._assignments.kept_by_node().items()},
+            "keeps": {
+                id_text(node): sorted(names) for node, names in self._assignments.kept_by_node().items()
+            },
             "running": {
-                id_text(key): sorted(names) for key, names in self._assignments.running_by_node().items()
+                id_text(node): sorted(names) for node, names in self._assignments.running_by_node().items()
             },
             "stopped": {
                 name: {id_text(node): by for node, by in nodes.items()}
                 for name, nodes in self._assignments.stopped_daemons().items()
             },
             "wall_ms": wall_ms(),
-            "mesh": me.mesh,
-            "name": me.name,
+            "mesh": context.mesh,
+            "name": context.name,
         }
 
     async def holders(self, link: Link, request: HoldersRequest) -> HoldersResponse:
-        """Returns the nodes that can take a record for a user's chain, this node
-        first, then its leader. Raises Refused `not_held` where there are none."""
+        """Returns the nodes that can append to a user-defined chain: this node first, then the chain's leader.
+
+        Raises Refused `not_held` if no node stores the chain.
+        """
         users = self._chains.users
         chain = request["chain"]
         await users.wait_for_holder(chain)
-        found = users.holders(chain)
-        if not found:
+        holders = users.holders(chain)
+        if not holders:
             raise users.not_held_error(chain)
-        return {"holders": [{"id": id_text(n), "name": self._name_of(n)} for n in found]}
+        return {"holders": [{"id": id_text(node), "name": self._name_of(node)} for node in holders]}
 
     async def tail(self, link: Link, request: TailRequest) -> AsyncGenerator[ChainRecord, None]:
-        """Yields the newest `limit` records of a user's chain, and with `follow` each new one. A holder is asked where
-        this node is none. Raises Refused `not_held` where there is no holder."""
+        """Yields the newest `limit` records of a chain, and with `follow` each new one.
+
+        Forwards the request if this node doesn't store the chain. Raises Refused `not_held` if no node does.
+        """
         users = self._chains.users
         chain = request["chain"]
         if not is_user_chain(chain):
@@ -118,26 +130,31 @@ class ChainMethods:
             async for row in users.tail(chain, limit, follow):
                 yield row
             return
+
         last_error: QuarterdeckError = users.not_held_error(chain)
-        for holder in users.holders(chain) if link.login.kind != MEMBER else ():
-            if (member := self._swim.members.get(holder)) is None:
+        if link.login.kind == MEMBER:  # a forwarded request is never forwarded again
+            raise last_error
+        for holder in users.holders(chain):
+            member = self._swim.members.get(holder)
+            if member is None:
                 continue
-            started = False
+            has_sent_rows = False
             try:
                 async for row in self._forwarder.stream(
                     member, TAIL, TailRequest(chain=chain, limit=limit, follow=follow)
                 ):
-                    started = True
+                    has_sent_rows = True
                     yield row
                 return
             except QuarterdeckError as error:
-                if started:
+                if has_sent_rows:  # another holder would repeat the records that were already sent
                     raise
+                logger.debug("reading a chain from %s failed: %s", member.record.name, type(error).__name__)
                 last_error = error
         raise last_error
 
     async def orders(self, query: Query) -> Listing:
-        """Returns the orders for hosts that are or were away, newest first."""
+        """Returns the commands that were queued for offline hosts, newest first."""
         now_ms = wall_ms()
         return Listing.of(
             ListedOrder(
@@ -156,7 +173,7 @@ class ChainMethods:
         )
 
     async def secrets(self, query: Query) -> Listing:
-        """Returns the secrets of the mesh by name."""
+        """Lists the mesh's secrets, sorted by name and without their values."""
         return Listing.of(
             ListedSecret(
                 name=name, mesh=self._context.mesh, by=secret.by, at_ms=secret.at_ms, keys=secret.keys

@@ -1,9 +1,12 @@
-"""Methods about the changes of hosts. Each node reads its own journal; for a node that is gone, the holders of its journal
-answer."""
+"""Serves `qd changes`, the history of changes to each host's packages, files and configuration.
+
+Each node reads its own journal. The changes of an offline node come from other nodes' copies of its journal.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import count
@@ -27,6 +30,7 @@ from agent.host.services.host_services import HostServices
 from agent.mesh.federation.fanout import Fanout, Responses
 from agent.process.event_log import wall_ms
 from agent.programs.node_chains import NodeChains
+from agent.rpc.history_sources import members_with_journals
 from agent.rpc.lists import Lists
 from agent.rpc.load_history import copied_feeds, departed_feeds
 from agent.rpc.spec_methods import stored_spec
@@ -38,22 +42,28 @@ from discovery.swim import Swim
 if TYPE_CHECKING:
     from agent.host.services.systemd.unit_sources import FailedUnitSources
 
+logger = logging.getLogger(__name__)
+
 DAY_MS = 24 * 3_600_000
-KEPT_MS = 30 * DAY_MS
-CHECK_TIMEOUT_S = 2.0
+RETENTION_MS = 30 * DAY_MS
+SCAN_TIMEOUT_S = 2.0
 COPY_TIMEOUT_S = 3.0
-"""Time for the copies of a departed node's journal, if this node has none."""
+"""Timeout for querying other nodes about an offline node, if this node found no changes for it."""
 NEWER_TIMEOUT_S = 1.0
-"""Time for copies that may be newer than the one here."""
-FAR_MS = 2**53
-BY_OPERATOR = frozenset(("command", "copy"))
-"""Kinds of changes that concern a node, and not its whole host."""
+"""Replaces COPY_TIMEOUT_S if this node has found changes, and other nodes can only add newer ones."""
+FAR_FUTURE_MS = 2**53
+OPERATOR_KINDS = frozenset(("command", "copy"))
+"""Kinds of changes that an operator makes through one node. They don't apply to other nodes on the same host."""
 ChangeIdentity = tuple[str, str, str | None]
-Wanted = Callable[[Change], bool]
+ChangeFilter = Callable[[Change], bool]
 
 
 class ChangeMethods:
-    """The list `changes`. `is_healthy()`: True if this node has no problem."""
+    """Reads and gathers the rows of the list `changes`.
+
+    `is_healthy()` returns True if this node has no problem, and `is_reporter()` if this node records its host's
+    changes.
+    """
 
     def __init__(
         self,
@@ -80,60 +90,68 @@ class ChangeMethods:
         self._is_healthy = is_healthy
         self._is_reporter = is_reporter
         self.tracker = ChangeTracker(context, is_reporter=is_reporter, images=lambda: host_services.images)
-        self._check: asyncio.Task[None] | None = None
-        self._with_other_daemons: dict[str, bool] = {}
-        """By the id of each spec that was compared with the one before."""
+        self._scan_task: asyncio.Task[None] | None = None
+        self._daemons_changed: dict[str, bool] = {}
+        """Caches whether a spec's daemons differ from the previous spec's, by op id."""
 
     async def own_changes(self, query: Query) -> Report[Row]:
-        """Returns the changes that this node knows, newest first: of itself and of departed nodes, or of the selected
-        nodes. `well` is true if this node has no problem."""
+        """Returns the changes in this node's journal and in its copies of other journals, newest first.
+
+        The response's key `well` is True if this node has no problem.
+        """
         notes = []
         if query.nodes is None or id_text(self._context.id) in query.nodes:
-            await self._check_now()
+            await self._scan_now()
             notes = self.tracker.limit_warnings()
         return Report(
-            interleaved(await self.known_rows(query)), notes, more={"well": await self._is_healthy()}
+            interleave_by_node(await self.stored_rows(query)), notes, more={"well": await self._is_healthy()}
         )
 
     async def changes(self, query: Query) -> Listing:
         """Returns the changes of all nodes of this mesh, or of the selected ones, oldest first."""
         query = msgspec.structs.replace(query, since_ms=_since_ms(query))
-        members = self._fanout.live_members()
-        live = {id_text(member.id) for member in members} | {id_text(self._context.id)}
-        if query.nodes is not None and live.issuperset(query.nodes):
-            members = [member for member in members if id_text(member.id) in query.nodes]
-        old = [member for member in members if query.skip and not supports(member.record, SKIPPED_CHANGES)]
-        found = await self._lists.ask(CHANGES, query, [member for member in members if member not in old])
-        # A host with a low `max_role` withholds command lines that a copy of its journal has.
-        whole = {(row["node_id"], row["at_ms"]) for row in found.rows if row["subject"] is not None}
-        found.rows = [
-            r for r in found.rows if r["subject"] is not None or (r["node_id"], r["at_ms"]) not in whole
+        members = members_with_journals(self._context.id, self._fanout.live_members(), query.nodes)
+        outdated = [
+            member for member in members if query.skip and not supports(member.record, SKIPPED_CHANGES)
         ]
-        found.missing.old.update(member.record.name for member in old)
-        found.rows = sorted(found.rows[::-1] + ([] if query.skip else self.spec_rows(query)), key=time_of)
-        return found
+        listing = await self._lists.ask(
+            CHANGES, query, [member for member in members if member not in outdated]
+        )
+        listing.rows = _without_redacted_duplicates(listing.rows)
+        listing.missing.old.update(member.record.name for member in outdated)
+        spec_rows = [] if query.skip else self.spec_rows(query)  # specs appear only on the first page
+        listing.rows = sorted(listing.rows[::-1] + spec_rows, key=time_of)
+        return listing
 
     async def call(
         self, members: Iterable[Member], query: Query, timeout_s: float = CHANGES.timeout_s
     ) -> Responses[OwnListResponse]:
-        """Returns the response of each of these nodes to `own_changes`."""
+        """Calls `own_changes` on each of the members, and returns their responses."""
         return await self._fanout.ask(members, CHANGES.own_method, query, timeout_s)
 
-    async def known_rows(self, query: Query, wanted: Wanted = lambda change: True) -> list[Row]:
-        """Returns the changes of this node, and of departed nodes whose journals it holds; of selected nodes also if they
-        seem alive, because the caller may know of a death earlier. Of each node it returns one more than an answer holds."""
+    async def stored_rows(self, query: Query, is_wanted: ChangeFilter = lambda change: True) -> list[Row]:
+        """Returns the changes of this node, and of offline nodes whose journals it stores.
+
+        A node in `query.nodes` is read even if it appears alive, because the caller may have detected its death first.
+        At most ROWS_PER_NODE + 1 rows are read per journal, so that truncation can be detected.
+        """
         rows: list[Row] = []
         if query.nodes is None or id_text(self._context.id) in query.nodes:
             await self._context.journal.catch_up()
             journal = self._chains.journal
-            rows += self._rows(self._context.id, await _read(journal, journal.feed(), query, wanted))
+            rows += self._rows(
+                self._context.id, await _read_changes(journal, journal.feed(), query, is_wanted)
+            )
             if query.brief:
                 rows = await self._with_affected_units(rows)
-            rows += await self._noted_by_other(query) if query.nodes else []
+            if query.nodes:
+                rows += await self._rows_from_reporter(query)
+
         store = self._chains.store
-        for node, feed in departed_feeds(self._swim, store) if query.nodes is None else copied_feeds(store):
+        feeds = departed_feeds(self._swim, store) if query.nodes is None else copied_feeds(store)
+        for node, feed in feeds:
             if query.nodes is None or id_text(node) in query.nodes:
-                rows += self._rows(node, await _read(store, feed, query, wanted))
+                rows += self._rows(node, await _read_changes(store, feed, query, is_wanted))
         return rows
 
     async def _with_affected_units(self, rows: list[Row]) -> list[Row]:
@@ -142,112 +160,140 @@ class ChangeMethods:
         if not units or not any(row["kind"] in ("file", "copy", "package", "disk") for row in rows):
             return rows
         if self._unit_sources is None:
-            from agent.host.services.systemd.unit_sources import (
-                FailedUnitSources,  # late: needed only after a failure
-            )
+            # Imported late, because it is needed only after a unit has failed.
+            from agent.host.services.systemd.unit_sources import FailedUnitSources
 
             self._unit_sources = FailedUnitSources()
         return await self._unit_sources.annotate(rows, units)
 
-    async def departed_rows(self, query: Query, wanted: Wanted) -> list[Row]:
-        """Returns the changes of a departed node, from all copies of its journal: the one here may be old, or missing."""
-        here = await self.known_rows(query, wanted)
+    async def departed_rows(self, query: Query, is_wanted: ChangeFilter) -> list[Row]:
+        """Returns an offline node's changes from all copies of its journal, since the local copy may be old or missing."""
+        local_rows = await self.stored_rows(query, is_wanted)
         responses = await self.call(
-            self._fanout.live_members(), query, NEWER_TIMEOUT_S if here else COPY_TIMEOUT_S
+            self._fanout.live_members(), query, NEWER_TIMEOUT_S if local_rows else COPY_TIMEOUT_S
         )
-        return CHANGES.unique([*here, *(row for _, row in responses.rows() if CHANGES.parse_one(row))])
+        return CHANGES.unique([*local_rows, *(row for _, row in responses.rows() if CHANGES.parse_one(row))])
 
-    async def _noted_by_other(self, query: Query) -> list[Row]:
-        """Returns the changes of this host that another node on it notes."""
-        if (reporter := self._reporter()) is None:
+    async def _rows_from_reporter(self, query: Query) -> list[Row]:
+        """Fetches this host's changes from the node on the same host that records them, and labels them as this node's."""
+        reporter = self._reporter()
+        if reporter is None:
             return []
         responses = await self.call([reporter], msgspec.structs.replace(query, nodes=(id_text(reporter.id),)))
-        mine = {"node": self._context.name, "node_id": id_text(self._context.id)}
+        node_fields = {"node": self._context.name, "node_id": id_text(self._context.id)}
         rows = (row for _, row in responses.rows() if CHANGES.parse_one(row))
-        return [{**row, **mine} for row in rows if row["kind"] not in BY_OPERATOR]
+        return [{**row, **node_fields} for row in rows if row["kind"] not in OPERATOR_KINDS]
 
     def _reporter(self) -> Member | None:
-        """Returns the other node that notes the changes of this host, if this one doesn't."""
+        """Returns the other node on this host that records the host's changes, or None if there is no such node."""
         if self._is_reporter():
             return None
         host = self._swim.local.record.host
-        there = [
+        on_same_host = [
             member
             for member in self._fanout.live_members()
             if member.record.host == host and member.record.kind != "console"
         ]
-        return min(there, key=lambda member: member.id, default=None)
+        return min(on_same_host, key=lambda member: member.id, default=None)
 
-    async def _check_now(self) -> None:
-        """Looks for changes at once. A look that takes longer goes on, and is not waited for."""
-        await self._is_healthy()  # lists the containers, too, with their images
-        if self._check is None or self._check.done():
-            self._check = asyncio.create_task(self.tracker.check())
-        await asyncio.wait({self._check}, timeout=CHECK_TIMEOUT_S)
+    async def _scan_now(self) -> None:
+        """Scans the host for changes, waiting at most SCAN_TIMEOUT_S. A slower scan continues in the background."""
+        await self._is_healthy()  # also refreshes the list of container images
+        if self._scan_task is None or self._scan_task.done():
+            self._scan_task = asyncio.create_task(self.tracker.check())
+        await asyncio.wait({self._scan_task}, timeout=SCAN_TIMEOUT_S)
+        if not self._scan_task.done():
+            logger.debug("responding before the scan for changes has finished")
 
     def _rows(self, node: int, changes: Iterable[Change]) -> list[Row]:
-        about = {"node": self._name_of(node), "node_id": id_text(node), "mesh": self._context.mesh}
-        return [{**row_of(change), **about} for change in changes]
+        node_fields = {"node": self._name_of(node), "node_id": id_text(node), "mesh": self._context.mesh}
+        return [{**row_of(change), **node_fields} for change in changes]
 
     def spec_rows(self, query: Query) -> list[Row]:
-        """Returns the specs that were applied: each once, at the node that took it, or at each selected node. A brief query
-        gets only those that changed a daemon: no other can have caused a problem on a host."""
+        """Returns a change row for each applied spec, attributed to the node that accepted it or to each selected node.
+
+        A brief query gets only the specs that changed a daemon, since no other can have caused a problem on a host.
+        """
         rows: list[Row] = []
-        before = in_force = None
-        since_ms, selected = _since_ms(query), query.nodes
-        specs, compared = self._chains.admin.state().specs, self._with_other_daemons
-        self._with_other_daemons = {s.op_id: compared[s.op_id] for s in specs if s.op_id in compared}
+        since_ms = _since_ms(query)
+        specs = self._chains.admin.state().specs
+        # Evict the cached comparisons of specs that are no longer listed.
+        cache = self._daemons_changed
+        self._daemons_changed = {spec.op_id: cache[spec.op_id] for spec in specs if spec.op_id in cache}
+
+        previous_id = None
+        active = None
         for spec in specs:
-            if spec.at_ms >= since_ms and (not query.brief or self._changes_daemons(in_force, spec)):
-                change = Change(spec.at_ms, "spec", spec.op_id, before, spec.op_id, spec.by)
-                for node in (
-                    [spec.position.node] if selected is None else [int(each, 16) for each in selected]
-                ):
-                    rows += self._rows(node, [change])
-            before, in_force = spec.op_id, in_force if spec.undone else spec
+            if spec.at_ms >= since_ms and (not query.brief or self._changes_daemons(active, spec)):
+                change = Change(spec.at_ms, "spec", spec.op_id, previous_id, spec.op_id, spec.by)
+                if query.nodes is None:
+                    rows += self._rows(spec.position.node, [change])
+                else:
+                    for node in query.nodes:
+                        rows += self._rows(int(node, 16), [change])
+            previous_id = spec.op_id
+            if not spec.undone:
+                active = spec
         return rows
 
     def _changes_daemons(self, before: Spec | None, spec: Spec) -> bool:
-        """Returns False if two specs are known to have the same daemons."""
-        if spec.op_id not in self._with_other_daemons:
-            old, new = (stored_spec(self._chains, each) for each in (before, spec))
+        """Returns True if the daemons of two specs differ, or if either spec can't be read."""
+        if spec.op_id not in self._daemons_changed:
+            old = stored_spec(self._chains, before)
+            new = stored_spec(self._chains, spec)
             if old is None or new is None:
                 return True
-            daemons = [{daemon.name: daemon for daemon in each.daemon} for each in (old, new)]
-            self._with_other_daemons[spec.op_id] = daemons[0] != daemons[1]
-        return self._with_other_daemons[spec.op_id]
+            old_daemons = {daemon.name: daemon for daemon in old.daemon}
+            new_daemons = {daemon.name: daemon for daemon in new.daemon}
+            self._daemons_changed[spec.op_id] = old_daemons != new_daemons
+        return self._daemons_changed[spec.op_id]
 
 
-async def _read(source: Source, feed: Feed, query: Query, wanted: Wanted) -> list[Change]:
-    """Returns the newest changes in a journal. It pauses while it reads, so that the node can do other work."""
-    since_ms, same = _since_ms(query), None if query.same is None else set(query.same)
-    found = JournalChanges(
-        since_ms,
-        lambda change: (
-            (same is None or (change.kind, change.subject, change.after) in same) and wanted(change)
-        ),
-        query.skip + ROWS_PER_NODE + 1,
-    )
+def _without_redacted_duplicates(rows: list[Row]) -> list[Row]:
+    """Drops each row without a subject if another row has the same change in full.
+
+    A host with a low `max_role` withholds command lines that a copy of its journal still contains.
+    """
+    complete = {(row["node_id"], row["at_ms"]) for row in rows if row["subject"] is not None}
+    return [
+        row for row in rows if row["subject"] is not None or (row["node_id"], row["at_ms"]) not in complete
+    ]
+
+
+async def _read_changes(source: Source, feed: Feed, query: Query, is_wanted: ChangeFilter) -> list[Change]:
+    """Returns the newest matching changes in a journal, yielding to the event loop while it reads."""
+    since_ms = _since_ms(query)
+    identities = None if query.same is None else set(query.same)
+
+    def matches(change: Change) -> bool:
+        return (
+            identities is None or (change.kind, change.subject, change.after) in identities
+        ) and is_wanted(change)
+
+    reader = JournalChanges(since_ms, matches, query.skip + ROWS_PER_NODE + 1)
     for record in records(
-        source, feed.chain, feed.writer, feed.base, feed.head, since_ms, FAR_MS, READ_KINDS
+        source, feed.chain, feed.writer, feed.base, feed.head, since_ms, FAR_FUTURE_MS, READ_KINDS
     ):
         if record is None:
             await asyncio.sleep(0)
         else:
-            found.add(record)
-    return found.changes()[: -query.skip or None]
+            reader.add(record)
+    changes = reader.changes()
+    return changes[: -query.skip] if query.skip else changes
 
 
-def interleaved(rows: Iterable[Row]) -> list[Row]:
-    """Returns the newest change of each node, then the one before of each, and so on. So where an answer is cut, a node with
-    many changes doesn't push out those of another."""
-    places: defaultdict[object, count[int]] = defaultdict(count)
+def interleave_by_node(rows: Iterable[Row]) -> list[Row]:
+    """Orders rows round-robin by node: each node's newest change, then each node's second newest, and so on.
+
+    If the response is truncated, a node with many changes then can't crowd out the others.
+    """
+    ranks: defaultdict[object, count[int]] = defaultdict(count)
     newest_first = sorted(rows, key=time_of)[::-1]
-    return sorted(newest_first, key=lambda row: next(places[row["node_id"]]))
+    return sorted(newest_first, key=lambda row: next(ranks[row["node_id"]]))
 
 
 def _since_ms(query: Query) -> int:
-    return max(wall_ms() - DAY_MS if query.since_ms is None else query.since_ms, wall_ms() - KEPT_MS)
+    return max(wall_ms() - DAY_MS if query.since_ms is None else query.since_ms, wall_ms() - RETENTION_MS)
 
 
 def time_of(row: Row) -> int:
@@ -255,6 +301,6 @@ def time_of(row: Row) -> int:
     return decode_row(ListedChange, row).at_ms
 
 
-def identity(change: ListedChange) -> ChangeIdentity:
-    """Returns what equal changes on two hosts have in common."""
+def change_identity(change: ListedChange) -> ChangeIdentity:
+    """Returns the key (kind, subject, new value) that is equal for the same change on different hosts."""
     return change.kind, change.subject or "", change.to

@@ -1,4 +1,4 @@
-"""Checks for `qd doctor` that a folder can be written to. The system says "disk full", but not which disk."""
+"""Checks for `qd doctor` that a folder is writable, and names the mount point if its disk is full."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from agent.process.system.full_disk import DISK_FULL_ERRNOS, mount_of, nearest_f
 
 
 def disk_check(folder: Path) -> DoctorCheck:
-    """Returns a check on the disk of this folder. The folder need not exist yet."""
+    """Checks that the folder's file system has free space and inodes, and is writable. The folder need not exist."""
     nearest = nearest_folder(folder)
     mount = mount_of(nearest)
     try:

@@ -1,4 +1,4 @@
-"""The method `doctor`: checks of a node on itself, and on its way to others."""
+"""Serves `doctor`, the diagnostics of a node, its connections and its mesh, and the list `defects`."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ from discovery.rpc import Empty
 from discovery.swim import Swim
 
 PAGE_TIMEOUT_S = 3.0
-TROUBLES_NAMED = 10
-"""At most this many troubles of one list are named."""
+PROBLEMS_SHOWN_MAX = 10
+"""Maximum number of problems that are shown individually for each list."""
 _RELEASED_NAMES = {"disks": "file systems", "daemons": "services"}
-"""`what` of the checks about these lists."""
+"""The label (`what`) that released versions give to a list's checks, where it differs from the list's name."""
 
 
 class DoctorMethods:
-    """Checks of one node. `alert_checks` returns those of its alerts."""
+    """Runs the diagnostics for `qd doctor`. `alert_checks` returns the checks of the alerting setup."""
 
     def __init__(
         self,
@@ -78,10 +78,10 @@ class DoctorMethods:
         self._alert_checks = alert_checks
 
     async def doctor(self, link: Link, request: Empty) -> DoctorResponse:
-        """Returns `checks`, the Python and last self-test of each node in `hosts`, and the names of the others."""
+        """Returns the check results, each node's Python and last self-test, and the nodes that didn't respond."""
         others = self._fanout.live_members()
         mesh = self._swim.local.record.mesh
-        way, troubles, services, keys, of_alerts, pages = await asyncio.gather(
+        path_check, problems, services, keys, alert_checks, pages = await asyncio.gather(
             self._paths.check(others),
             mesh_problems(self._lists.gather, mesh, role_of(link.login), brief=False),
             self._lists.gather(SERVICES, Query(mesh=mesh)),
@@ -95,6 +95,7 @@ class DoctorMethods:
                 needs="daemons",
             ),
         )
+
         hosts = {self._swim.local.record.name: self._self_checks.host()}
         for member, page in pages.given:
             node = page.get("node")
@@ -104,8 +105,12 @@ class DoctorMethods:
             }
             if "self_test" not in page:
                 pages.missing.old.add(member.record.name)
-        me = id_text(self._swim.local.id)
-        troubles[DEFECTS.name] = [each for each in troubles[DEFECTS.name] if each.node_id not in (None, me)]
+
+        # The defects of this node and of the mesh already have their own checks below.
+        own_id = id_text(self._swim.local.id)
+        problems[DEFECTS.name] = [
+            problem for problem in problems[DEFECTS.name] if problem.node_id not in (None, own_id)
+        ]
         daemons = [*self._local_node.daemons(), *(row for _, row in pages.rows("daemons"))]
         notes = {
             code: [
@@ -118,46 +123,59 @@ class DoctorMethods:
         return {
             "checks": [
                 *with_host_text(await self._self_checks.run()),
-                way,
+                path_check,
                 *self._name_conflicts.checks(),
                 *self._adoption_checks(daemons, notes[None]),
                 *access_checks(keys, self._chains.spec_record, wall_ms()),
-                *of_alerts,
+                *alert_checks,
                 *(DoctorCheck(what="services", ok=None, text=text, of_mesh=True) for text in notes[UNREAD]),
-                *(check for name, found in troubles.items() for check in _list_checks(name, found)),
+                *(
+                    check
+                    for name, list_problems in problems.items()
+                    for check in _list_checks(name, list_problems)
+                ),
             ],
             "hosts": hosts,
             **pages.missing.fields(),
         }
 
     async def own_defects(self, query: Query) -> Report[ListedDefect]:
-        return Report(_defects(self._self_checks.of_files()))
+        return Report(_defects(self._self_checks.defect_checks()))
 
     async def defects(self, query: Query) -> Listing[ListedDefect]:
-        """Returns what hosts find wrong with themselves; unless brief, also what is wrong with the alerts and names."""
-        found = await self._lists.ask(DEFECTS, query)
-        old, found.missing.old = found.missing.old, set()  # `qd unwatched` names them
-        if not query.brief and query.nodes is None:
-            why = "its version can't read the active spec, so the node ignores it; `qd deploy` upgrades it"
-            hosts = (
-                m.record for m in self._fanout.live_members() if m.record.is_host and m.record.name in old
-            )
-            unable = await self._chains.too_old_for_spec() if old else []
-            rows = [
-                ListedDefect(node=h.name, node_id=id_text(h.id), subject="spec", reason=why)
-                for h in hosts
-                if h.name in unable
-            ]
-            of_mesh = Listing.of(
-                [*rows, *_defects([*await self._alert_checks(), *self._name_conflicts.checks()])]
-            )
-            found.rows += [{**row, "mesh": self._swim.local.record.mesh} for row in of_mesh.rows]
-        return found
+        """Returns the failed self-checks of all hosts. A full query adds problems with the spec, alerts and mesh name."""
+        listing = await self._lists.ask(DEFECTS, query)
+        outdated = listing.missing.old
+        listing.missing.old = set()  # `qd unwatched` lists the outdated nodes
+        if query.brief or query.nodes is not None:
+            return listing
+
+        defects = await self._unreadable_spec_defects(outdated)
+        defects += _defects([*await self._alert_checks(), *self._name_conflicts.checks()])
+        listing.rows += [{**row, "mesh": self._swim.local.record.mesh} for row in Listing.of(defects).rows]
+        return listing
+
+    async def _unreadable_spec_defects(self, outdated: set[str]) -> list[ListedDefect]:
+        """Returns a defect for each of the named hosts whose version is too old to read the active spec."""
+        if not outdated:
+            return []
+        members = self._fanout.live_members()
+        too_old = outdated.intersection(await self._chains.too_old_for_spec())
+        reason = "its version can't read the active spec, so the node ignores it; `qd deploy` upgrades it"
+        records = (member.record for member in members)
+        return [
+            ListedDefect(node=record.name, node_id=id_text(record.id), subject="spec", reason=reason)
+            for record in records
+            if record.is_host and record.name in too_old
+        ]
 
     def _adoption_checks(
         self, daemons: Sequence[Mapping[str, object]], notes: list[str]
     ) -> list[DoctorCheck]:
-        """Returns a check for each daemon that adopts a unit or container which no node has. `notes` may say why."""
+        """Returns a warning for each daemon that adopts a unit or container which exists on no node.
+
+        If a container is missing, `notes` from the service list are added, because they may explain why.
+        """
         unmatched = unmatched_adoptions(
             self._chains.spec.daemon, {decode_row(ListedDaemon, row).name for row in daemons}
         )
@@ -177,11 +195,11 @@ class DoctorMethods:
 
 
 def _defects(checks: list[DoctorCheck]) -> list[ListedDefect]:
-    wrong = with_host_text([check for check in checks if check["ok"] is False])
-    return [ListedDefect(subject=check["what"], reason=check["text"]) for check in wrong]
+    failed = with_host_text([check for check in checks if check["ok"] is False])
+    return [ListedDefect(subject=check["what"], reason=check["text"]) for check in failed]
 
 
-def _other_copies(code: RunningCode) -> list[DoctorCheck]:
+def _other_installation_checks(code: RunningCode) -> list[DoctorCheck]:
     """Returns a warning if other copies of the code are installed on this host."""
     if not code.others:
         return []
@@ -192,20 +210,21 @@ def _other_copies(code: RunningCode) -> list[DoctorCheck]:
     return [{"what": "code", "ok": None, "text": text}]
 
 
-def _list_checks(name: str, troubles: Sequence[Problem]) -> list[DoctorCheck]:
-    """Returns a warning for each trouble of a list."""
+def _list_checks(name: str, problems: Sequence[Problem]) -> list[DoctorCheck]:
+    """Returns a warning for each of a list's first problems, and one that counts the rest."""
     texts = [
-        f"{each.text}; `{each.more}` shows more" if each.more else each.text
-        for each in troubles[:TROUBLES_NAMED]
+        f"{problem.text}; `{problem.more}` shows more" if problem.more else problem.text
+        for problem in problems[:PROBLEMS_SHOWN_MAX]
     ]
-    if (rest := len(troubles) - TROUBLES_NAMED) > 0:
+    rest = len(problems) - PROBLEMS_SHOWN_MAX
+    if rest > 0:
         texts.append(f"and {rest} more; `qd {LISTS[name].command_name or 'status'}` lists them")
     what = _RELEASED_NAMES.get(name, name)
     return [{"what": what, "ok": None, "text": text, "of_mesh": True} for text in texts]
 
 
 class SelfChecks:
-    """Checks of a node on itself: its code, files and chains."""
+    """Checks the local node's installed code, configuration files, disk and chains."""
 
     def __init__(
         self, context: NodeContext, federation: Federation, chains: NodeChains, code_watch: CodeWatch
@@ -216,34 +235,35 @@ class SelfChecks:
         self._code_watch = code_watch
 
     async def run(self) -> list[DoctorCheck]:
-        """Returns the results, one row each."""
+        """Runs all checks of the local node, and returns their results."""
         return [
             *self._rows(await running_code()),
             await run_on_disk(disk_check, self._context.place.path),
         ]
 
     def host(self) -> HostRuntime:
-        """Returns the Python and the last self-test of this node, as its page has them."""
+        """Returns this node's Python interpreter and last self-test result, in the format of the node page."""
         return {
             "python": with_host_text(msgspec.to_builtins(running_python())),
             "self_test": with_host_text(msgspec.to_builtins(last_self_test(self._context.place.path))),
         }
 
-    def of_files(self) -> list[DoctorCheck]:
-        """Returns the checks that cost nothing, and whose trouble no other list shows."""
-        chains, test = self._chains, last_self_test(self._context.place.path)
-        damage = [each for each in chains.problems() if each not in chains.duplicates.problems()]
+    def defect_checks(self) -> list[DoctorCheck]:
+        """Returns the checks for the list `defects`: those that are cheap, and whose problems no other list shows."""
+        chains = self._chains
+        test = last_self_test(self._context.place.path)
+        damage = [problem for problem in chains.problems() if problem not in chains.duplicates.problems()]
         has_failed = test is not None and not test.ok and test.build == self._context.build
-        found = {
+        problems = {
             **self._problems(),
             "chains": damage,
             "self-test": [f"it has failed: {test.reason}"] if test and has_failed else [],
         }
-        return [{"what": what, "ok": not texts, "text": "; ".join(texts)} for what, texts in found.items()]
+        return [{"what": what, "ok": not texts, "text": "; ".join(texts)} for what, texts in problems.items()]
 
     def _problems(self) -> dict[str, list[str]]:
         return {
-            "operators": [str(each) for each in self._chains.authority.problems],
+            "operators": [str(problem) for problem in self._chains.authority.problems],
             "meshes": list(self._federation.authorized_meshes.problems),
             "chains": self._chains.problems(),
             "journal": list(self._context.journal.problems),
@@ -259,7 +279,7 @@ class SelfChecks:
         return text
 
     def _rows(self, code: RunningCode) -> list[DoctorCheck]:
-        meshes = self._federation
+        federation = self._federation
         stale_code = self._code_watch.stale
         problems = self._problems()
 
@@ -273,14 +293,14 @@ class SelfChecks:
                 "text": f"runs build {self._context.build}"
                 + (f", stale: {stale_code}" if stale_code else ""),
             },
-            *_other_copies(code),
+            *_other_installation_checks(code),
             {"what": "clock", "ok": None, "text": "wall clock", "wall_ms": wall_ms()},
             row("operators", "authorized_operators is valid"),
             row("meshes", self._meshes_text()),
             {
                 "what": "backbone",
-                "ok": meshes.backbone.healthy or not meshes.candidate,
-                "text": meshes.backbone.status_text,
+                "ok": federation.backbone.healthy or not federation.candidate,
+                "text": federation.backbone.status_text,
             },
             row("chains", "chains intact"),
             row("journal", "journal intact"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Mapping
 
 from agent.core.api.lists import AgentStart
@@ -14,41 +15,57 @@ from agent.core.lists.problem import Problem, Rank, worst
 from agent.core.lists.services import SERVICES, with_services
 from discovery.errors import QuarterdeckError
 
+logger = logging.getLogger(__name__)
+
 Gather = Callable[[ListSpec, Query], Awaitable[Listing]]
 
 
-async def judged_rows(
+async def gather_for_evaluation(
     gather: Gather, spec: ListSpec, mesh: str, *, brief: bool, announced: bool = False
 ) -> Listing:
-    """Returns a list of one mesh. Units and containers stand among the daemons, unless they are stopped: most hosts have
-    dozens of those, and they are no problem."""
+    """Gathers the rows of one list from a mesh, for evaluating problems.
+
+    The list `daemons` also includes systemd units and containers, except for stopped ones: most hosts have dozens of
+    those, and they aren't a problem.
+    """
     query = Query(mesh=mesh, brief=brief, announced=announced)
-    if spec is not DAEMONS:
-        found = await gather(spec, query)
+    if spec is DAEMONS:
+        listing = await _daemons_with_services(gather, query)
     else:
-        found, services = await asyncio.gather(
-            gather(DAEMONS, Query(mesh=mesh, all=True, brief=True, announced=announced)),
-            gather(SERVICES, query),
-        )
-        starts = found.more.get("starts", {})
-        unjudged = set(services.missing.names if brief else ())  # what runs there may be in a crash loop
-        rows = with_absent_nodes(with_services(found, services.rows).rows)
-        found = Listing.join(found, Listing(missing=services.missing, unread=services.unread))
-        found.missing.silent.update(
-            each.node for each in services.unread if not each.is_absent and each.age_ms is None
-        )
-        found.missing.silent.update(name for name, start in starts.items() if start.get("incomplete"))
-        found.rows = [
-            _with_agent_age(row, starts)
-            for row in rows
-            if row.get("node") not in unjudged or row["state"] != "running"
-        ]
-    found.rows += spec.more_rows(found.more)
-    return found
+        listing = await gather(spec, query)
+    listing.rows += spec.more_rows(listing.more)
+    return listing
+
+
+async def _daemons_with_services(gather: Gather, query: Query) -> Listing:
+    daemons, services = await asyncio.gather(
+        gather(DAEMONS, Query(mesh=query.mesh, all=True, brief=True, announced=query.announced)),
+        gather(SERVICES, query),
+    )
+    starts = daemons.more.get("starts", {})
+    # Without a node's service list, a daemon that appears to be running there may be in a crash loop.
+    unverified = set(services.missing.names if query.brief else ())
+    rows = with_absent_nodes(with_services(daemons, services.rows).rows)
+
+    listing = Listing.join(daemons, Listing(missing=services.missing, unread=services.unread))
+    # A node whose rows are incomplete counts as not responding.
+    listing.missing.silent.update(
+        source.node for source in services.unread if not source.is_absent and source.age_ms is None
+    )
+    listing.missing.silent.update(name for name, start in starts.items() if start.get("incomplete"))
+    listing.rows = [
+        _with_agent_age(row, starts)
+        for row in rows
+        if row.get("node") not in unverified or row["state"] != "running"
+    ]
+    return listing
 
 
 async def whole_list(gather: Gather, spec: ListSpec, query: Query) -> Listing:
-    """Returns a list with the rows that are left out by default. The daemons are those of all nodes, since they move."""
+    """Gathers a list including the rows that are hidden by default.
+
+    Daemons are gathered from all nodes even if the query selects some, because daemons move between nodes.
+    """
     if spec is not DAEMONS:
         return await gather(spec, query)
     daemons, services = await asyncio.gather(
@@ -56,11 +73,11 @@ async def whole_list(gather: Gather, spec: ListSpec, query: Query) -> Listing:
         gather(SERVICES, query),
     )
     starts = daemons.more.get("starts", {})
-    found = Listing.join(
+    listing = Listing.join(
         with_services(daemons, services.rows), Listing(missing=services.missing, unread=services.unread)
     )
-    found.rows = [_with_agent_age(row, starts) for row in found.rows]
-    return found
+    listing.rows = [_with_agent_age(row, starts) for row in listing.rows]
+    return listing
 
 
 def _with_agent_age(row: Row, starts: Mapping[str, AgentStart]) -> Row:
@@ -72,33 +89,41 @@ def _with_agent_age(row: Row, starts: Mapping[str, AgentStart]) -> Row:
 async def mesh_problems(
     gather: Gather, mesh: str, role: str | None, *, brief: bool
 ) -> dict[str, list[Problem]]:
-    """Returns the warnings, failures and blind spots of each watched list, as this role may see them. A list that can't be
-    gathered has a warning that says so."""
+    """Returns the warnings, failures and monitoring gaps of each watched list, redacted for `role`.
 
-    async def of_list(spec: ListSpec) -> list[Problem]:
+    A list that can't be gathered gets a single warning with the error.
+    """
+
+    async def list_problems(spec: ListSpec) -> list[Problem]:
         try:
-            rows = spec.for_role((await judged_rows(gather, spec, mesh, brief=brief)).rows, role)
+            rows = spec.for_role((await gather_for_evaluation(gather, spec, mesh, brief=brief)).rows, role)
         except QuarterdeckError as error:
+            logger.debug("gathering the list %s failed: %s", spec.name, type(error).__name__)
             return [
                 Problem(
                     f"the list of {spec.name}", None, None, Rank.WARNING, "unknown", str(error)
                 ).completed()
             ]
-        found = (worst(spec.problems(row)) for row in rows)
-        return [each for each in found if each.rank >= Rank.WARNING or each.is_blind_spot]
+        problems = (worst(spec.problems(row)) for row in rows)
+        return [problem for problem in problems if problem.rank >= Rank.WARNING or problem.is_blind_spot]
 
-    return dict(zip(WATCHED, await asyncio.gather(*(of_list(LISTS[name]) for name in WATCHED)), strict=True))
+    return dict(
+        zip(WATCHED, await asyncio.gather(*(list_problems(LISTS[name]) for name in WATCHED)), strict=True)
+    )
 
 
 def with_absent_nodes(rows: list[Row]) -> list[Row]:
-    """Returns the rows of daemons. Those that run nowhere name the dead nodes that had them, if no others are known."""
-    had: dict[object, list[object]] = {}
+    """Fills in an empty `absent_nodes` of each unplaced daemon's row with the dead nodes that last ran the daemon."""
+    dead_nodes_by_daemon: dict[object, list[object]] = {}
     for row in rows:
         if row.get("last_state"):
-            had.setdefault(row.get("name"), []).append(row.get("node_id"))
-    return [
-        {**row, "absent_nodes": row.get("absent_nodes") or had.get(row.get("name"), [])}
-        if row.get("wanted")
-        else row
-        for row in rows
-    ]
+            dead_nodes_by_daemon.setdefault(row.get("name"), []).append(row.get("node_id"))
+
+    completed = []
+    for row in rows:
+        if row.get("wanted"):
+            absent_nodes = row.get("absent_nodes") or dead_nodes_by_daemon.get(row.get("name"), [])
+            completed.append({**row, "absent_nodes": absent_nodes})
+        else:
+            completed.append(row)
+    return completed

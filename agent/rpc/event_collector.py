@@ -1,12 +1,13 @@
-"""Collects the events that only their own node knows: those of its daemons, its ops, and refused logins.
+"""Collects other nodes' local events, such as those about daemons, operations and refused logins.
 
-Gossip tells every node how others join, change and leave. Each node keeps its other events to itself. They are
-requested while a user looks at the events of the fleet, each time only the new ones.
+Gossip delivers only membership events to every node. The other events are fetched incrementally, and only while a user
+is viewing the fleet's events.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 
 import msgspec
 
@@ -29,87 +30,94 @@ from discovery.identity import id_text
 from discovery.links import Handler, Link
 from discovery.member import Member
 
+logger = logging.getLogger(__name__)
+
 OWN_KINDS = (
     *("daemon.", "daemons.", "placement.", "journal.", "artifact.", "host.", "address.", "check."),
     *("control.received", "login.refused", "node.maintenance", "node.defect"),
 )
-"""Prefixes of the kinds of events that only their own node emits."""
+"""Prefixes of the event kinds that are emitted only on the node where they occur."""
 EVENTS_MAX = 4_096
 EVENTS_PER_NODE = 500
-"""The newest events of one node that are taken at a time."""
+"""Maximum number of events fetched from one node per request. The newest are preferred."""
 EVENTS_PER_FRAME = 700
 SKEW_MAX_MS = 2_000
-"""Lead of another clock up to which its times are not corrected."""
+"""How far an event's timestamp may lie in the future before it is corrected."""
 EVENT_BYTES_MAX = 1_000
 """Larger events are left out, because a frame of a link holds 1 MiB."""
 
 
 class EventCollector:
-    """The events of other nodes, numbered in the order in which they arrived here."""
+    """Fetches and buffers the local events of other nodes, numbered in order of arrival."""
 
     def __init__(self, context: NodeContext, fanout: Fanout) -> None:
         self._context = context
         self._fanout = fanout
         self._events = EventRing(EVENTS_MAX)
         self._total = 0
-        self._positions: dict[int, EventCursor] = {}
-        """Place up to which the events of each node have been read."""
+        self._cursors: dict[int, EventCursor] = {}
+        """The cursor up to which each node's events have been fetched, by node id."""
         self._collect_task: asyncio.Task[Unanswered] | None = None
 
     def methods(self) -> dict[str, Handler]:
         return {**OWN_EVENTS.serve(self.own_events), **OTHERS_EVENTS.serve(self.others_events)}
 
     async def own_events(self, link: Link, request: OwnEventsRequest) -> OwnEventsResponse:
-        """Returns the events that only this node knows, since the cursor of its last response."""
+        """Returns this node's local events after the request's cursor (`place`), and the next cursor."""
         log = self._context.events
         start_ms, number_read = request.get("place") or (None, 0)
-        fresh = (
-            log.recent(max(0, log.total - number_read))
-            if start_ms == self._context.start_ms
-            else log.recent()
-        )
-        me = id_text(self._context.id)
-        events = [event for event in fresh if event["id"] == me and event["kind"].startswith(OWN_KINDS)]
+        if start_ms == self._context.start_ms:
+            new_events = log.recent(max(0, log.total - number_read))
+        else:  # this is the first request, or the agent has restarted
+            new_events = log.recent()
+        own_id = id_text(self._context.id)
+        events = [
+            event for event in new_events if event["id"] == own_id and event["kind"].startswith(OWN_KINDS)
+        ]
         return {"events": events[-EVENTS_PER_NODE:], "place": (self._context.start_ms, log.total)}
 
     async def others_events(self, link: Link, request: OthersEventsRequest) -> OthersEventsResponse:
-        """Returns events of other nodes after the number `after`, or all that are kept without it. The other
-        nodes are queried first."""
+        """Polls the other nodes, and returns their events after the sequence number `after`, or else all buffered events."""
         if self._collect_task is None or self._collect_task.done():
             self._collect_task = asyncio.create_task(self._collect())
         missing = (await asyncio.shield(self._collect_task)).fields()
         after = request.get("after")
-        new = self._total - after if after is not None and 0 <= after <= self._total else EVENTS_MAX
-        events = list(self._events.last(min(new, EVENTS_PER_FRAME)))
+        count = self._total - after if after is not None and 0 <= after <= self._total else EVENTS_MAX
+        events = list(self._events.last(min(count, EVENTS_PER_FRAME)))
         return {"events": events, "next": self._total, **missing, "answered_by": self._context.name}
 
     async def _collect(self) -> Unanswered:
-        """Asks every live node in view in parallel. Returns those without a response."""
+        """Fetches new events from all live nodes in parallel. Returns the nodes that didn't respond."""
         members = await self._fanout.live_nodes()
-        self._positions = {m.id: self._positions[m.id] for m in members if m.id in self._positions}
+        self._cursors = {
+            member.id: self._cursors[member.id] for member in members if member.id in self._cursors
+        }
         responses = await self._fanout.ask(
             members,
             OWN_EVENTS,
-            lambda member: OwnEventsRequest(place=self._positions.get(member.id)),
+            lambda member: OwnEventsRequest(place=self._cursors.get(member.id)),
             needs="events",
         )
-        fresh = [
+        new_events = [
             event for member, response in responses.given for event in self._new_events(member, response)
         ]
-        fresh.sort(key=lambda event: event["at_ms"])
-        self._events.add(fresh)
-        self._total += len(fresh)
+        new_events.sort(key=lambda event: event["at_ms"])
+        self._events.add(new_events)
+        self._total += len(new_events)
         return responses.missing
 
     def _new_events(self, member: Member, response: OwnEventsResponse) -> list[Event]:
-        """Returns the events in one response that are not kept here yet: a restarted node sends some again. Each event is
-        put down to the node that sent it, whatever the event says."""
-        position = _parse_position(response.get("place"))
-        given = response.get("events")
-        if position is None or not isinstance(given, list):
+        """Returns the valid events of a response that aren't buffered yet, and advances the member's cursor.
+
+        Each event is attributed to its sender, regardless of the node that the event names.
+        """
+        cursor = _parse_cursor(response.get("place"))
+        received = response.get("events")
+        if cursor is None or not isinstance(received, list):
+            logger.debug("ignoring a malformed event response from %s", member.record.name)
             return []
-        before = self._positions.get(member.id)
-        self._positions[member.id] = position
+        previous = self._cursors.get(member.id)
+        self._cursors[member.id] = cursor
         sender_id = id_text(member.id)
         events: list[Event] = [
             {
@@ -119,19 +127,24 @@ class EventCollector:
                 "node": member.record.name,
                 "mesh": member.record.mesh,
             }
-            for event in given[-EVENTS_PER_NODE:]
+            for event in received[-EVENTS_PER_NODE:]
             if _is_event(event)
         ]
-        if before is None or before[0] != position[0]:
-            held = set(map(_identity, self._events.about(sender_id)))
-            events = [event for event in events if _identity(event) not in held]
+        # A cursor begins with the agent's start time. A restarted agent sends some events again.
+        if previous is None or previous[0] != cursor[0]:
+            buffered = set(map(_identity, self._events.about(sender_id)))
+            events = [event for event in events if _identity(event) not in buffered]
         return _clamp_times(events, wall_ms())
 
 
-def _parse_position(given: object) -> EventCursor | None:
+def _parse_cursor(received: object) -> EventCursor | None:
     """Returns the position that a node sent, or None if it is malformed."""
-    if isinstance(given, list | tuple) and len(given) == 2 and all(isinstance(part, int) for part in given):
-        return given[0], given[1]
+    if (
+        isinstance(received, list | tuple)
+        and len(received) == 2
+        and all(isinstance(part, int) for part in received)
+    ):
+        return received[0], received[1]
     return None
 
 
@@ -147,8 +160,10 @@ def _is_event(event: Event) -> bool:
 
 
 def _clamp_times(events: list[Event], now_ms: int) -> list[Event]:
-    """Corrects events of one node, oldest first, so that none is later than now or than the next one. A clock that was
-    ahead would hide everything that has happened since. The original time stays in `said_ms`."""
+    """Clamps timestamps, so that none of a node's events (oldest first) is later than now or than its successor.
+
+    Events from a clock that ran ahead would otherwise hide all later events. `said_ms` keeps the original time.
+    """
     for event in reversed(events):
         if event["at_ms"] > now_ms + SKEW_MAX_MS:
             event["said_ms"] = event["at_ms"]

@@ -1,5 +1,7 @@
-"""Methods about the whole fleet: daemons, failures and recorded loads. Each live node reports its own; other nodes
-report what is known of dead ones."""
+"""Serves the fleet-wide lists of daemons, services and failures, and recorded load samples.
+
+Each live node reports its own rows. The rows of dead nodes come from other nodes' copies of their data.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,7 @@ from agent.programs.copies.last_copies import LastCopies
 from agent.programs.host_failures import HostFailures
 from agent.programs.host_report import PART, decode_report
 from agent.programs.node_chains import NodeChains
-from agent.rpc.lists import Lists
+from agent.rpc.lists import Lists, Reports
 from agent.rpc.load_history import PastLoads
 from agent.rpc.local_node import LocalNode
 from agent.rpc.missing_daemons import MissingDaemons
@@ -37,8 +39,10 @@ LOADS_PER_FRAME = 20
 
 
 class FleetMethods:
-    """The lists `daemons`, `services` and `failures`, and the method `past`. `changes()`: changes of this host before
-    its current problem."""
+    """Serves the lists `daemons`, `services` and `failures`, and the method `past`.
+
+    `changes()` returns the changes on this host that preceded its current problem.
+    """
 
     def __init__(
         self,
@@ -73,7 +77,7 @@ class FleetMethods:
         }
 
     async def own_daemons(self, query: Query) -> Report[Mapping[str, object]]:
-        """Returns this node's daemons. With `all`, `absent` lists the daemons it knows of that run nowhere."""
+        """Returns this node's daemons. With `query.all`, the key `absent` adds unplaced daemons and those of dead nodes."""
         more = OwnExtras()
         if query.all:
             more["absent"] = self._missing_daemons.rows()[:ROWS_PER_NODE]
@@ -81,18 +85,22 @@ class FleetMethods:
         return Report(self._local_node.daemons(), more=more)
 
     async def own_failures(self, query: Query) -> Report[Row]:
-        """Returns this node's last failures. With `all`, `dead` lists those of dead nodes whose chains it holds."""
+        """Returns this node's recent failures. With `query.all`, the key `dead` adds the stored failures of dead nodes."""
         rows = await self._failures(query)
-        more = (
-            OwnExtras(dead=self._dead_failures(with_reported=query.recovered)) if query.all else OwnExtras()
-        )
+        more = OwnExtras()
+        if query.all:
+            more["dead"] = self._dead_failures(with_reported=query.recovered)
         return Report(rows, more=more, unread=self._host_failures.unread())
 
     async def _failures(self, query: Query) -> list[Row]:
         """Returns the recent failures of this node and of its host."""
-        who = {"node": self._context.name, "node_id": id_text(self._context.id), "mesh": self._context.mesh}
-        of_host = await self._host_failures.rows(brief=query.brief, recovered=query.recovered)
-        rows = [*self._local_node.failures(), *({**row, **who} for row in of_host)]
+        fields = {
+            "node": self._context.name,
+            "node_id": id_text(self._context.id),
+            "mesh": self._context.mesh,
+        }
+        host_rows = await self._host_failures.rows(brief=query.brief, recovered=query.recovered)
+        rows = [*self._local_node.failures(), *({**row, **fields} for row in host_rows)]
         changes = await self._changes() if rows and not query.brief else []
         related = [decode_row(RelatedChange, change) for change in changes]
         return [{**row, "changed": _likely_change(row, related)} for row in rows]
@@ -114,74 +122,91 @@ class FleetMethods:
         report = None if copy is None else decode_report(copy)
         if copy is None or report is None:
             return []
-        who = {"node": name, "node_id": id_text(node), "mesh": self._context.mesh}
-        return report.failure_rows(who, copy.age_ms) or []
+        fields = {"node": name, "node_id": id_text(node), "mesh": self._context.mesh}
+        return report.failure_rows(fields, copy.age_ms) or []
 
     async def daemons(self, query: Query) -> Listing:
-        """Returns every live node's daemons. With `all` also wanted daemons that run nowhere, and those of dead nodes, as
-        the holders of their chains know them; and `starts`, the `start_fields` of each agent by its name."""
-        if self._chains.spec.daemon:  # no host announces that a daemon has started there
+        """Returns the daemons of all live nodes.
+
+        `query.all` adds unplaced daemons, the last known daemons of dead nodes, and the key `starts`, which maps each
+        node's name to its `LocalNode.start_fields`.
+        """
+        if self._chains.spec.daemon:  # hosts don't announce daemon starts, so bypass the response cache
             query = msgspec.structs.replace(query, announced=False)
-        found = await self._lists.ask(DAEMONS, query)
+        listing = await self._lists.ask(DAEMONS, query)
         mesh = self._context.mesh
-        members = {member.record.name for member in self._fanout.live_members()}
-        is_whole = (
-            query.mesh in (None, mesh) and query.nodes is None and members.isdisjoint(found.missing.names)
-        )
-        running = {row["name"] for row in found.rows if row["mesh"] == mesh}
-        for node, response in found.responses:
-            found.rows += _valid(DAEMONS, response, "absent", {"state": None, "mesh": node["mesh"]})
-        found.notes = [
-            note for note in found.notes if not query.all or note.code != AWAY
-        ]  # the rows say that
+        is_complete = self._covers_whole_mesh(query, listing)
+        running = {row["name"] for row in listing.rows if row["mesh"] == mesh}
+        for node, response in listing.responses:
+            listing.rows += _valid_rows(DAEMONS, response, "absent", {"state": None, "mesh": node["mesh"]})
+
         if query.all:
-            starts = {node["node"]: response.get("start") for node, response in found.responses}
-            found.more["starts"] = {name: start for name, start in starts.items() if isinstance(start, dict)}
-        found.rows = self._missing_daemons.with_real_counts(found.rows)
-        if query.all and is_whole:
-            found.rows += Listing.of(self._missing_daemons.unmet(running)).rows
-        return found
+            # The rows of dead nodes' daemons replace the notes about offline nodes.
+            listing.notes = [note for note in listing.notes if note.code != AWAY]
+            starts = {node["node"]: response.get("start") for node, response in listing.responses}
+            listing.more["starts"] = {
+                name: start for name, start in starts.items() if isinstance(start, dict)
+            }
+        listing.rows = self._missing_daemons.with_real_counts(listing.rows)
+        if query.all and is_complete:
+            listing.rows += Listing.of(self._missing_daemons.unmatched_adoption_rows(running)).rows
+        return listing
+
+    def _covers_whole_mesh(self, query: Query, listing: Listing) -> bool:
+        """Returns True if every live node of this mesh was queried and has responded."""
+        if query.mesh not in (None, self._context.mesh) or query.nodes is not None:
+            return False
+        names = {member.record.name for member in self._fanout.live_members()}
+        return names.isdisjoint(listing.missing.names)
 
     async def services(self, query: Query) -> Listing:
-        """Returns the services of hosts. A daemon that runs on too few of them has no row there, so a note names it."""
-        found = await self._lists.ask(SERVICES, query)
+        """Returns the services of all hosts, with a note for each daemon that runs on fewer nodes than the spec requires."""
+        listing = await self._lists.ask(SERVICES, query)
         mesh = self._context.mesh
         if query.mesh in (None, mesh) and query.nodes is None:
-            found.notes += [
+            listing.notes += [
                 Note(
                     mesh,
-                    f"daemon {each.name} runs on {each.placed} of {each.wanted} nodes; `qd daemons` shows why",
+                    f"daemon {daemon.name} runs on {daemon.placed} of {daemon.wanted} nodes; `qd daemons` shows why",
                     UNPLACED,
                 )
-                for each in self._missing_daemons.unplaced()
+                for daemon in self._missing_daemons.unplaced()
             ]
-        return found
+        return listing
 
     async def failures(self, query: Query) -> Listing:
-        """Returns the last failures of live nodes, and then those of dead nodes. Any node may hold the latter, so all are
-        asked unless the query selects only live nodes."""
-        asked = query.nodes if await self._selects_live_nodes(query) else None
+        """Returns the recent failures of live nodes, followed by those of dead nodes.
+
+        Any node may store a dead node's failures, so all nodes are queried unless the query selects only live nodes.
+        """
+        selected = query.nodes if await self._selects_live_nodes(query) else None
         request = Query(
             mesh=query.mesh,
-            nodes=asked,
+            nodes=selected,
             all=True,
             brief=query.brief,
             announced=query.announced,
             recovered=query.recovered,
         )
-        found = await self._lists.ask(FAILURES, request)
-        older = {node["node_id"] for node, response in found.responses if "dead" not in response}
-        members = (
-            [m for m in await self._fanout.live_nodes(query.mesh) if id_text(m.id) in older] if older else []
-        )
-        again = (await self._fanout.ask(members, DEAD_FAILURES, Empty())).given
-        for node, response in (*found.responses, *((node_fields(m), {"dead": a["rows"]}) for m, a in again)):
-            found.rows += _valid(
+        listing = await self._lists.ask(FAILURES, request)
+        legacy_responses = await self._legacy_dead_failures(listing, query.mesh)
+        for node, response in (*listing.responses, *legacy_responses):
+            listing.rows += _valid_rows(
                 FAILURES, response, "dead", {"mesh": node["mesh"], "from_replica": node["node"]}
             )
         if query.nodes is not None:
-            found.rows = [row for row in found.rows if row.get("node_id") in query.nodes]
-        return found
+            listing.rows = [row for row in listing.rows if row.get("node_id") in query.nodes]
+        return listing
+
+    async def _legacy_dead_failures(
+        self, reports: Reports[ListedFailure], mesh: str | None
+    ) -> list[tuple[Mapping[str, str], Mapping[str, object]]]:
+        """Fetches dead nodes' failures from agents of 0.1.0, whose list responses lack the key `dead`."""
+        legacy_ids = {node["node_id"] for node, response in reports.responses if "dead" not in response}
+        live = await self._fanout.live_nodes(mesh) if legacy_ids else []
+        members = [member for member in live if id_text(member.id) in legacy_ids]
+        responses = await self._fanout.ask(members, DEAD_FAILURES, Empty())
+        return [(node_fields(member), {"dead": response["rows"]}) for member, response in responses.given]
 
     async def _selects_live_nodes(self, query: Query) -> bool:
         if query.nodes is None:
@@ -190,8 +215,10 @@ class FleetMethods:
         return all(int(node, 16) in live_ids for node in query.nodes)
 
     async def past(self, link: Link, request: PastRequest) -> AsyncGenerator[PastFrame, None]:
-        """Yields the loads that nodes recorded from `from_ms` to `to_ms`; `now_ms` is the caller's time. There is one
-        row for each node that sent any, or of whose chain another node holds a copy."""
+        """Yields the load samples between `from_ms` and `to_ms`, with one row per node. `now_ms` is the caller's clock.
+
+        An offline node has a row if another node stores a copy of its journal.
+        """
         span = PastSpan(from_ms=request["from_ms"], to_ms=request["to_ms"], now_ms=request["now_ms"])
         mesh = request.get("mesh")
         rows = await self._past_loads.own(span) if mesh in (None, self._context.mesh) else []
@@ -203,7 +230,7 @@ class FleetMethods:
                     rows.append({**row, "mesh": record.mesh, "node": record.name, "from_replica": None})
                 else:
                     rows.append({**row, "mesh": record.mesh, "from_replica": record.name})
-        for frame in chunked(self._past_loads.merged(rows), LOADS_PER_FRAME):
+        for frame in chunked(self._past_loads.best_per_node(rows), LOADS_PER_FRAME):
             yield {"rows": frame, **responses.missing.fields(), "answered_by": self._context.name}
 
     async def own_past(self, link: Link, request: PastSpan) -> OwnPastResponse:
@@ -212,7 +239,7 @@ class FleetMethods:
 
 def _likely_change(row: Mapping[str, object], changes: list[RelatedChange]) -> str | None:
     """Describes the change that most likely caused a failure; None if there is none."""
-    if not changes:  # as in every poll for alerts, which therefore decodes nothing
+    if not changes:  # always the case when polling for alerts, which saves the decoding
         return None
     failure = decode_row(ListedFailure, row)
     if failure.source == "boot":
@@ -220,6 +247,6 @@ def _likely_change(row: Mapping[str, object], changes: list[RelatedChange]) -> s
     return likely_cause(changes, failure.at_ms, failure.target or "", failure.reason or "")
 
 
-def _valid(spec: ListSpec, response: Mapping[str, object], key: str, known: Row) -> list[Row]:
-    """Returns the valid rows that a node reports about others, with the fields that are `known` better here."""
-    return [{**row, **known} for row in rows_of(response, key) if spec.parse_one(row) is not None]
+def _valid_rows(spec: ListSpec, response: Mapping[str, object], key: str, overrides: Row) -> list[Row]:
+    """Returns the valid rows in `response[key]`, with the fields in `overrides` replaced."""
+    return [{**row, **overrides} for row in rows_of(response, key) if spec.parse_one(row) is not None]

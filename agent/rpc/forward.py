@@ -1,8 +1,9 @@
-"""Forwards calls to the node that they are for."""
+"""Forwards RPC calls, streams and tunnels to their target node."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import AsyncGenerator
 
@@ -19,13 +20,18 @@ from discovery.links import Link, Tunnel
 from discovery.member import Member
 from discovery.rpc import Method, Request, Response, StreamMethod, TunnelMethod
 
-REPEAT_FOR_S = 20.0
-"""Shorter than the default timeout of an op, so that its sender learns which routes were tried."""
-REPEAT_EVERY_S = 0.2
+logger = logging.getLogger(__name__)
+
+RETRY_FOR_S = 20.0
+"""Time for which a forwarded call is retried.
+
+It is shorter than an operation's default timeout, so that the sender receives the error that lists the routes tried.
+"""
+RETRY_INTERVAL_S = 0.2
 
 
 class Forwarder:
-    """Finds the node that a call is for, and passes the call on."""
+    """Resolves the target node of a request, and forwards the request to it."""
 
     def __init__(
         self, context: NodeContext, resolver: NodeResolver, directory_client: DirectoryClient, router: Router
@@ -38,33 +44,40 @@ class Forwarder:
     async def call(
         self, target: Member, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> tuple[Response, str]:
-        """Returns the response of another node, and the route."""
+        """Calls a method on another node. Returns (response, route), where `route` describes the path taken."""
         return await self._router.call(target, method, request, timeout_s)
 
-    async def call_repeatedly(
+    async def call_with_retries(
         self, target: Member, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> tuple[Response, str]:
-        """Returns the same as `call`, and repeats the call for REPEAT_FOR_S while that node answers anything over its
-        links. Where many packets get lost, one attempt may succeed after another has failed. Only for calls that may
-        be repeated, such as an op with its id."""
-        deadline = time.monotonic() + REPEAT_FOR_S
-        arrived = False
+        """Like `call`, but retries for up to RETRY_FOR_S as long as any response arrives from the target.
+
+        This helps under heavy packet loss. Use it only for idempotent calls, such as an operation with an id.
+        """
+        deadline = time.monotonic() + RETRY_FOR_S
+        may_have_arrived = False
         while True:
             started_at = time.monotonic()
             try:
                 await self.ensure_link(target)
                 return await self.call(target, method, request, timeout_s)
             except (Unreachable, Refused) as error:
-                if isinstance(error, Refused) and not (arrived and error.code == "in_update"):
+                # A refusal is final, except for `in_update` after an attempt that may have reached the target.
+                if isinstance(error, Refused) and not (may_have_arrived and error.code == "in_update"):
                     raise
-                arrived = arrived or (isinstance(error, Unreachable) and error.maybe_arrived)
+                if isinstance(error, Unreachable) and error.maybe_arrived:
+                    may_have_arrived = True
                 if time.monotonic() >= deadline or not self._router.answered_since(target.id, started_at):
-                    raise Unreachable(str(error), maybe_arrived=arrived) from error
-            await asyncio.sleep(REPEAT_EVERY_S)
+                    raise Unreachable(str(error), maybe_arrived=may_have_arrived) from error
+            logger.debug("retrying a call to node %016x", target.id)
+            await asyncio.sleep(RETRY_INTERVAL_S)
 
     async def resolve_target(self, link: Link, text: str) -> Member | None:
-        """Returns the node with this id in any mesh, or None for this node. A node that forwards an op may name this
-        node only."""
+        """Returns the node with the hex id `text` in any mesh, or None if that is this node.
+
+        Raises Refused `wrong_target` if another node requests a different target, so that requests are forwarded only
+        once.
+        """
         if text != id_text(self._context.id):
             if link.login.kind in FORWARDERS:
                 raise Refused("wrong_target", f"{self._context.name} is not the target")
@@ -72,8 +85,10 @@ class Forwarder:
         return self._resolver.by_id(text)
 
     async def ensure_link(self, target: Member) -> None:
-        """Makes sure that there is a link to the target. Raises Refused `in_update` while the target replaces its
-        process: it will be back, and the caller tries again."""
+        """Opens a link to the target if there is none.
+
+        Raises Refused `in_update` if the target is restarting for an update, so that the caller can retry later.
+        """
         try:
             await self._router.link_to(target)
         except Unreachable as error:
@@ -95,12 +110,13 @@ class Forwarder:
         request: Request,
         timeout_s: float,
     ) -> Tunnel:
-        """Returns a tunnel to another node. If nothing comes back over the open link, another route is tried."""
+        """Opens a tunnel to another node. If the existing link doesn't respond, retries once on another route."""
         link, _ = await self._router.link_to(target)
         started_at = time.monotonic()
         try:
             return await link.tunnel(method, request, timeout_s)
         except Unreachable:
+            logger.debug("no response to a tunnel request; trying another route to node %016x", target.id)
             self._router.mark_unresponsive(link, started_at)
         link, _ = await self._router.link_to(target)
         return await link.tunnel(method, request, timeout_s)
@@ -114,5 +130,5 @@ class Forwarder:
     def stream(
         self, target: Member, method: StreamMethod[Request, Response], request: Request
     ) -> AsyncGenerator[Response, None]:
-        """Yields the items of a stream from another node. Only for requests that may be repeated."""
+        """Yields the items of a stream from another node. The request may be retried, so it must be idempotent."""
         return routed_stream(self._router, target, method, request)

@@ -1,7 +1,7 @@
-"""Methods `greet` and `own_greet`: `qd deploy` tells a mesh the addresses of nodes that can't find it by themselves.
+"""Serves `greet` and `own_greet`, with which `qd deploy` makes a mesh's nodes contact the addresses of new nodes.
 
-A new host can't call members that are behind NAT, so they call it. Meshes that were made on one machine learn of each other
-in the same way. An address is only a hint: the node there proves itself with the key of the mesh or of the backbone.
+A new host can't reach members behind NAT, so those have to contact it. Meshes deployed from one machine discover each
+other in the same way. An address is only a hint: the node there must still authenticate with the mesh or backbone key.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ class GreetMethods:
         return {**GREET.serve(self.greet), **OWN_GREET.serve(self.own_greet)}
 
     async def greet(self, link: Link, request: GreetRequest) -> Empty:
+        """Makes this node and all live members contact the addresses in the request."""
         await self.own_greet(link, request)
         await self._fanout.ask(self._fanout.live_members(), OWN_GREET, request, needs=None)
         return {}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 
 from agent.chain.replication.feed_store import FeedStore
 from agent.chain.replication.rendezvous import holders, node_chain
@@ -21,9 +21,9 @@ logger = logging.getLogger(__name__)
 
 CALL_TIMEOUT_S = 4.0
 SKEW_MAX_MS = 1_000
-"""A smaller difference to the caller's clock is ignored: it is mostly the time that the request took."""
+"""Clock skew to the caller that is ignored, because a difference this small is mostly request latency."""
 REQUEST_ERRORS = ("unknown", "ambiguous", "role")
-"""Codes of refusals that concern the request, so that the caller has to see them."""
+"""Refusal codes that mean the request itself is invalid or not allowed. They are passed on to the caller."""
 
 
 class HistorySources:
@@ -35,7 +35,7 @@ class HistorySources:
         self._resolver = resolver
 
     def member(self, node: str) -> Member | None:
-        """Returns the member with this id; None for this node, and for a node that is out of view."""
+        """Returns the member with this hex id, or None if the id is this node's or is unknown."""
         try:
             return self._resolver.by_id(node)
         except Refused:
@@ -49,9 +49,10 @@ class HistorySources:
         request: Request,
         read_local: Callable[[], Awaitable[Response]],
     ) -> list[Response]:
-        """Returns the response of `node`, or else those from copies of its journal. Raises Refused if there is none.
+        """Returns the response of `node`, or else the responses of nodes that store a copy of its journal.
 
-        `mesh` is the mesh of a node that is out of view. `read_local` returns this node's own response.
+        `mesh` is used if `node` is no longer a known member. `read_local` returns this node's own response. Raises
+        Refused if no node has the history.
         """
         if node == id_text(self._context.id):
             return [await read_local()]
@@ -59,9 +60,9 @@ class HistorySources:
         refusals: list[Refused] = []
 
         async def ask_members(members: list[Member]) -> None:
-            found = await self._fanout.ask(members, method, request, CALL_TIMEOUT_S, needs=None)
-            responses.extend(response for _, response in found.given)
-            refusals.extend(found.missing.refused.values())
+            result = await self._fanout.ask(members, method, request, CALL_TIMEOUT_S, needs=None)
+            responses.extend(response for _, response in result.given)
+            refusals.extend(result.missing.refused.values())
 
         target = self.member(node)
         if target is not None and target.present:
@@ -82,13 +83,18 @@ class HistorySources:
         raise not_held()
 
     async def _possible_holders(self, node: str, mesh: str | None) -> list[list[Member]]:
-        """Returns members that may hold the node's chain: first those that should hold it now, then the others. The
-        node may have gone before the present holders were chosen."""
+        """Returns groups of members to query in turn: the designated holders of the node's journal, and then all others.
+
+        The others may have a copy if the node went offline before the current holders were chosen.
+        """
         if mesh and mesh != self._context.mesh:
             return [await self._fanout.live_nodes(mesh)]
         live = self._fanout.live_members()
         likely = holders(node_chain(int(node, 16)), [self._context.id, *(member.id for member in live)])
-        return [[m for m in live if m.id in likely], [m for m in live if m.id not in likely]]
+        return [
+            [member for member in live if member.id in likely],
+            [member for member in live if member.id not in likely],
+        ]
 
 
 def _raise_request_error(refusals: list[Refused]) -> None:
@@ -102,7 +108,7 @@ def not_held() -> Refused:
 
 
 def copied_feed(store: FeedStore, node: str, holder: str) -> Feed:
-    """Returns the copy of a node's journal in the store of `holder`. Raises Refused `not_held`."""
+    """Returns the copy of a node's journal. Raises Refused `not_held`, naming `holder`, if the store has none."""
     writer = int(node, 16)
     for feed in store.feeds(node_chain(writer)):
         if node_id(feed.writer) == writer:
@@ -111,6 +117,17 @@ def copied_feed(store: FeedStore, node: str, holder: str) -> Feed:
 
 
 def clock_shift_ms(caller_now_ms: int) -> int:
-    """Returns how far this clock is ahead of the caller's, or 0 for up to SKEW_MAX_MS."""
+    """Returns how far this node's clock is ahead of the caller's, or 0 if they differ by at most SKEW_MAX_MS."""
     skew_ms = wall_ms() - caller_now_ms
     return skew_ms if abs(skew_ms) > SKEW_MAX_MS else 0
+
+
+def members_with_journals(own_id: int, live: list[Member], selected: Collection[str] | None) -> list[Member]:
+    """Returns the members to query for the journals of the `selected` node ids, or of all nodes for None.
+
+    If a selected node is offline, all live members are returned, because any of them may store a copy of its journal.
+    """
+    live_ids = {id_text(member.id) for member in live} | {id_text(own_id)}
+    if selected is None or not live_ids.issuperset(selected):
+        return live
+    return [member for member in live if id_text(member.id) in selected]

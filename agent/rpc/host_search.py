@@ -1,10 +1,10 @@
-"""Searches what one node has itself: its records, the logs of its daemons, and the services of its host with their
-logs."""
+"""Searches one node's local data: events, failures, the audit log, daemon logs, and the host's services and their logs."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import Awaitable, Callable, Iterator
 
 import msgspec
@@ -31,16 +31,19 @@ from agent.rpc.audit_methods import REFUSALS_MAX
 from agent.rpc.event_collector import OWN_KINDS
 from agent.rpc.local_node import LocalNode
 from agent.rpc.search_hits import HITS_MAX, Hits
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text
 
+logger = logging.getLogger(__name__)
+
 LOGS_TIMEOUT_S = 8.0
-"""Time for all logs of one kind on a host."""
+"""Time limit for searching all daemon logs, and separately for searching all service logs."""
 TOO_LONG = "its logs are too long to search completely; --since searches the newest"
 
 
 class HostSearch:
-    """Searches the data of one node. Logs are read one search at a time."""
+    """Searches the local node's data. Concurrent searches take turns reading the logs."""
 
     def __init__(
         self,
@@ -58,97 +61,109 @@ class HostSearch:
         self._local_node = local_node
         self._host_services = host_services
         self._failures = failures
-        self._turns = {"logs": asyncio.Lock(), "host": asyncio.Lock()}
+        self._locks = {"logs": asyncio.Lock(), "host": asyncio.Lock()}
 
     def hits(self, query: LogQuery) -> Hits:
-        """Returns an empty collection of hits of this node."""
+        """Returns an empty `Hits` collector that attributes its hits to this node."""
         return Hits(query, self._context.name, self._context.mesh)
 
-    async def records(self, query: LogQuery, *, audit: bool, redacted: bool, every: bool = False) -> Hits:
-        """Searches events, failures, daemons, and with `audit` the signed commands. With `every` also what this node knows
-        of others, and the specs of its mesh."""
-        found = Hits(query, self._context.name, self._context.mesh, redacted=redacted)
-        await self._search_events(found, every)
+    async def records(self, query: LogQuery, *, audit: bool, redacted: bool, mesh_wide: bool = False) -> Hits:
+        """Searches events, failures, daemon states and, with `audit`, signed commands.
+
+        `mesh_wide` adds the mesh's specs and the records about other nodes. `redacted` excludes command lines.
+        """
+        hits = Hits(query, self._context.name, self._context.mesh, redacted=redacted)
+        await self._search_events(hits, mesh_wide)
         now_ms = wall_ms()
         for daemon in self._local_node.typed_daemons():
             text = ": ".join(filter(None, (daemon.state, daemon.reason or daemon.held_back or daemon.status)))
-            found.add("daemon", now_ms - (daemon.age_ms or 0), daemon.name, text, daemon.status)
-        failures = await self._failures(Query(all=every))
+            hits.add("daemon", now_ms - (daemon.age_ms or 0), daemon.name, text, daemon.status)
+
+        failures = await self._failures(Query(all=mesh_wide))
         rows = [*failures.rows, *failures.more.get("dead", ())]
-        for row in FAILURES.for_role(rows, OBSERVE) if redacted else rows:
+        if redacted:
+            rows = FAILURES.for_role(rows, OBSERVE)
+        for row in rows:
             failure = decode_row(ListedFailure, row)
             text = ": ".join(filter(None, ((failure.action or "").replace("_", " "), failure.reason)))
-            found.add("failure", failure.at_ms, failure.target, text, failure.node, node=failure.node)
+            hits.add("failure", failure.at_ms, failure.target, text, failure.node, node=failure.node)
+
         if audit:
-            await self._search_audit(found, every)
-        if every:
-            await self._search_specs(found)
-        return found
+            await self._search_audit(hits, mesh_wide)
+        if mesh_wide:
+            await self._search_specs(hits)
+        return hits
 
-    async def _search_events(self, found: Hits, every: bool) -> None:
-        from agent.views.events import EventRow  # late: only a search needs words for events here
+    async def _search_events(self, hits: Hits, mesh_wide: bool) -> None:
+        from agent.views.events import EventRow  # late: only a search has to format events
 
-        me = id_text(self._context.id)
+        own_id = id_text(self._context.id)
         for count, event in enumerate(self._context.events.recent(), 1):
             if count % YIELD_EVERY == 0:
                 await asyncio.sleep(0)
-            if every or (event["id"] == me and event["kind"].startswith(OWN_KINDS)):
-                row = EventRow(redaction.redact_event(event) if found.redacted else event, count)
+            if mesh_wide or (event["id"] == own_id and event["kind"].startswith(OWN_KINDS)):
+                row = EventRow(redaction.redact_event(event) if hits.redacted else event, count)
                 subject = row.text("daemon") or row.text("target") or row.node
-                more = (row.node, row.kind, row.text("op_id"))
-                found.add("event", event["at_ms"], subject, row.sentence, *more, node=row.node, mesh=row.mesh)
+                keywords = (row.node, row.kind, row.text("op_id"))
+                hits.add(
+                    "event", event["at_ms"], subject, row.sentence, *keywords, node=row.node, mesh=row.mesh
+                )
 
-    async def _search_audit(self, found: Hits, every: bool) -> None:
-        """Searches the commands on record, or without `every` those that only this node has."""
-        audit, names = self._chains.audit, self._chains.with_names
-        if not every:
-            for row in await audit.local_rows(REFUSALS_MAX, names):
-                _add_command(found, row)
+    async def _search_audit(self, hits: Hits, mesh_wide: bool) -> None:
+        """Searches the whole audit log if `mesh_wide` is set, and otherwise only the entries that are local to this node."""
+        audit = self._chains.audit
+        with_names = self._chains.with_names
+        if not mesh_wide:
+            for row in await audit.local_rows(REFUSALS_MAX, with_names):
+                _add_command(hits, row)
             return
-        since_ms = found.query.since_ms or 0
+        since_ms = hits.query.since_ms or 0
         entries: list[AuditEntry | AuditRecord] = [
             entry for entry in await audit.entries() if entry.at_ms >= since_ms
         ]
         offset: int | None = 0
         while offset is not None:
-            page = await audit.page(entries, offset, names)
+            page = await audit.page(entries, offset, with_names)
             offset = page["next"]
             for row in page["rows"]:
-                _add_command(found, row)
+                _add_command(hits, row)
 
-    async def _search_specs(self, found: Hits) -> None:
-        """Searches the texts of the specs that were applied. A spec is one hit, with its first line that matches."""
+    async def _search_specs(self, hits: Hits) -> None:
+        """Searches the text of each applied spec. A spec yields at most one hit, which shows its first matching line."""
         admin = self._chains.admin
         for spec in admin.state().specs:
             await asyncio.sleep(0)
             text = (admin.spec_bytes(spec) or b"").decode("utf-8", "replace")
-            lines = [line.strip() for line in text.splitlines() if found.query.matches(None, line)]
-            summary = f"applied by {spec.by}{f': {lines[0]}' if lines else ''}"
-            found.add("spec", spec.at_ms, spec.op_id, summary, node=None)
+            lines = [line.strip() for line in text.splitlines() if hits.query.matches(None, line)]
+            summary = f"applied by {spec.by}"
+            if lines:
+                summary += f": {lines[0]}"
+            hits.add("spec", spec.at_ms, spec.op_id, summary, node=None)
 
     async def logs(self, query: LogQuery) -> Hits:
-        """Searches the logs of this node's daemons, those of earlier runs, too."""
+        """Searches the logs of this node's daemons, including the output of earlier runs."""
         from agent.programs.supervisor.log_files import read_log  # late: an idle agent reads no logs
 
-        found = self.hits(query)
-        with self._limited(found):
-            async with asyncio.timeout(LOGS_TIMEOUT_S), self._turns["logs"]:
+        hits = self.hits(query)
+        with self._note_timeout(hits):
+            async with asyncio.timeout(LOGS_TIMEOUT_S), self._locks["logs"]:
                 for name in [daemon.name for daemon in self._local_node.typed_daemons()]:
-                    if (log := self._engine.daemons.log(name)) is None:
+                    log = self._engine.daemons.log(name)
+                    if log is None:
                         continue
-                    last = msgspec.structs.replace(query, limit=HITS_MAX + 1, follow=False)
+                    log_query = msgspec.structs.replace(query, limit=HITS_MAX + 1, follow=False)
                     at_ms: int | None = None
-                    async with contextlib.aclosing(read_log(log, last)) as lines:
+                    async with contextlib.aclosing(read_log(log, log_query)) as lines:
                         async for line in lines:
                             at_ms = line.at_ms or at_ms  # a line without a time belongs to the one before
-                            found.add("log", at_ms, name, line.line)
-        return found
+                            hits.add("log", at_ms, name, line.line)
+        return hits
 
     async def host(self, query: LogQuery, *, logs: bool) -> Hits:
-        """Searches the systemd services and containers of this host, and with `logs` what they wrote."""
-        found = self.hits(query)
-        with self._limited(found):
-            async with asyncio.timeout(LOGS_TIMEOUT_S), self._turns["host"]:
+        """Searches the names and states of this host's systemd services and containers, and with `logs` their logs."""
+        hits = self.hits(query)
+        with self._note_timeout(hits):
+            async with asyncio.timeout(LOGS_TIMEOUT_S), self._locks["host"]:
                 now_ms = wall_ms()
                 containers = []
                 for row in (await self._host_services.services(True)).rows:
@@ -157,57 +172,59 @@ class HostSearch:
                         continue
                     text = ": ".join(filter(None, (service.state, service.reason)))
                     at_ms = now_ms - (service.since_ms or 0)
-                    found.add("service", at_ms, service.name, text, *(service.aliases or ()))
+                    hits.add("service", at_ms, service.name, text, *(service.aliases or ()))
                     if service.kind == "container":
                         containers.append(service.name)
                 if logs:
-                    await self._search_journal(found)
+                    await self._search_journal(hits)
                     for name in containers:
-                        await self._search_container(found, name)
-        return found
+                        await self._search_container(hits, name)
+        return hits
 
-    async def _search_journal(self, found: Hits) -> None:
+    async def _search_journal(self, hits: Hits) -> None:
         if not await may_read_journal(own=False):
-            found.notes.append(f"the logs of its services are not searched: {journal_permission_message()}")
+            logger.debug("not searching the systemd journal: no permission")
+            hits.notes.append(f"the logs of its services are not searched: {journal_permission_message()}")
             return
         newest_first: list[tuple[str, JournalLine]] = []
         try:
-            async with contextlib.aclosing(search_journal(found.query.text, found.query.since_ms)) as lines:
+            async with contextlib.aclosing(search_journal(hits.query.text, hits.query.since_ms)) as lines:
                 async for unit, line in lines:
-                    if found.query.matches(line.at_ms, line.line):
+                    if hits.query.matches(line.at_ms, line.line):
                         newest_first.append((unit, line))
                     if len(newest_first) > HITS_MAX:
                         break
-        finally:  # also when the time is over
+        finally:  # keeps the hits so far if the search times out
             for unit, line in reversed(newest_first):
-                found.add("log", line.at_ms, unit, line.line)
+                hits.add("log", line.at_ms, unit, line.line)
 
-    async def _search_container(self, found: Hits, name: str) -> None:
-        query = LogQuery(limit=None, since_ms=found.query.since_ms)
+    async def _search_container(self, hits: Hits, name: str) -> None:
+        query = LogQuery(limit=None, since_ms=hits.query.since_ms)
         lines = self._host_services.read_log(FoundService("container", name), query)
-        with contextlib.suppress(Refused, Unreachable):  # a container without a log
+        with log_and_ignore(logger, "searching a container's log", Refused, Unreachable):
             count = 0
             async for line in lines:
                 count += 1
                 if count % YIELD_EVERY == 0:
                     await asyncio.sleep(0)
-                found.add("log", line["at_ms"], f"container:{name}", line["line"])
+                hits.add("log", line["at_ms"], f"container:{name}", line["line"])
 
     @contextlib.contextmanager
-    def _limited(self, found: Hits) -> Iterator[None]:
-        """Notes that time ran out. The hits until then count."""
+    def _note_timeout(self, hits: Hits) -> Iterator[None]:
+        """Turns a timeout in the block into a note on the results, and keeps the hits collected so far."""
         try:
             yield
         except TimeoutError:
-            found.notes.append(TOO_LONG)
+            logger.debug("the log search timed out after %d hits", len(hits.rows))
+            hits.notes.append(TOO_LONG)
 
 
-def _add_command(found: Hits, row: AuditRecord) -> None:
-    """Adds a signed command. It is about its target, or else about the node that took it."""
-    row = redaction.redact_audit_row(row) if found.redacted else row
-    done = ": ".join(filter(None, (row["result"], row["subject"], row["reason"])))
+def _add_command(hits: Hits, row: AuditRecord) -> None:
+    """Adds an audit row if it matches. The hit's node is the command's target, or else the node that received it."""
+    row = redaction.redact_audit_row(row) if hits.redacted else row
+    outcome = ": ".join(filter(None, (row["result"], row["subject"], row["reason"])))
     node = row["target"] or row["node"]
-    text = f"{row['operator']}: {done}" if row["operator"] else done
-    found.add(
+    text = f"{row['operator']}: {outcome}" if row["operator"] else outcome
+    hits.add(
         "audit", row["at_ms"], str(row["op"] or "").replace("_", " "), text, node, row["op_id"], node=node
     )

@@ -1,9 +1,10 @@
-"""Serves every list: a node's own rows to other nodes, and the rows of all nodes to people."""
+"""Serves all lists (daemons, disks and so on): this node's rows to other nodes, and all nodes' merged rows to clients."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
@@ -32,139 +33,175 @@ from agent.core.restrictions import METHOD_EFFECTS, require_allowed
 from agent.core.rights import OPERATE, effective_role, require_max_role, require_role, role_of
 from agent.mesh.federation.fanout import Fanout, Responses, node_fields, rows_of
 from agent.mesh.network.call_params import ROWS_A_FRAME
-from agent.rpc.cached_responses import KeptAnswers
+from agent.rpc.cached_responses import ResponseCache
 from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.links import Handler, Link
 from discovery.member import Member
 
+logger = logging.getLogger(__name__)
+
 Read = Callable[[Query], Awaitable[Report[msgspec.Struct | Mapping[str, object]]]]
 Gather = Callable[[Query], Awaitable[Listing]]
 NOTES_PER_NODE = 20
-BRIEF_S = 6.0
-"""Least time for an answer to a brief query. No person waits for it, and a slow host must not go unheard."""
+BRIEF_TIMEOUT_MIN_S = 6.0
+"""Minimum timeout for a brief (background) query. No user is waiting, and a slow host's problems must not be missed."""
 ONLY_COPIES = "only data copied to other nodes is listed"
 
 
 @dataclass
 class Reports(Listing[R]):
-    """The rows that nodes reported. `responses` has the whole response of each, behind the fields that name its node."""
+    """A listing that also keeps the raw responses, as (node fields, response) pairs in `responses`."""
 
     responses: list[tuple[Mapping[str, str], OwnListResponse]] = field(default_factory=list)
 
 
 class Lists:
-    """The lists of one node."""
+    """Registry of the lists that a node serves. Gathers their rows from other nodes, and redacts them by role."""
 
     def __init__(self, context: NodeContext, fanout: Fanout) -> None:
         self._context = context
         self._fanout = fanout
-        self._me = {"node": context.name, "node_id": id_text(context.id), "mesh": context.mesh}
+        self._node_fields = {"node": context.name, "node_id": id_text(context.id), "mesh": context.mesh}
         self._readers: dict[str, Read] = {}
         self._gatherers: dict[str, Gather] = {}
-        self._kept: dict[str, KeptAnswers] = {}
+        self._caches: dict[str, ResponseCache] = {}
 
     def serve(self, spec: ListSpec, read: Read | None = None, gather: Gather | None = None) -> None:
-        """Serves a list. `read` returns this node's own rows. `gather` returns the whole list, if that is more than the
-        rows of all nodes."""
+        """Registers a list. `read` returns this node's own rows.
+
+        `gather` returns the whole list. By default, it concatenates the rows of all nodes.
+        """
         if read is not None:
             self._readers[spec.name] = read
         self._gatherers[spec.name] = gather or partial(self.ask, spec)
 
     def methods(self) -> dict[str, Handler]:
-        """Returns the methods of all lists. Raises KeyError for a list that nothing serves."""
+        """Returns the RPC handlers of all lists. Raises KeyError if a list hasn't been registered."""
         return {name: method for spec in LISTS.values() for name, method in self.methods_of(spec).items()}
 
     def methods_of(self, spec: ListSpec) -> dict[str, Handler]:
         if spec.name not in self._gatherers:
             raise KeyError(f"nothing serves the list {spec.name}")
-        found: dict[str, Handler] = {}
+        handlers: dict[str, Handler] = {}
         if spec.single_key:
-            found.update(spec.method.serve(partial(self._respond, spec)))
+            handlers.update(spec.method.serve(partial(self._respond, spec)))
         else:
-            found.update(spec.stream_method.serve(partial(self._stream, spec)))
+            handlers.update(spec.stream_method.serve(partial(self._stream, spec)))
         if spec.asks != "nobody":
-            found.update(spec.own_method.serve(partial(self._respond_own, spec, self._readers[spec.name])))
-        return found
+            handlers.update(spec.own_method.serve(partial(self._respond_own, spec, self._readers[spec.name])))
+        return handlers
 
     async def gather(self, spec: ListSpec[R], query: Query) -> Listing[R]:
-        """Returns a whole list, with every field. Refused `unknown_mesh`."""
-        me = self._context
-        if spec.other_meshes is None and query.mesh not in (None, me.mesh):
+        """Returns a whole list without duplicates, and without redacting any field.
+
+        Raises Refused `unknown_mesh` if the query names another mesh and the list is available only for this one.
+        """
+        context = self._context
+        if spec.other_meshes is None and query.mesh not in (None, context.mesh):
             raise Refused(
-                "unknown_mesh", f"{me.name} is a node of mesh {me.mesh} and knows only its {spec.name}"
+                "unknown_mesh",
+                f"{context.name} is a node of mesh {context.mesh} and knows only its {spec.name}",
             )
-        found = await self._gatherers[spec.name](query)
+        listing = await self._gatherers[spec.name](query)
         if spec.asks == "nobody" and self._fanout.is_cut_off():
-            found.notes.append(Note(me.name, "sees no other hosts, so their recent records may be missing"))
+            listing.notes.append(
+                Note(context.name, "sees no other hosts, so their recent records may be missing")
+            )
         return Listing(
-            spec.unique(found.rows),
-            found.missing,
-            found.notes,
-            me.name,
-            found.more,
-            found.unread,
+            spec.unique(listing.rows),
+            listing.missing,
+            listing.notes,
+            context.name,
+            listing.more,
+            listing.unread,
             row_type=spec.row,
         )
 
     async def ask(
         self, spec: ListSpec[R], query: Query, members: Iterable[Member] | None = None
     ) -> Reports[R]:
-        """Returns the rows of this node and of the others that the query selects. If `members` are given, these are asked
-        instead, get the whole query, and may report about other nodes."""
-        me = self._context
-        request = query
-        about_others = members is not None
+        """Requests a list's rows from the nodes that the query selects, including this node, and merges them.
 
-        def is_asked(node: int, kind: str) -> bool:
-            """A console is asked about its host by name alone: that may have a node of its own."""
-            return (
-                (spec.asks == "nodes" or kind != "console")
-                if query.nodes is None
-                else id_text(node) in query.nodes
-            )
-
+        If `members` is given, those and this node are queried instead. They receive the unchanged query, and may return
+        rows about other nodes.
+        """
+        context = self._context
+        allows_copies = members is not None
         if members is None:
-            near = spec.other_meshes is None
-            live = self._fanout.live_members() if near else await self._fanout.live_nodes(query.mesh)
-            members = [member for member in live if is_asked(member.id, member.record.kind)]
+            members = await self._selected_members(spec, query)
             request = msgspec.structs.replace(query, mesh=None, nodes=None, announced=False)
-        is_mine = about_others or (query.mesh in (None, me.mesh) and is_asked(me.id, me.settings.kind))
-        refused = {}
+            includes_self = query.mesh in (None, context.mesh) and _is_selected(
+                spec, query, context.id, context.settings.kind
+            )
+        else:
+            members = list(members)
+            request = query
+            includes_self = True
+        own_refusal = self._own_refusal(spec, query) if includes_self else None
+
+        # The other nodes read their rows while this node reads its own.
+        ask = self._ask_changed if query.announced and not allows_copies else self._ask_each
+        remote_task = asyncio.ensure_future(ask(spec, members, request, _timeout_s(spec, query)))
+        own = []
         try:
-            if is_mine:
-                require_allowed(me.name, me.settings.restriction, METHOD_EFFECTS.get(spec.own_method.name))
-            if is_mine and query.refresh:
-                what = "this" if spec.role == OPERATE else "--refresh"
-                require_max_role(me.name, me.settings.max_role, OPERATE, what)
-        except Refused as error:
-            refused[me.name] = error
-            is_mine = False
-        timeout_s = max(spec.timeout_s, BRIEF_S) if query.brief else spec.timeout_s
-        if query.refresh:
-            timeout_s += spec.refresh_s
-        members = list(members)
-        ask = self._ask_changed if query.announced and not about_others else self._ask_each
-        others = asyncio.ensure_future(ask(spec, members, request, timeout_s))
-        try:
-            own = [(self._me, await self._own(self._readers[spec.name], query))] if is_mine else []
-            responses = await others
+            if includes_self and own_refusal is None:
+                own.append((self._node_fields, await self._own_response(self._readers[spec.name], query)))
+            responses = await remote_task
         finally:
-            others.cancel()
-        found = Reports(missing=responses.missing, row_type=spec.row)
-        found.missing.refused |= refused
-        if query.nodes is None and spec.asks != "nodes":  # no deploy upgrades a workstation
-            found.missing.old -= {member.record.name for member in members if not member.record.is_host}
-        found.responses = [*own, *((node_fields(member), response) for member, response in responses.given)]
-        lacks = ONLY_COPIES if about_others else "current data is not listed"
-        found.notes += self._fanout.away_notes(lacks, query.mesh, query.nodes)
-        for node, response in found.responses:
-            rows = rows_of(response) if about_others else [{**row, **node} for row in rows_of(response)]
+            remote_task.cancel()
+
+        reports = Reports(missing=responses.missing, row_type=spec.row)
+        if own_refusal is not None:
+            reports.missing.refused[context.name] = own_refusal
+        if query.nodes is None and spec.asks != "nodes":
+            # Outdated workstations aren't reported, because `qd deploy` doesn't upgrade them.
+            reports.missing.old -= {member.record.name for member in members if not member.record.is_host}
+        reports.responses = [*own, *((node_fields(member), response) for member, response in responses.given)]
+        self._merge_responses(spec, query, reports, allows_copies=allows_copies)
+        return reports
+
+    async def _selected_members(self, spec: ListSpec, query: Query) -> list[Member]:
+        if spec.other_meshes is None:
+            live = self._fanout.live_members()
+        else:
+            live = await self._fanout.live_nodes(query.mesh)
+        return [member for member in live if _is_selected(spec, query, member.id, member.record.kind)]
+
+    def _own_refusal(self, spec: ListSpec, query: Query) -> Refused | None:
+        """Returns the refusal if this node's `restriction` or `max_role` forbids reading its rows, or else None."""
+        context = self._context
+        try:
+            require_allowed(
+                context.name, context.settings.restriction, METHOD_EFFECTS.get(spec.own_method.name)
+            )
+            if query.refresh:
+                action = "this" if spec.role == OPERATE else "--refresh"
+                require_max_role(context.name, context.settings.max_role, OPERATE, action)
+        except Refused as error:
+            logger.debug("list %s: not reading this node's rows (%s)", spec.name, error.code)
+            return error
+        return None
+
+    def _merge_responses(
+        self, spec: ListSpec, query: Query, reports: Reports[R], *, allows_copies: bool
+    ) -> None:
+        """Fills in the rows, notes and unreadable sources of `reports` from its raw responses."""
+        consequence = ONLY_COPIES if allows_copies else "current data is not listed"
+        reports.notes += self._fanout.away_notes(consequence, query.mesh, query.nodes)
+        for node, response in reports.responses:
+            rows = rows_of(response)
+            if not allows_copies:  # a node must not report rows under another node's name
+                rows = [{**row, **node} for row in rows]
             valid = [row for row in rows if spec.parse_one(row) is not None]
-            found.rows += valid
-            found.unread += _unread(node["node"], response)
-            found.notes += _notes(spec, query, node["node"], response, len(rows) - len(valid))
-        return found
+            invalid_count = len(rows) - len(valid)
+            if invalid_count:
+                logger.debug(
+                    "list %s: dropping %d invalid rows from %s", spec.name, invalid_count, node["node"]
+                )
+            reports.rows += valid
+            reports.unread += _unread_sources(node["node"], response)
+            reports.notes += _notes(spec, query, node["node"], response, invalid_count)
 
     async def _ask_each(
         self, spec: ListSpec, members: list[Member], request: Query, timeout_s: float
@@ -174,70 +211,94 @@ class Lists:
     async def _ask_changed(
         self, spec: ListSpec, members: list[Member], request: Query, timeout_s: float
     ) -> Responses[OwnListResponse]:
-        kept = self._kept.setdefault(spec.name, KeptAnswers(spec))
+        """Queries the members that have no valid cached response, and adds the cached responses of the others."""
+        cache = self._caches.setdefault(spec.name, ResponseCache(spec))
         now_s = time.monotonic()
-        due, known = kept.take(members, now_s)
+        due, cached = cache.lookup(members, now_s)
         responses = await self._ask_each(spec, due, request, timeout_s)
-        kept.keep(responses.given, now_s)
-        responses.given += known
+        cache.store(responses.given, now_s)
+        responses.given += cached
         return responses
 
     async def own_rows(self, spec: ListSpec, query: Query) -> list[Row]:
-        return rows_of(await self._own(self._readers[spec.name], query))
+        return rows_of(await self._own_response(self._readers[spec.name], query))
 
-    async def _own(self, read: Read, query: Query) -> OwnListResponse:
-        """Returns this node's response. `cut` has the number of listed rows for each node that has more."""
+    async def _own_response(self, read: Read, query: Query) -> OwnListResponse:
+        """Reads this node's rows, and truncates them to fit into one response.
+
+        The response's key `cut` maps each node whose rows were truncated to the number of rows included.
+        """
         report = await read(query)
-        rows = [_named(msgspec.to_builtins(row), self._me) for row in report.rows]
-        kept = rows_that_fit(rows[:ROWS_PER_NODE])
-        counts = Counter(row["node"] for row in kept)
-        cut = {str(row["node"]): counts[row["node"]] for row in rows[len(kept) :]}
+        rows = [_with_default_node(msgspec.to_builtins(row), self._node_fields) for row in report.rows]
+        included = rows_that_fit(rows[:ROWS_PER_NODE])
+        counts = Counter(row["node"] for row in included)
+        cut = {str(row["node"]): counts[row["node"]] for row in rows[len(included) :]}
         notes = report.lines(brief=query.brief)
         unread = msgspec.to_builtins(list(report.unread))
-        return {"rows": kept, "notes": notes, UNREAD: unread, CUT: cut, **report.more}
+        return {"rows": included, "notes": notes, UNREAD: unread, CUT: cut, **report.more}
 
     async def _respond_own(self, spec: ListSpec, read: Read, link: Link, query: Query) -> OwnListResponse:
         _authorize(link, query)
-        me = self._context
+        context = self._context
         if query.refresh:
-            require_max_role(me.name, me.settings.max_role, OPERATE, "--refresh")
-        response = await self._own(read, query)
-        role = effective_role(link.login, me.settings.max_role)
+            require_max_role(context.name, context.settings.max_role, OPERATE, "--refresh")
+        response = await self._own_response(read, query)
+        role = effective_role(link.login, context.settings.max_role)
         for key in ROW_KEYS:
             if key in response:
                 response[key] = spec.for_role(response[key], role)
         return response
 
     async def _for_caller(self, spec: ListSpec, link: Link, query: Query) -> Listing:
-        """Returns a list as the caller may see it. This host's own rows are limited by its `max_role`, too."""
+        """Gathers a list, and redacts it for the caller's role. This host's rows are also limited by its `max_role`."""
         _authorize(link, query)
-        me = self._context
-        found = await self.gather(spec, query)
-        found.rows = spec.for_role(found.rows, role_of(link.login))
+        context = self._context
+        listing = await self.gather(spec, query)
+        listing.rows = spec.for_role(listing.rows, role_of(link.login))
         if spec.asks == "nobody":
-            return found
-        own = [row for row in found.rows if row.get("node_id") == self._me["node_id"]]
-        found.rows = [row for row in found.rows if row.get("node_id") != self._me["node_id"]]
+            return listing
+
+        # Other nodes have applied their `max_role` in `_respond_own`, but this node's rows were read directly.
+        own = [row for row in listing.rows if row.get("node_id") == self._node_fields["node_id"]]
+        listing.rows = [row for row in listing.rows if row.get("node_id") != self._node_fields["node_id"]]
         try:
             if own:
-                require_max_role(me.name, me.settings.max_role, spec.role)
-            found.rows[:0] = spec.for_role(own, me.settings.max_role)
+                require_max_role(context.name, context.settings.max_role, spec.role)
+            listing.rows[:0] = spec.for_role(own, context.settings.max_role)
         except Refused as error:
-            found.missing.refused[me.name] = error
-        return found
+            logger.debug("list %s: withholding this node's rows (%s)", spec.name, error.code)
+            listing.missing.refused[context.name] = error
+        return listing
 
     async def _stream(self, spec: ListSpec, link: Link, query: Query) -> AsyncGenerator[ListResponse, None]:
-        for part in (await self._for_caller(spec, link, query)).parts(ROWS_A_FRAME):
-            yield part
+        for frame in (await self._for_caller(spec, link, query)).parts(ROWS_A_FRAME):
+            yield frame
 
     async def _respond(self, spec: ListSpec, link: Link, query: Query) -> ListResponse:
-        found = await self._for_caller(spec, link, query)
-        if (count := len(rows_that_fit(found.rows))) < len(found.rows):
-            found.notes.append(_cut_note(spec, self._context.name, count, 0))
-        response = next(found.parts(count))
+        listing = await self._for_caller(spec, link, query)
+        count = len(rows_that_fit(listing.rows))
+        if count < len(listing.rows):
+            logger.debug("list %s: sending only %d of %d rows", spec.name, count, len(listing.rows))
+            listing.notes.append(_cut_note(spec, self._context.name, count, 0))
+        response = next(listing.parts(count))
         if spec.single_key:
             response[spec.single_key] = response.pop("rows")
         return response
+
+
+def _is_selected(spec: ListSpec, query: Query, node: int, kind: str) -> bool:
+    """Returns True if a query should be sent to the node with this id and kind."""
+    if query.nodes is not None:
+        return id_text(node) in query.nodes
+    # Lists about hosts skip consoles by default, because a console's host may also run an agent.
+    return spec.asks == "nodes" or kind != "console"
+
+
+def _timeout_s(spec: ListSpec, query: Query) -> float:
+    timeout_s = max(spec.timeout_s, BRIEF_TIMEOUT_MIN_S) if query.brief else spec.timeout_s
+    if query.refresh:
+        timeout_s += spec.refresh_s
+    return timeout_s
 
 
 def _authorize(link: Link, query: Query) -> None:
@@ -246,36 +307,39 @@ def _authorize(link: Link, query: Query) -> None:
         require_role(link.login, OPERATE, "--refresh")
 
 
-def _named(row: Row, me: Mapping[str, str]) -> Row:
-    return row if row.get("node_id") else {**row, **me}
+def _with_default_node(row: Row, fields: Mapping[str, str]) -> Row:
+    return row if row.get("node_id") else {**row, **fields}
 
 
-def _texts(response: OwnListResponse) -> list[str]:
+def _note_texts(response: OwnListResponse) -> list[str]:
     texts = response.get("notes")
     return list(map(str, texts[:NOTES_PER_NODE])) if isinstance(texts, list) else []
 
 
-def _unread(node: str, response: OwnListResponse) -> list[UnreadSource]:
-    """Returns the sources that a node could not read. Up to 0.4.0 only its notes say that."""
+def _unread_sources(node: str, response: OwnListResponse) -> list[UnreadSource]:
+    """Returns the sources that a node could not read. Versions up to 0.4.0 report them only in their notes."""
     if UNREAD not in response:
         return [
             UnreadSource(text.split(":")[0], text, node=node)
-            for text in _texts(response)
+            for text in _note_texts(response)
             if ": no answer" in text
         ]
-    return [msgspec.structs.replace(each, node=node) for each in UnreadSource.parse(response[UNREAD])]
+    return [msgspec.structs.replace(source, node=node) for source in UnreadSource.parse(response[UNREAD])]
 
 
-def _notes(spec: ListSpec, query: Query, node: str, response: OwnListResponse, invalid: int) -> list[Note]:
-    """Returns what is missing in the response of a node."""
+def _notes(
+    spec: ListSpec, query: Query, node: str, response: OwnListResponse, invalid_count: int
+) -> list[Note]:
+    """Returns the notes of a node's response, plus notes about truncated and invalid rows."""
+    # Versions up to 0.3.0 don't report truncation, so a full response is assumed to be truncated.
     cut = {node: ROWS_PER_NODE} if len(response["rows"]) >= ROWS_PER_NODE else {}
-    with contextlib.suppress(KeyError, msgspec.ValidationError):  # up to 0.3.0 a node cuts without a word
+    with contextlib.suppress(KeyError, msgspec.ValidationError):
         cut = msgspec.convert(response[CUT], dict[str, int])
-    failed = {each.text for each in _unread(node, response) if not each.is_absent}
-    notes = [Note(node, text, UNREAD if text in failed else None) for text in _texts(response)]
+    failed = {source.text for source in _unread_sources(node, response) if not source.is_absent}
+    notes = [Note(node, text, UNREAD if text in failed else None) for text in _note_texts(response)]
     notes += [_cut_note(spec, name, count, query.skip) for name, count in cut.items()]
-    if invalid:
-        notes.append(Note(node, f"{invalid:,} of its rows are invalid, and are left out", INVALID))
+    if invalid_count:
+        notes.append(Note(node, f"{invalid_count:,} of its rows are invalid, and are left out", INVALID))
     return notes
 
 

@@ -1,9 +1,12 @@
-"""Recorded loads: of all nodes around one moment, and of one node over hours and days. Each live node reads its own
-chain. For a node that is gone, the holders of its chain answer."""
+"""Serves recorded load metrics: of all nodes around one moment (`past`), and of one node over time (`history`).
+
+Each live node reads its own journal. The metrics of an offline node come from other nodes' copies of its journal.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
@@ -22,15 +25,17 @@ from discovery.identity import id_text, node_id
 from discovery.links import Handler, Link
 from discovery.swim import Swim
 
+logger = logging.getLogger(__name__)
+
 SPAN_MAX_MS = 2 * 3_600_000
-"""The longest span of one question about all nodes."""
-SAMPLES_PER_ANSWER = 8_000
-"""All samples that one node answers with. They fit into a frame."""
+"""Maximum time range of one `past` request."""
+SAMPLES_PER_RESPONSE = 8_000
+"""Number of offline nodes' samples after which a response adds no more nodes, so that it fits into a frame."""
 HISTORY_MAX_MS = 366 * 24 * 3_600_000
 
 
 class PastLoads:
-    """Reads the loads that were recorded in a span of time."""
+    """Reads the load samples of a time range from the journals on this node."""
 
     def __init__(
         self, context: NodeContext, swim: Swim, chains: NodeChains, name_of: Callable[[int], str]
@@ -41,51 +46,53 @@ class PastLoads:
         self._name_of = name_of
 
     async def own(self, span: PastSpan) -> list[PastRow]:
-        """Returns this node's own loads, and those of departed nodes whose chains it holds."""
+        """Returns the load samples of this node, and of offline nodes whose journals it stores."""
         from_ms = span["from_ms"]
         to_ms = span["to_ms"]
         if not 0 <= to_ms - from_ms <= SPAN_MAX_MS:
             raise RemoteError(f"past: a span of at most {SPAN_MAX_MS // 3_600_000} h expected")
         chains = self._chains
         shift_ms = clock_shift_ms(span["now_ms"])
-        mine = chains.journal.feed()
-        found = await _read_samples(chains.journal, mine, from_ms + shift_ms, to_ms + shift_ms)
-        rows = [self._row(self._context.id, [(at - shift_ms, *rest) for at, *rest in found], None)]
-        remaining = SAMPLES_PER_ANSWER
-        for gone, feed in departed_feeds(self._swim, self._chains.store):
+        own_feed = chains.journal.feed()
+        loads = await _read_samples(chains.journal, own_feed, from_ms + shift_ms, to_ms + shift_ms)
+        rows = [self._row(self._context.id, [(at - shift_ms, *rest) for at, *rest in loads], None)]
+
+        remaining = SAMPLES_PER_RESPONSE
+        for node, feed in departed_feeds(self._swim, self._chains.store):
             if remaining <= 0:
+                logger.debug("past: the response is full; omitting the remaining offline nodes")
                 break
-            found = await _read_samples(chains.store, feed, from_ms, to_ms)
-            if found:
-                remaining -= len(found)
-                rows.append(self._row(gone, found, self._context.name))
+            loads = await _read_samples(chains.store, feed, from_ms, to_ms)
+            if loads:
+                remaining -= len(loads)
+                rows.append(self._row(node, loads, self._context.name))
         return rows
 
-    def _row(self, node: int, found: list[Sample], holder: str | None) -> PastRow:
+    def _row(self, node: int, loads: list[Sample], holder: str | None) -> PastRow:
         return {
             "node": self._name_of(node),
             "node_id": id_text(node),
             "mesh": self._context.mesh,
             "from_replica": holder,
-            "samples": found,
+            "samples": loads,
         }
 
     @staticmethod
-    def merged(rows: Iterable[PastRow]) -> list[PastRow]:
-        """Returns one row for each node: the one that it sent itself, else the copy with the newest sample."""
+    def best_per_node(rows: Iterable[PastRow]) -> list[PastRow]:
+        """Returns the best row for each node: the node's own row, or else the copy with the newest sample."""
         best: dict[str, PastRow] = {}
         for row in rows:
-            found = row.get("samples")
-            if not isinstance(found, list) or not isinstance(key := row.get("node_id"), str):
+            key = row.get("node_id")
+            if not isinstance(row.get("samples"), list) or not isinstance(key, str):
                 continue
-            known = best.get(key)
-            if known is None or _quality(row) > _quality(known):
+            current = best.get(key)
+            if current is None or _quality(row) > _quality(current):
                 best[key] = row
         return list(best.values())
 
 
 def departed_feeds(swim: Swim, store: FeedStore) -> Iterator[tuple[int, Feed]]:
-    """Yields each departed node with the feed of its chain that is held here."""
+    """Yields (node id, feed) for each locally stored journal of a node that is dead or has left."""
     for node, feed in copied_feeds(store):
         member = swim.members.get(node)
         if member is None or not member.present:
@@ -93,7 +100,7 @@ def departed_feeds(swim: Swim, store: FeedStore) -> Iterator[tuple[int, Feed]]:
 
 
 def copied_feeds(store: FeedStore) -> Iterator[tuple[int, Feed]]:
-    """Yields each other node with the feed of its chain that is held here."""
+    """Yields (node id, feed) for each locally stored copy of another node's journal."""
     feeds = [feed for name in store.chains() if name.startswith(NODE_CHAIN) for feed in store.feeds(name)]
     for feed in feeds:
         writer = node_id(feed.writer)
@@ -102,19 +109,24 @@ def copied_feeds(store: FeedStore) -> Iterator[tuple[int, Feed]]:
 
 
 def _quality(row: PastRow) -> tuple[bool, int, int]:
-    found = row["samples"]
-    last = found[-1][0] if found and isinstance(found[-1], list | tuple) and found[-1] else 0
-    return row.get("from_replica") is None, last if isinstance(last, int) else 0, len(found)
+    """Returns the sort key (sent by the node itself, time of the last sample, number of samples)."""
+    loads = row["samples"]
+    last_ms = 0
+    # The row may come from another node, so its samples can be malformed.
+    last = loads[-1] if loads else None
+    if isinstance(last, list | tuple) and last and isinstance(last[0], int):
+        last_ms = last[0]
+    return row.get("from_replica") is None, last_ms, len(loads)
 
 
 async def _read_samples(source: Source, feed: Feed, from_ms: int, to_ms: int) -> list[Sample]:
-    found = []
+    loads = []
     for sample in samples(source, feed.chain, feed.writer, feed.base, feed.head, from_ms, to_ms):
         if sample is None:
             await asyncio.sleep(0)
         else:
-            found.append(sample)
-    return found
+            loads.append(sample)
+    return loads
 
 
 class LoadHistory:
@@ -129,15 +141,14 @@ class LoadHistory:
         return {**HISTORY.serve(self.history), **OWN_HISTORY.serve(self.own)}
 
     async def own(self, link: Link, request: OwnHistoryQuery) -> History:
-        """Returns the history that this node has: its own, or that of a node whose chain it holds. Raises Refused
-        `not_held`."""
-        return await self._read_local(_checked(request))
+        """Returns a node's load history from a locally stored journal. Raises Refused `not_held` if there is none."""
+        return await self._read_local(_validate(request))
 
     async def history(self, link: Link, request: HistoryQuery) -> History:
-        return await self.find(_checked(request))
+        return await self.find(_validate(request))
 
     async def find(self, query: HistoryQuery) -> History:
-        """Returns the history of any node, alive or gone. Raises Refused `not_held` if no node that answers has any."""
+        """Returns the load history of a live or offline node. Raises Refused `not_held` if no reachable node stores it."""
         request = OwnHistoryQuery(**msgspec.structs.asdict(query))
         responses = await self._sources.ask(
             query.node, query.mesh, OWN_HISTORY, request, lambda: self._read_local(query)
@@ -145,7 +156,7 @@ class LoadHistory:
         valid = [response for response in responses if isinstance(response.get("course"), dict)]
         if not valid:
             raise not_held()
-        return max(valid, key=_newest)
+        return max(valid, key=_last_sample_ms)
 
     async def _read_local(self, query: HistoryQuery) -> History:
         if int(query.node, 16) == self._context.id:
@@ -159,28 +170,29 @@ class LoadHistory:
 async def _read_history(
     source: Source, feed: Feed, query: HistoryQuery, shift_ms: int, holder: str | None
 ) -> History:
-    from_ms, to_ms = query.from_ms + shift_ms, query.to_ms + shift_ms
-    spread = LoadResampler(from_ms, to_ms, query.steps)
-    for part in read_loads(source, feed.chain, feed.writer, feed.base, feed.head, from_ms, to_ms):
-        if part is None:
+    from_ms = query.from_ms + shift_ms
+    to_ms = query.to_ms + shift_ms
+    resampler = LoadResampler(from_ms, to_ms, query.steps)
+    for load in read_loads(source, feed.chain, feed.writer, feed.base, feed.head, from_ms, to_ms):
+        if load is None:
             await asyncio.sleep(0)
         else:
-            spread.add(part)
+            resampler.add(load)
     last_ms = newest_ms(source, feed.chain, feed.writer, feed.head)
     return {
         "node_id": query.node,
         "from_replica": holder,
         "last_ms": None if last_ms is None else last_ms - shift_ms,
-        "course": msgspec.to_builtins(spread.time_series(shift_ms)),
+        "course": msgspec.to_builtins(resampler.time_series(shift_ms)),
     }
 
 
-def _newest(answer: History) -> int:
-    last_ms = answer.get("last_ms")
+def _last_sample_ms(history: History) -> int:
+    last_ms = history.get("last_ms")
     return last_ms if isinstance(last_ms, int) else 0
 
 
-def _checked(query: HistoryQuery) -> HistoryQuery:
+def _validate(query: HistoryQuery) -> HistoryQuery:
     try:
         int(query.node, 16)
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""The state that only this node knows: its engine's document, its daemons and its failures."""
+"""Reads the local node's engine snapshot, daemons and failures for RPC responses."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable
 import msgspec
 
 from agent.context.node_context import NodeContext
-from agent.core.api.engine_snapshot import EngineSnapshot
+from agent.core.api.engine_snapshot import EngineDaemon, EngineSnapshot
 from agent.core.api.lists import AgentStart
 from agent.core.daemon_health import DaemonHealth
 from agent.core.lists.daemons import ListedDaemon, OwnDaemon
@@ -22,18 +22,20 @@ from agent.programs.supervisor.supervisor import DaemonFacts
 from discovery.identity import id_text
 
 CLOCK_JUMP_MS = 1_000
-"""Change of the difference between wall clock and engine clock that means that the wall clock was set."""
+"""The wall clock counts as having been set if its offset from the engine's clock changes by more than this."""
 
-ERRORS_KEPT_MS = 10_000
-"""Time for which the errors that were counted in a log are reported again."""
-LISTED_MS, PLANNED_MS = 5_000, 60_000
-"""Time after its start by which an agent lists its daemons, and that it may take to find out which it has to run."""
+ERROR_RATE_TTL_MS = 10_000
+"""Time for which the error rate of a daemon's log is cached."""
+STARTUP_MS = 5_000
+"""Time after an agent's start during which its daemon list counts as incomplete."""
+STARTUP_WITHOUT_PLAN_MS = 60_000
+"""Replaces STARTUP_MS while the agent has no placement plan yet."""
 WAITING_STATES = ("backing_off", "crash_looping")
 """States of a daemon that waits for its next start."""
 
 
 class LocalNode:
-    """Reports of this node about itself."""
+    """Builds the rows that describe this node's own daemons and failures."""
 
     def __init__(
         self, context: NodeContext, engine: Engine, assignments: Assignments, name_of: Callable[[int], str]
@@ -43,19 +45,21 @@ class LocalNode:
         self._name_of = name_of
         self._started_s = time.monotonic()
         self._node_fields = {"node": context.name, "node_id": id_text(context.id), "mesh": context.mesh}
-        self._errors: dict[str, tuple[int, int, ErrorRate]] = {}
-        """When the errors in the log of a daemon were counted, its pid then, and the result."""
+        self._error_rates: dict[str, tuple[int, int, ErrorRate]] = {}
+        """Cached error rates by daemon name, as (time of the count, pid, rate)."""
         self._engine_epoch_ms = 0
         """The wall time at which the engine's clock was 0."""
 
     def document(self) -> EngineSnapshot:
-        """Returns the engine's snapshot with present ages, and names instead of ids. If a daemon was started by hand
-        before its waiting time was over, its failures don't show that time any more."""
+        """Returns the engine's snapshot with current ages, and with node names instead of ids.
+
+        A failure's retry countdown is removed once its daemon no longer waits, for example after a manual start.
+        """
         document = self._engine.loop.document(lambda key: self._name_of(key) if isinstance(key, int) else key)
         waiting = {daemon["name"] for daemon in document["daemons"] if daemon["state"] in WAITING_STATES}
         for failure in document["recent_failures"]:
-            of_daemon = failure["source"] == "daemon" or failure["action"] == "start_daemon"
-            if of_daemon and failure["target"] not in waiting:
+            is_daemon_failure = failure["source"] == "daemon" or failure["action"] == "start_daemon"
+            if is_daemon_failure and failure["target"] not in waiting:
                 failure["until_in_ms"] = None
         return document
 
@@ -63,61 +67,66 @@ class LocalNode:
         """Returns the daemons of this node: their state in the engine, with facts from their processes."""
         if not self._engine.loop.current_snapshot().daemons:
             return []  # saves building the whole document at each poll
-        supervisor = self._engine.daemons
-        specs = {daemon.name: daemon.resources for daemon in self._assignments.spec.daemon}
-        rows: list[OwnDaemon] = []
+        resources = {daemon.name: daemon.resources for daemon in self._assignments.spec.daemon}
+        rows = []
         for daemon in self.document()["daemons"]:
-            name = daemon["name"]
             if daemon["intent"] is None and daemon["state"] == "stopped":
-                continue  # it ran here once and is not wanted any more
-            facts = supervisor.facts(name)
-            origin = self._assignments.restore.origins.get(name)
-            errors = None
-            if facts.pid is not None and not facts.adopted:
-                errors = self._count_errors(name, facts.pid, daemon["age_ms"])
-            rows.append(
-                {
-                    "name": name,
-                    "state": daemon["state"],
-                    "health": _known_health(daemon["health"], facts),
-                    "reason": (facts.adopted and not facts.ready and facts.reason) or daemon["reason"],
-                    "saturation": daemon["saturation"],
-                    "restarts": daemon["restarts"],
-                    "until_ms": daemon["until_in_ms"],
-                    "pid": facts.pid,
-                    "age_ms": daemon["age_ms"],
-                    "node": self._node_fields["node"],
-                    "node_id": self._node_fields["node_id"],
-                    "mesh": self._node_fields["mesh"],
-                    "intent": daemon["intent"],
-                    "held_back": daemon["held_back"],
-                    "held_for": self._held_for(name) if daemon["held_back"] else None,
-                    "status": facts.status or None,
-                    "resources": msgspec.to_builtins(
-                        specs.get(name) or self._assignments.required_resources(name)
-                    ),
-                    "errors_per_min": errors.per_min if errors else None,
-                    "last_error": errors.last_error if errors else None,
-                    "snapshot_from": origin.node if origin else None,
-                    "snapshot_age_ms": origin.age_ms if origin else None,
-                }
-            )
+                continue  # the daemon is no longer assigned to this node
+            rows.append(self._daemon_row(daemon, resources.get(daemon["name"])))
         return rows
+
+    def _daemon_row(self, daemon: EngineDaemon, resources: object) -> OwnDaemon:
+        name = daemon["name"]
+        facts = self._engine.daemons.facts(name)
+        origin = self._assignments.restore.origins.get(name)
+        errors = None
+        if facts.pid is not None and not facts.adopted:
+            errors = self._count_errors(name, facts.pid, daemon["age_ms"])
+        reason = daemon["reason"]
+        if facts.adopted and not facts.ready and facts.reason:
+            reason = facts.reason
+
+        return {
+            "name": name,
+            "state": daemon["state"],
+            "health": _known_health(daemon["health"], facts),
+            "reason": reason,
+            "saturation": daemon["saturation"],
+            "restarts": daemon["restarts"],
+            "until_ms": daemon["until_in_ms"],
+            "pid": facts.pid,
+            "age_ms": daemon["age_ms"],
+            "node": self._node_fields["node"],
+            "node_id": self._node_fields["node_id"],
+            "mesh": self._node_fields["mesh"],
+            "intent": daemon["intent"],
+            "held_back": daemon["held_back"],
+            "held_for": self._held_for(name) if daemon["held_back"] else None,
+            "status": facts.status or None,
+            "resources": msgspec.to_builtins(resources or self._assignments.required_resources(name)),
+            "errors_per_min": errors.per_min if errors else None,
+            "last_error": errors.last_error if errors else None,
+            "snapshot_from": origin.node if origin else None,
+            "snapshot_age_ms": origin.age_ms if origin else None,
+        }
 
     def typed_daemons(self) -> list[ListedDaemon]:
         """Returns the rows of `daemons` as structs."""
         return [decode_row(ListedDaemon, row) for row in self.daemons()]
 
     def start_fields(self) -> AgentStart:
-        """Returns `agent_age_ms`, and `incomplete`: True while this agent starts or stops, and may not list all daemons."""
+        """Returns the agent's uptime, and whether its daemon list may be incomplete because it is starting or stopping."""
         age_ms = round((time.monotonic() - self._started_s) * 1000)
-        is_starting = age_ms < LISTED_MS or (self._assignments.plan is None and age_ms < PLANNED_MS)
+        is_starting = age_ms < STARTUP_MS or (
+            self._assignments.plan is None and age_ms < STARTUP_WITHOUT_PLAN_MS
+        )
         is_stopping = self._engine.loop.state.life.stopping is not None
         return {"agent_age_ms": 0 if is_stopping else age_ms, "incomplete": is_starting or is_stopping}
 
     def _held_for(self, name: str) -> str | None:
-        """Returns a word for the reason why a daemon is held back, if that is no failure of its own."""
-        loop, adopted = self._engine.loop, self._engine.adopting.of(name)
+        """Returns a code for why a daemon isn't being started, such as "drain", or None if the cause is its own failure."""
+        loop = self._engine.loop
+        adopted = self._engine.adopting.of(name)
         if loop.state.draining:
             return "drain"
         if adopted is not None and adopted.is_done:
@@ -128,23 +137,29 @@ class LocalNode:
         return "daemon" if view is not None and view.waits_for is not None and not view.held else None
 
     def _count_errors(self, name: str, pid: int, age_ms: int | None) -> ErrorRate | None:
-        """Returns the errors of a daemon's present run. `age_ms`: the time since it began, if that is known."""
+        """Returns the rate of error lines in the log of a daemon's current run, which began `age_ms` ago."""
         now_ms = wall_ms()
-        counted_ms, counted_pid, found = self._errors.get(name, (0, 0, None))
-        if found is None or pid != counted_pid or not 0 <= now_ms - counted_ms < ERRORS_KEPT_MS:
+        counted_ms, counted_pid, rate = self._error_rates.get(name, (0, 0, None))
+        if rate is None or pid != counted_pid or not 0 <= now_ms - counted_ms < ERROR_RATE_TTL_MS:
             log = self._engine.daemons.log(name)
             if log is None:
                 return None
             began_ms = 0 if age_ms is None else now_ms - age_ms
-            found = error_rate(log.newer(log.added - SAMPLE_LINES), now_ms, began_ms)
-            if name not in self._errors:  # so the names of former daemons go
-                self._errors = {n: kept for n, kept in self._errors.items() if self._engine.daemons.log(n)}
-            self._errors[name] = now_ms, pid, found
-        return found
+            rate = error_rate(log.newer(log.added - SAMPLE_LINES), now_ms, began_ms)
+            if name not in self._error_rates:  # before the cache grows, evict removed daemons
+                self._error_rates = {
+                    daemon: entry
+                    for daemon, entry in self._error_rates.items()
+                    if self._engine.daemons.log(daemon)
+                }
+            self._error_rates[name] = now_ms, pid, rate
+        return rate
 
     def failures(self) -> list[Row]:
-        """Returns the last failures of this node, oldest first. The time of a failure is the same in every answer,
-        unless the wall clock was set meanwhile."""
+        """Returns this node's recent failures, oldest first.
+
+        A failure has the same `at_ms` in every response, unless the wall clock was set in between.
+        """
         loop = self._engine.loop
         if not loop.current_snapshot().recent_failures:
             return []  # saves building the whole document at each poll
@@ -152,7 +167,7 @@ class LocalNode:
         if abs(epoch_ms - self._engine_epoch_ms) > CLOCK_JUMP_MS:
             self._engine_epoch_ms = epoch_ms
         failures = self.document()["recent_failures"]  # this makes the loop take a new snapshot
-        ring = zip(loop.snapshot.recent_failures, failures, strict=True)
+        pairs = zip(loop.snapshot.recent_failures, failures, strict=True)
         return [
             {
                 "at_ms": self._engine_epoch_ms + record.at_ms,
@@ -166,12 +181,16 @@ class LocalNode:
                 **self._node_fields,
                 "from_replica": None,
             }
-            for record, failure in ring
+            for record, failure in pairs
         ]
 
 
-def _known_health(in_engine: str | None, facts: DaemonFacts) -> str | None:
-    """Returns the health of a daemon; None if nobody checks it. The engine calls a unit or container healthy once its
-    trouble has ended."""
-    checked = None if facts.health is None else facts.health.value
-    return checked if facts.adopted and in_engine == DaemonHealth.HEALTHY.value else in_engine or checked
+def _known_health(engine_health: str | None, facts: DaemonFacts) -> str | None:
+    """Returns a daemon's health, or None if the daemon has no health check.
+
+    The engine marks an adopted unit or container as healthy whenever a problem ends, so that value is ignored.
+    """
+    checked_health = None if facts.health is None else facts.health.value
+    if facts.adopted and engine_health == DaemonHealth.HEALTHY.value:
+        return checked_health
+    return engine_health or checked_health

@@ -1,4 +1,4 @@
-"""Methods that members call over their links: gossip that must not get lost, and push/pull."""
+"""Serves the parts of the gossip protocol that run over SSH links: reliable messages and push/pull."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from discovery.rpc import Empty
 
 
 class MemberMethods:
-    """Methods for members of the mesh and of the backbone."""
+    """Gossip RPC methods for the members of this mesh, and of the backbone that connects meshes."""
 
     def __init__(
         self, pool: GossipPool, federation: Federation, connections: ConnectionPool, router: Router
@@ -45,6 +45,7 @@ class MemberMethods:
         }
 
     async def push_pull(self, link: Link, request: PushPullRequest) -> PushPullResponse:
+        """Merges a member's full state, and responds with this node's. Other components attach their own sync data."""
         sender = _sender(link)
         body = self._pool.swim.push_pull_answer(request["body"], sender, time.monotonic())
         self._pool.flush()
@@ -57,6 +58,7 @@ class MemberMethods:
         return response
 
     async def by_relay(self, link: Link, request: Empty) -> Empty:
+        """Records that the caller's link runs through a relay."""
         self._router.mark_relayed(link)
         return {}
 
@@ -69,6 +71,7 @@ class MemberMethods:
         return {}
 
     async def knock(self, link: Link, request: KnockRequest) -> GossipMessage:
+        """Responds to a gossip hello that a joining node sends over SSH instead of UDP."""
         sender = int.from_bytes(request["node"], "big")
         body = self._pool.swim.answer_ssh_hello(request["body"], sender, link.addr, time.monotonic())
         self._pool.flush()

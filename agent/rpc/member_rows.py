@@ -36,38 +36,42 @@ MIB = 1 << 20
 VITALS_PERIOD_S = 5.0
 PROBE_PERIOD_MIN_S = 1.0
 REMOTE_PERIOD_MS = 5_000
-"""Interval at which a publisher sends the times when it last heard from its nodes."""
+"""Interval at which another mesh's publisher sends the last-seen times of its nodes."""
 VITALS_MAX_AGE_PERIODS = 6
-"""Loads older than this many periods are not shown: an old figure is worse than none."""
+"""Number of probe periods after which load metrics are hidden, because outdated values would mislead."""
+
+
+HISTORY_STEP_PERMILLE = 5
+"""Resolution of the CPU history, which has one byte per sample."""
 
 
 class MemberRows(msgspec.Struct):
-    """Builds rows from members. `resolve` returns the name of a node id, for evidence."""
+    """Builds the rows of `qd nodes` from gossip members."""
 
-    me: int
-    resolve: Callable[[int], str]
-    lost: Mapping[int, float] = msgspec.field(default_factory=dict)
-    """Live members from which this node gets no datagrams."""
-    past: Mapping[int, bytes] = msgspec.field(default_factory=dict)
-    """Recent processor load of members, as they have sent it (`Swim.past`)."""
+    own_id: int
+    name_of: Callable[[int], str]
+    udp_unreachable: Mapping[int, float] = msgspec.field(default_factory=dict)
+    """Live members from which this node receives no UDP packets, by id."""
+    cpu_history: Mapping[int, bytes] = msgspec.field(default_factory=dict)
+    """Each member's recent CPU load samples, by id (`Swim.load_history`)."""
     incompatible: set[int] = msgspec.field(default_factory=set)
     """Members whose last packet had another wire version."""
     machine: Callable[[int], HostFacts | None] = lambda node: None
     """Returns the facts that a member of this mesh sends about its host."""
 
     is_across_nat: Callable[[Member], bool] = lambda member: False
-    """Returns True for a member whose router keeps out this node's datagrams, which is no fault."""
+    """Returns True if NAT blocks this node's UDP packets to a member, which isn't reported as a problem."""
     is_host: bool = True
-    """False on a console or workstation. No port has to be open to or from those."""
+    """False if this node is a console or workstation, for which blocked UDP isn't a problem."""
 
     planned: Mapping[int, Mapping[str, Planned]] = msgspec.field(default_factory=dict)
-    """Cordons, drains and maintenances that operators have begun, for members of this mesh."""
+    """The cordons, drains and maintenance that operators have started, by node id and op name."""
 
     orders: Mapping[int, Mapping[str, Order]] = msgspec.field(default_factory=dict)
     """Commands that are queued for offline members of this mesh, by node id and op id."""
 
-    def keep_admin_state(self, state: AdminState) -> None:
-        """Takes from the admin chain who has begun what on which node, and which commands wait for nodes."""
+    def apply_admin_state(self, state: AdminState) -> None:
+        """Updates `planned` and `orders` from the state of the admin chain."""
         self.planned = {int(node, 16): each.planned for node, each in state.nodes.items() if each.planned}
         orders: dict[int, dict[str, Order]] = {}
         for op_id, order in state.orders.items():
@@ -76,27 +80,32 @@ class MemberRows(msgspec.Struct):
         self.orders = orders
 
     def row(self, member: Member, now: float, *, others: int, history: bool = False) -> Row:
-        """Returns the row of one node. `others` is the number of other present members, from which the probe period
-        follows."""
-        mine = member.id == self.me
+        """Returns the row of one node.
+
+        `others` is the number of other live members, which determines the probe period. `history` adds recent CPU
+        samples.
+        """
+        is_self = member.id == self.own_id
         record = member.record
-        gone = member.state is State.DEAD or member.state is State.LEAVING
-        workstation = record.workstation
-        may_be_off = workstation or may_be_suspended(record, member.evidence)
-        state = State.LEAVING if gone and may_be_off else member.state
-        period_s = VITALS_PERIOD_S if mine else max(PROBE_PERIOD_MIN_S, float(others))
+        is_gone = member.state is State.DEAD or member.state is State.LEAVING
+        # A node that may just be switched off or suspended is shown as having left, instead of as dead.
+        may_be_off = record.workstation or may_be_suspended(record, member.evidence)
+        state = State.LEAVING if is_gone and may_be_off else member.state
+
+        period_s = VITALS_PERIOD_S if is_self else max(PROBE_PERIOD_MIN_S, float(others))
+        vitals_age_s = None if member.vitals_at is None else now - member.vitals_at
         vitals = member.vitals
-        vitals_age_s = None
-        if vitals is not None and member.vitals_at is not None:
-            vitals_age_s = now - member.vitals_at
-            if gone or vitals_age_s > VITALS_MAX_AGE_PERIODS * max(period_s, VITALS_PERIOD_S):
-                vitals = None
+        max_age_s = VITALS_MAX_AGE_PERIODS * max(period_s, VITALS_PERIOD_S)
+        if vitals_age_s is not None and (is_gone or vitals_age_s > max_age_s):
+            vitals = None
+
         addr = member.addr or (record.addrs[0] if record.addrs else None)
         deadline_ms = None
-        if record.deadline_ms is not None and not gone:
+        if record.deadline_ms is not None and not is_gone:
             deadline_ms = round(record.deadline_ms - (now - member.received) * 1000)
         planned = self._planned(record, state)
         ends_in_ms = planned["ends_in_ms"] if planned else None
+
         row: Row = {
             "id": id_text(record.id),
             "name": record.name,
@@ -104,13 +113,13 @@ class MemberRows(msgspec.Struct):
             "kind": record.kind,
             "state": state.word,
             "since_ms": _ms(now - member.since),
-            "source": "self" if mine else "gossip",
-            "cpu": _share(vitals.cpu if vitals else None),
-            "mem": _share(vitals.mem if vitals else None),
-            "disk": _share(displayed_disk_usage(vitals) if vitals else None),
+            "source": "self" if is_self else "gossip",
+            "cpu": _fraction(vitals.cpu if vitals else None),
+            "mem": _fraction(vitals.mem if vitals else None),
+            "disk": _fraction(displayed_disk_usage(vitals) if vitals else None),
             "disk_mount": vitals.fullest_mount if vitals else None,
             **metric_fields(metrics_of(vitals) if vitals else ()),
-            "rtt_ms": None if mine or gone or member.rtt_s is None else round(member.rtt_s * 1000, 3),
+            "rtt_ms": None if is_self or is_gone or member.rtt_s is None else round(member.rtt_s * 1000, 3),
             "addr": addr_text(addr) if addr else None,
             "build": record.build or None,
             "fresh": record.fresh,
@@ -121,48 +130,51 @@ class MemberRows(msgspec.Struct):
             "planned": planned,
             "orders": _pending_orders(self.orders[record.id]) if record.id in self.orders else [],
             "overdue": isinstance(ends_in_ms, int) and ends_in_ms < 0,
-            "daemons": _daemons(vitals),
+            "daemons": _daemon_counts(vitals),
             "failures": vitals.failures if vitals else None,
-            **_patches(vitals),
-            "last_seen_ms": 0 if mine else _ms(now - member.heard_at),
+            **_patch_fields(vitals),
+            "last_seen_ms": 0 if is_self else _ms(now - member.heard_at),
             "tags": dict(record.tags),
             "evidence": self.evidence(member, now),
             "period_ms": round(period_s * 1000),
             "vitals_age_ms": None if vitals is None or vitals_age_s is None else _ms(vitals_age_s),
             "incarnation": record.incarnation,
-            "suspect": member.suspect_since is not None and not gone,
-            **_machine(member.machine_at(now) if isinstance(member, RemoteNode) else self.machine(member.id)),
+            "suspect": member.suspect_since is not None and not is_gone,
+            **_host_fields(
+                member.machine_at(now) if isinstance(member, RemoteNode) else self.machine(member.id)
+            ),
             "away": False,
             "reason": None if member.state is State.DEAD else self._reason(member),
-            "causes": _causes(record, gone=gone),
+            "causes": _causes(record, gone=is_gone),
             "deadline_ms": deadline_ms,
             "capacity": _capacity(record),
-            "workstation": workstation if supports(record, WORKSTATIONS) else None,
+            "workstation": record.workstation if supports(record, WORKSTATIONS) else None,
             "level": level_of(record),
             "max_role": record.max_role,
             "restriction": record.restriction or None,
-            "udp": None if mine or gone else member.id not in self.lost,
-            "behind_nat": is_behind_nat(member) and not gone,
+            "udp": None if is_self or is_gone else member.id not in self.udp_unreachable,
+            "behind_nat": is_behind_nat(member) and not is_gone,
             "incompatible": member.id in self.incompatible,
             "expired": False,
         }
         if history:
-            past = self.past.get(record.id, b"")
-            row["history"] = [None if sample == PAST_UNKNOWN else 5 * sample for sample in past]
+            cpu_history = self.cpu_history.get(record.id, b"")
+            row["history"] = [
+                None if sample == PAST_UNKNOWN else HISTORY_STEP_PERMILLE * sample for sample in cpu_history
+            ]
         return row
 
     def _planned(self, record: Record, state: State) -> Row | None:
-        """Returns who has put the node out of service, when and why; None if it isn't, or if nobody did that by a
-        command."""
+        """Returns who started a node's maintenance, drain or cordon, when and why, or None if no operator did."""
         in_effect = {
             "maintenance": record.maintenance != "active",
             "drain": state is State.DRAINING,
             "cordon": record.cordoned,
         }
         now_ms = wall_ms()
-        begun = {op: each.as_of(now_ms) for op, each in self.planned.get(record.id, {}).items()}
+        planned_by_op = {op: each.as_of(now_ms) for op, each in self.planned.get(record.id, {}).items()}
         for op, is_in_effect in in_effect.items():
-            planned = begun.get(op)
+            planned = planned_by_op.get(op)
             if is_in_effect and planned is not None:
                 return {
                     "op": op,
@@ -175,21 +187,24 @@ class MemberRows(msgspec.Struct):
         return None
 
     def _reason(self, member: Member) -> str | None:
-        """Returns the reason that the node gives for its state, with problems on the way to it."""
+        """Returns the reason that a member reports for its state, followed by a note if UDP to the member is blocked."""
         return "; ".join(filter(None, (member.record.reason, self._udp_problem(member)))) or None
 
     def _udp_problem(self, member: Member) -> str:
         if (
-            member.id not in self.lost
+            member.id not in self.udp_unreachable
             or self.is_across_nat(member)
             or not (self.is_host and member.record.is_host)
         ):
             return ""
-        return f"UDP is blocked between it and {self.resolve(self.me)}"
+        return f"UDP is blocked between it and {self.name_of(self.own_id)}"
 
     def remote_row(self, member: RemoteNode, now: float, *, silent_s: float | None) -> Row:
-        """Returns the row of a node of another mesh, from its publisher. `silent_s` is given for an expired mesh:
-        seconds without news from it. Its nodes are then out of sight, which is no death."""
+        """Returns the row of a node in another mesh.
+
+        `silent_s` is the time since the last message from that mesh, if its directory entry has expired. The node's
+        state and metrics are then shown as unknown, and not as dead.
+        """
         row = self.row(member, now, others=0)
         row["source"] = "directory"
         row["rtt_ms"] = None
@@ -213,10 +228,10 @@ class MemberRows(msgspec.Struct):
             "failures": None,
             "deadline_ms": None,
             "vitals_age_ms": None,
-            **_patches(None),
+            **_patch_fields(None),
             **metric_fields(),
             "disk_mount": None,
-            "daemons": _daemons(None),
+            "daemons": _daemon_counts(None),
         }
 
     def _remote_evidence(self, member: RemoteNode, now: float) -> Row:
@@ -228,39 +243,42 @@ class MemberRows(msgspec.Struct):
         """Returns the evidence that a node is dead, or None while it is not."""
         if member.evidence is None or member.state is not State.DEAD:
             return None
-        return _evidence(member, [self.resolve(node) for node in member.evidence_by], now)
+        return _evidence(member, [self.name_of(node) for node in member.evidence_by], now)
 
     def missing_row(self, entry: Entry, now: float, wall_ms: int) -> Row:
-        """Returns the row of a missing node, as it was last known."""
+        """Returns the row of an offline node from its inventory entry, which has the last known state."""
         member = away_member(entry, now, wall_ms)
-        gone = entry.known.gone
+        departure = entry.known.gone
         row = self.row(member, now, others=0)
         evidence: Row | None = None
-        if gone is not None:
-            evidence = {"kind": gone.evidence.value, "by": list(gone.by), "text": evidence_text(entry)}
+        if departure is not None:
+            evidence = {
+                "kind": departure.evidence.value,
+                "by": list(departure.by),
+                "text": evidence_text(entry),
+            }
         return {**row, "away": True, "evidence": evidence, "reason": None, "fresh": None}
 
     def remote_missing_row(self, member: RemoteNode, now: float) -> Row:
-        """Returns the row of a missing node of another mesh, from its publisher."""
+        """Returns the row of an offline node in another mesh, as that mesh's publisher reports it."""
         row = self.remote_row(member, now, silent_s=None)
-        how = member.evidence or Evidence.LEFT
+        kind = member.evidence or Evidence.LEFT
         by = list(member.by_names)
         evidence: Row = {
-            "kind": how.value,
+            "kind": kind.value,
             "by": by,
-            "text": departure_text(how, by, dead=member.state is State.DEAD),
+            "text": departure_text(kind, by, dead=member.state is State.DEAD),
         }
         return {**row, "away": True, "evidence": evidence, "reason": None, "fresh": None}
 
 
-def stamp(member: Member) -> tuple[object, ...]:
+def row_version(member: Member) -> tuple[object, ...]:
     """Returns a value that changes whenever watchers should get a member's row again."""
     return member.change_key, member.vitals, member.vitals_at, int(member.last_seen)
 
 
 def spawned_row(node: str, name: str, mesh: str, kind: str, addr: str | None, age_s: float) -> Row:
-    """Returns the row of a node that this home has started and that gossip doesn't know yet. Only facts about its
-    process are known."""
+    """Returns a placeholder row for a locally started node that hasn't joined the gossip yet."""
     return {
         "id": node,
         "name": name,
@@ -287,11 +305,11 @@ def spawned_row(node: str, name: str, mesh: str, kind: str, addr: str | None, ag
         "overdue": False,
         "daemons": {"running": None, "total": None},
         "failures": None,
-        **_patches(None),
+        **_patch_fields(None),
         "last_seen_ms": None,
         "tags": {},
         "evidence": None,
-        **_machine(None),
+        **_host_fields(None),
         "away": False,
         "workstation": None,
         "level": None,
@@ -334,11 +352,11 @@ def _ms(seconds: float) -> int:
     return max(0, round(seconds * 1000))
 
 
-def _share(permille: int | None) -> float | None:
+def _fraction(permille: int | None) -> float | None:
     return None if permille is None else permille / 1000
 
 
-def _machine(machine: HostFacts | None) -> Row:
+def _host_fields(machine: HostFacts | None) -> Row:
     """Returns the host facts of a row. They are None for nodes whose build doesn't send them."""
     if machine is None:
         return {"host": None, "os": None, "uptime_ms": None}
@@ -355,7 +373,7 @@ def _capacity(record: Record) -> Row | None:
     }
 
 
-def _patches(vitals: Vitals | None) -> Row:
+def _patch_fields(vitals: Vitals | None) -> Row:
     counts = vitals and vitals.patches
     return {
         "patches": counts.pending if counts else None,
@@ -364,7 +382,7 @@ def _patches(vitals: Vitals | None) -> Row:
     }
 
 
-def _daemons(vitals: Vitals | None) -> Row:
+def _daemon_counts(vitals: Vitals | None) -> Row:
     if vitals is None:
         return {"running": None, "total": None}
     return {"running": vitals.daemons_running, "total": vitals.daemons_total}

@@ -1,4 +1,4 @@
-"""Daemons that no live node reports: wanted ones that run nowhere, and those of dead nodes."""
+"""Builds rows for daemons that no live node reports: those that couldn't be placed, and those of dead nodes."""
 
 from __future__ import annotations
 
@@ -23,24 +23,27 @@ from discovery.swim import Swim
 
 
 class MissingDaemons:
-    """Rows of `qd daemons` for daemons of this mesh that no live node has."""
+    """Builds the rows of `qd daemons` for this mesh's unplaced daemons and the daemons of its dead nodes."""
 
     def __init__(
         self, inventory: Inventory, swim: Swim, chains: NodeChains, assignments: Assignments
     ) -> None:
-        self._forgotten = inventory.is_forgotten
+        self._is_forgotten = inventory.is_forgotten
         self._mesh = swim.local.record.mesh
         self._swim = swim
         self._chains = chains
         self._assignments = assignments
 
     def rows(self) -> list[Row]:
-        """Returns the rows. Their `state` is None, because it is unknown. `last_state` is the last report of the
-        daemon's node, `age_ms` its age. A daemon that runs nowhere has `wanted` and `placed` instead."""
+        """Returns the rows of unplaced daemons and of dead nodes' daemons, all with `state` None (unknown).
+
+        A dead node's daemon has its last reported state in `last_state`, and that report's age in `age_ms`. An unplaced
+        daemon has the counts `wanted` and `placed` instead.
+        """
         return Listing.of([*self.unplaced(), *self._daemons_of_dead()]).rows
 
     def unplaced(self) -> list[ListedDaemon]:
-        """Returns a row for each daemon that fewer nodes run than the spec wants."""
+        """Returns a row for each daemon that is placed on fewer nodes than the spec requires."""
         plan = self._assignments.plan
         if plan is None:
             return []
@@ -61,23 +64,28 @@ class MissingDaemons:
         ]
 
     def with_real_counts(self, rows: list[Row]) -> list[Row]:
-        """Returns the rows of all nodes. Of a unit or container that is adopted wherever it exists, only the hosts that
-        have it count as placed: the plan has all that match."""
+        """Corrects `wanted` and `placed` in place for daemons that adopt a unit or container wherever it exists.
+
+        The plan counts every host that matches the selector, but only hosts that have the unit or container should
+        count.
+        """
         spec = self._assignments.spec
         everywhere = {daemon.name for daemon in spec.daemon if daemon.adopts and daemon.count is None}
-        ours = [row for row in rows if row["mesh"] == self._mesh and row["name"] in everywhere]
-        having = Counter(row["name"] for row in ours if row.get("state"))
-        for row in ours:
+        adopted_rows = [row for row in rows if row["mesh"] == self._mesh and row["name"] in everywhere]
+        host_counts = Counter(row["name"] for row in adopted_rows if row.get("state"))
+        for row in adopted_rows:
             wanted = row.get("wanted")
             placed = row.get("placed")
             if isinstance(wanted, int) and isinstance(placed, int) and placed:
-                count = min(having[row["name"]], placed)
+                count = min(host_counts[row["name"]], placed)
                 row.update(wanted=wanted - placed + count, placed=count)
         return rows
 
-    def unmet(self, running: Container[object]) -> list[ListedDaemon]:
-        """Returns rows for daemons that adopt a unit or container which no node has. `running` has the names of all
-        daemons that the nodes reported."""
+    def unmatched_adoption_rows(self, running: Container[object]) -> list[ListedDaemon]:
+        """Returns rows for daemons that adopt a unit or container which exists on no node.
+
+        `running` has the names of all daemons that the nodes reported.
+        """
         plan = self._assignments.plan
         return [
             ListedDaemon(
@@ -92,35 +100,44 @@ class MissingDaemons:
             if plan is not None and plan.placed.get(spec.name)
         ]
 
-    def belonging_to(self, node: int) -> set[str]:
-        """Returns the names of the daemons that belong on a dead node by the spec, whether they ran at its end or not.
-        Those that an operator stopped there are left out."""
-        plan, stopped = self._assignments.plan, self._assignments.stopped_daemons()
+    def assigned_to_dead_node(self, node: int) -> set[str]:
+        """Returns the names of the daemons that the spec assigns to a dead node, even if they weren't running when it died.
+
+        Daemons that an operator stopped on that node are excluded.
+        """
+        plan = self._assignments.plan
+        stopped = self._assignments.stopped_daemons()
         if plan is None:
             return set()
         names = daemons_missing_from(node, self._assignments.spec, plan, self._placement_candidates())
         return {name for name in names if node not in stopped.get(name, ())}
 
     def _placement_candidates(self) -> Iterator[KnownNode]:
+        """Yields every current or former member that wasn't forgotten, with the reason why it can't run daemons, if any."""
         swim = self._swim
         for member in (swim.local, *swim.members.values()):
-            record, state = member.record, member.state
-            if state is State.DEAD and self._forgotten(record):
+            record = member.record
+            state = member.state
+            if state is State.DEAD and self._is_forgotten(record):
                 continue
             obstacle = "" if may_run(state.word, record.maintenance) else f"is {state.word}"
             if record.takes_no_work and not obstacle:
                 obstacle = "is cordoned"
-            left = state is State.LEAVING
-            yield self._known_node(record, obstacle, gone=left, absent=left or state is State.DEAD)
+            has_left = state is State.LEAVING
+            yield self._known_node(record, obstacle, gone=has_left, absent=has_left or state is State.DEAD)
         for node, tombstone in swim.tombstones.items():
-            if node not in swim.members and node != swim.local.id and not self._forgotten(tombstone.record):
-                left = tombstone.evidence is Evidence.LEFT
-                obstacle = "has left" if left else "is dead"
-                yield self._known_node(tombstone.record, obstacle, gone=left, absent=True)
+            if (
+                node not in swim.members
+                and node != swim.local.id
+                and not self._is_forgotten(tombstone.record)
+            ):
+                has_left = tombstone.evidence is Evidence.LEFT
+                obstacle = "has left" if has_left else "is dead"
+                yield self._known_node(tombstone.record, obstacle, gone=has_left, absent=True)
 
     def _known_node(self, record: Record, obstacle: str, *, gone: bool, absent: bool) -> KnownNode:
-        adopts = absent and any(daemon.adopts for daemon in self._assignments.spec.daemon)
-        last = self._chains.replicas.local_postmortem(record.id) if adopts else None
+        needs_post_mortem = absent and any(daemon.adopts for daemon in self._assignments.spec.daemon)
+        post_mortem = self._chains.replicas.local_postmortem(record.id) if needs_post_mortem else None
         if record.limit:
             obstacle = f'has max_role = "{record.max_role}"'
         elif record.restriction:
@@ -136,23 +153,31 @@ class MissingDaemons:
             gone=gone,
             absent=absent,
             planned=not absent and is_planned(record, record.state),
-            had=None if last is None else frozenset(daemon["name"] for daemon in last.daemons),
+            had=None if post_mortem is None else frozenset(daemon["name"] for daemon in post_mortem.daemons),
         )
 
     def _daemons_of_dead(self) -> Iterator[ListedDaemon]:
-        """Yields the daemons that dead nodes last reported, as far as their chains are held here."""
-        swim, now = self._swim, time.monotonic()
+        """Yields the daemons that dead nodes last reported, from the local copies of their journals."""
+        swim = self._swim
+        now = time.monotonic()
         dead: dict[int, tuple[Record, float]] = {
             node: (tombstone.record, tombstone.at)
             for node, tombstone in swim.tombstones.items()
             if tombstone.evidence is not Evidence.LEFT and now - tombstone.at < DEAD_NODE_TTL_S
         }
-        dead |= {m.id: (m.record, m.last_seen) for m in swim.members.values() if m.state is State.DEAD}
+        dead |= {
+            member.id: (member.record, member.last_seen)
+            for member in swim.members.values()
+            if member.state is State.DEAD
+        }
+
         for node, (record, seen_at) in dead.items():
-            if self._forgotten(record):
+            if self._is_forgotten(record):
                 continue
             post_mortem = self._chains.replicas.local_postmortem(node)
-            for daemon in post_mortem.daemons if post_mortem is not None else ():
+            if post_mortem is None:
+                continue
+            for daemon in post_mortem.daemons:
                 if daemon["state"] == "stopped":
                     continue
                 yield ListedDaemon(
@@ -162,12 +187,11 @@ class MissingDaemons:
                     node_id=id_text(node),
                     last_state=str(daemon["state"]),
                     reason=f"{record.name} is dead",
-                    restarts=count if isinstance(count := daemon["restarts"], int) else None,
+                    restarts=daemon["restarts"] if isinstance(daemon["restarts"], int) else None,
                     age_ms=max(0, round((now - seen_at) * 1000)),
                 )
 
 
 def unmatched_adoptions(daemons: Iterable[DaemonSpec], running: Container[object]) -> list[DaemonSpec]:
-    """Returns the daemons that adopt a unit or container which no node has. One host may lack it; if all do, its name is
-    wrong."""
+    """Returns the daemons that adopt a unit or container which exists on no node, which suggests a wrong name."""
     return [daemon for daemon in daemons if daemon.adopts and daemon.name not in running]

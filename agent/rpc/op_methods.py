@@ -1,10 +1,11 @@
-"""Methods for signed ops: each is judged here, or forwarded to the node that it is for.
+"""Serves signed operations (ops): runs those that target this node, and forwards the others.
 
-Any login may bring an op. Its target decides by the op's own signature, not by the login that brought it.
+Any login may submit an op. The target authorizes it by its signature, and not by the login that delivered it.
 """
 
 from __future__ import annotations
 
+import logging
 import time
 
 from agent.context.node_context import NodeContext
@@ -41,15 +42,17 @@ from discovery.member import Member
 from discovery.rpc import Empty
 from discovery.swim import Swim
 
+logger = logging.getLogger(__name__)
+
 CHALLENGE_TIMEOUT_S = 5.0
 KEYS_MAX = 32
-"""Keys of an ssh-agent in one question."""
+"""Maximum number of public keys that one `known_keys` request can look up."""
 OP_TIMEOUT_S = 125.0
-"""An update answers within its deadline of 120 s; everything else in milliseconds."""
+"""Timeout of a forwarded op. An update can take up to 120 s; all other ops respond within milliseconds."""
 
 
 class OpMethods:
-    """Methods for callers that have an op, or are about to sign one."""
+    """RPC methods for preparing and submitting signed operations."""
 
     def __init__(
         self,
@@ -80,8 +83,9 @@ class OpMethods:
         }
 
     async def hello(self, link: Link, request: Empty) -> Hello:
-        me = self._swim.local
-        record = me.record
+        """Returns this node's identity and version, the caller's role, and a nonce for signing an op."""
+        local = self._swim.local
+        record = local.record
         challenge = self._processor.challenge(link.login)
         return {
             "id": id_text(record.id),
@@ -91,36 +95,36 @@ class OpMethods:
             "build": record.build,
             "wire": record.wire,
             "level": record.level,
-            "state": me.state.word,
+            "state": local.state.word,
             "role": link.login.role,
             "nonce": challenge["nonce"],
             "wall_ms": challenge["wall_ms"],
         }
 
     async def challenge(self, link: Link, request: TargetRequest) -> Challenge:
-        """Returns a new nonce and the wall time of the target, and its level. Another node is asked for its
-        own."""
+        """Returns the target's data that is needed to sign an op, such as a new nonce, its clock and its feature level."""
         target = await self._forwarder.resolve_target(link, request["target"])
-        me = self._swim.local.record
+        own_record = self._swim.local.record
         if target is None:
             return {
                 **self._processor.challenge(link.login),
-                "mesh": me.mesh,
-                "name": me.name,
+                "mesh": own_record.mesh,
+                "name": own_record.name,
                 "route": "local",
-                "max_role": me.max_role,
+                "max_role": own_record.max_role,
                 "ssh_port": self._context.settings.ssh_port,
                 "level": LEVEL,
-                "key": me.pub.hex(),
-                "updating": me.state is State.UPDATING,
+                "key": own_record.pub.hex(),
+                "updating": own_record.state is State.UPDATING,
                 "features": ["copy_keep", "confirm"],
             }
+
         self._duplicates.refuse_twins([id_text(target.id)])
         name = target.record.name
         forwarded = TargetRequest(target=id_text(target.id))
         started_at = time.monotonic()
         try:
-            response, route = await self._forwarder.call_repeatedly(
+            response, route = await self._forwarder.call_with_retries(
                 target, CHALLENGE, forwarded, CHALLENGE_TIMEOUT_S
             )
         except Unreachable as error:
@@ -129,13 +133,14 @@ class OpMethods:
             raise Unreachable(f"{name}: no response; it may be stopped or unreachable") from error
         target_ms = response.get("wall_ms")
         if isinstance(target_ms, int):
-            # The signer takes this for the time in the middle of its whole wait, which may have had many attempts. An op
-            # must not be dated ahead of its target's clock.
-            response = {**response, "wall_ms": target_ms - round((time.monotonic() - started_at) * 500)}
+            # The signer assumes that the clock was read halfway through its wait, but after retries it was read near
+            # the end. Compensate for that, because an op must not be dated ahead of its target's clock.
+            half_wait_ms = round((time.monotonic() - started_at) * 500)
+            response = {**response, "wall_ms": target_ms - half_wait_ms}
         return {**response, "route": route}
 
     async def known_keys(self, link: Link, request: KnownKeysRequest) -> KnownKeysResponse:
-        """Returns the roles of the first KEYS_MAX public keys at the target."""
+        """Returns the role that the target grants to each of the first KEYS_MAX public keys."""
         keys = request["keys"][:KEYS_MAX]
         target = await self._forwarder.resolve_target(link, request["target"])
         if target is None:
@@ -146,8 +151,10 @@ class OpMethods:
         return response
 
     async def invite(self, link: Link, request: InviteRequest) -> InviteResponse:
-        """Returns a token for one more host, for the signed op `invite`. Only the caller that brings the op first gets
-        it: the op can be read on the chain, and gives no second token."""
+        """Runs a signed `invite` op, and returns a token with which one host can join.
+
+        Only the first caller to submit the op gets a token, because others can later read the op from the admin chain.
+        """
         if "message" not in request:
             raise Refused(
                 "unsigned",
@@ -166,10 +173,10 @@ class OpMethods:
         return {**token, "op_id": result["op_id"]}
 
     async def op(self, link: Link, request: OpRequest) -> OpResponse:
-        """Judges an op for this node, or forwards the signed bytes to the node that it is for."""
+        """Authorizes and runs an op that targets this node, or forwards the signed message to its target."""
         started = time.monotonic()
         message = request["message"]
-        verb = peek_op(message)[1]
+        _, verb = peek_op(message)
         if verb == "invite":
             raise Refused(
                 "unsupported",
@@ -188,6 +195,7 @@ class OpMethods:
             response = {**result, "route": "direct", "took_ms": None, "skew_ms": None}
             route = "local"
         else:
+            logger.debug("forwarding the op %s to node %016x", verb, target.id)
             response, route = await self._forward_op(target, request)
         if link.login.kind in FORWARDERS:
             response.setdefault("route", "direct")
@@ -204,9 +212,10 @@ class OpMethods:
         if request.get("content") is not None:
             forwarded["content"] = request["content"]
         try:
-            response, route = await self._forwarder.call_repeatedly(target, OP, forwarded, OP_TIMEOUT_S)
+            response, route = await self._forwarder.call_with_retries(target, OP, forwarded, OP_TIMEOUT_S)
         except Unreachable as error:
             if error.maybe_arrived:
+                logger.debug("the outcome of an op for node %016x is unknown: no response", target.id)
                 self._record_sent(target, message, "unknown", str(error), None)
             raise
         self._record_sent(target, message, response.get("result"), response.get("reason"), route)
@@ -217,7 +226,7 @@ class OpMethods:
     ) -> None:
         """Records that this node has sent an op to its target, with or without a response."""
         op_id, op = peek_op(message)
-        about = {"target": target.record.name, "op": op, "result": result, "reason": reason, "route": route}
-        event = self._context.events.emit("control.sent", op_id=op_id, **about)
-        body = {**about, "op_id": op_id, "target_id": id_text(target.id), "target_mesh": target.record.mesh}
+        fields = {"target": target.record.name, "op": op, "result": result, "reason": reason, "route": route}
+        event = self._context.events.emit("control.sent", op_id=op_id, **fields)
+        body = {**fields, "op_id": op_id, "target_id": id_text(target.id), "target_mesh": target.record.mesh}
         self._context.journal.append("control.sent", body, at_ms=event["at_ms"])

@@ -27,7 +27,7 @@ class OperatorMethods:
         self._lists = lists
 
     async def own_operators(self, query: Query) -> Report[ListedOperator]:
-        """Returns every key that this host accepts, including the mesh's operators as this host knows them."""
+        """Returns every key that this host accepts, including the mesh's operators from its copy of the admin chain."""
         authority = self._chains.authority
         accepted = authority.accepted()
         own_key = authority.own_key()
@@ -53,20 +53,21 @@ class OperatorMethods:
         if not query.all:
             return mesh_keys
         reports = await self._lists.ask(OPERATORS, query)
-        mesh_lines = {key.line for key in _decoded(mesh_keys.rows)}
+        mesh_lines = {key.line for key in _decode_operators(mesh_keys.rows)}
         # A host lists an operator that this node doesn't know if its admin chain or its genesis differs.
         host_rows = [
             row
-            for row, key in zip(reports.rows, _decoded(reports.rows), strict=True)
+            for row, key in zip(reports.rows, _decode_operators(reports.rows), strict=True)
             if key.source != MESH or key.line not in mesh_lines
         ]
+
         own_keys = self._inventory.operator_keys()
         for node, response in reports.responses:
             own_keys[node["node_id"]] = str(response.get("own_key") or "")
         rows = [*mesh_keys.rows, *host_rows]
         state = self._chains.admin.state()
-        ended = (node for node, desired in state.nodes.items() if desired.ended is not None)
-        forgotten = {node: self._inventory.last_name(int(node, 16)) or node for node in ended}
+        forgotten_ids = (node for node, desired in state.nodes.items() if desired.ended is not None)
+        forgotten = {node: self._inventory.last_name(int(node, 16)) or node for node in forgotten_ids}
         more = ListExtras(own_keys=own_keys, forgotten=forgotten, stolen=sorted(state.stolen))
         return Listing(rows, reports.missing, reports.notes, more=more, row_type=ListedOperator)
 
@@ -77,5 +78,5 @@ def _row(line: Line, source: str, text: str) -> ListedOperator:
     )
 
 
-def _decoded(rows: Iterable[dict[str, object]]) -> list[ListedOperator]:
+def _decode_operators(rows: Iterable[dict[str, object]]) -> list[ListedOperator]:
     return [decode_row(ListedOperator, row) for row in rows]

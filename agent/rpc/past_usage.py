@@ -1,5 +1,7 @@
-"""The list `usage`: the services that used most of a host in a past minute. Each node reads its own journal; for a node that
-is gone, the holders of its journal answer."""
+"""Serves the list `usage`: the services that used the most CPU and memory on a host in a past minute.
+
+Each node reads its own journal. The rows of an offline node come from other nodes' copies of its journal.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +18,7 @@ from agent.core.lists.processes import USAGE, ListedUsage
 from agent.core.rights import OBSERVE, OPERATE, require_max_role
 from agent.mesh.federation.fanout import Fanout
 from agent.programs.node_chains import NodeChains
+from agent.rpc.history_sources import members_with_journals
 from agent.rpc.lists import Lists
 from agent.rpc.load_history import copied_feeds, departed_feeds
 from discovery.errors import Refused
@@ -23,7 +26,7 @@ from discovery.identity import id_text
 from discovery.swim import Swim
 
 SPAN_MAX_MS = 4 * 24 * 3_600_000
-"""The longest time in which the busiest minute is looked for; a point in the plot of a year is three days."""
+"""Maximum time range to search for the busiest minute. One point in a one-year chart covers three days."""
 
 
 class PastUsage:
@@ -46,8 +49,12 @@ class PastUsage:
         self._name_of = name_of
 
     async def own(self, query: Query) -> Report[ListedUsage]:
-        """Returns the rows of this node and of departed nodes whose journals it holds, or those of the selected nodes."""
-        journal, store = self._chains.journal, self._chains.store
+        """Returns usage rows from the locally stored journals.
+
+        Unless the query selects nodes, the rows are those of this node and of offline nodes.
+        """
+        journal = self._chains.journal
+        store = self._chains.store
         copies = departed_feeds(self._swim, store) if query.nodes is None else copied_feeds(store)
         feeds: list[tuple[int, Source, Feed]] = [(node, store, feed) for node, feed in copies]
         rows = []
@@ -70,7 +77,9 @@ class PastUsage:
                 await asyncio.sleep(0)
             else:
                 reader.add(record)
-        if (minute := reader.best_match) is None:
+
+        minute = reader.best_match
+        if minute is None:
             return []
         return [
             ListedUsage(
@@ -91,34 +100,40 @@ class PastUsage:
         """Returns the rows of all nodes of this mesh, or of the selected ones, each from the newest copy of its journal."""
         if query.at_ms is None:
             return Listing()
-        members = self._fanout.live_members()
-        live = {id_text(member.id) for member in members} | {id_text(self._context.id)}
-        if query.nodes is not None and live.issuperset(query.nodes):
-            members = [member for member in members if id_text(member.id) in query.nodes]
-        found = await self._lists.ask(USAGE, query, members)
-        usages = found.typed_rows()
+        members = members_with_journals(self._context.id, self._fanout.live_members(), query.nodes)
+        listing = await self._lists.ask(USAGE, query, members)
+        usages = listing.typed_rows()
         newest = {usage.node_id: usage.at_ms for usage in sorted(usages, key=lambda usage: usage.at_ms)}
-        found.rows = [
-            row for row, usage in zip(found.rows, usages, strict=True) if usage.at_ms == newest[usage.node_id]
+        listing.rows = [
+            row
+            for row, usage in zip(listing.rows, usages, strict=True)
+            if usage.at_ms == newest[usage.node_id]
         ]
         if query.nodes is not None:
-            self._explain(found, {self._name_of(int(node, 16)): int(node, 16) for node in query.nodes})
-        return found
+            self._explain_missing_rows(
+                listing, {self._name_of(int(node, 16)): int(node, 16) for node in query.nodes}
+            )
+        return listing
 
-    def _explain(self, found: Listing[ListedUsage], selected: dict[str, int]) -> None:
-        """Says why a selected node has no rows. Nodes that were only asked for their copies aren't missed otherwise."""
-        listed = {usage.node_id for usage in found.typed_rows()}
-        lacking = {name: node for name, node in selected.items() if id_text(node) not in listed}
-        holders = [name for name in found.missing.names if name not in lacking]
-        silent_holders = bool(found.missing.silent.intersection(holders))
-        found.missing = found.missing.without(holders)
-        for name, node in lacking.items():
+    def _explain_missing_rows(self, listing: Listing[ListedUsage], selected: dict[str, int]) -> None:
+        """Adds a note or refusal for each selected node that has no rows.
+
+        Nodes that were queried only for their journal copies are removed from `listing.missing`.
+        """
+        listed = {usage.node_id for usage in listing.typed_rows()}
+        without_rows = {name: node for name, node in selected.items() if id_text(node) not in listed}
+        holders = [name for name in listing.missing.names if name not in without_rows]
+        has_silent_holder = bool(listing.missing.silent.intersection(holders))
+        listing.missing = listing.missing.without(holders)
+        for name, node in without_rows.items():
             try:
                 require_max_role(name, self._max_role(node) or OPERATE, OPERATE)
             except Refused as error:
-                found.missing.refused[name] = error
-            if name not in found.missing.names:
-                more = ", or the nodes with a copy of its journal didn't respond" if silent_holders else ""
-                found.notes.append(
-                    Note(name, f"its agent didn't run for that minute, or was older than 0.4.0{more}")
+                listing.missing.refused[name] = error
+            if name not in listing.missing.names:
+                suffix = (
+                    ", or the nodes with a copy of its journal didn't respond" if has_silent_holder else ""
+                )
+                listing.notes.append(
+                    Note(name, f"its agent didn't run for that minute, or was older than 0.4.0{suffix}")
                 )

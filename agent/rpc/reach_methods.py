@@ -1,11 +1,13 @@
-"""Methods `reach` and `own_reach`: does a host get through to an address? Each node checks for itself.
+"""Serves `reach` and `own_reach`, which test whether each host can connect to an address.
 
-Whoever may ask can make every host connect somewhere, so it needs role operate, and each host puts it into the audit.
+A caller can make every host open a connection, so the methods require the role `operate`, and each host records the
+request in the audit log.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, Callable
 
 from agent.chain.admin import audit_rows
@@ -29,15 +31,18 @@ from discovery.levels import too_old
 from discovery.links import Handler, Link, Login
 from discovery.member import Member
 
+logger = logging.getLogger(__name__)
+
 CHECKS_MAX = 16
-"""Checks that one node makes at the same time."""
-CHECK_S = 5.0
+"""Maximum number of concurrent reachability checks on one node."""
+PROBE_TIMEOUT_S = 5.0
 NODE_TIMEOUT_S = 8.0
+OPERATOR_NAME_CHARS = 200
 CONSOLE = "console"
 
 
 class ReachMethods:
-    """Serves both methods. `fanout` has slots of its own: a check may take long."""
+    """Serves `reach` and `own_reach`. Pass a dedicated `fanout`, so that slow checks don't delay other methods."""
 
     def __init__(self, context: NodeContext, fanout: Fanout, caller_name: Callable[[Login], str]) -> None:
         self._context = context
@@ -53,13 +58,13 @@ class ReachMethods:
 
     async def own_reach(self, link: Link, request: OwnReachRequest) -> ReachResult:
         by = request.get("by")
-        operator = by[:200] if by else self._caller_name(link.login)
+        operator = by[:OPERATOR_NAME_CHARS] if by else self._caller_name(link.login)
         return await self._check(_parse_endpoint(request["endpoint"]), operator)
 
     async def reach(self, link: Link, request: ReachRequest) -> AsyncGenerator[ReachFrame, None]:
         """Yields the row of each selected node as soon as that node responds."""
         endpoint = _parse_endpoint(request["endpoint"])
-        me = self._context
+        context = self._context
         nodes = request.get("nodes")
         selected = None if nodes is None else frozenset(nodes)
 
@@ -69,33 +74,33 @@ class ReachMethods:
         by = self._caller_name(link.login)
         node_request = OwnReachRequest(endpoint=request["endpoint"], by=by)
         checks = [
-            self._ask(member, node_request)
+            self._remote_row(member, node_request)
             for member in self._fanout.live_members()
             if is_selected(member.id, member.record.kind)
         ]
-        if is_selected(me.id, me.settings.kind):
+        if is_selected(context.id, context.settings.kind):
             checks.append(self._own_row(endpoint, by))
         tasks = [asyncio.create_task(check) for check in checks]
         try:
             for done in asyncio.as_completed(tasks):
-                yield {"rows": [await done], "answered_by": me.name}
+                yield {"rows": [await done], "answered_by": context.name}
             if not tasks:
-                yield {"rows": [], "answered_by": me.name}
+                yield {"rows": [], "answered_by": context.name}
         finally:
             for task in tasks:
                 task.cancel()
 
     async def _own_row(self, endpoint: Endpoint, by: str) -> ReachRow:
-        me = self._context
+        context = self._context
         return {
-            "node": me.name,
-            "node_id": id_text(me.id),
-            "mesh": me.mesh,
+            "node": context.name,
+            "node_id": id_text(context.id),
+            "mesh": context.mesh,
             **await self._check(endpoint, by),
         }
 
-    async def _ask(self, member: Member, request: OwnReachRequest) -> ReachRow:
-        """Returns the row of another node."""
+    async def _remote_row(self, member: Member, request: OwnReachRequest) -> ReachRow:
+        """Runs the check on another node, and returns a row with the result or with the reason why there is none."""
         responses = await self._fanout.ask([member], OWN_REACH, request, NODE_TIMEOUT_S, needs=None)
         refusal = responses.missing.refused.get(member.record.name)
         if responses.given:
@@ -120,10 +125,11 @@ class ReachMethods:
         }
 
     async def _check(self, endpoint: Endpoint, by: str) -> ReachResult:
-        me = self._context
+        """Probes the endpoint from this host, and records the probe in the audit log under the operator name `by`."""
+        context = self._context
         address = f"{endpoint.host}:{endpoint.port}"
         try:
-            require_max_role(me.name, me.settings.max_role, OPERATE, "reach")
+            require_max_role(context.name, context.settings.max_role, OPERATE, "reach")
         except Refused as error:
             return _not_probed(error.code, error.sentence)
         if self._running >= CHECKS_MAX:
@@ -133,17 +139,17 @@ class ReachMethods:
 
         self._running += 1
         try:
-            me.events.emit("reach.checked", by=by, target=address, scheme=endpoint.scheme)
-            record_unsigned(me, audit_rows.REACH, by, address)
-            found = await probe(endpoint, CHECK_S)
-            if found.result == "unable":
-                return _not_probed("busy", found.detail)
+            context.events.emit("reach.checked", by=by, target=address, scheme=endpoint.scheme)
+            record_unsigned(context, audit_rows.REACH, by, address)
+            outcome = await probe(endpoint, PROBE_TIMEOUT_S)
+            if outcome.result == "unable":
+                return _not_probed("busy", outcome.detail)
             return {
-                "result": found.result,
-                "address": found.address,
-                "addresses": found.addresses,
-                "took_ms": found.took_ms,
-                "detail": found.detail,
+                "result": outcome.result,
+                "address": outcome.address,
+                "addresses": outcome.addresses,
+                "took_ms": outcome.took_ms,
+                "detail": outcome.detail,
                 "code": None,
             }
         finally:
@@ -151,6 +157,7 @@ class ReachMethods:
 
 
 def _not_probed(code: str, detail: str | None) -> ReachResult:
+    logger.debug("reach: a node didn't probe the endpoint (%s)", code)
     return ReachResult(result=None, address=None, addresses=None, took_ms=None, detail=detail, code=code)
 
 

@@ -1,10 +1,10 @@
-"""Methods that read and change nothing: nodes, their pages, logs and events. They show this node's view, or the report
-of the node itself."""
+"""Serves the read-only methods for nodes, meshes, node pages, daemon logs and events."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import time
 from collections.abc import AsyncGenerator
 from itertools import islice
@@ -42,17 +42,19 @@ from discovery.rpc import Empty
 if TYPE_CHECKING:
     from agent.programs.supervisor.daemon_log import DaemonLog
 
+logger = logging.getLogger(__name__)
+
 EVENTS_PER_FRAME = 1_000
-"""A frame of a link may not exceed 1 MiB."""
+"""Number of events per message, which keeps a message below the frame limit of 1 MiB."""
 PAGE_TIMEOUT_S = 2.0
 NAMES_SHOWN = 8
 START_TIMEOUT_S = 5.0
-START_INTERVAL_S = 0.05
-"""Time that the reader of a log waits for the daemon's first start, and between two looks."""
+"""Time that a log request waits for a daemon's first start."""
+START_POLL_S = 0.05
 
 
 class ReadMethods:
-    """Methods that change nothing."""
+    """Read-only RPC methods. Each responds from local data, or forwards the request to the node concerned."""
 
     def __init__(
         self,
@@ -89,12 +91,12 @@ class ReadMethods:
         }
 
     async def nodes(self, link: Link, request: NodesRequest) -> AsyncGenerator[NodesResponse, None]:
-        """Yields all rows in view, ROWS_A_FRAME at a time; with `all` also those of missing nodes."""
-        meshes = self._federation
+        """Yields the rows of all visible nodes, ROWS_A_FRAME at a time. `all` includes offline nodes."""
+        federation = self._federation
         mesh = request.get("mesh")
-        with meshes.directory_client.reading():
-            await asyncio.gather(meshes.directory_client.ready(), self._table.refresh_vitals())
-        mesh_names = meshes.mesh_names(mesh)
+        with federation.directory_client.reading():
+            await asyncio.gather(federation.directory_client.ready(), self._table.refresh_vitals())
+        mesh_names = federation.mesh_names(mesh)
         all_rows = self._table.iter_rows(away=request.get("all", False))
         rows_of_mesh = (row for row in all_rows if mesh in (None, row["mesh"]))
         missing_rows = (*self._table.missing_rows().values(), *self._table.remote_missing_rows().values())
@@ -102,6 +104,7 @@ class ReadMethods:
         names = [
             (str(row["name"]), cast(float | None, row["since_ms"])) for row in islice(missing, NAMES_SHOWN)
         ]
+
         first: NodesResponse = {
             "rows": list(islice(rows_of_mesh, ROWS_A_FRAME)),
             "answered_by": self._context.name,
@@ -114,34 +117,45 @@ class ReadMethods:
             yield {**first, "rows": rows}
 
     async def node(self, link: Link, request: NodeRequest) -> NodePage:
-        """Returns the page of a node. The node itself is asked if it can be reached (`told_by`), else this node's view
-        is returned."""
-        me = self._context
+        """Returns a node's page, fetched from that node if it is reachable, and otherwise built from local data.
+
+        The page's `told_by` names the node that built it.
+        """
+        context = self._context
         pages = self._pages
         target = await self._forwarder.resolve_target(link, request["id"])
-        if target is not None and target.state is State.DEAD and target.record.mesh == me.mesh:
+        if target is not None and target.state is State.DEAD and target.record.mesh == context.mesh:
             return await pages.page_of_dead(target)
         page = await pages.page_with_code(pages.member(request["id"]))
-        if target is not None and target.present:
-            forwarded = NodeRequest(id=id_text(target.id))
-            with contextlib.suppress(QuarterdeckError):
-                report, _ = await self._forwarder.call(target, NODE, forwarded, PAGE_TIMEOUT_S)
-                if not isinstance(report.get("node"), dict):
-                    return page
-                row: Row = {**page["node"], "python": report["node"].get("python")}
-                page = {**report, "node": row, "why": report.get("why") or page["why"]}
-                page["told_by"] = target.record.name
-                if target.record.mesh == me.mesh:
-                    page["answered_by"] = me.name
+        if target is None or not target.present:
+            return page
+
+        forwarded = NodeRequest(id=id_text(target.id))
+        try:
+            report, _ = await self._forwarder.call(target, NODE, forwarded, PAGE_TIMEOUT_S)
+        except QuarterdeckError as error:
+            logger.debug("using local data for the page of %s: %s", target.record.name, type(error).__name__)
+            return page
+        if not isinstance(report.get("node"), dict):
+            logger.debug("using local data for the page of %s: invalid response", target.record.name)
+            return page
+
+        row: Row = {**page["node"], "python": report["node"].get("python")}
+        page = {**report, "node": row, "why": report.get("why") or page["why"]}
+        page["told_by"] = target.record.name
+        if target.record.mesh == context.mesh:
+            page["answered_by"] = context.name
         return page
 
     async def last(self, link: Link, request: LastRequest) -> NodePage:
-        """Returns the page of a dead node whose row is gone, from the copies that others keep."""
-        return await self._pages.page_of_gone(request["name"])
+        """Returns the page of a dead node that is no longer a member, from other nodes' copies of its data."""
+        return await self._pages.page_of_evicted(request["name"])
 
     async def daemon_log(self, link: Link, request: DaemonLogRequest) -> AsyncGenerator[LogMessage, None]:
-        """Yields the lines of a daemon's output that a `LogQuery` selects, and with `follow` each new one. Raises Refused
-        `unknown` if that node has no such daemon."""
+        """Yields the requested lines of a daemon's output, and with `follow` each new line.
+
+        Raises Refused `unknown` if the node has no such daemon.
+        """
         from agent.programs.supervisor.log_files import read_log  # late: an idle agent reads no logs
 
         name = request["daemon"]
@@ -152,43 +166,50 @@ class ReadMethods:
             async for item in self._remote_logs.stream(link, node, DAEMON_LOG, forwarded, name):
                 yield item
             return
-        log = await self._started_log(name)
+
+        log = await self._wait_for_log(name)
         if log is None:
-            has = [row.name for row in self._local_node.typed_daemons()]
-            if name in has:
+            daemon_names = [row.name for row in self._local_node.typed_daemons()]
+            if name in daemon_names:
                 raise Refused("unknown", f"{name}: no output on {self._context.name}; it never ran")
-            listed = ", ".join(has[:NAMES_SHOWN]) or "none"
+            listed = ", ".join(daemon_names[:NAMES_SHOWN]) or "none"
             raise Refused("unknown", f"{name[:64]}: no such daemon on {self._context.name}; it has {listed}")
         async with contextlib.aclosing(read_log(log, query)) as lines:
             async for message in messages((line.data() async for line in lines), query):
                 yield message
 
-    async def _started_log(self, name: str) -> DaemonLog | None:
-        """Returns the log of a daemon. Waits for one that is about to start for the first time."""
-        until = time.monotonic() + START_TIMEOUT_S
+    async def _wait_for_log(self, name: str) -> DaemonLog | None:
+        """Returns a daemon's log, or None if it has none.
+
+        Waits briefly if the daemon is about to start for the first time.
+        """
+        deadline = time.monotonic() + START_TIMEOUT_S
         while (log := self._engine.daemons.log(name)) is None:
             row = next((row for row in self._local_node.typed_daemons() if row.name == name), None)
-            if row is None or row.intent != "run" or row.held_back or time.monotonic() >= until:
+            if row is None or row.intent != "run" or row.held_back or time.monotonic() >= deadline:
                 return None
-            await asyncio.sleep(START_INTERVAL_S)
+            await asyncio.sleep(START_POLL_S)
         return log
 
     async def meshes(self, link: Link, request: Empty) -> MeshesResponse:
         """Returns a row for each mesh, this node's own first."""
-        meshes = self._federation
-        with meshes.directory_client.reading():
-            await asyncio.gather(meshes.directory_client.ready(), self._table.refresh_vitals())
-        return {"meshes": meshes.rows()}
+        federation = self._federation
+        with federation.directory_client.reading():
+            await asyncio.gather(federation.directory_client.ready(), self._table.refresh_vitals())
+        return {"meshes": federation.rows()}
 
     async def events(self, link: Link, request: EventsRequest) -> AsyncGenerator[EventsResponse, None]:
-        """Yields the last `limit` events, EVENTS_PER_FRAME at a time; with `node` those of that node. While it is away,
-        those are what this node has seen of it."""
+        """Yields the last `limit` events of this node or of `node`, EVENTS_PER_FRAME at a time.
+
+        If `node` is offline, yields the events that this node has recorded about it.
+        """
         node = request.get("node")
         limit = checked_count("limit", request.get("limit", LIMIT_MAX))
         if node is not None and self._remote_logs.is_away(link, node):
             yield {"events": self._context.events.about(node, limit)}
             return
-        if (target := await self._forwarder.requested_node(link, node)) is not None:
+        target = await self._forwarder.requested_node(link, node)
+        if target is not None:
             async for item in self._forwarder.stream(target, EVENTS, EventsRequest(limit=limit)):
                 yield item
             return
@@ -196,7 +217,7 @@ class ReadMethods:
             yield {"events": events}
 
     async def resolve(self, link: Link, request: ResolveRequest) -> ResolvedNode:
-        """Returns the node that a name or id stands for; with `missing` only missing nodes are searched."""
+        """Resolves a name, id or prefix to a node. With `missing`, searches only offline nodes."""
         text = request["name"]
         if request.get("missing"):
             return self._resolver.resolve_missing(text)
@@ -204,7 +225,10 @@ class ReadMethods:
         return self._resolver.resolve(text)
 
     async def follow(self, link: Link, request: EventsRequest) -> AsyncGenerator[Event, None]:
-        """Yields the last `limit` events, and then each new one; with `node` those of that node, as `events` does."""
+        """Yields the last `limit` events of this node or of `node`, and then each new event.
+
+        If `node` is offline, yields the local events about it, and ends the stream when it returns.
+        """
         node = request.get("node")
         limit = checked_count("limit", request.get("limit", 0))
         if node is not None and self._remote_logs.is_away(link, node):
@@ -212,7 +236,8 @@ class ReadMethods:
                 yield event
             await self._remote_logs.wait_for_return(link, node)
             return
-        if (target := await self._forwarder.requested_node(link, node)) is not None:
+        target = await self._forwarder.requested_node(link, node)
+        if target is not None:
             async for item in self._forwarder.stream(target, FOLLOW, EventsRequest(limit=limit)):
                 yield item
             return

@@ -1,9 +1,12 @@
-"""Changes of a host in the hour before its problem began, and whether other hosts had the same ones and are well. They are a
-hint at the cause, and no more."""
+"""Finds the changes on a host in the hour before its problem began, as a hint at the cause.
+
+Each change also lists the healthy and the unhealthy hosts that had the same change.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
@@ -19,54 +22,59 @@ from agent.host.changes.problem_start import problem_began_ms
 from agent.host.services.failed_services import FailedServices
 from agent.mesh.federation.fanout import Fanout, rows_of
 from agent.process.event_log import wall_ms
-from agent.rpc.change_methods import BY_OPERATOR, ChangeIdentity, ChangeMethods, identity, time_of
+from agent.rpc.change_methods import OPERATOR_KINDS, ChangeIdentity, ChangeMethods, change_identity, time_of
 from agent.rpc.local_node import LocalNode
 from discovery.identity import id_text
 from discovery.lifecycle import State
 from discovery.links import Link
 from discovery.swim import Swim
 
-BEFORE_MS = 3_600_000
-ELSEWHERE_MS = 7 * 24 * 3_600_000
-"""Time before the problem in which another host may have had the same change."""
-NEAREST = 200
-"""Number of changes on a page."""
+logger = logging.getLogger(__name__)
+
+LOOKBACK_MS = 3_600_000
+OTHER_HOSTS_LOOKBACK_MS = 7 * 24 * 3_600_000
+"""How far before the problem to search other hosts for the same change."""
+CHANGES_MAX = 200
+"""Maximum number of changes on a node's page."""
 COMPARED_MAX = 20
 """Number of changes that are compared with those of other hosts."""
 COMPARE_TIMEOUT_S = 1.0
-SOON_S = 0.4
-FRESH_S = 15.0
-"""Age of a result that is returned again: an open page of the console asks all the time."""
+READY_TIMEOUT_S = 0.4
+CACHE_TTL_S = 15.0
+"""Time for which a result is cached, because a console polls an open page continuously."""
 
 PageRequest = TypeVar("PageRequest")
 PageMethod = Callable[[Link, PageRequest], Awaitable[NodePage]]
 
 
 class NodeHealth:
-    """Current problems of this node. Each of `others` returns when some other problem of its host began, if there is any."""
+    """Determines whether this node has a problem, and since when.
+
+    Each callback in `other_sources` returns the start time of another kind of problem, or None if there is none.
+    """
 
     def __init__(
-        self, local_node: LocalNode, failed_services: FailedServices, *others: Callable[[], int | None]
+        self, local_node: LocalNode, failed_services: FailedServices, *other_sources: Callable[[], int | None]
     ) -> None:
-        self._others = others
+        self._other_sources = other_sources
         self._local_node = local_node
         self._failed_services = failed_services
 
     async def began_ms(self) -> int | None:
         """Returns when the latest problem began, or None if there is none."""
         failures = [*self._local_node.failures(), *await self._failed_services.rows()]
-        began = (
+        start_times = (
             problem_began_ms(self._local_node.daemons(), failures, wall_ms()),
-            *(of() for of in self._others),
+            *(source() for source in self._other_sources),
         )
-        return max((at_ms for at_ms in began if at_ms is not None), default=None)
+        return max((at_ms for at_ms in start_times if at_ms is not None), default=None)
 
     async def is_healthy(self) -> bool:
         return await self.began_ms() is None
 
 
 class RelatedChanges:
-    """Adds `changes` to the pages of nodes."""
+    """Adds the changes that preceded a node's problem or death to that node's page."""
 
     def __init__(
         self, context: NodeContext, swim: Swim, fanout: Fanout, changes: ChangeMethods, health: NodeHealth
@@ -76,87 +84,109 @@ class RelatedChanges:
         self._fanout = fanout
         self._changes = changes
         self._health = health
-        self._known: dict[tuple[str, int], tuple[float, list[Row]]] = {}
-        self._reading: asyncio.Task[list[Row]] | None = None
+        self._cache: dict[tuple[str, int], tuple[float, list[Row]]] = {}
+        self._read_task: asyncio.Task[list[Row]] | None = None
 
-    def added_to(self, method: PageMethod[PageRequest]) -> PageMethod[PageRequest]:
-        """Returns a method whose page has `changes`. A live node adds its own, and this node those of a dead one. They are
-        None where they aren't known, and for another mesh."""
+    def with_changes(self, method: PageMethod[PageRequest]) -> PageMethod[PageRequest]:
+        """Wraps a handler that returns a node page, so that the page includes `changes`.
+
+        The value is None if the changes are unknown, or if the caller is another mesh.
+        """
 
         async def page_with_changes(link: Link, request: PageRequest) -> NodePage:
             page = await method(link, request)
-            return {**page, "changes": None if link.login.kind == MESH else await self._of_page(page)}
+            return {
+                **page,
+                "changes": None if link.login.kind == MESH else await self._changes_for_page(page),
+            }
 
         return page_with_changes
 
-    async def _of_page(self, page: NodePage) -> list[Row] | None:
-        row = page.get("node")
-        node = row.get("id") if row else None
-        began_ms = None
+    async def _changes_for_page(self, page: NodePage) -> list[Row] | None:
+        row = page.get("node") or {}
+        node = row.get("id")
         if node == id_text(self._context.id):
-            return await self._own()
-        if row and row.get("state") == State.DEAD.word and row.get("mesh") == self._context.mesh:
+            return await self._own_changes()
+
+        is_dead_member = row.get("state") == State.DEAD.word and row.get("mesh") == self._context.mesh
+        if is_dead_member and isinstance(node, str):
             since_ms = row.get("since_ms")
-            began_ms = wall_ms() - (since_ms if isinstance(since_ms, int) else 0)
-        if began_ms is None or not isinstance(node, str):
-            page_changes = page.get("changes")
-            return page_changes if isinstance(page_changes, list) else None
-        return await self._cached(node, began_ms)
+            died_ms = wall_ms() - (since_ms if isinstance(since_ms, int) else 0)
+            return await self._cached_changes(node, died_ms)
 
-    async def own_soon(self) -> list[Row]:
-        """Returns the changes of this host before its current problem if they are known soon. If not, the next call has
-        them."""
-        if self._reading is None or self._reading.done():
-            self._reading = asyncio.create_task(self._own())
-        await asyncio.wait({self._reading}, timeout=SOON_S)
-        return self._reading.result() if self._reading.done() else []
+        # A live node has already added its own changes, unless its version is too old.
+        changes = page.get("changes")
+        return changes if isinstance(changes, list) else None
 
-    async def _own(self) -> list[Row]:
-        """Returns the changes of this host in the hour before its current problem began; none if it is well."""
+    async def own_changes_if_ready(self) -> list[Row]:
+        """Returns the changes that preceded this host's current problem, or [] if reading them takes over READY_TIMEOUT_S.
+
+        A slow read continues in the background, and a later call returns its result.
+        """
+        if self._read_task is None or self._read_task.done():
+            self._read_task = asyncio.create_task(self._own_changes())
+        await asyncio.wait({self._read_task}, timeout=READY_TIMEOUT_S)
+        if not self._read_task.done():
+            logger.debug("responding without the related changes, which are still being read")
+            return []
+        return self._read_task.result()
+
+    async def _own_changes(self) -> list[Row]:
+        """Returns this host's changes in the hour before its current problem began, or [] if the host is healthy."""
         began_ms = await self._health.began_ms()
-        return [] if began_ms is None else await self._cached(id_text(self._context.id), began_ms)
+        return [] if began_ms is None else await self._cached_changes(id_text(self._context.id), began_ms)
 
-    async def _cached(self, node: str, began_ms: int) -> list[Row]:
+    async def _cached_changes(self, node: str, began_ms: int) -> list[Row]:
         # The time of a death is computed from an age, so it differs a little each time.
-        key, now = (node, round(began_ms, -4)), time.monotonic()
-        known = self._known.get(key)
-        if known is None or now - known[0] > FRESH_S:
-            self._known = {each: kept for each, kept in self._known.items() if now - kept[0] <= FRESH_S}
-            known = self._known[key] = now, await self._before(node, began_ms)
-        return known[1]
+        key = (node, round(began_ms, -4))
+        now = time.monotonic()
+        if key in self._cache:
+            cached_s, rows = self._cache[key]
+            if now - cached_s <= CACHE_TTL_S:
+                return rows
 
-    async def _before(self, node: str, began_ms: int) -> list[Row]:
-        """Returns the changes of a node's host in the hour before a time, nearest first."""
-        query = Query(nodes=(node,), since_ms=max(0, began_ms - BEFORE_MS), brief=True)
-        read = self._changes.known_rows if node == id_text(self._context.id) else self._changes.departed_rows
+        self._cache = {other: entry for other, entry in self._cache.items() if now - entry[0] <= CACHE_TTL_S}
+        rows = await self._changes_before(node, began_ms)
+        self._cache[key] = (now, rows)
+        return rows
+
+    async def _changes_before(self, node: str, began_ms: int) -> list[Row]:
+        """Returns the changes on a node's host in the hour before `began_ms`, newest first."""
+        query = Query(nodes=(node,), since_ms=max(0, began_ms - LOOKBACK_MS), brief=True)
+        read = self._changes.stored_rows if node == id_text(self._context.id) else self._changes.departed_rows
         rows = await read(query, lambda change: may_precede(change.kind, change.at_ms, began_ms))
         rows += self._changes.spec_rows(query)
-        found = [row for row in rows if may_precede(row.get("kind"), time_of(row), began_ms)]
-        found.sort(key=time_of, reverse=True)
-        return await self._compared(found[:NEAREST], began_ms)
+        preceding = [row for row in rows if may_precede(row.get("kind"), time_of(row), began_ms)]
+        preceding.sort(key=time_of, reverse=True)
+        return await self._compare_with_other_hosts(preceding[:CHANGES_MAX], began_ms)
 
-    async def _compared(self, rows: list[Row], began_ms: int) -> list[Row]:
-        """Returns the changes with `before_ms`, the time from each to the problem, and the nodes on other hosts that had the
-        same one: `well_on` those that are healthy, `ill_on` the others."""
+    async def _compare_with_other_hosts(self, rows: list[Row], began_ms: int) -> list[Row]:
+        """Returns the changes with their lead time before the problem (`before_ms`), and the other hosts that had them.
+
+        `well_on` lists the healthy nodes with the same change, and `ill_on` the unhealthy ones.
+        """
         changes = CHANGES.typed_rows(rows)
         host = self._swim.local.record.host
         others = [member for member in self._fanout.live_members() if member.record.host != host]
-        same = [identity(change) for change in changes if change.kind not in BY_OPERATOR][:COMPARED_MAX]
-        request = Query(since_ms=max(0, began_ms - ELSEWHERE_MS), same=tuple(same))
-        well: dict[ChangeIdentity, set[str]] = {}
-        ill: dict[ChangeIdentity, set[str]] = {}
-        responses = await self._changes.call(others if same else (), request, COMPARE_TIMEOUT_S)
+        identities = [change_identity(change) for change in changes if change.kind not in OPERATOR_KINDS][
+            :COMPARED_MAX
+        ]
+        request = Query(since_ms=max(0, began_ms - OTHER_HOSTS_LOOKBACK_MS), same=tuple(identities))
+
+        healthy: dict[ChangeIdentity, set[str]] = {}
+        unhealthy: dict[ChangeIdentity, set[str]] = {}
+        responses = await self._changes.call(others if identities else (), request, COMPARE_TIMEOUT_S)
         for member, response in responses.given:
-            hosts = well if response.get("well") is True else ill
+            hosts = healthy if response.get("well") is True else unhealthy
             for change in CHANGES.parse(rows_of(response)):
                 if change.node_id == id_text(member.id):
-                    hosts.setdefault(identity(change), set()).add(member.record.name)
+                    hosts.setdefault(change_identity(change), set()).add(member.record.name)
         return [
             {
                 **row,
                 "before_ms": max(0, began_ms - change.at_ms),
-                "well_on": sorted(well.get(identity(change), ())),
-                "ill_on": sorted(ill.get(identity(change), ())),
+                "well_on": sorted(healthy.get(change_identity(change), ())),
+                "ill_on": sorted(unhealthy.get(change_identity(change), ())),
             }
             for row, change in zip(rows, changes, strict=True)
         ]

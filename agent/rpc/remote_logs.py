@@ -1,9 +1,10 @@
-"""Reads logs of other nodes: from the nodes themselves, or while one is away, from the copies that others keep of it."""
+"""Reads another node's logs from that node or, while it is offline, from the copies on other nodes."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from typing import TypeVar
 
@@ -32,18 +33,20 @@ from discovery.member import Member
 from discovery.rpc import StreamMethod
 from discovery.swim import Swim
 
+logger = logging.getLogger(__name__)
+
 SEARCHED_MAX = 32
-"""Logs of dead nodes that are searched."""
-BACK_CHECK_S = 1.0
-"""Interval of checks for the return of a node whose log is followed."""
+"""Maximum number of dead nodes' daemon logs that one search reads."""
+PRESENCE_POLL_S = 1.0
+"""Interval for checking whether the node of a log request has gone offline or returned."""
 LAST_SEEN = "last_seen"
-"""Part of a node's copies with the last lines of its failed services."""
+"""Name of the replicated host report, which includes the last log lines of a node's failed services."""
 
 LogRequest = TypeVar("LogRequest", bound=LogFilter)
 
 
 class RemoteLogs:
-    """Logs of the other nodes in view. Copies are read for nodes of this mesh alone."""
+    """Streams and searches the logs of other nodes. Copies of logs are available only within this mesh."""
 
     def __init__(
         self,
@@ -59,15 +62,21 @@ class RemoteLogs:
         self._forwarder = forwarder
         self._copies = copies
 
-    async def search(self, found: Hits, daemons: Iterable[Row]) -> None:
+    async def search(self, hits: Hits, daemons: Iterable[Row]) -> None:
         """Searches the copies of the logs of dead nodes. `daemons` are the rows of `MissingDaemons`."""
         rows = (decode_row(ListedDaemon, row) for row in daemons)
-        lost = [(int(row.node_id, 16), row) for row in rows if row.last_state is not None and row.node_id]
-        lost = lost[:SEARCHED_MAX]
-        copies = await asyncio.gather(*(self._copies.find(node, log_part(row.name)) for node, row in lost))
-        for (_, row), copy in zip(lost, copies, strict=True):
-            for line in decode_lines(copy.data) if copy is not None else ():
-                found.add("log", line.at_ms, row.name, line.line, node=row.node)
+        dead_daemons = [
+            (int(row.node_id, 16), row) for row in rows if row.last_state is not None and row.node_id
+        ]
+        dead_daemons = dead_daemons[:SEARCHED_MAX]
+        copies = await asyncio.gather(
+            *(self._copies.find(node, log_part(row.name)) for node, row in dead_daemons)
+        )
+        for (_, row), copy in zip(dead_daemons, copies, strict=True):
+            if copy is None:
+                continue
+            for line in decode_lines(copy.data):
+                hits.add("log", line.at_ms, row.name, line.line, node=row.node)
 
     def is_remote(self, node: str) -> bool:
         """Returns True for the id of another node."""
@@ -81,34 +90,40 @@ class RemoteLogs:
         request: LogRequest,
         program: str,
     ) -> AsyncIterator[LogMessage]:
-        """Forwards a log request to another node, or reads the copy of the program's log if that node is away. Lines of
-        a copy have `kept_by`, the node that stored them."""
+        """Forwards a log request to another node, or reads a copy of the program's log if that node is offline.
+
+        Each line from a copy has `kept_by`, the node that stored it.
+        """
         unreachable = None
         if not self.is_away(link, node):
             target = await self._forwarder.resolve_target(link, node)
             assert target is not None
-            any_line = False
+            has_sent_lines = False
             try:
                 async with contextlib.aclosing(self._forwarder.stream(target, method, request)) as items:
                     first = await self._first_message(link, target, items)
                     if first is None:
                         return
-                    any_line = True
+                    has_sent_lines = True
                     yield first
                     async for item in items:
                         yield item
                 return
             except Unreachable as error:
-                if any_line or target.record.mesh != self._context.mesh:
+                # A copy would repeat the lines already sent, and other meshes' copies aren't available.
+                if has_sent_lines or target.record.mesh != self._context.mesh:
                     raise
                 unreachable = error
+
+        logger.debug("node %s is offline or unreachable; reading a copy of its log", node)
         query = LogQuery.of(request)
-        if (record := self._resolver.last_record(int(node, 16))) is not None:
+        record = self._resolver.last_record(int(node, 16))
+        if record is not None:
             require_max_role(record.name, record.max_role, OPERATE)  # copies may be older than the setting
         lines = await self._copied_lines(int(node, 16), program)
         if not lines:
-            raise unreachable or self._no_copy(node, program)
-        async with contextlib.aclosing(_each(lines)) as copied:
+            raise unreachable or self._no_copy_error(node, program)
+        async with contextlib.aclosing(_as_async_generator(lines)) as copied:
             async for message in messages(
                 select_lines(copied, msgspec.structs.replace(query, follow=False)), query
             ):
@@ -126,7 +141,7 @@ class RemoteLogs:
         request = asyncio.ensure_future(anext(items, None))
         try:
             while True:
-                await asyncio.wait([request], timeout=BACK_CHECK_S)
+                await asyncio.wait([request], timeout=PRESENCE_POLL_S)
                 if request.done():
                     return request.result()
                 if self.is_away(link, id_text(target.id)):
@@ -136,9 +151,9 @@ class RemoteLogs:
             await asyncio.wait([request])  # the stream can't be closed while it is being read
 
     async def wait_for_return(self, link: Link, node_id: str) -> None:
-        """Waits until a node is back."""
+        """Waits until an offline node is online again."""
         while self.is_away(link, node_id):
-            await tick(BACK_CHECK_S)
+            await tick(PRESENCE_POLL_S)
 
     def is_away(self, link: Link, node_id: str) -> bool:
         """Returns True for a node of this mesh that is dead or has left."""
@@ -149,40 +164,46 @@ class RemoteLogs:
         except ValueError:
             return False
         member = self._swim.members.get(node)
-        return not member.present if member is not None else self._resolver.departure(node) is not None
+        if member is not None:
+            return not member.present
+        return self._resolver.departure(node) is not None
 
-    def _no_copy(self, text: str, program: str) -> Refused:
+    def _no_copy_error(self, text: str, program: str) -> Refused:
         node = int(text, 16)
         member = self._swim.members.get(node)
-        gone = self._resolver.departure(node)
-        if gone is None:
-            gone = Refused("gone", f"{text if member is None else member.record.name}: dead")
-        return Refused("gone", f"{gone.sentence}; no other node has logs of {program[:64]}")
+        departure = self._resolver.departure(node)
+        if departure is None:
+            departure = Refused("gone", f"{text if member is None else member.record.name}: dead")
+        return Refused("gone", f"{departure.sentence}; no other node has logs of {program[:64]}")
 
     async def _copied_lines(self, node: int, program: str) -> list[SentLine]:
-        """Returns the lines that others kept of a program. Of systemd services and containers there are only the last
-        lines before a failure."""
-        kind, _, plain = program.rpartition(":")
-        if kind in ("", "daemon") and DAEMON_NAME.fullmatch(plain):
-            copy = await self._copies.find(node, log_part(plain))
+        """Returns the replicated log lines of a program on an offline node.
+
+        For systemd services and containers, only the last lines before a failure are replicated.
+        """
+        kind, _, name = program.rpartition(":")
+        if kind in ("", "daemon") and DAEMON_NAME.fullmatch(name):
+            copy = await self._copies.find(node, log_part(name))
             if copy is not None:
                 return [{**line.data(), "kept_by": copy.kept_by} for line in decode_lines(copy.data)]
-        if (seen := await self._copies.find(node, LAST_SEEN)) is None:
+
+        report = await self._copies.find(node, LAST_SEEN)
+        if report is None:
             return []
-        names = {plain, unit_name(plain)}
+        names = {name, unit_name(name)}
         return [
             {
                 "at_ms": line.at_ms,
                 "line": mask(Source.UNIT_LOG, escape_controls(line.text)),
-                "kept_by": seen.kept_by,
+                "kept_by": report.kept_by,
             }
-            for line in _service_lines(seen.data)
+            for line in _service_lines(report.data)
             if line.source in names
         ]
 
 
 class _ServiceLine(msgspec.Struct):
-    """Line of a systemd service or container, as `last_seen` has it."""
+    """A log line of a systemd service or container in a replicated host report."""
 
     at_ms: int | None
     source: str
@@ -197,9 +218,10 @@ def _service_lines(data: bytes) -> list[_ServiceLine]:
     try:
         return msgspec.json.decode(data, type=_LastSeen).lines
     except msgspec.DecodeError:
+        logger.debug("ignoring a host report that can't be decoded")
         return []
 
 
-async def _each(lines: list[SentLine]) -> AsyncGenerator[SentLine, None]:
+async def _as_async_generator(lines: list[SentLine]) -> AsyncGenerator[SentLine, None]:
     for line in lines:
         yield line

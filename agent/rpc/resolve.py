@@ -15,7 +15,7 @@ from agent.mesh.inventory.inventory_entry import evidence_text, last_seen_ms
 from agent.process.event_log import wall_ms
 from discovery.directory import RemoteNode
 from discovery.errors import Refused
-from discovery.host_facts import HostFacts, matches_host
+from discovery.host_facts import matches_host
 from discovery.identity import id_text
 from discovery.lifecycle import EVIDENCE_TEXT, Evidence, State
 from discovery.member import Member, Record
@@ -29,7 +29,7 @@ NAMES_SHOWN = 8
 
 
 class NodeNames:
-    """Names of nodes in the view of this one."""
+    """Looks up a node's name by its id."""
 
     def __init__(self, context: NodeContext, swim: Swim) -> None:
         self._context = context
@@ -37,25 +37,28 @@ class NodeNames:
         self._lookups: tuple[Callable[[int], str | None], ...] = ()
 
     def add_lookups(self, *lookups: Callable[[int], str | None]) -> None:
-        """Asks these, in this order, for the names of nodes that gossip doesn't know."""
+        """Registers fallback lookups, which are tried in order for ids that are neither members nor tombstones."""
         self._lookups += lookups
 
     def name_of(self, node: int) -> str:
-        """Returns the name of a node in this view, or its id."""
+        """Returns a node's name, or its hex id if the name is unknown."""
         if node == self._context.id:
             return self._context.name
-        if member := self._swim.members.get(node):
+        member = self._swim.members.get(node)
+        if member:
             return member.record.name
-        if tombstone := self._swim.tombstones.get(node):
+        tombstone = self._swim.tombstones.get(node)
+        if tombstone:
             return tombstone.name
         for lookup in self._lookups:
-            if name := lookup(node):
+            name = lookup(node)
+            if name:
                 return name
         return id_text(node)
 
 
 class NodeResolver:
-    """Finds the node that a user has named."""
+    """Resolves the names, ids and prefixes that users enter to nodes."""
 
     def __init__(
         self, context: NodeContext, swim: Swim, federation: Federation, inventory: Inventory
@@ -66,8 +69,10 @@ class NodeResolver:
         self._inventory = inventory
 
     def by_id(self, text: str) -> Member | None:
-        """Returns the node with this id (16 hex digits), of any mesh in view, or started by this home. Returns None for
-        this node itself. Raises Refused when the id is unknown, or the node is gone."""
+        """Returns the node with this hex id, in any visible mesh or started locally, or None if the id is this node's.
+
+        Raises Refused `unknown` for an unknown id, and `gone` for a former member.
+        """
         try:
             node = int(text, 16)
         except ValueError as error:
@@ -82,79 +87,99 @@ class NodeResolver:
         return member
 
     def _local_node(self, text: str) -> Member | None:
-        """Returns a running node of this home that gossip doesn't know yet, from its run file."""
-        entry = next((e for e in self._context.home.running() if e.id == text), None)
+        """Returns a member built from the run file of a local node that hasn't joined the gossip yet, or None."""
+        entry = next((entry for entry in self._context.home.running() if entry.id == text), None)
         return None if entry is None else running_member(entry)
 
     def resolve(self, text: str) -> ResolvedNode:
-        """Returns the node that is meant by a name, an id, a unique prefix of either, or a hostname. The first of these
-        that matches counts.
+        """Resolves a name or id, a unique prefix of either, or a hostname to a node, in that order of precedence.
 
-        Raises Refused `unknown`, `ambiguous` (with the candidates), or `gone` (the node is missing, or only its
-        tombstone is known).
+        Raises Refused `unknown`, `ambiguous` (listing the candidates), or `gone` if the node is no longer a member.
         """
-        members: list[Member] = [self._swim.local, *self._swim.members.values()]
-        members += [member for listing, member in self._federation.remote_nodes() if not listing.expired]
-        exact = [m for m in members if text in (m.record.name, id_text(m.id))]
-        matches = [m for m in exact if m.present] or exact
-        if not exact:
-            for member_id, name in self._departed_names():
-                if text in (name, id_text(member_id)) and (error := self.departure(member_id)):
-                    raise error
-            matches = [m for m in members if m.record.name.startswith(text) or id_text(m.id).startswith(text)]
-            matches = matches or [m for m in members if m.present and matches_host(self._machine(m), text)]
-        if text and len(matches) == 1:
-            member = matches[0]
-            return {
-                "id": id_text(member.id),
-                "name": member.record.name,
-                "mesh": member.record.mesh,
-                "kind": member.record.kind,
-                "state": member.state.word,
-            }
-        if text and matches:
-            names = Counter(m.record.name for m in matches)
-            raise _ambiguous(
-                text, [m.record.name if names[m.record.name] == 1 else id_text(m.id) for m in matches]
-            )
-        departed = [
-            (name, member_id)
-            for member_id, name in self._departed_names()
-            if name.startswith(text) or id_text(member_id).startswith(text)
-        ]
-        if text and len({name for name, _ in departed}) > 1:
-            raise _ambiguous(text, [name for name, _ in departed])
-        if text and departed and (error := self.departure(departed[-1][1])):
-            raise error
-        for listing, member in self._federation.remote_nodes():
+        matches = self._matching_members(text)
+        if not text:  # an empty prefix would match every node
+            raise _unknown(text)
+        if not matches:
+            self._raise_if_prefix_of_departed(text)
+            raise _unknown(text)
+        if len(matches) > 1:
+            # Nodes that share a name can be distinguished only by their ids.
+            counts = Counter(member.record.name for member in matches)
+            labels = [
+                member.record.name if counts[member.record.name] == 1 else id_text(member.id)
+                for member in matches
+            ]
+            raise _ambiguous(text, labels)
+
+        (member,) = matches
+        return {
+            "id": id_text(member.id),
+            "name": member.record.name,
+            "mesh": member.record.mesh,
+            "kind": member.record.kind,
+            "state": member.state.word,
+        }
+
+    def _matching_members(self, text: str) -> list[Member]:
+        """Returns the best matches among the members of all meshes.
+
+        Raises Refused `gone` if `text` is the full name or id of a former member.
+        """
+        members = self._visible_members()
+        exact = [member for member in members if _is_exact(text, member.record.name, member.id)]
+        if exact:
+            return [member for member in exact if member.present] or exact
+
+        # The full name of a former member must not select another node whose name starts with it.
+        for node, name in self._departed_names():
+            if _is_exact(text, name, node):
+                self.raise_if_departed(node)
+
+        by_prefix = [member for member in members if _is_prefix(text, member.record.name, member.id)]
+        return by_prefix or self._members_on_host(members, text)
+
+    def _visible_members(self) -> list[Member]:
+        remote = [member for entry, member in self._federation.remote_nodes() if not entry.expired]
+        return [self._swim.local, *self._swim.members.values(), *remote]
+
+    def _raise_if_prefix_of_departed(self, text: str) -> None:
+        """Raises Refused `gone` or `ambiguous` if `text` is a prefix of former members or of an unreachable mesh's node."""
+        departed = [(node, name) for node, name in self._departed_names() if _is_prefix(text, name, node)]
+        names = [name for _, name in departed]
+        if len(set(names)) > 1:
+            raise _ambiguous(text, names)
+        if departed:
+            latest, _ = departed[-1]
+            self.raise_if_departed(latest)
+
+        for entry, member in self._federation.remote_nodes():
             name = member.record.name
-            if text and listing.expired and (name.startswith(text) or id_text(member.id).startswith(text)):
-                sentence = f"{name}: no message from mesh {listing.mesh}; `qd meshes` shows since when"
-                raise Refused("gone", sentence)
-        raise Refused("unknown", f"{text}: no such node")
+            if entry.expired and _is_prefix(text, name, member.id):
+                raise Refused(
+                    "gone", f"{name}: no message from mesh {entry.mesh}; `qd meshes` shows since when"
+                )
 
     def resolve_missing(self, text: str) -> ResolvedNode:
-        """Returns the same as `resolve` for missing nodes of this mesh, with the last known `incarnation`. Raises
-        Refused `alive` for a present node."""
-        missing = {tombstone.record.id: tombstone.record for tombstone in self._swim.tombstones.values()}
-        missing |= {entry.id: entry.record for entry in self._inventory.away()}
-        missing |= {m.id: m.record for m in self._swim.members.values()}
-        present = [m.record for m in (self._swim.local, *self._swim.members.values()) if m.present]
-        for record in present:
-            missing.pop(record.id, None)
-        names = {record.name for record in (*present, *(entry.record for entry in self._inventory.away()))}
-        for node, record in list(missing.items()):  # only its id selects a node that has lost its name
-            if record.name in names and self._inventory.is_forgotten(record) and text != id_text(node):
-                del missing[node]
+        """Like `resolve`, but for this mesh's offline nodes. The result includes the last known `incarnation`.
+
+        Raises Refused `alive` if `text` matches a live node instead.
+        """
+        if not text:
+            raise _unknown(text)
+        present = [
+            member.record for member in (self._swim.local, *self._swim.members.values()) if member.present
+        ]
+        missing = self._missing_records(text, present)
         hosts = {node: self._inventory.machine(node) for node in missing}
-        tests: tuple[Callable[[Record], bool], ...] = (
-            lambda record: text in (record.name, id_text(record.id)),
-            lambda record: record.name.startswith(text) or id_text(record.id).startswith(text),
+
+        matchers: tuple[Callable[[Record], bool], ...] = (
+            lambda record: _is_exact(text, record.name, record.id),
+            lambda record: _is_prefix(text, record.name, record.id),
             lambda record: matches_host(hosts.get(record.id), text),
         )
-        for test in tests:
-            matches = [record for record in missing.values() if text and test(record)]
-            if len({record.id for record in matches}) > 1:
+        for is_match in matchers:
+            matches = [record for record in missing.values() if is_match(record)]
+            if len(matches) > 1:
                 raise _ambiguous(text, [f"{record.name} ({id_text(record.id)})" for record in matches])
             if matches:
                 (record,) = matches
@@ -165,60 +190,109 @@ class NodeResolver:
                     "kind": record.kind,
                     "incarnation": record.incarnation,
                 }
-            if text and any(map(test, present)):
-                name = next(record.name for record in present if test(record))
-                raise Refused(
-                    "alive", f"{name} is running; `qd kill {name}` stops it, and it won't be listed as away"
-                )
-        raise Refused("unknown", f"{text}: no such node")
+            for record in present:
+                if is_match(record):
+                    name = record.name
+                    raise Refused(
+                        "alive",
+                        f"{name} is running; `qd kill {name}` stops it, and it won't be listed as away",
+                    )
+        raise _unknown(text)
+
+    def _missing_records(self, text: str, present: list[Record]) -> dict[int, Record]:
+        """Returns the records of the offline nodes that `text` may select, by node id."""
+        away = {entry.id: entry.record for entry in self._inventory.away()}
+        missing = {tombstone.record.id: tombstone.record for tombstone in self._swim.tombstones.values()}
+        missing |= away
+        missing |= {member.id: member.record for member in self._swim.members.values()}
+        for record in present:
+            missing.pop(record.id, None)
+
+        # A forgotten node whose name has been reused can be selected only by its full id.
+        names_in_use = {record.name for record in (*present, *away.values())}
+        for node, record in list(missing.items()):
+            if record.name in names_in_use and self._inventory.is_forgotten(record) and text != id_text(node):
+                del missing[node]
+        return missing
 
     def dead_member(self, text: str) -> Member:
-        """Returns a dead node of this mesh that is out of view, by its name or id or the beginning of one: the exact match,
-        else the latest to die. The inventory has those that died before this node started. Raises Refused `unknown`."""
-        now, now_ms = time.monotonic(), wall_ms()
-        dead = {}
-        for entry in self._inventory.away():
-            if (gone := entry.known.gone) is not None and gone.evidence is not Evidence.LEFT:
-                at = now - (now_ms - gone.at_ms) / 1000
-                dead[entry.id] = Member(
-                    entry.record, entry.known.record, State.DEAD, at, at, at, gone.evidence
-                )
-        for node, stone in self._swim.tombstones.items():
-            if not stone.has_left:
-                at = stone.at
-                dead[node] = Member(
-                    stone.record, stone.signed, State.DEAD, at, at, at, stone.evidence, stone.by
-                )
-        named = [m for m in dead.values() if m.record.name.startswith(text) or id_text(m.id).startswith(text)]
-        if not text or not named:
-            raise Refused("unknown", f"{text}: {self._context.name} knows no dead node of that name")
-        return max(named, key=lambda m: (text in (m.record.name, id_text(m.id)), m.since))
+        """Finds a dead, evicted node of this mesh by its name or id, or by a prefix of either.
 
-    def _machine(self, member: Member) -> HostFacts | None:
-        return member.machine if isinstance(member, RemoteNode) else self._inventory.machine(member.id)
+        Prefers an exact match, and then the most recent death. Raises Refused `unknown` if no node matches.
+        """
+        now = time.monotonic()
+        now_ms = wall_ms()
+        dead = {}
+        # The inventory also has the nodes that died before this node started.
+        for entry in self._inventory.away():
+            gone = entry.known.gone
+            if gone is not None and gone.evidence is not Evidence.LEFT:
+                died_s = now - (now_ms - gone.at_ms) / 1000
+                dead[entry.id] = Member(
+                    entry.record, entry.known.record, State.DEAD, died_s, died_s, died_s, gone.evidence
+                )
+        for node, tombstone in self._swim.tombstones.items():
+            if not tombstone.has_left:
+                died_s = tombstone.at
+                dead[node] = Member(
+                    tombstone.record,
+                    tombstone.signed,
+                    State.DEAD,
+                    died_s,
+                    died_s,
+                    died_s,
+                    tombstone.evidence,
+                    tombstone.by,
+                )
+
+        matches = [member for member in dead.values() if _is_prefix(text, member.record.name, member.id)]
+        if not text or not matches:
+            raise Refused("unknown", f"{text}: {self._context.name} knows no dead node of that name")
+        return max(matches, key=lambda member: (_is_exact(text, member.record.name, member.id), member.since))
+
+    def _members_on_host(self, members: list[Member], hostname: str) -> list[Member]:
+        matches = []
+        for member in members:
+            if not member.present:
+                continue
+            facts = member.machine if isinstance(member, RemoteNode) else self._inventory.machine(member.id)
+            if matches_host(facts, hostname):
+                matches.append(member)
+        return matches
 
     def _departed_names(self) -> list[tuple[int, str]]:
-        """Returns (id, name) of missing nodes and of tombstones, the latest last."""
-        now, now_ms = time.monotonic(), wall_ms()
+        """Returns (id, name) for each former member of any mesh, in order of departure."""
+        now = time.monotonic()
+        now_ms = wall_ms()
         own_nodes = [
-            (now - (now_ms - last_seen_ms(e)) / 1000, e.id, e.record.name) for e in self._inventory.away()
+            (now - (now_ms - last_seen_ms(entry)) / 1000, entry.id, entry.record.name)
+            for entry in self._inventory.away()
         ]
-        own_nodes += [(t.at, member_id, t.name) for member_id, t in self._swim.tombstones.items()]
+        own_nodes += [
+            (tombstone.at, member_id, tombstone.name)
+            for member_id, tombstone in self._swim.tombstones.items()
+        ]
         remote_nodes = [
             (gone.at, member_id, gone.name) for member_id, gone in self._federation.departures.gone.items()
         ]
         return [(member_id, name) for _, member_id, name in sorted(own_nodes + remote_nodes)]
 
     def last_record(self, node: int) -> Record | None:
-        """Returns the last known record of another node of this mesh, also of one that is gone."""
-        known = self._swim.members.get(node) or self._swim.tombstones.get(node) or self._inventory.entry(node)
-        return None if known is None else known.record
+        """Returns the last known record of a current or former member of this mesh, or None if there is none."""
+        entry = self._swim.members.get(node) or self._swim.tombstones.get(node) or self._inventory.entry(node)
+        return None if entry is None else entry.record
+
+    def raise_if_departed(self, node: int) -> None:
+        """Raises Refused `gone` if the node is known to have left or died."""
+        error = self.departure(node)
+        if error is not None:
+            raise error
 
     def departure(self, member_id: int) -> Refused | None:
-        """Returns a Refused that says how and when a node has gone, or None if that isn't known."""
+        """Returns a Refused `gone` that describes how and when a node left or died, or None if no departure is recorded."""
         tombstone = self._swim.tombstones.get(member_id)
         if tombstone is None:
-            entry = next((e for e in self._inventory.away() if e.id == member_id), None)
+            entry = next((entry for entry in self._inventory.away() if entry.id == member_id), None)
             if entry is not None:
                 ago_s = max(0, (wall_ms() - last_seen_ms(entry)) / 1000)
                 return Refused("gone", f"{entry.record.name}: {evidence_text(entry)}, {ago_s:.0f} s ago")
@@ -230,6 +304,18 @@ class NodeResolver:
         return Refused("gone", f"{tombstone.name}: dead; {EVIDENCE_TEXT[tombstone.evidence]}")
 
 
+def _is_exact(text: str, name: str, node: int) -> bool:
+    return text in (name, id_text(node))
+
+
+def _is_prefix(text: str, name: str, node: int) -> bool:
+    return name.startswith(text) or id_text(node).startswith(text)
+
+
+def _unknown(text: str) -> Refused:
+    return Refused("unknown", f"{text}: no such node")
+
+
 def _ambiguous(text: str, names: list[str]) -> Refused:
-    several = some_names(sorted(set(names)), NAMES_SHOWN)
-    return Refused("ambiguous", f"{text}: matches {several}; use a longer prefix")
+    candidates = some_names(sorted(set(names)), NAMES_SHOWN)
+    return Refused("ambiguous", f"{text}: matches {candidates}; use a longer prefix")

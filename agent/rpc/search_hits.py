@@ -1,4 +1,4 @@
-"""Hits of a search: their form, and which of them are kept where there are too many."""
+"""Collects search hits, shortens their text, and selects the hits to keep if there are too many."""
 
 from __future__ import annotations
 
@@ -11,24 +11,25 @@ from agent.core.api.search import Hit, OwnSearchResponse
 from agent.host.log_query import LogQuery
 
 HITS_MAX = 1_000
-KEPT_OF_EACH_KIND = 100
+RESERVED_PER_KIND = 100
 TEXT_CHARS = 500
 BEFORE_MATCH_CHARS = 100
 RESPONSE_BYTES = 800_000
-"""Size of the hits in one response. A frame of a link may not exceed 1 MiB."""
+"""Maximum total size of the hits in one response, which must stay below the frame limit of 1 MiB."""
 
 
 class Hits:
-    """Collects what a query matches. Hits of the same source are added oldest first."""
+    """Collects the hits for one search query. Add the entries of each source oldest first."""
 
     def __init__(self, query: LogQuery, node: str, mesh: str, *, redacted: bool = False) -> None:
         self.query = query
         self.redacted = redacted
-        """True if the searcher may not read command lines. They must not match either."""
-        self._node, self._mesh = node, mesh
+        """True if the caller may not read command lines, which must then also be excluded from matching."""
+        self._node = node
+        self._mesh = mesh
         self.rows: list[Hit] = []
         self.notes: list[str] = []
-        """Says what could not be searched."""
+        """Messages for the user about sources that could not be searched."""
         self.more = False
         """True if some hits were dropped."""
 
@@ -38,14 +39,16 @@ class Hits:
         at_ms: int | None,
         subject: object,
         text: str,
-        *others: object,
+        *keywords: object,
         node: str | None = "",
         mesh: str = "",
     ) -> None:
-        """Adds a hit if its subject, its text or one of `others` has the wanted text. Without `node` it is about this
-        node."""
-        whole = "\n".join(str(part) for part in (subject, text, *others) if part)
-        if not self.query.matches(at_ms, whole):
+        """Adds a hit if the query matches `subject`, `text` or one of `keywords`.
+
+        `where` is the kind of source, such as "log" or "event". `node` and `mesh` default to this node's.
+        """
+        searchable = "\n".join(str(part) for part in (subject, text, *keywords) if part)
+        if not self.query.matches(at_ms, searchable):
             return
         self.rows.append(
             {
@@ -54,45 +57,56 @@ class Hits:
                 "mesh": mesh or self._mesh,
                 "where": where,
                 "subject": str(subject or ""),
-                "text": self._cut(text),
+                "text": self._excerpt(text),
             }
         )
         if len(self.rows) >= 2 * HITS_MAX:
             self.rows = newest_hits(reversed(self.rows))[::-1]
             self.more = True
 
-    def _cut(self, text: str) -> str:
+    def _excerpt(self, text: str) -> str:
         """Returns the part of a long text around the match."""
         if len(text) <= TEXT_CHARS:
             return text
-        at = max(0, text.lower().find(self.query.text.lower()) - BEFORE_MATCH_CHARS)
-        at = min(at, len(text) - TEXT_CHARS)
-        return f"{'…' if at else ''}{text[at : at + TEXT_CHARS]}{'…' if at + TEXT_CHARS < len(text) else ''}"
+        start = max(0, text.lower().find(self.query.text.lower()) - BEFORE_MATCH_CHARS)
+        start = min(start, len(text) - TEXT_CHARS)
+        end = start + TEXT_CHARS
+        prefix = "…" if start else ""
+        suffix = "…" if end < len(text) else ""
+        return f"{prefix}{text[start:end]}{suffix}"
 
     def response(self) -> OwnSearchResponse:
         """Returns a response with as many hits as fit into one frame."""
-        kept: list[Hit] = []
+        included: list[Hit] = []
         size = 0
-        for row in newest_hits(reversed(self.rows)):  # of lines with the same time the last one is the newest
+        # Reversed, because among hits with equal times, the one added last is the newest.
+        for row in newest_hits(reversed(self.rows)):
             size += len(msgspec.msgpack.encode(row))
             if size > RESPONSE_BYTES:
                 break
-            kept.append(row)
-        return {"rows": kept, "notes": self.notes, "more": self.more or len(kept) < len(self.rows)}
+            included.append(row)
+        return {"rows": included, "notes": self.notes, "more": self.more or len(included) < len(self.rows)}
 
 
 def newest_hits(hits: Iterable[Hit]) -> list[Hit]:
-    """Returns the newest HITS_MAX hits, newest first. The newest KEPT_OF_EACH_KIND of each kind are always among them: a
-    loud log would hide an alert."""
-    found = sorted(hits, key=_newest_first)
-    if len(found) <= HITS_MAX:
-        return found
+    """Returns at most HITS_MAX hits, newest first.
+
+    The newest RESERVED_PER_KIND hits of each kind of source are always included, so that a noisy log can't hide an
+    alert.
+    """
+    ordered = sorted(hits, key=_newest_first)
+    if len(ordered) <= HITS_MAX:
+        return ordered
     counts = Counter[str]()
-    first, others = list[Hit](), list[Hit]()
-    for hit in found:
+    reserved = list[Hit]()
+    others = list[Hit]()
+    for hit in ordered:
         counts[hit["where"]] += 1
-        (first if counts[hit["where"]] <= KEPT_OF_EACH_KIND else others).append(hit)
-    return sorted([*first, *others[: max(0, HITS_MAX - len(first))]][:HITS_MAX], key=_newest_first)
+        if counts[hit["where"]] <= RESERVED_PER_KIND:
+            reserved.append(hit)
+        else:
+            others.append(hit)
+    return sorted((reserved + others)[:HITS_MAX], key=_newest_first)
 
 
 def _newest_first(hit: Hit) -> int:

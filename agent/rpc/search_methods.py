@@ -1,8 +1,9 @@
-"""One search over everything: each node searches its own data, and the hits are sent on as they come."""
+"""Serves the fleet-wide text search. Each node searches its own data, and hits are streamed to the client as they arrive."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 
 import msgspec
@@ -34,7 +35,7 @@ from agent.mesh.federation.fanout import Fanout, checked_rows
 from agent.mesh.network.call_params import ROWS_A_FRAME, chunked
 from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
-from agent.rpc.change_methods import Wanted
+from agent.rpc.change_methods import ChangeFilter
 from agent.rpc.host_search import LOGS_TIMEOUT_S, HostSearch
 from agent.rpc.search_hits import Hits, newest_hits
 from discovery.errors import RemoteError
@@ -43,10 +44,12 @@ from discovery.levels import REDACTION, supports
 from discovery.links import Handler, Link
 from discovery.member import Member
 
+logger = logging.getLogger(__name__)
+
 PART_TIMEOUTS_S = {"records": 4.0, "logs": LOGS_TIMEOUT_S + 2, "host": LOGS_TIMEOUT_S + 2}
-"""Parts of a search, the fastest first, each with the time that a node has for its answer."""
+"""The response timeout for each part of a node's search, with the fastest part first."""
 HEAD_START_S = 0.1
-"""Time for this node's own hits, before it opens links to all others. So the first hits come at once."""
+"""Time that the local search runs before links to other nodes are opened, so that the first hits appear quickly."""
 
 
 class _Result(msgspec.Struct):
@@ -60,7 +63,7 @@ class _Result(msgspec.Struct):
 
 
 class SearchMethods:
-    """Methods `search` and `own_search`. `fanout` has slots of its own: a search may take long."""
+    """Serves `search` and `own_search`. Pass a dedicated `fanout`, so that slow searches don't delay other methods."""
 
     def __init__(
         self,
@@ -69,7 +72,7 @@ class SearchMethods:
         host_search: HostSearch,
         alerts: Callable[[Query], Awaitable[Listing[ListedAlert]]],
         name_of: Callable[[int], str],
-        changes: Callable[[Query, Wanted], Awaitable[list[Row]]],
+        changes: Callable[[Query, ChangeFilter], Awaitable[list[Row]]],
         logs_of_dead: Callable[[Hits], Awaitable[None]] | None = None,
     ) -> None:
         self._context = context
@@ -81,56 +84,66 @@ class SearchMethods:
         self._logs_of_dead = logs_of_dead
 
     async def own_search(self, link: Link, request: OwnSearchRequest) -> OwnSearchResponse:
-        """Returns the hits in one part of this node's data."""
+        """Searches one part of this node's data: "records", "logs" (of daemons) or "host" (services and their logs)."""
         query = _query_of(request)
         part = request.get("part")
         login = link.login
-        operates = has_role(login, OPERATE) and request.get("service_logs", False)
+        may_operate = has_role(login, OPERATE) and request.get("service_logs", False)
         if part == "records":
-            found = await self._host_search.records(query, audit=login.kind == MEMBER, redacted=not operates)
+            hits = await self._host_search.records(
+                query, audit=login.kind == MEMBER, redacted=not may_operate
+            )
             if login.kind == MEMBER:
-                await self._add_changes(found)
-            return found.response()
+                await self._add_changes(hits)
+            return hits.response()
         if part == "host" and not has_role(login, OPERATE):
+            logger.debug("not searching this host's services: the caller lacks the role operate")
             return self._host_search.hits(query).response()
-        return await self._search_logs(part, query, operates)
+        return await self._search_logs(part, query, may_operate)
 
-    async def _search_logs(self, part: str | None, query: LogQuery, operates: bool) -> OwnSearchResponse:
+    async def _search_logs(self, part: str | None, query: LogQuery, may_operate: bool) -> OwnSearchResponse:
+        """Searches the part "host" or "logs".
+
+        Logs are read only if both the caller's role and this node's settings allow it.
+        """
         settings = self._context.settings
         is_limited = settings.max_role == OBSERVE
-        logs = operates and not is_limited and allows(settings.restriction, Effect.SHOW_LOGS)
-        if part == "host":
-            found = await self._host_search.host(query, logs=logs)
-            if operates and is_limited:  # A console is no host, so nobody misses its logs.
-                found.notes.append(f'its logs are not searched: it has max_role = "{OBSERVE}"')
-            return {**found.response(), "boot": boot_id() if logs or not operates else None}
-        return (await self._host_search.logs(query) if logs else self._host_search.hits(query)).response()
+        may_read_logs = may_operate and not is_limited and allows(settings.restriction, Effect.SHOW_LOGS)
+        if not may_read_logs:
+            logger.debug("not searching logs: the caller's role or this node's settings forbid it")
+        if part != "host":
+            hits = await self._host_search.logs(query) if may_read_logs else self._host_search.hits(query)
+            return hits.response()
+
+        hits = await self._host_search.host(query, logs=may_read_logs)
+        if may_operate and is_limited:  # a restricted console gets no note, because its logs aren't expected
+            hits.notes.append(f'its logs are not searched: it has max_role = "{OBSERVE}"')
+        # The boot id marks the host as searched. If this node withheld logs, another node on the host may still have hits.
+        is_complete = may_read_logs or not may_operate
+        return {**hits.response(), "boot": boot_id() if is_complete else None}
 
     async def search(self, link: Link, request: SearchRequest) -> AsyncGenerator[SearchResponse, None]:
-        """Yields the hits of all live nodes, or of the nodes with the ids in `nodes`, as they come."""
+        """Yields hits as they arrive from all live nodes, or only from the node ids in `nodes`."""
         query = _query_of(request)
         mesh = request.get("mesh")
         nodes = request.get("nodes")
         selected = None if nodes is None else frozenset(nodes)
-        operates = has_role(link.login, OPERATE)
+        may_operate = has_role(link.login, OPERATE)
         members = await self._fanout.live_nodes(mesh)
-        me = self._context
+        context = self._context
         merged = _MergedHits()
-        searches = [self._shared(link, query, mesh, selected)]
-        if mesh in (None, me.mesh) and (selected is None or id_text(me.id) in selected):
-            searches += [self._own(part, query, operates) for part in ("logs", "host")]
-        if mesh in (None, me.mesh) and self._logs_of_dead is not None and operates:
-            searches.append(self._dead(self._logs_of_dead, query, selected))
-        asked = OwnSearchRequest(text=query.text, since_ms=query.since_ms, service_logs=operates)
-        tasks = [asyncio.create_task(search) for search in searches]
+        node_request = OwnSearchRequest(text=query.text, since_ms=query.since_ms, service_logs=may_operate)
+
+        tasks = self._start_local_searches(link, query, mesh, selected)
         try:
             await asyncio.wait(tasks, timeout=HEAD_START_S)
-            tasks += [
-                asyncio.create_task(self._ask(member, {**asked, "part": part}))
-                for part in PART_TIMEOUTS_S
-                for member in members
-                if selected is None or id_text(member.id) in selected
-            ]
+            for part in PART_TIMEOUTS_S:
+                for member in members:
+                    if selected is None or id_text(member.id) in selected:
+                        tasks.append(
+                            asyncio.create_task(self._search_remote(member, {**node_request, "part": part}))
+                        )
+
             waiting = len(tasks)
             for done in asyncio.as_completed(tasks):
                 result = await done
@@ -142,50 +155,63 @@ class SearchMethods:
                         "notes": result.notes,
                         "more": merged.more,
                         "waiting": waiting,
-                        "answered_by": me.name,
+                        "answered_by": context.name,
                     }
         finally:
             for task in tasks:
                 task.cancel()
 
-    async def _shared(
+    def _start_local_searches(
+        self, link: Link, query: LogQuery, mesh: str | None, selected: Collection[str] | None
+    ) -> list[asyncio.Task[_Result]]:
+        """Starts searching the mesh's records, this node's logs and services, and the copies of dead nodes' logs."""
+        may_operate = has_role(link.login, OPERATE)
+        searches = [self._search_mesh_records(link, query, mesh, selected)]
+        if mesh in (None, self._context.mesh):
+            if selected is None or id_text(self._context.id) in selected:
+                searches += [self._search_local(part, query, may_operate) for part in ("logs", "host")]
+            if self._logs_of_dead is not None and may_operate:
+                searches.append(self._search_dead_logs(self._logs_of_dead, query, selected))
+        return [asyncio.create_task(search) for search in searches]
+
+    async def _search_mesh_records(
         self, link: Link, query: LogQuery, mesh: str | None, selected: Collection[str] | None
     ) -> _Result:
-        """Returns the hits in this node's records and in those that a mesh shares, as far as they are about the selected
-        nodes."""
-        found = await self._host_search.records(
-            query, audit=True, redacted=not has_role(link.login, OPERATE), every=True
+        """Searches this node's records and the mesh-wide records and alerts, keeping only hits about the selected nodes."""
+        hits = await self._host_search.records(
+            query, audit=True, redacted=not has_role(link.login, OPERATE), mesh_wide=True
         )
-        await self._add_changes(found)
+        await self._add_changes(hits)
         for row in ALERTS.for_role((await self._alerts(Query(mesh=mesh))).rows, role_of(link.login)):
-            _add_alert(found, decode_row(ListedAlert, row))
+            _add_alert(hits, decode_row(ListedAlert, row))
         names = None if selected is None else {self._name_of(int(node, 16)) for node in selected}
-        found.rows = [
+        hits.rows = [
             row
-            for row in found.rows
+            for row in hits.rows
             if mesh in (None, row["mesh"]) and (names is None or row["node"] in names)
         ]
+
         notes = self._fanout.away_notes("only copies were searched", mesh, selected)
-        if found.redacted:
+        if hits.redacted:
             notes.append(
                 Note(
                     self._context.mesh, "logs and command lines need the role operate, and were not searched"
                 )
             )
-        response = found.response()
+        response = hits.response()
         return _Result(response["rows"], msgspec.to_builtins(notes), response["more"])
 
-    async def _add_changes(self, found: Hits) -> None:
-        """Adds the changes of this host, and of those whose nodes are gone."""
+    async def _add_changes(self, hits: Hits) -> None:
+        """Adds the matching changes of this host, and of offline hosts whose journals this node stores."""
 
         def matches(change: Change) -> bool:
-            if found.redacted and change.op in OPS_WITH_COMMAND:
+            if hits.redacted and change.op in OPS_WITH_COMMAND:
                 return False
-            return found.query.matches(change.at_ms, f"{text_of(change)}\n{change.kind}\n{change.by or ''}")
+            return hits.query.matches(change.at_ms, f"{text_of(change)}\n{change.kind}\n{change.by or ''}")
 
-        for row in await self._changes(Query(since_ms=max(0, found.query.since_ms or 0)), matches):
+        for row in await self._changes(Query(since_ms=max(0, hits.query.since_ms or 0)), matches):
             change = decode_row(ListedChange, row)
-            found.add(
+            hits.add(
                 "change",
                 change.at_ms,
                 change.subject,
@@ -195,36 +221,39 @@ class SearchMethods:
                 node=change.node,
             )
 
-    async def _dead(
+    async def _search_dead_logs(
         self,
         logs_of_dead: Callable[[Hits], Awaitable[None]],
         query: LogQuery,
         selected: Collection[str] | None,
     ) -> _Result:
-        """Returns the hits in what other nodes keep of the logs of dead ones."""
-        found = self._host_search.hits(query)
-        await logs_of_dead(found)
+        """Searches the replicated daemon logs of dead nodes."""
+        hits = self._host_search.hits(query)
+        await logs_of_dead(hits)
         names = None if selected is None else {self._name_of(int(node, 16)) for node in selected}
-        found.rows = [row for row in found.rows if names is None or row["node"] in names]
-        response = found.response()
+        hits.rows = [row for row in hits.rows if names is None or row["node"] in names]
+        response = hits.response()
         return _Result(response["rows"], more=response["more"])
 
-    async def _own(self, part: str, query: LogQuery, operates: bool) -> _Result:
-        response = await self._search_logs(part, query, operates)
-        return _named(response, self._context.name, self._context.mesh)
+    async def _search_local(self, part: str, query: LogQuery, may_operate: bool) -> _Result:
+        response = await self._search_logs(part, query, may_operate)
+        return _parse_response(response, self._context.name, self._context.mesh)
 
-    async def _ask(self, member: Member, request: OwnSearchRequest) -> _Result:
-        """Returns the result of another node."""
+    async def _search_remote(self, member: Member, request: OwnSearchRequest) -> _Result:
+        """Runs one part of the search on another node."""
         responses = await self._fanout.ask([member], OWN_SEARCH, request, PART_TIMEOUTS_S[request["part"]])
         if not responses.given:
             return _Result(missing=responses.missing)
-        result = _named(responses.given[0][1], member.record.name, member.record.mesh)
+        _, response = responses.given[0]
+        result = _parse_response(response, member.record.name, member.record.mesh)
         if not request["service_logs"] and not supports(member.record, REDACTION):
+            logger.debug(
+                "dropping sensitive hits from %s, whose version can't redact them", member.record.name
+            )
             result.rows = [row for row in result.rows if row["where"] not in ("log", "audit", "change")]
         return result
 
     def methods(self) -> dict[str, Handler]:
-        """Returns the handlers of both methods."""
         return {
             **SEARCH.serve(self.search),
             **OWN_SEARCH.serve(self.own_search),
@@ -232,37 +261,43 @@ class SearchMethods:
 
 
 class _MergedHits:
-    """Joins the results of many nodes. A hit that several nodes know counts once."""
+    """Merges the search results of many nodes, and drops duplicate hits."""
 
     def __init__(self) -> None:
-        self._kept: list[Hit] = []
+        self._newest: list[Hit] = []
         self._seen: set[int] = set()
         self._hosts: set[str] = set()
-        """Boot ids of the hosts whose services were searched: several agents may run on one."""
+        """Boot ids of the hosts whose services were already searched. Several agents may run on one host."""
         self.more = False
 
     def add(self, result: _Result) -> list[Hit]:
-        """Returns the hits of a result that are new, and among the newest of all until now."""
-        if (host := result.boot) is not None:
+        """Merges a result, and returns the hits to send: those that aren't duplicates, and are among the newest so far."""
+        host = result.boot
+        if host is not None:
             if host in self._hosts:
+                logger.debug("dropping a search result: another node has already searched that host")
                 return []
             self._hosts.add(host)
+
         new = []
         for row in result.rows:
             identity = hash(frozenset(row.items()))
             if identity not in self._seen:
                 self._seen.add(identity)
                 new.append(row)
-        before = len(self._kept) + len(new)
-        self._kept = newest_hits([*self._kept, *new])
-        self.more = self.more or result.more or len(self._kept) < before
-        kept = set(map(id, self._kept))
-        return [row for row in new if id(row) in kept]
+
+        total = len(self._newest) + len(new)
+        self._newest = newest_hits([*self._newest, *new])
+        self.more = self.more or result.more or len(self._newest) < total
+        newest_ids = set(map(id, self._newest))
+        return [row for row in new if id(row) in newest_ids]
 
 
-def _named(response: OwnSearchResponse, node: str, mesh: str) -> _Result:
-    """Returns the valid hits and notes of a response, attributed to the node that sent it. Only a change can be that of
-    another node, from a copy of its journal."""
+def _parse_response(response: OwnSearchResponse, node: str, mesh: str) -> _Result:
+    """Returns the valid hits and notes of a response, attributed to the node that sent it.
+
+    Only a hit on a change may name another node, because it can come from a copy of that node's journal.
+    """
     notes = response.get("notes")
     boot = response.get("boot")
     return _Result(
@@ -284,11 +319,11 @@ def _named(response: OwnSearchResponse, node: str, mesh: str) -> _Result:
     )
 
 
-def _add_alert(found: Hits, alert: ListedAlert) -> None:
+def _add_alert(hits: Hits, alert: ListedAlert) -> None:
     at_ms = None if alert.since_ms is None else wall_ms() - alert.since_ms
     text = ": ".join(filter(None, (alert.state, alert.text)))
     subject = alert.subject or alert.name
-    found.add(
+    hits.add(
         "alert", at_ms, subject, text, alert.name, alert.node, node=alert.node or None, mesh=str(alert.mesh)
     )
 
@@ -301,7 +336,7 @@ def _is_hit(row: Hit) -> bool:
 
 
 def _query_of(request: LogFilter) -> LogQuery:
-    """Returns the text that is searched, and since when."""
+    """Returns the query of a search request. Raises RemoteError if its text is empty or contains a NUL byte."""
     query = LogQuery.of(request)
     if not query.text or "\0" in query.text:
         raise RemoteError("text: empty, or contains a NUL byte")

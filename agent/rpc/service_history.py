@@ -1,4 +1,4 @@
-"""Serves `service_history`: the CPU and memory use of one service by the hour, also for a node that is gone."""
+"""Serves `service_history`: the hourly CPU and memory use of one service, even if its node is offline."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ from discovery.links import Handler, Link
 logger = logging.getLogger(__name__)
 
 LOOKUP_TIMEOUT_S = 1.5
-"""Time for systemd and the container engines to resolve a name. After that, the recorded names decide."""
+"""Timeout for systemd and the container engines to resolve a service name. The recorded names are the fallback."""
 
 
 class ServiceHistoryMethods:
-    """Methods `service_history` and `own_service_history`."""
+    """Serves a service's usage history from its node's journal, or from a copy of that journal."""
 
     def __init__(
         self, context: NodeContext, store: FeedStore, sources: HistorySources, host_services: HostServices
@@ -53,7 +53,7 @@ class ServiceHistoryMethods:
 
     async def history(self, link: Link, query: ServiceHistoryQuery) -> ServiceHistory:
         """Returns the history from the service's node, or else from the newest copy of that node's journal."""
-        _check(query)
+        _validate(query)
         target = self._sources.member(query.node)
         if target is not None and not supports(target.record, SERVICE_USAGE):
             raise Refused("old_build", too_old(target.record.name, to="record the history of services"))
@@ -63,7 +63,7 @@ class ServiceHistoryMethods:
         return max(responses, key=lambda response: response.last_ms or 0)
 
     async def own(self, link: Link, query: ServiceHistoryQuery) -> ServiceHistory:
-        _check(query)
+        _validate(query)
         return await self._read_local(query)
 
     async def _read_local(self, query: ServiceHistoryQuery) -> ServiceHistory:
@@ -94,11 +94,11 @@ class ServiceHistoryMethods:
         except (Refused, TimeoutError) as error:
             if isinstance(error, Refused) and error.code == "ambiguous":
                 raise
-            logger.debug("looking for the service among the recorded names: %r", error)
+            logger.debug("looking for the service among the recorded names: %s", type(error).__name__)
             return None
 
 
-def _check(query: ServiceHistoryQuery) -> None:
+def _validate(query: ServiceHistoryQuery) -> None:
     if not 0 < query.to_ms - query.from_ms <= SERVICE_HISTORY_DAYS * 24 * HOUR_MS:
         raise RemoteError(f"service_history: at most {SERVICE_HISTORY_DAYS} days expected")
     try:
@@ -145,7 +145,7 @@ async def _read_hours(
         try:
             period = unpack(packed, keys)
         except ValueError as error:
-            logger.debug("skipping a record of hour %d: %s", hour, error)
+            logger.debug("skipping a record of hour %d: %s", hour, type(error).__name__)
             continue
         if period.services:
             by_hour[hour] = merge_periods(by_hour[hour], period) if hour in by_hour else period

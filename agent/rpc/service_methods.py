@@ -1,11 +1,13 @@
-"""Methods about one service on a host, also one that Quarterdeck did not start: its name and its log."""
+"""Resolves the names and reads the logs of a host's services, including those that Quarterdeck didn't start."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
 from agent.context.node_context import NodeContext
 from agent.core.api.logs import (
@@ -41,11 +43,15 @@ from discovery.identity import id_text
 from discovery.links import Handler, Link
 from discovery.member import Member
 
+if TYPE_CHECKING:
+    from agent.programs.supervisor.daemon_log import DaemonLog
+
+logger = logging.getLogger(__name__)
 FORWARD_TIMEOUT_S = 8.0
 
 
 class ServiceMethods:
-    """Methods `service_named` and `service_log`."""
+    """Serves `service_named`, which resolves a service's name, and `service_log`, which streams its log."""
 
     def __init__(
         self,
@@ -61,22 +67,25 @@ class ServiceMethods:
         self._remote_logs = remote_logs
         self._host_services = host_services
 
-    async def named(self, link: Link, request: ServiceNamedRequest) -> ServiceNamedResponse:
-        """Returns the full name of the service `name` on `node`, as an op needs it. Raises Refused
-        `unknown` or `ambiguous`."""
+    async def resolve_name(self, link: Link, request: ServiceNamedRequest) -> ServiceNamedResponse:
+        """Returns the canonical name of the service `name` on `node`, for use in an op.
+
+        Raises Refused `unknown` if no service matches, and `ambiguous` if several do.
+        """
         name = request["name"]
-        if (target := await self._forwarder.requested_node(link, request.get("node"))) is not None:
+        target = await self._forwarder.requested_node(link, request.get("node"))
+        if target is not None:
             forwarded = ServiceNamedRequest(name=name)
             response, _ = await self._forwarder.call(target, SERVICE_NAMED, forwarded, FORWARD_TIMEOUT_S)
             return response
         return {"name": await self._host_services.canonical_name(Service(name))}
 
     async def log(self, link: Link, request: ServiceLogRequest) -> AsyncGenerator[LogMessage, None]:
-        """Yields the lines of a unit or container that a `LogQuery` selects, and with `follow` each new one. Raises Refused
-        `unknown` if that node has no such service. `run:ID` is the end of what a failed command printed, for admins. Also
-        finds the log of a daemon that has left the spec."""
-        from agent.programs.supervisor.log_files import read_log  # late: an idle agent reads no logs
+        """Yields the requested log lines of a unit, container or removed daemon, and with `follow` each new line.
 
+        The name `run:ID` selects the last output of a failed command, which only admins may read. Raises Refused
+        `unknown` if the node has no such service.
+        """
         name = request["name"]
         query = LogQuery.of(request)
         node = request.get("node")
@@ -85,91 +94,102 @@ class ServiceMethods:
             async for item in self._remote_logs.stream(link, node, SERVICE_LOG, forwarded, name):
                 yield item
             return
+
         if name.startswith(failed_commands.LOG_PREFIX):
-            async for message in messages(select_lines(self._command_lines(name), query), query):
+            async for message in messages(select_lines(self._failed_command_lines(name), query), query):
                 yield message
             if query.follow:
-                await (
-                    asyncio.Event().wait()
-                )  # no line follows, and the caller decides how long to look at these
+                # No more lines will arrive, but the stream stays open until the caller closes it.
+                await asyncio.Event().wait()
             return
-        try:
-            found = await self._host_services.find_log(name)
-        except Refused as error:
-            if error.code not in ("unknown", "no_answer"):
-                raise
-            # Last, because a unit of the same name may have taken the place of the daemon.
-            log = self._daemons.former_log(name.removeprefix("daemon:"))
-            if log is None and name == JOURNAL:
-                async with contextlib.aclosing(read_host_journal(query)) as lines:
-                    async for message in messages(lines, query):
-                        yield message
-                return
-            if log is None:
-                raise
-            async with contextlib.aclosing(read_log(log, query)) as kept:
-                async for message in messages((line.data() async for line in kept), query):
-                    yield message
-            return
-        async with contextlib.aclosing(self._host_services.read_log(found, query)) as lines:
+
+        async with contextlib.aclosing(await self._open_log(name, query)) as lines:
             async for message in messages(lines, query):
                 yield message
 
+    async def _open_log(self, name: str, query: LogQuery) -> AsyncGenerator[SentLine, None]:
+        """Returns the log lines of a local service, or else of a removed daemon, or else of the host's whole journal."""
+        try:
+            service = await self._host_services.find_log(name)
+        except Refused as error:
+            if error.code not in ("unknown", "no_answer"):
+                raise
+            # Services take precedence, because a unit of the same name may have replaced the daemon.
+            log = self._daemons.former_log(name.removeprefix("daemon:"))
+            if log is not None:
+                logger.debug("no current service matches (%s); reading a removed daemon's log", error.code)
+                return _daemon_lines(log, query)
+            if name == JOURNAL:
+                return read_host_journal(query)
+            raise
+        return self._host_services.read_log(service, query)
+
     async def cause_in_log(self, member: Member, name: str) -> str:
-        """Returns the `cause_line` of a unit or container on a node of this mesh; empty if its log has no line."""
+        """Returns the recent log line that best explains why a unit or container failed, or "" if its log is empty."""
         query = LogQuery(LINES_READ)
-        last: list[SentLine | LogMessage] = []
+        last_lines: list[SentLine | LogMessage] = []
         if member.id == self._context.id:
             service = await self._host_services.find_log(name)
             async with contextlib.aclosing(self._host_services.read_log(service, query)) as lines:
-                last = [line async for line in lines]
+                last_lines = [line async for line in lines]
         else:
             request: ServiceLogRequest = {"name": name, **query.params()}
             async with contextlib.aclosing(self._forwarder.stream(member, SERVICE_LOG, request)) as received:
                 async for message in received:
-                    last += checked_rows(message.get("lines")) or [message]
+                    last_lines += checked_rows(message.get("lines")) or [message]
         # The other node may hold no secrets, or run a version that doesn't mask its logs.
         return cause_line(
             (finite_number(line.get("at_ms")), mask(Source.CONTAINER_LOG, str(line.get("line") or "")))
-            for line in last
+            for line in last_lines
         )
 
-    async def _command_lines(self, name: str) -> AsyncGenerator[SentLine, None]:
-        me = self._context
+    async def _failed_command_lines(self, name: str) -> AsyncGenerator[SentLine, None]:
+        context = self._context
         lines = failed_commands.read_saved_output(
-            me.place.path, name.removeprefix(failed_commands.LOG_PREFIX)
+            context.place.path, name.removeprefix(failed_commands.LOG_PREFIX)
         )
         if not lines:
             raise Refused(
                 "unknown",
-                f"{name[:40]}: {me.name} has no output for it; the output of failed commands is kept for a day",
+                f"{name[:40]}: {context.name} has no output for it; the output of failed commands is kept for a day",
             )
         for line in lines:
             yield {"at_ms": None, "line": mask(Source.FAILED_COMMAND, line)}
 
     def methods(self) -> dict[str, Handler]:
         return {
-            **SERVICE_NAMED.serve(self.named),
+            **SERVICE_NAMED.serve(self.resolve_name),
             **SERVICE_LOG.serve(self.log),
         }
 
 
+async def _daemon_lines(log: DaemonLog, query: LogQuery) -> AsyncGenerator[SentLine, None]:
+    from agent.programs.supervisor.log_files import read_log  # late: an idle agent reads no logs
+
+    async with contextlib.aclosing(read_log(log, query)) as lines:
+        async for line in lines:
+            yield line.data()
+
+
 def make_host_services(
-    me: NodeContext, engine: Engine, wanted: Assignments, name_of: Callable[[int], str]
+    context: NodeContext, engine: Engine, assignments: Assignments, name_of: Callable[[int], str]
 ) -> HostServices:
-    """Returns the services of this node's host."""
+    """Creates the `HostServices` of this node's host, which persists its state in the node's journal."""
     return HostServices(
-        {"node": me.name, "node_id": id_text(me.id), "mesh": me.mesh},
-        daemons=LocalNode(me, engine, wanted, name_of).daemons,
+        {"node": context.name, "node_id": id_text(context.id), "mesh": context.mesh},
+        daemons=LocalNode(context, engine, assignments, name_of).daemons,
         adopted=lambda: engine.adopting.daemon_names(),
-        stopped_by=lambda name: wanted.stopped_daemons().get(name, {}).get(me.id),
-        ignored=("*",) if me.settings.workstation else me.settings.ignore_services,
+        stopped_by=lambda name: assignments.stopped_daemons().get(name, {}).get(context.id),
+        ignored=("*",) if context.settings.workstation else context.settings.ignore_services,
         ends=ExitTracker(
-            me.journal.get(CONTAINER_EXITS_KEY, [], list[str]), partial(me.journal.set, CONTAINER_EXITS_KEY)
+            context.journal.get(CONTAINER_EXITS_KEY, [], list[str]),
+            partial(context.journal.set, CONTAINER_EXITS_KEY),
         ),
-        runs=RunHistory(me.journal.get(FAILED_RUNS, None, StoredRuns), partial(me.journal.set, FAILED_RUNS)),
+        runs=RunHistory(
+            context.journal.get(FAILED_RUNS, None, StoredRuns), partial(context.journal.set, FAILED_RUNS)
+        ),
         expectations=Expectations(
-            me.journal.get(EXPECTATIONS_KEY, {}, StoredExpectations),
-            partial(me.journal.set, EXPECTATIONS_KEY),
+            context.journal.get(EXPECTATIONS_KEY, {}, StoredExpectations),
+            partial(context.journal.set, EXPECTATIONS_KEY),
         ),
     )

@@ -1,10 +1,11 @@
-"""Methods that read the history of specs: which ones were applied to this mesh, what each changed, and its text."""
+"""Serves the history of applied specs: their list, a summary of each spec's changes, and their text."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
 
 from agent.chain.admin.admin_rules import SPECS_MIN
@@ -20,45 +21,49 @@ from agent.spec.spec_file import FleetSpec
 from discovery.errors import LocalError, Refused
 from discovery.links import Link
 
-COMPARE_S = 2.0
-"""Time for comparing specs before an answer. What is missing then is in the next answer."""
+logger = logging.getLogger(__name__)
+
+COMPARE_BUDGET_S = 2.0
+"""Time budget per request for comparing specs. Later requests compute the remaining summaries."""
 
 
 class SpecMethods:
-    """Methods `specs` and `spec_text`."""
+    """Serves the list of applied specs (`specs`) and the text of one spec (`spec_text`)."""
 
     def __init__(self, context: NodeContext, chains: NodeChains) -> None:
         self._context = context
         self._chains = chains
-        self._changes: dict[tuple[str, str], str] = {}
+        self._summaries: dict[tuple[str, str], str] = {}
         """Summary of the changes between two specs, by their hashes."""
 
     async def specs(self, query: Query) -> Listing:
         """Returns the specs that were applied to this mesh, newest first, and this node's time as `wall_ms`."""
         state = self._chains.admin.state()
-        changes = await self._compare(state.specs)
-        in_force = self._chains.spec_record and self._chains.spec_record.op_id
-        found = Listing.of(
+        changes = await self._summarize_changes(state.specs)
+        active_id = self._chains.spec_record and self._chains.spec_record.op_id
+        listing = Listing.of(
             ListedSpec(
                 id=spec.op_id,
                 at_ms=spec.at_ms,
                 by=spec.by,
-                in_force=spec.op_id == in_force,
+                in_force=spec.op_id == active_id,
                 changes=changes.get(spec.op_id),
                 undone=spec.undone,
                 mesh=self._context.mesh,
                 sha256=spec.sha256,
                 fingerprint=spec.fingerprint or None,
-                windows=tuple(entry.name for entry in self._chains.spec.patch if spec.op_id == in_force),
+                windows=tuple(entry.name for entry in self._chains.spec.patch if spec.op_id == active_id),
             )
             for spec in reversed(state.specs)
         )
-        found.more["wall_ms"] = wall_ms()
-        return found
+        listing.more["wall_ms"] = wall_ms()
+        return listing
 
     async def spec_text(self, link: Link, request: SpecTextRequest) -> SpecContent:
-        """Returns the bytes of the spec `id` as they were applied. Refused `unknown`, or `not_held` while its
-        record is missing here."""
+        """Returns the exact bytes of the applied spec `id`.
+
+        Raises Refused `unknown` if there is no such spec, and `not_held` if this node has no copy of its text.
+        """
         op_id = request["id"]
         spec = next((each for each in self._chains.admin.state().specs if each.op_id == op_id), None)
         if spec is None:
@@ -70,39 +75,51 @@ class SpecMethods:
             )
         return {"content": content}
 
-    async def _compare(self, specs: Sequence[Spec]) -> dict[str, str]:
-        """Returns what each spec changed, by id, for as many as can be compared in time, newest first."""
-        found: dict[str, str] = {}
+    async def _summarize_changes(self, specs: Sequence[Spec]) -> dict[str, str]:
+        """Returns a summary of each spec's changes by op id.
+
+        Compares the newest specs first, until the time budget is used.
+        """
+        summaries: dict[str, str] = {}
         listed = {spec.sha256 for spec in specs}
-        self._changes = {key: text for key, text in self._changes.items() if key[1] in listed}
-        read = lru_cache(maxsize=2)(
-            partial(stored_spec, self._chains)
-        )  # each spec is compared with both its neighbours
-        until = time.monotonic() + COMPARE_S
-        for at in range(len(specs) - 1, -1, -1):
-            if at == 0 and len(specs) >= SPECS_MIN:
-                break  # the one before may be too old to be listed
-            spec = specs[at]
-            before = next((each for each in reversed(specs[:at]) if not each.undone), None)
-            key = (before.sha256 if before else "", spec.sha256)
-            if key not in self._changes and time.monotonic() < until:
-                old, new = read(before), read(spec)
+        self._summaries = {key: text for key, text in self._summaries.items() if key[1] in listed}
+        # Each spec is compared with both of its neighbours, but should be parsed only once.
+        read = lru_cache(maxsize=2)(partial(stored_spec, self._chains))
+        deadline = time.monotonic() + COMPARE_BUDGET_S
+
+        for previous, spec in _with_predecessors(specs):
+            key = (previous.sha256 if previous else "", spec.sha256)
+            if key not in self._summaries and time.monotonic() < deadline:
+                old = read(previous)
+                new = read(spec)
                 if old is not None and new is not None:
                     from agent.spec.diff import changes_text
 
-                    self._changes[key] = "the same text again" if key[0] == key[1] else changes_text(old, new)
+                    self._summaries[key] = (
+                        "the same text again" if key[0] == key[1] else changes_text(old, new)
+                    )
                 await asyncio.sleep(0)
-            if key in self._changes:
-                found[spec.op_id] = self._changes[key]
-        return found
+            if key in self._summaries:
+                summaries[spec.op_id] = self._summaries[key]
+        return summaries
+
+
+def _with_predecessors(specs: Sequence[Spec]) -> Iterator[tuple[Spec | None, Spec]]:
+    """Yields (previous, spec), newest first, where `previous` is the last earlier spec that wasn't rolled back."""
+    for index in reversed(range(len(specs))):
+        if index == 0 and len(specs) >= SPECS_MIN:
+            return  # the oldest spec's predecessor may have been dropped from the history
+        previous = next((spec for spec in reversed(specs[:index]) if not spec.undone), None)
+        yield previous, specs[index]
 
 
 def stored_spec(chains: NodeChains, spec: Spec | None) -> FleetSpec | None:
-    """Returns the content of a spec, an empty one for None; None if this version can't read it, or has no copy."""
+    """Parses an applied spec. Returns None if this node has no copy or can't parse it, and an empty spec for `spec=None`."""
     if spec is None:
         return FleetSpec()
     content = chains.admin.spec_bytes(spec)
     try:
         return None if content is None else read_spec(content.decode("utf-8", "replace"), in_force=True)
     except LocalError:
+        logger.debug("spec %s can't be parsed by this version", spec.op_id)
         return None

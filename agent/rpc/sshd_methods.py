@@ -1,13 +1,13 @@
-"""Connections to a host's own sshd: a byte stream that the host's agent opens, and the host key of that sshd.
+"""Tunnels connections to a host's own sshd through its agent, and serves that sshd's host key.
 
-A caller names a node, never a host or a port. The agent connects to 127.0.0.1 only, at the `ssh_port` of its own
-settings. The bytes are SSH between the caller and that sshd; no node between can read them. Every refusal is recorded
-at the node that made it.
+A caller names a node, never an address or a port: the agent connects only to 127.0.0.1, at its configured `ssh_port`.
+The tunnel carries end-to-end SSH, so relaying nodes can't read it. Each node records its own refusals.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import socket
 import time
 from collections.abc import Callable, Mapping
@@ -26,14 +26,16 @@ from discovery.links import Handler, Link, Login, SocketStream, Tunnel, splice
 from discovery.links.tunnel import Stream
 from discovery.member import Member
 
+logger = logging.getLogger(__name__)
+
 LOOPBACK = "127.0.0.1"
 CONNECT_TIMEOUT_S = 3.0
 TUNNEL_TIMEOUT_S = 4.0
 FORWARD_TIMEOUT_S = 8.0
 STREAMS_MAX = 128
-"""Open streams through one node, or to its own sshd."""
+"""Maximum number of open sshd tunnels on one node, counting both relayed and local ones."""
 HOST_KEY_MAX_AGE_S = 60.0
-"""The key is kept for this time, because an sshd may block clients that often ask for its key without a login."""
+"""Time for which the host key is cached, because an sshd may block clients that often connect without logging in."""
 
 
 class SshdMethods:
@@ -69,14 +71,18 @@ class SshdMethods:
             raise self._record_refusal(error, link, target)
         self._open_streams += 1
         try:
-            stream = await (
-                self._connect_local(link) if target is None else self._connect_remote(link, target)
-            )
-            target_name = self._context.name if target is None else target.record.name
+            if target is None:
+                stream = await self._connect_local(link)
+                target_name = self._context.name
+            else:
+                stream = await self._connect_remote(link, target)
+                target_name = target.record.name
             self._context.events.emit("ssh.opened", by=self.caller_name(link.login), target=target_name)
             tunnel.accept()
-            lost = Unreachable(f"{target_name}: the connection was lost because a relaying agent stopped")
-            await splice(tunnel, stream, failed=lambda error: tunnel.fail(lost))
+            connection_lost = Unreachable(
+                f"{target_name}: the connection was lost because a relaying agent stopped"
+            )
+            await splice(tunnel, stream, failed=lambda error: tunnel.fail(connection_lost))
         finally:
             self._open_streams -= 1
 
@@ -126,8 +132,8 @@ class SshdMethods:
             raise self._remote_refusal(error, link, target) from error
 
     async def _local_host_key(self, link: Link) -> str:
-        key, at = self._host_key
-        if time.monotonic() - at > HOST_KEY_MAX_AGE_S:
+        key, read_at = self._host_key
+        if time.monotonic() - read_at > HOST_KEY_MAX_AGE_S:
             from discovery.links.host_key import host_key_at
 
             try:
@@ -146,24 +152,28 @@ class SshdMethods:
         )
 
     def _remote_refusal(self, error: Refused, link: Link, target: Member) -> Refused:
-        """Returns the refusal of another node, which has recorded it. A node that is too old to know the method has
-        not, so this node does."""
+        """Returns the error to raise after the target has refused a forwarded request.
+
+        The target records its own refusals. If it is too old to have the method, this node records `old_build` instead.
+        """
         if error.code != "unknown_method":
             return error
         return self._record_refusal(Refused("old_build", too_old(target.record.name)), link, target)
 
     def _record_refusal(self, error: Refused, link: Link, target: Member | str | None) -> Refused:
         """Records a refusal, and returns it."""
-        target_id = (
-            target if isinstance(target, str) else id_text(self._context.id if target is None else target.id)
-        )
+        logger.debug("refusing access to an sshd: %s", error.code)
+        if isinstance(target, str):
+            target_id = target
+        else:
+            target_id = id_text(self._context.id if target is None else target.id)
         self._processor.record_refused_login(
             error, CONNECT.name, target_id, link.login, self.caller_name(link.login)
         )
         return error
 
     def caller_name(self, login: Login) -> str:
-        """Returns the caller's name: an operator, a node that forwards the call, or this home."""
+        """Returns the caller's name for the audit log: an operator, a forwarding node, or "this machine"."""
         if login.kind == HOME:
             return "this machine"
         if login.node is not None:

@@ -1,4 +1,7 @@
-"""Serves the list `unwatched`: the sources that hosts can't read, and the checks, contacts and hosts without an answer."""
+"""Serves `unwatched`, the list of monitoring gaps.
+
+The gaps are unreadable data sources, checks without results, failing contacts and unresponsive hosts.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from agent.core.lists.checks import (
     LineDown,
     ListedCheck,
 )
-from agent.core.lists.contacts import CONTACTS
+from agent.core.lists.contacts import CONTACTS, ListedContact
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import AWAY, Listing, Query, Report, UnreadSource
 from agent.core.lists.unwatched import (
@@ -47,44 +50,50 @@ from discovery.swim import Swim
 
 AGENT = "agent"
 """Subject of the rows about an agent as a whole."""
-PARTS = (
-    *(
-        AGENT,
-        "services",
-        "containers",
-        "file systems",
-        "hardware",
-        "arrays and pools",
-        "packages",
-        "package sources",
-    ),
-    *("changes", "heartbeats", "mounts"),
+COMMON_SOURCES = (
+    AGENT,
+    "services",
+    "containers",
+    "file systems",
+    "hardware",
+    "arrays and pools",
+    "packages",
+    "package sources",
+    "changes",
+    "heartbeats",
+    "mounts",
 )
-"""The sources that every host has, and that are known to work only by not having failed."""
+"""Data sources that every host has. They are assumed to work unless they report a failure."""
 FIRST_READINGS_S = 90.0
-"""Time after a start by which each source has answered or failed."""
-UNANSWERED_MS = 60_000
-"""Time for which a message may wait without a failed attempt."""
-AS_USER = "it doesn't run as root, so it can't query drives, fetch package lists, or see other users' units and containers"
+"""Time after the agent's start by which every data source has either been read or failed."""
+UNDELIVERED_MS = 60_000
+"""Time after which a pending notification marks its contact as failing, even if no attempt has failed."""
+NOT_ROOT_REASON = (
+    "it doesn't run as root, so it can't query drives, fetch package lists, "
+    "or see other users' units and containers"
+)
 OF_MESH: Final = "of_mesh"
-"""Key of the rows in a host's response that are not about that host."""
+"""Response key for rows that concern the whole mesh instead of the responding host."""
 
 
 class Sources(NamedTuple):
-    """What one agent reads."""
+    """Callbacks that report the state of one agent's data sources."""
 
     unread: Callable[[], Iterable[UnreadSource]]
+    """Returns the sources that can't be read."""
     names: Callable[[], Iterable[str]]
-    """Those that have answered, beside PARTS."""
+    """Returns the names of the sources that were read successfully, apart from COMMON_SOURCES."""
     read: Callable[[], Awaitable[object]]
-    """Asks systemd and the engines now."""
+    """Queries systemd and the container engines now, to refresh their state."""
     twins: Callable[[], Mapping[str, str]]
-    """A sentence for each name whose key two hosts have."""
+    """Returns a problem description for each node whose key is in use on two hosts, by node name."""
     waiting: Callable[[], Mapping[str, tuple[int, str]]]
-    """For each contact that a message or ping waits for here: the milliseconds of that wait, and the last error."""
+    """Returns (milliseconds waited, last error) for each contact with an undelivered notification or ping, by name."""
 
 
 class Unwatched:
+    """Reads this host's monitoring gaps, and gathers those of the whole fleet."""
+
     def __init__(
         self, context: NodeContext, swim: Swim, fanout: Fanout, lists: Lists, sources: Sources
     ) -> None:
@@ -94,92 +103,115 @@ class Unwatched:
         self._lists = lists
         self._sources = sources
         self._started_s = time.monotonic()
-        self._seen_since: dict[str, float] = {}
-        """For sources that don't say since when they give no answer."""
+        self._unread_since: dict[str, float] = {}
+        """When each source was first seen to be unreadable. Used for sources that don't report this time themselves."""
         self._silent_since: dict[str, float] = {}
+        """When each live host first failed to respond, by node id."""
 
     async def own(self, query: Query) -> Report[ListedUnwatched]:
-        """Returns this host's rows. With `all` also what it watches or ignores, if it knows that by now."""
-        me = self._swim.local.record
-        sources = self._sources
-        of_mesh = [
-            *(
-                ListedUnwatched(subject=name, reason=why, lost=True, kind=TWINS)
-                for name, why in sources.twins().items()
-            ),
-            *(
-                ListedUnwatched(subject=name, reason=why, since_ms=ms, lost=True, kind=CONTACT)
-                for name, (ms, why) in sources.waiting().items()
-            ),
-        ]
-        more: OwnExtras = {OF_MESH: msgspec.to_builtins(of_mesh)}
-        if not me.is_host or is_planned(me, me.state):
-            return Report(
-                [], more=more, unread=[UnreadSource(AGENT, "it is out of service")] if query.all else []
-            )
+        """Returns this host's monitoring gaps. `query.all` adds the sources that are monitored or ignored."""
+        record = self._swim.local.record
+        more: OwnExtras = {OF_MESH: msgspec.to_builtins(self._own_mesh_rows())}
+        if not record.is_host or is_planned(record, record.state):
+            unread = [UnreadSource(AGENT, "it is out of service")] if query.all else []
+            return Report([], more=more, unread=unread)
+
         if not query.brief:
-            await sources.read()
-        found = list(sources.unread())
-        if os.geteuid() != 0:
-            found.append(UnreadSource("root", AS_USER, is_absent=True))
-        now = time.monotonic()
-        self._seen_since = {each.source: self._seen_since.get(each.source, now) for each in found}
-        found = [
-            replace(each, since_ms=each.since_ms or round((now - self._seen_since[each.source]) * 1000))
-            for each in found
-        ]
-        rows = source_rows(found, self._context.host_settings.current.ignore_unwatched)
+            await self._sources.read()
+        rows = source_rows(self._unread_sources(), self._context.host_settings.current.ignore_unwatched)
         if not query.all:
             return Report([row for row in rows if row.state != IGNORED], more=more)
-        is_young = time.monotonic() < self._started_s + FIRST_READINGS_S
-        rows += [
-            ListedUnwatched(subject=name, state=SEEN)
-            for name in (*sources.names(), *(() if is_young else PARTS))
+
+        rows += [ListedUnwatched(subject=name, state=SEEN) for name in self._sources.names()]
+        if time.monotonic() < self._started_s + FIRST_READINGS_S:
+            # It is too early to conclude that a source without a failure works.
+            return Report(rows, more=more, unread=[UnreadSource(AGENT, "it has only just started")])
+        rows += [ListedUnwatched(subject=name, state=SEEN) for name in COMMON_SOURCES]
+        return Report(rows, more=more, unread=[])
+
+    def _own_mesh_rows(self) -> list[ListedUnwatched]:
+        """Returns the mesh-wide gaps that this node has detected: duplicate node keys and undelivered notifications."""
+        rows = []
+        for name, reason in self._sources.twins().items():
+            rows.append(ListedUnwatched(subject=name, reason=reason, lost=True, kind=TWINS))
+        for name, (waited_ms, reason) in self._sources.waiting().items():
+            rows.append(
+                ListedUnwatched(subject=name, reason=reason, since_ms=waited_ms, lost=True, kind=CONTACT)
+            )
+        return rows
+
+    def _unread_sources(self) -> list[UnreadSource]:
+        """Returns the sources that this host can't read, each with the duration of the gap."""
+        gaps = list(self._sources.unread())
+        if os.geteuid() != 0:
+            gaps.append(UnreadSource("root", NOT_ROOT_REASON, is_absent=True))
+        now = time.monotonic()
+        self._unread_since = {gap.source: self._unread_since.get(gap.source, now) for gap in gaps}
+        return [
+            replace(gap, since_ms=gap.since_ms or round((now - self._unread_since[gap.source]) * 1000))
+            for gap in gaps
         ]
-        return Report(
-            rows, more=more, unread=[UnreadSource(AGENT, "it has only just started")] if is_young else []
-        )
 
     async def gather(self, query: Query) -> Listing:
-        """Returns the rows of all hosts, and of this mesh's checks and contacts; if brief, maybe only the lost contacts."""
-        mesh = self._context.mesh
-        is_own_mesh = query.mesh in (None, mesh) and query.nodes is None
-        wants_checks = query.mesh in (None, mesh)
-        found, checks = await asyncio.gather(
-            self._lists.ask(UNWATCHED, query),
-            self._lists.gather(CHECKS, Query(mesh=mesh, brief=not query.all)) if wants_checks else _nothing(),
-        )
-        of_mesh = UNWATCHED.parse(
-            row for _, response in found.responses for row in rows_of(response, OF_MESH)
-        )
-        wants_contacts = is_own_mesh and (not query.brief or any(row.kind == CONTACT for row in of_mesh))
-        contacts = await self._lists.gather(CONTACTS, Query()) if wants_contacts else Listing()
-        rows = [
-            *check_rows(checks, with_undecided=query.all),
-            *contact_rows(contacts, of_mesh),
-            *(row for row in of_mesh if row.kind == TWINS),
-        ]
-        if not is_own_mesh:
-            rows = [row for row in rows if row.kind == CHECK and row.node_id in (query.nodes or ())]
-        listed = Listing.of(row for row in rows if query.all or row.state == UNSEEN).rows
-        found.rows += [*({**row, "mesh": mesh} for row in listed), *await self._host_rows(found, query)]
-        found.notes = [note for note in found.notes if note.code != AWAY]
-        found.missing.old.clear()
-        return found
+        """Returns the monitoring gaps of all hosts, and of this mesh's checks and contacts.
 
-    async def _host_rows(self, found: Reports, query: Query) -> list[Row]:
-        """Returns a row for each running host that can't say what it doesn't see."""
-        missing, now, rows = found.missing, time.monotonic(), []
-        for node, _ in found.responses:
+        A brief query includes contacts only if some node has an undelivered notification.
+        """
+        mesh = self._context.mesh
+        includes_own_mesh = query.mesh in (None, mesh)
+
+        async def gather_checks() -> Listing:
+            if not includes_own_mesh:
+                return Listing()
+            return await self._lists.gather(CHECKS, Query(mesh=mesh, brief=not query.all))
+
+        reports, checks = await asyncio.gather(self._lists.ask(UNWATCHED, query), gather_checks())
+
+        if includes_own_mesh and query.nodes is None:
+            rows = await self._mesh_rows(reports, checks, query)
+        else:
+            # Of the mesh-wide rows, only those of command checks belong to a host.
+            selected = query.nodes or ()
+            rows = [row for row in check_rows(checks, with_undecided=query.all) if row.node_id in selected]
+        listed = Listing.of(row for row in rows if query.all or row.state == UNSEEN).rows
+        reports.rows += [*({**row, "mesh": mesh} for row in listed), *await self._host_rows(reports, query)]
+        reports.notes = [note for note in reports.notes if note.code != AWAY]
+        reports.missing.old.clear()  # outdated hosts have their own rows
+        return reports
+
+    async def _mesh_rows(self, reports: Reports, checks: Listing, query: Query) -> list[ListedUnwatched]:
+        """Returns the rows for this mesh's checks, contacts and duplicate node keys."""
+        reported = UNWATCHED.parse(
+            row for _, response in reports.responses for row in rows_of(response, OF_MESH)
+        )
+        wants_contacts = not query.brief or any(row.kind == CONTACT for row in reported)
+        contacts = await self._lists.gather(CONTACTS, Query()) if wants_contacts else Listing()
+        return [
+            *check_rows(checks, with_undecided=query.all),
+            *contact_rows(contacts, reported),
+            *(row for row in reported if row.kind == TWINS),
+        ]
+
+    async def _host_rows(self, reports: Reports, query: Query) -> list[Row]:
+        """Returns a row for each live host that didn't report its gaps, because it is outdated or unresponsive."""
+        missing = reports.missing
+        now = time.monotonic()
+        for node, _ in reports.responses:
             self._silent_since.pop(node["node_id"], None)
-        for member in await self._fanout.live_nodes(query.mesh) if missing.old or missing.silent else ():
-            record, node = member.record, node_fields(member)
+        if not missing.old and not missing.silent:
+            return []
+
+        rows = []
+        for member in await self._fanout.live_nodes(query.mesh):
+            record = member.record
+            node = node_fields(member)
             if not record.is_host or is_planned(record, member.state):
                 continue
             if record.name in missing.old:
-                why = "its version doesn't report monitoring gaps; `qd deploy` upgrades it"
-                row = ListedUnwatched(subject=AGENT, reason=why, since_ms=round((now - member.since) * 1000))
-                rows.append({**msgspec.to_builtins(row), **node})
+                reason = "its version doesn't report monitoring gaps; `qd deploy` upgrades it"
+                row = ListedUnwatched(
+                    subject=AGENT, reason=reason, since_ms=round((now - member.since) * 1000)
+                )
             elif record.name in missing.silent:
                 since_s = max(member.since, self._silent_since.setdefault(node["node_id"], now))
                 row = ListedUnwatched(
@@ -188,41 +220,49 @@ class Unwatched:
                     since_ms=round((now - since_s) * 1000),
                     lost=True,
                 )
-                rows.append({**msgspec.to_builtins(row), **node})
+            else:
+                continue
+            rows.append({**msgspec.to_builtins(row), **node})
         return rows
 
 
-async def _nothing() -> Listing:
-    return Listing()
-
-
 def source_rows(unread: Iterable[UnreadSource], ignored: Sequence[str]) -> list[ListedUnwatched]:
-    """Returns a row for each source of a host, the lost ones first."""
-    found = {each.source: each for each in sorted(unread, key=lambda each: not each.is_absent)}
-    shown = {name: each for name, each in found.items() if not matches_any(name, ignored)}
-    lost = [each for each in shown.values() if not each.is_absent]
-    rows = [
-        ListedUnwatched(
-            subject=name,
-            reason=each.reason,
-            since_ms=each.since_ms,
-            lost=each in lost,
-            explained=_waits_for_systemd(each, lost),
-            others=tuple(
-                other.source
-                for other in lost
-                if each in lost and other is not each and abs(other.since_ms - each.since_ms) <= SAME_CAUSE_MS
-            ),
-        )
-        if name in shown
-        else ListedUnwatched(subject=name, reason=each.reason, state=IGNORED)
-        for name, each in found.items()
-    ]
+    """Returns a row for each unreadable source of a host, with failed (`lost`) sources before absent or ignored ones."""
+    # If a source is reported both as absent and as failed, the failure wins.
+    gaps = {gap.source: gap for gap in sorted(unread, key=lambda gap: not gap.is_absent)}
+    shown = {name: gap for name, gap in gaps.items() if not matches_any(name, ignored)}
+    lost = [gap for gap in shown.values() if not gap.is_absent]
+
+    rows = []
+    for name, gap in gaps.items():
+        if name in shown:
+            rows.append(_gap_row(gap, lost))
+        else:
+            rows.append(ListedUnwatched(subject=name, reason=gap.reason, state=IGNORED))
     return sorted(rows, key=lambda row: not row.lost)
 
 
+def _gap_row(gap: UnreadSource, lost: Sequence[UnreadSource]) -> ListedUnwatched:
+    is_lost = gap in lost
+    lost_together = []
+    if is_lost:
+        lost_together = [
+            other.source
+            for other in lost
+            if other is not gap and abs(other.since_ms - gap.since_ms) <= SAME_CAUSE_MS
+        ]
+    return ListedUnwatched(
+        subject=gap.source,
+        reason=gap.reason,
+        since_ms=gap.since_ms,
+        lost=is_lost,
+        explained=_waits_for_systemd(gap, lost),
+        others=tuple(lost_together),
+    )
+
+
 def _waits_for_systemd(gap: UnreadSource, lost: Sequence[UnreadSource]) -> bool:
-    """Returns True if a container list is only late, because each list also queries an unresponsive systemd."""
+    """Returns True if a container engine seems unreadable only because listing its containers waits for a hung systemd."""
     is_late = gap.source in ("docker", "podman") and (gap.since_ms or 0) <= READ_TIMEOUT_S * 1000
     return is_late and any(each.source in ("systemd", "systemd --user") for each in lost)
 
@@ -230,11 +270,11 @@ def _waits_for_systemd(gap: UnreadSource, lost: Sequence[UnreadSource]) -> bool:
 def check_rows(checks: Listing, *, with_undecided: bool = False) -> Iterator[ListedUnwatched]:
     """Yields a row for each check, and for each host of a command check.
 
-    `with_undecided` includes the hosts that have no verdict at the moment, so that their alerts don't end."""
+    `with_undecided` includes the hosts that have no verdict at the moment, so that their alerts don't resolve."""
     try:
-        behind_line = msgspec.convert(checks.more.get(LINE_DOWN), LineDown).checks
-    except msgspec.ValidationError:
-        behind_line = []
+        behind_uplink = msgspec.convert(checks.more.get(LINE_DOWN), LineDown).checks
+    except msgspec.ValidationError:  # the key is missing while the uplink works
+        behind_uplink = []
     for check in CHECKS.parse(checks.rows):
         if check.kind == COMMAND:
             yield from _command_rows(check, with_undecided)
@@ -251,7 +291,7 @@ def check_rows(checks: Listing, *, with_undecided: bool = False) -> Iterator[Lis
                 since_ms=check.since_ms,
                 lost=bool(check.lost),
                 kind=CHECK,
-                explained=bool(check.away) or check.name in behind_line,
+                explained=bool(check.away) or check.name in behind_uplink,
             )
         else:
             yield ListedUnwatched(subject=check.name, kind=CHECK, state=SEEN)
@@ -274,19 +314,27 @@ def _command_rows(check: ListedCheck, with_undecided: bool) -> Iterator[ListedUn
 
 
 def contact_rows(contacts: Listing, reported: Iterable[ListedUnwatched]) -> Iterator[ListedUnwatched]:
-    """Yields a row for each contact. `reported`: those for which something waits on a host."""
-    waits = {
-        row.subject: row for row in sorted(reported, key=lambda row: row.since_ms or 0) if row.kind == CONTACT
-    }
+    """Yields a row for each contact. `reported` has the hosts' rows about undelivered notifications."""
+    # If several hosts report the same contact, the longest wait wins.
+    by_wait = sorted(reported, key=lambda row: row.since_ms or 0)
+    waits = {row.subject: row for row in by_wait if row.kind == CONTACT}
     for contact in CONTACTS.parse(contacts.rows):
-        wait, is_partial = waits.pop(contact.name, None), contact.last_sent_at_ms == contact.last_tried_at_ms
-        row = ListedUnwatched(subject=contact.name, reason=contact.last_error or "", kind=CONTACT)
-        if wait is not None and contact.last_error and not is_partial:
-            since_ms = min(wait.since_ms or 0, max(0, wall_ms() - (contact.last_sent_at_ms or 0)))
-            yield replace(row, since_ms=since_ms, lost=True)
-        else:
-            since_ms = max(0, wall_ms() - (contact.last_tried_at_ms or contact.at_ms))
-            yield replace(row, since_ms=since_ms) if contact.last_error else replace(row, state=SEEN)
-    for wait in waits.values():  # those of contact files
-        is_failing = wait.reason or (wait.since_ms or 0) > UNANSWERED_MS
+        yield _contact_row(contact, waits.pop(contact.name, None))
+
+    # The remaining contacts are defined in files, so the list `contacts` doesn't include them.
+    for wait in waits.values():
+        is_failing = wait.reason or (wait.since_ms or 0) > UNDELIVERED_MS
         yield wait if is_failing else ListedUnwatched(subject=wait.subject, kind=CONTACT, state=SEEN)
+
+
+def _contact_row(contact: ListedContact, wait: ListedUnwatched | None) -> ListedUnwatched:
+    row = ListedUnwatched(subject=contact.name, reason=contact.last_error or "", kind=CONTACT)
+    if not contact.last_error:
+        return replace(row, state=SEEN)
+
+    # An attempt that both counts as sent and has an error was delivered in part.
+    is_partial = contact.last_sent_at_ms == contact.last_tried_at_ms
+    if wait is not None and not is_partial:
+        since_sent_ms = max(0, wall_ms() - (contact.last_sent_at_ms or 0))
+        return replace(row, since_ms=min(wait.since_ms or 0, since_sent_ms), lost=True)
+    return replace(row, since_ms=max(0, wall_ms() - (contact.last_tried_at_ms or contact.at_ms)))

@@ -1,10 +1,10 @@
-"""The method `watch`: rows and events as they change, for consoles. Each watcher gets only changes that it hasn't
-seen."""
+"""Serves `watch`, which streams node rows and events to consoles: first the full state, and then only the changes."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import math
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
@@ -17,38 +17,44 @@ from agent.core.api.lists import Row
 from agent.core.api.watch import WatchFrame, WatchRequest
 from agent.mesh.federation.federation import Federation
 from agent.mesh.inventory.inventory import Inventory
+from agent.mesh.inventory.inventory_entry import Entry
 from agent.mesh.network.call_params import ROWS_A_FRAME, checked_count
 from agent.process.event import Event
 from agent.process.event_log import wall_ms
-from agent.rpc.member_rows import MemberRows, stamp
+from agent.rpc.member_rows import MemberRows, row_version
 from agent.rpc.node_table import NodeTable
+from discovery.directory import RemoteNode
 from discovery.identity import id_text
 from discovery.lifecycle import Evidence
 from discovery.links import Link
 from discovery.member import Member
 from discovery.swim import Swim
 
+logger = logging.getLogger(__name__)
+
 FRAME_GAP_S = 0.1
 KEEPALIVE_S = 1.0
 EVENTS_DEFAULT = 200
 UNHEARD_PROBES = 4
-"""Probe intervals without an answer of any host after which a console says so."""
+"""Number of probe intervals without a packet from any host after which a console reports that its data is stale."""
 
 
 class Watchers(set["_Watcher"]):
-    """The open `watch` streams of this node. They depend on no other part, so that every part can report changes to
-    them."""
+    """The open `watch` streams of this node.
+
+    The set depends on no other component, so that every component can report changes to it.
+    """
 
     def __init__(self, changed_members: set[int]) -> None:
         self.changed_members = changed_members
-        """Members whose rows have changed since the watchers were told."""
+        """Ids of the members whose changes haven't been queued for the watchers yet."""
 
     def is_open_since(self, at_s: float) -> bool:
+        """Returns True if any current stream was opened at or before the monotonic time `at_s`."""
         return any(watcher.began_s <= at_s for watcher in self)
 
     def changed(self, remotes: Iterable[int] = ()) -> None:
-        """Wakes every watcher, because a row or an event has changed. `remotes` are the changed nodes of other
-        meshes."""
+        """Wakes all watchers after a row or event has changed. `remotes` has the ids of changed nodes in other meshes."""
         if not self:
             self.changed_members.clear()  # a new watcher begins with all members
         for watcher in self:
@@ -79,36 +85,40 @@ class WatchMethods:
         self._watchers = watchers
         self._counters = counters
         self._changed_members = watchers.changed_members
-        self._heard_at = -math.inf
-        """Time of an answer of a host, read again when it is too old."""
+        self._last_packet_s = -math.inf
+        """Cached time of the latest packet from any host. It is recomputed only when it looks too old."""
         self._own_stamp: object = None
         self._absence_version: object = None
-        """State of the inventory and of the commands that wait for nodes, as the watchers were told."""
+        """The inventory's version and the queued commands at the time of the last frame, to detect changes in either."""
 
     async def watch(self, link: Link, request: WatchRequest) -> AsyncGenerator[WatchFrame, None]:
-        """Yields a full frame with rows and events, then the changes: at most 10 frames a second, and at least one.
-        With `all` also the rows of missing nodes."""
-        meshes = self._federation
+        """Yields a full frame with rows and events, and then between 1 and 10 frames a second with the changes.
+
+        `all` includes the rows of offline nodes.
+        """
+        federation = self._federation
         watcher = _Watcher(with_missing=request.get("all", False))
         past_events = checked_count("events", request.get("events", EVENTS_DEFAULT))
         try:
             with (
-                meshes.directory_client.reading(),
+                federation.directory_client.reading(),
                 self._context.events.subscribe(past_events) as feed,
             ):
-                await meshes.directory_client.ready()
+                await federation.directory_client.ready()
                 if self._swim.is_calm:
                     await self._table.refresh_vitals()
                 self._watchers.add(watcher)
+                logger.debug("opened a watch stream; %d are open", len(self._watchers))
                 watcher.changed = dict.fromkeys((self._swim.local.id, *self._swim.members))
-                watcher.remotes.update(member.id for _, member in meshes.remote_nodes())
+                watcher.remotes.update(member.id for _, member in federation.remote_nodes())
+
                 full = True
                 while True:
                     watcher.wake.clear()
                     sent_at = time.monotonic()
                     frame = self._frame(watcher, feed.take(), full=full)
                     if watcher.changed or len(frame["rows"]) >= ROWS_A_FRAME:
-                        watcher.wake.set()
+                        watcher.wake.set()  # more rows may be pending than fit into this frame
                     yield frame
                     full = False
                     with contextlib.suppress(TimeoutError):
@@ -119,14 +129,14 @@ class WatchMethods:
             self._watchers.discard(watcher)
 
     async def whole_frame(self) -> WatchFrame:
-        """Returns one full frame with all rows, however many, and without events."""
+        """Returns a single frame with all rows, regardless of the frame size limit, and without events."""
         with self._federation.directory_client.reading():
             await asyncio.gather(self._federation.directory_client.ready(), self._table.refresh_vitals())
             return {**self._frame(_Watcher(), [], full=True), "rows": self._table.rows(away=True)}
 
     def _frame(self, watcher: _Watcher, events: list[Event], *, full: bool) -> WatchFrame:
-        """Returns the next frame for a watcher, and notes what it contains."""
-        meshes = self._federation
+        """Builds a watcher's next frame, and marks its contents as sent."""
+        federation = self._federation
         table = self._table
         now = time.monotonic()
         table.request_vitals()
@@ -134,28 +144,30 @@ class WatchMethods:
         rows, gone = self._own_rows(watcher, now)
         gone |= self._add_missing_rows(watcher, rows)
         remote_gone = self._add_remote_rows(watcher, rows, now)
-        new_counters = {code: n for code, n in self._counters().items() if watcher.counters.get(code) != n}
+        new_counters = {
+            code: count for code, count in self._counters().items() if watcher.counters.get(code) != count
+        }
         watcher.counters.update(new_counters)
+
         frame: WatchFrame = {
             "full": full,
             "more": bool(watcher.changed),
             "at_ms": wall_ms(),
             "rows": rows + (table.spawned_rows() if full else []),
-            "gone": [id_text(g) for g in (gone | remote_gone) - {int(str(row["id"]), 16) for row in rows}],
+            "gone": [
+                id_text(node) for node in (gone | remote_gone) - {int(str(row["id"]), 16) for row in rows}
+            ],
             "events": events,
             "counters": new_counters,
         }
         if not self._swim.local.record.is_host:
             frame["unheard_ms"] = self._unheard_ms(now)
-        if (
-            full
-            or remote_gone
-            or now - watcher.meshes_sent_at >= KEEPALIVE_S
-            or meshes.version != watcher.meshes_version
-        ):
-            watcher.meshes_version = meshes.version
+
+        are_meshes_due = now - watcher.meshes_sent_at >= KEEPALIVE_S
+        if full or remote_gone or are_meshes_due or federation.version != watcher.meshes_version:
+            watcher.meshes_version = federation.version
             watcher.meshes_sent_at = now
-            frame["meshes"] = meshes.rows()
+            frame["meshes"] = federation.rows()
         if full:
             record = self._swim.local.record
             frame["me"] = {
@@ -169,31 +181,38 @@ class WatchMethods:
         return frame
 
     def _unheard_ms(self, now: float) -> int | None:
-        """Returns the time since any host has answered this console or workstation, if one should have by now. Its rows
-        are that old, although frames go on."""
+        """Returns the time since this console or workstation last received a packet from a host, or None if none is overdue.
+
+        Frames continue during a network outage, so this value shows how stale their rows are.
+        """
         timeout_s = UNHEARD_PROBES * self._swim.config.probe_interval_s
-        if now - self._heard_at < timeout_s:
+        if now - self._last_packet_s < timeout_s:
             return None
         hosts = [member for member in self._swim.members.values() if member.record.is_host]
-        self._heard_at = max([self._heard_at, *(member.last_seen for member in hosts)])
+        self._last_packet_s = max([self._last_packet_s, *(member.last_seen for member in hosts)])
         silent = (
             entry.record.is_host
             and entry.known.gone is not None
             and entry.known.gone.evidence is Evidence.SILENT
             for entry in self._inventory.away()
         )
-        is_missed = any(member.present for member in hosts) or any(silent)
-        unheard_s = now - self._heard_at
-        return round(unheard_s * 1000) if is_missed and timeout_s <= unheard_s < math.inf else None
+        # No packets are expected if all hosts are known to have shut down.
+        expects_packets = any(member.present for member in hosts) or any(silent)
+        unheard_s = now - self._last_packet_s
+        if expects_packets and timeout_s <= unheard_s < math.inf:
+            return round(unheard_s * 1000)
+        return None
 
     def _distribute_changes(self) -> None:
-        """Adds the changed members to the list of each watcher. Dead members may have been forgotten since the last
-        call."""
-        swim, version = self._swim, (self._inventory.version, self._member_rows.orders)
-        if (own_stamp := stamp(swim.local)) != self._own_stamp:
+        """Queues the members that have changed since the last call for every watcher."""
+        swim = self._swim
+        version = (self._inventory.version, self._member_rows.orders)
+        own_stamp = row_version(swim.local)
+        if own_stamp != self._own_stamp:
             self._own_stamp = own_stamp
             self._changed_members.add(swim.local.id)
         if version != self._absence_version:
+            # A dead member may have been forgotten, or its queued commands may have changed.
             self._absence_version = version
             self._changed_members |= swim.members.keys() - swim.present.keys()
         for watcher in self._watchers:
@@ -210,59 +229,75 @@ class WatchMethods:
         gone: set[int] = set()
         for node in list(islice(changed, ROWS_A_FRAME)):
             del changed[node]
-            member = self._in_view(node)
+            member = self._visible_member(node)
             if member is None:
-                if sent.pop(node, self) is not self:
+                if node in sent:
+                    del sent[node]
                     gone.add(node)
                 continue
-            past = swim.load_history.get(node)
-            history = node not in sent or sent[node] is not past
-            rows.append(self._table.row(member, now, others=others, history=history))
-            sent[node] = past
+            cpu_history = swim.load_history.get(node)
+            is_history_new = node not in sent or sent[node] is not cpu_history
+            rows.append(self._table.row(member, now, others=others, history=is_history_new))
+            sent[node] = cpu_history
         return rows, gone
 
-    def _in_view(self, node: int) -> Member | None:
-        """Returns a node of this mesh, or None if it is gone, or dead and forgotten."""
+    def _visible_member(self, node: int) -> Member | None:
+        """Returns the member of this mesh with this id, or None if it was evicted, or is dead and forgotten."""
         member = self._swim.local if node == self._swim.local.id else self._swim.members.get(node)
         if member is None or (not member.present and self._inventory.is_forgotten(member.record)):
             return None
         return member
 
     def _add_missing_rows(self, watcher: _Watcher, rows: list[Row]) -> set[int]:
-        """Adds the rows of nodes that went missing, as many as fit. Returns the ids of those that are back or
-        forgotten. Does nothing while no node comes or goes."""
+        """Appends the new or changed rows of offline nodes to `rows`, as many as fit into the frame.
+
+        Returns the ids of the previously sent offline nodes that the watcher should remove.
+        """
         if not watcher.with_missing:
             return set()
-        meshes, sent = self._federation, watcher.sent_missing
-        entries = {entry.id: entry for entry in self._inventory.away() if self._in_view(entry.id) is None}
-        remote_missing, version = (
-            meshes.missing_nodes.all(),
-            (self._inventory.version, meshes.missing_nodes.version, self._member_rows.orders),
-        )
+        federation = self._federation
+        sent = watcher.sent_missing
+        entries = {
+            entry.id: entry for entry in self._inventory.away() if self._visible_member(entry.id) is None
+        }
+        remote_missing = federation.missing_nodes.all()
+        version = (self._inventory.version, federation.missing_nodes.version, self._member_rows.orders)
         if entries.keys() | remote_missing.keys() == sent.keys() and version == watcher.missing_version:
             return set()
-        now, now_ms = time.monotonic(), wall_ms()
-        for node in (*entries, *remote_missing):
-            if len(rows) >= ROWS_A_FRAME:
-                break
-            stamp: object = (
-                (entries[node].row_stamp, self._member_rows.orders.get(node))
-                if node in entries
-                else remote_missing[node].signed
-            )
-            if sent.get(node) != stamp:
-                sent[node] = stamp
-                rows.append(
-                    self._member_rows.missing_row(entries[node], now, now_ms)
-                    if node in entries
-                    else self._member_rows.remote_missing_row(remote_missing[node], now)
-                )
-        else:
+
+        if self._append_changed_missing(rows, sent, entries, remote_missing):
             watcher.missing_version = version
         gone = sent.keys() - entries.keys() - remote_missing.keys()
         for node in gone:
             del sent[node]
-        return {node for node in gone if self._in_view(node) is None and meshes.directory.find(node) is None}
+        return {
+            node
+            for node in gone
+            if self._visible_member(node) is None and federation.directory.find(node) is None
+        }
+
+    def _append_changed_missing(
+        self,
+        rows: list[Row],
+        sent: dict[int, object],
+        entries: Mapping[int, Entry],
+        remote: Mapping[int, RemoteNode],
+    ) -> bool:
+        """Appends the offline nodes' rows whose version isn't in `sent`. Returns False if the frame fills up first."""
+        now = time.monotonic()
+        now_ms = wall_ms()
+        for node in (*entries, *remote):
+            if len(rows) >= ROWS_A_FRAME:
+                return False
+            if node in entries:
+                version = (entries[node].row_stamp, self._member_rows.orders.get(node))
+                if sent.get(node) != version:
+                    sent[node] = version
+                    rows.append(self._member_rows.missing_row(entries[node], now, now_ms))
+            elif sent.get(node) != remote[node].signed:
+                sent[node] = remote[node].signed
+                rows.append(self._member_rows.remote_missing_row(remote[node], now))
+        return True
 
     def _add_remote_rows(self, watcher: _Watcher, rows: list[Row], now: float) -> set[int]:
         """Adds changed rows of other meshes, as many as fit. Returns the ids of departed nodes."""
@@ -284,22 +319,23 @@ class WatchMethods:
 
 
 class _Watcher(msgspec.Struct, eq=False):
-    """One `watch` stream, with everything that it has sent."""
+    """The state of one `watch` stream: the data already sent, and the rows still to send."""
 
     with_missing: bool = False
-    """True if it shows missing nodes."""
+    """True if the stream includes offline nodes."""
     began_s: float = msgspec.field(default_factory=time.monotonic)
     sent_missing: dict[int, object] = msgspec.field(default_factory=dict)
+    """The version of each offline node's row that was last sent, by node id."""
     missing_version: object = None
     wake: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
     changed: dict[int, None] = msgspec.field(default_factory=dict)
-    """Members whose rows it still has to send, in this order."""
+    """Ordered set of the member ids whose rows still have to be sent."""
     sent: dict[int, bytes | None] = msgspec.field(default_factory=dict)
-    """Members whose rows it has sent, with the processor history that it sent for them."""
+    """The CPU history that was last sent, by id, for each member whose row was sent."""
     counters: dict[str, int] = msgspec.field(default_factory=dict)
     remotes: set[int] = msgspec.field(default_factory=set)
-    """Nodes of other meshes whose rows have changed since."""
+    """Ids of the nodes in other meshes whose rows still have to be sent."""
     sent_remotes: dict[int, object] = msgspec.field(default_factory=dict)
-    """Nodes of other meshes that it has sent, with their state."""
+    """The state that was last sent for each node in another mesh, by id."""
     meshes_version: int = -1
     meshes_sent_at: float = 0.0

@@ -35,7 +35,7 @@ BROKEN = {
     "agent.mesh.network.advertise:AdvertisedAddrs.watch": "addresses",
     "agent.mesh.network.connections:ConnectionPool._keep_link": "links",
     "agent.mesh.network.clock_skew:ClockSkew.note": "clock",
-    "agent.node.launch:GroupSocket.begin": "group socket",
+    "agent.node.group_socket:GroupSocket.begin": "group socket",
     "agent.process.build_id:CodeWatch.check": "upkeep",
     "agent.rpc.watch_methods:Watchers.changed": "views",
 }
@@ -48,7 +48,7 @@ BROKEN_ONCE = {
     "agent.mesh.federation.federation:Federation.start": "federation",
     "agent.mesh.inventory.inventory:Inventory.update_ended": "inventory",
     "agent.mesh.network.seeds:Seeds.start": "seeds",
-    "agent.rpc.member_rows:MemberRows.keep_admin_state": "members",
+    "agent.rpc.member_rows:MemberRows.apply_admin_state": "members",
 }
 """Parts that the test's node needs in order to join and to start its daemon."""
 NOT_REPEATED = {"RunningCommands.adopt"}
@@ -65,7 +65,7 @@ def _break(method: str, folder: Path) -> None:
     owner = pkgutil.resolve_name(path)
     working, calls = getattr(owner, name), 0
     # The rows get their first state while they are made, which is no subscription.
-    failing_call = 2 if name == "keep_admin_state" else 1
+    failing_call = 2 if name == "apply_admin_state" else 1
 
     def broken(*args: Any, **kwargs: Any) -> Any:
         nonlocal calls

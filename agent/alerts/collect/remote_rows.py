@@ -20,7 +20,7 @@ from agent.core.lists.listing import Query
 from agent.core.lists.problem import Problem
 from agent.mesh.federation.federation import Federation
 from agent.process.ticker import is_node_idle
-from agent.rpc.evaluated_rows import judged_rows, whole_list
+from agent.rpc.evaluated_rows import gather_for_evaluation, whole_list
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import BUILTIN
 from agent.views.registry import SECOND_NAMES, VIEWS
@@ -92,7 +92,7 @@ class RemoteRows:
         if view == "meshes":
             return await self.meshes.rows(only_watched=self.is_brief(view)), set()
         spec = LISTS[view]
-        found = await judged_rows(
+        found = await gather_for_evaluation(
             self._sources.gather, spec, self._mesh, brief=self.is_brief(view), announced=announced
         )
         rows = VIEWS[view].items(spec.split_rows(found.rows), now)

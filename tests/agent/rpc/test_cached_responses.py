@@ -8,7 +8,7 @@ import pytest
 
 from agent.core.lists.listing import UNREAD
 from agent.core.lists.services import SERVICES
-from agent.rpc.cached_responses import KEPT_S, NEWS_S, KeptAnswers
+from agent.rpc.cached_responses import SETTLE_S, TTL_S, ResponseCache
 
 UNIT = {"name": "a.service", "kind": "unit", "state": "running", "since_ms": 1000}
 WELL = {"rows": [UNIT]}
@@ -20,8 +20,8 @@ def host(number=1, received=0.0):
 
 
 def kept(*answers):
-    found = KeptAnswers(SERVICES)
-    found.keep(answers, NOW)
+    found = ResponseCache(SERVICES)
+    found.store(answers, NOW)
     return found
 
 
@@ -29,14 +29,14 @@ def test_only_the_host_with_news_is_asked_and_rows_of_the_other_grow_older():
     quiet, changed = host(1), host(2)
     answers = kept((quiet, WELL), (changed, WELL))
     changed.change_key = ("alive", "a unit has failed")
-    assert answers.take([quiet, changed], NOW + 60) == (
+    assert answers.lookup([quiet, changed], NOW + 60) == (
         [changed],
         [(quiet, {"rows": [UNIT | {"since_ms": 61_000}]})],
     )
 
 
 def test_quiet_host_is_asked_after_a_while_all_the_same():
-    assert kept((host(), WELL)).take([host()], NOW + KEPT_S) == ([host()], [])
+    assert kept((host(), WELL)).lookup([host()], NOW + TTL_S) == ([host()], [])
 
 
 @pytest.mark.parametrize(
@@ -44,9 +44,9 @@ def test_quiet_host_is_asked_after_a_while_all_the_same():
     [
         (host(), {"rows": [UNIT | {"state": "failed"}]}),
         (host(), WELL | {UNREAD: [{"source": "docker", "reason": "no answer"}]}),
-        (host(received=NOW - NEWS_S + 1), WELL),
+        (host(received=NOW - SETTLE_S + 1), WELL),
     ],
     ids=["trouble", "a source that was not read", "fresh news"],
 )
 def test_answer_that_may_change_unannounced_is_not_kept(member, answer):
-    assert kept((member, answer)).take([member], NOW + 1) == ([member], [])
+    assert kept((member, answer)).lookup([member], NOW + 1) == ([member], [])

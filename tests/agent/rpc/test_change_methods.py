@@ -12,7 +12,7 @@ from agent.core.lists.listing import Query
 from agent.host.changes.change import CHANGES_KIND, Change, record_bodies
 from agent.mesh.federation.fanout import Responses
 from agent.process.event_log import wall_ms
-from agent.rpc.change_methods import ChangeMethods, interleaved
+from agent.rpc.change_methods import ChangeMethods, interleave_by_node
 from discovery.identity import id_text
 from tests.agent.chain.feed_stores import ME, OTHER, copied, opened
 
@@ -31,7 +31,7 @@ def test_changes_of_a_departed_node_come_from_every_copy_of_its_journal(tmp_path
             await theirs.append(chain, CHANGES_KIND, body, at_ms=now_ms - 2000)
             await copied(theirs, mine, chain)
             methods = make_methods(mine)
-            here = await methods.known_rows(Query(since_ms=0, nodes=(GONE,)))
+            here = await methods.stored_rows(Query(since_ms=0, nodes=(GONE,)))
             newer = {**here[0], "at_ms": now_ms - 1000, "subject": "/etc/new"}
             methods.answer = {"rows": [*here, newer]}
             return here, await methods.departed_rows(Query(since_ms=0, nodes=(GONE,)), lambda change: True)
@@ -69,4 +69,4 @@ def test_node_with_many_changes_does_not_push_out_older_ones_of_another():
     rows = [{"node_id": "dead", "at_ms": at} for at in (1, 2)] + [
         {"node_id": "busy", "at_ms": at} for at in range(3, 9)
     ]
-    assert [row["at_ms"] for row in interleaved(rows)] == [8, 2, 7, 1, 6, 5, 4, 3]
+    assert [row["at_ms"] for row in interleave_by_node(rows)] == [8, 2, 7, 1, 6, 5, 4, 3]

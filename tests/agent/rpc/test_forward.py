@@ -48,7 +48,7 @@ class Lossy:
 def call_over(way: Lossy) -> tuple[Any, str]:
     target: Any = SimpleNamespace(id=OTHER)
     forwarder = Forwarder(cast(Any, None), cast(Any, None), cast(Any, None), cast(Any, way))
-    return asyncio.run(forwarder.call_repeatedly(target, raw("op"), {}, 1.0))
+    return asyncio.run(forwarder.call_with_retries(target, raw("op"), {}, 1.0))
 
 
 def passing() -> Forwarder:
@@ -114,7 +114,7 @@ def test_challenge_after_many_attempts_is_not_ahead_of_target() -> None:
         async def resolve_target(self, link: Any, text: str) -> Any:
             return SimpleNamespace(id=OTHER, record=SimpleNamespace(name="far"))
 
-        async def call_repeatedly(self, *asked: Any) -> tuple[Any, str]:
+        async def call_with_retries(self, *asked: Any) -> tuple[Any, str]:
             await asyncio.sleep(0.2)
             return {"wall_ms": 1_000_000, "nonce": "n"}, "relay"
 

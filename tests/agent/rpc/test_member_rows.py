@@ -13,7 +13,7 @@ from agent.core.lists.nodes import ListedNode
 from agent.core.ops.order_args import OrderArgs
 from agent.mesh.inventory.inventory_entry import DepartedNode, Entry, KnownNode
 from agent.process.event_log import wall_ms
-from agent.rpc.member_rows import MemberRows, spawned_row, stamp
+from agent.rpc.member_rows import MemberRows, row_version, spawned_row
 from agent.views.node_row import NodeRow
 from discovery import wire
 from discovery.directory import RemoteNode
@@ -73,7 +73,7 @@ def test_row_has_all_keys_and_none_for_unknown_values() -> None:
 def test_row_says_who_has_put_a_node_out_of_service(changes: dict[str, Any], op: str | None) -> None:
     rows = view()
     begun = {word: Planned(word, 1, "new disk") for word in ("cordon", "drain", "maintenance")}
-    rows.keep_admin_state(AdminState({id_text(KEY.id): Desired(planned=begun)}))
+    rows.apply_admin_state(AdminState({id_text(KEY.id): Desired(planned=begun)}))
     planned = rows.row(member(**changes), 100.0, others=1)["planned"]
     assert (planned and (planned["op"], planned["by"], planned["reason"])) == (op and (op, op, "new disk"))
 
@@ -90,7 +90,7 @@ def test_row_has_the_commands_that_wait_for_a_node() -> None:
         )
         for within_ms, ended in ((1, None), (60_000, None), (60_000, "done"))
     )
-    rows.keep_admin_state(AdminState(orders={"late": late, "waiting": waiting, "done": done}))
+    rows.apply_admin_state(AdminState(orders={"late": late, "waiting": waiting, "done": done}))
     row = rows.row(member(), 100.0, others=1)
     assert row["orders"] == [{"id": "waiting", "op": "drain", "by": "ops", "until_ms": now_ms - 9 + 60_000}]
     assert NodeRow(row, 0.0).orders_text.startswith("when it is back: drain by ops, until ")
@@ -129,7 +129,7 @@ def test_every_field_of_a_record_is_in_the_row_or_only_for_nodes() -> None:
 
 def test_row_of_member_behind_nat_says_so_and_names_no_problem() -> None:
     seen = view()
-    seen.lost, seen.is_across_nat = {KEY.id: 90.0}, lambda member: True
+    seen.udp_unreachable, seen.is_across_nat = {KEY.id: 90.0}, lambda member: True
     row = seen.row(member(outside=bytes([192, 0, 2, 2])), 100.0, others=1)
     assert (row["behind_nat"], row["reason"]) == (True, None)
 
@@ -137,7 +137,7 @@ def test_row_of_member_behind_nat_says_so_and_names_no_problem() -> None:
 def test_row_of_member_without_udp_names_the_problem() -> None:
     seen = view()
     assert seen.row(member(reason="cordoned"), 100.0, others=1)["udp"] is True
-    seen.lost = {KEY.id: 90.0}
+    seen.udp_unreachable = {KEY.id: 90.0}
     row = seen.row(member(reason="cpu over 95 %"), 100.0, others=1)
     assert row["udp"] is False and row["state"] == "alive"
     assert row["reason"] == "cpu over 95 %; UDP is blocked between it and me"
@@ -214,16 +214,16 @@ def test_deadline_counts_down_from_arrival_of_record() -> None:
 
 def test_stamp_changes_with_visible_values() -> None:
     one = member()
-    before = stamp(one)
+    before = row_version(one)
     one.last_seen += 0.2
-    assert stamp(one) == before
+    assert row_version(one) == before
     one.suspect_since = 100.0
-    assert stamp(one) != before
+    assert row_version(one) != before
 
 
 def test_history_is_processor_load_sent_by_node() -> None:
     seen, one = view(), member()
-    seen.past = {one.id: bytes([0, wire.PAST_UNKNOWN, 24, 200])}
+    seen.cpu_history = {one.id: bytes([0, wire.PAST_UNKNOWN, 24, 200])}
     assert seen.row(one, 101.0, others=1, history=True)["history"] == [0, None, 120, 1000]
     assert seen.row(member(OTHER), 101.0, others=1, history=True)["history"] == []
 

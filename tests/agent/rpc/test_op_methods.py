@@ -22,7 +22,7 @@ class Node:
     def __init__(self, target=None):
         self.context = MagicMock()
         self.submit = AsyncMock(return_value={"result": "done", "op_id": "id"})
-        self.call_repeatedly = AsyncMock(return_value=({"result": "done"}, "relay"))
+        self.call_with_retries = AsyncMock(return_value=({"result": "done"}, "relay"))
         self.resolve_target = AsyncMock(return_value=target)
         self.claim_token = AsyncMock(return_value={})
         self.refuse_twins = Mock(side_effect=Refused("twins", "two hosts have this key"))
@@ -56,9 +56,9 @@ def test_forwarded_op_is_unchanged_and_recorded_unless_it_never_left():
     node = Node(Mock(id=2))
     request = signed("cordon")
     assert asyncio.run(node.methods.op(LINK, request))["route"] == "relay"
-    assert node.call_repeatedly.await_args.args[2] == request
+    assert node.call_with_retries.await_args.args[2] == request
     for maybe_arrived, results in ((False, ["done"]), (True, ["done", "unknown"])):
-        node.call_repeatedly.side_effect = Unreachable("no response", maybe_arrived=maybe_arrived)
+        node.call_with_retries.side_effect = Unreachable("no response", maybe_arrived=maybe_arrived)
         with pytest.raises(Unreachable):
             asyncio.run(node.methods.op(LINK, request))
         assert [record.args[1]["result"] for record in node.context.journal.append.call_args_list] == results

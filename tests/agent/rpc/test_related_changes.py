@@ -40,7 +40,7 @@ def page_of(
     async def began_ms() -> int | None:
         return None if began_ago_ms is None else wall_ms() - began_ago_ms
 
-    async def known_rows(query: Query, wanted: Any) -> list[dict[str, Any]]:
+    async def stored_rows(query: Query, wanted: Any) -> list[dict[str, Any]]:
         node = int(query.nodes[0], 16)
         rows = [change(node, 10 * MINUTE_MS), change(node, 5 * MINUTE_MS, "3"), change(node, 1)]
         return [each for each in rows if each["at_ms"] >= query.since_ms]
@@ -58,7 +58,7 @@ def page_of(
         return SimpleNamespace(id=node, record=SimpleNamespace(name=f"web-{node}", host=host))
 
     changes = SimpleNamespace(
-        known_rows=known_rows, departed_rows=known_rows, call=call, spec_rows=lambda query: []
+        stored_rows=stored_rows, departed_rows=stored_rows, call=call, spec_rows=lambda query: []
     )
     fanout = SimpleNamespace(live_members=lambda: [member(WELL, b"b"), member(ILL, b"c"), member(4, b"a")])
     made = RelatedChanges(
@@ -71,8 +71,8 @@ def page_of(
     link: Any = SimpleNamespace(login=SimpleNamespace(kind=login))
 
     async def twice() -> dict[str, Any]:
-        await made.added_to(page)(link, {})
-        found: dict[str, Any] = await made.added_to(page)(link, {})
+        await made.with_changes(page)(link, {})
+        found: dict[str, Any] = await made.with_changes(page)(link, {})
         assert len(calls) <= 1, "the second answer is the one that is known"
         return found
 

@@ -17,7 +17,7 @@ from discovery.identity import id_text
 def test_request_to_a_frozen_agent_ends_when_the_node_is_declared_dead(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(remote_logs, "BACK_CHECK_S", 0.001)
+    monkeypatch.setattr(remote_logs, "PRESENCE_POLL_S", 0.001)
     member = Mock(id=2, present=True, record=Mock(mesh="lab"))
 
     async def frozen(*_: object) -> AsyncGenerator[LogMessage, None]:

@@ -12,7 +12,7 @@ from agent.core.api.search import SEARCH
 from agent.core.lists.listing import Listing, Query
 from agent.core.unanswered import Unanswered
 from agent.host.log_query import LogQuery
-from agent.rpc.search_hits import HITS_MAX, KEPT_OF_EACH_KIND, TEXT_CHARS, Hits, newest_hits
+from agent.rpc.search_hits import HITS_MAX, RESERVED_PER_KIND, TEXT_CHARS, Hits, newest_hits
 from agent.rpc.search_methods import SearchMethods
 from discovery.errors import Refused, RemoteError
 from tests.agent.mesh.federation.fanouts import FanoutOver
@@ -28,7 +28,7 @@ def test_newest_hits_are_kept_and_a_loud_log_hides_no_alert() -> None:
     found = newest_hits([*lines, *(hit(at, "alert") for at in range(200)), hit(None, "daemon")])
     assert len(found) == HITS_MAX and found[0] is lines[-1]
     assert [row["at_ms"] for row in found if row["where"] == "alert"] == list(range(199, 99, -1))
-    assert KEPT_OF_EACH_KIND == 100 and found[-1] == hit(None, "daemon")
+    assert RESERVED_PER_KIND == 100 and found[-1] == hit(None, "daemon")
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ class FakeSearch:
         found.add(where, 1, "web", "boom")
         return found
 
-    async def records(self, query: LogQuery, *, audit: bool, redacted: bool, every: bool = False) -> Hits:
+    async def records(self, query: LogQuery, *, audit: bool, redacted: bool, mesh_wide: bool = False) -> Hits:
         return self._one(query, "event")
 
     async def logs(self, query: LogQuery) -> Hits:
