@@ -22,26 +22,29 @@ RANKS = {state: rank for rank, state in enumerate(ALERTS.fields["state"].words)}
 
 
 class AlertRow(ReportedRow):
-    """Shows one alert."""
+    """A row of the alerts view."""
 
     __slots__ = ("fields", "name", "rank", "state", "subject", "to")
 
     def __init__(self, data: Mapping[str, object], now: float) -> None:
         super().__init__(data, now)
         self.fields = alert = typed_row(ListedAlert, data)
-        self.name, self.subject, self.state = alert.name, alert.subject or "", alert.state
-        self.reason, self.to = alert.text or "", ", ".join(alert.to)
+        self.name = alert.name
+        self.subject = alert.subject or ""
+        self.state = alert.state
+        self.reason = alert.text or ""
+        self.to = ", ".join(alert.to)
         self.id = alert.id or f"{self.mesh}/{self.name}/{self.subject}"
         self.rank = RANKS.get(self.state, len(RANKS))
 
     def age_ms(self, now: float) -> float | None:
-        """Milliseconds for which the alert has fired, or has been over."""
+        """Returns the milliseconds since the alert fired, or since it resolved."""
         since = self.fields.since_ms
         return None if since is None else since + (now - self.received) * 1000
 
     @property
     def note(self) -> str:
-        """Reason why a notification failed, or the person who acked the alert."""
+        """The reason why a notification failed or is held back, such as `acked by ops`."""
         return self.fields.reason or ""
 
     @property
@@ -51,7 +54,7 @@ class AlertRow(ReportedRow):
 
     @property
     def operator(self) -> str:
-        """Name of the operator who has acked or silenced the alert; empty if nobody has."""
+        """Name of the operator who acknowledged or silenced the alert, or an empty string."""
         return self.fields.operator or ""
 
     @property
@@ -61,29 +64,32 @@ class AlertRow(ReportedRow):
         return value if isinstance(value, str) else ""
 
     def operator_text(self) -> str:
-        """Returns `ops: new disk is coming`, or `ops until 12-24 15:20: …` for a silence."""
-        until_ms = self.fields.until_ms if self.state == "silenced" else None
-        until = "" if until_ms is None else f" until {formatting.minute(until_ms)}"
-        text = self.operator + until
-        return ": ".join(filter(None, (text, self.fields.note))) if self.operator else ""
+        """Describes the acknowledgement or silence, as in `ops until 12-24 15:20: new disk`. Empty without either."""
+        if not self.operator:
+            return ""
+        text = self.operator
+        if self.state == "silenced" and self.fields.until_ms is not None:
+            text += f" until {formatting.minute(self.fields.until_ms)}"
+        return f"{text}: {self.fields.note}" if self.fields.note else text
 
     def notified_text(self, context: CellContext | None = None) -> str:
         """Returns `oncall 12:03:11`: the receivers and the time of the last notification; empty before the first."""
-        if (at_ms := self.fields.told_at_ms) is None:
+        at_ms = self.fields.told_at_ms
+        if at_ms is None:
             return ""
         names = self.to if self.fields.notified is None else ", ".join(self.fields.notified)
         return " ".join(filter(None, (names, (context or CellContext()).time_text(at_ms))))
 
     def upcoming_text(self) -> str:
-        """Returns who will be notified later because of a route, and when; empty if nobody will."""
+        """Lists the receivers that a route will notify later, with the times. Empty if there are none."""
         parts = []
-        for each in self.fields.upcoming:
-            verb = "escalates to" if each.escalation else "will notify"
-            parts.append(f"{verb} {clean(each.to)} at {formatting.minute(each.at_ms)}")
+        for upcoming in self.fields.upcoming:
+            verb = "escalates to" if upcoming.escalation else "will notify"
+            parts.append(f"{verb} {clean(upcoming.to)} at {formatting.minute(upcoming.at_ms)}")
         return "; ".join(parts)
 
     def detail(self, now: float) -> str:
-        """Returns the line below an alert whose message is held back; empty for others. An operator has a column."""
+        """Explains why the alert's notification is delayed or undelivered. Empty if it isn't."""
         until = self.fields.held_until
         if self.fields.not_sent:
             retry = f"retrying until {until}" if until else ""
@@ -92,30 +98,42 @@ class AlertRow(ReportedRow):
             )
         if self.fields.upcoming:
             return self.upcoming_text()
-        what = "not sent" if self.fields.told_at_ms is None else "further notifications postponed"
-        return f"{what}: {self.note}; until {until}" if until and not self.operator else ""
+        if not until or self.operator:  # the column TAKEN BY already shows an acknowledgement or silence
+            return ""
+        status = "not sent" if self.fields.told_at_ms is None else "further notifications postponed"
+        return f"{status}: {self.note}; until {until}"
 
     def paragraph(self, now: float) -> str:
         """Returns the whole alert as one paragraph."""
-        notified, taken = self.notified_text(), ""
-        if self.operator:
-            since_ms = (self.fields.operator_ms or 0.0) + (now - self.received) * 1000
-            taken = f"{self.state} {formatting.age(since_ms)} ago by {self.operator_text()}"
-        lasting = "firing" if self.state in ("acked", "silenced") else self.state
+        is_muted = self.state in ("acked", "silenced")
+        condition = "firing" if is_muted else self.state
         parts = [
             f"{self.name}: {self.reason or self.subject}",
-            f"{lasting} for {formatting.age(self.age_ms(now))}",
-            taken or (self.state if lasting != self.state else ""),
-            f"`qd silence {self.id} --for 0` ends the silence" if self.silence else "",
-            f"sent to {notified}" + (f" by {self.by}" if self.by else "")
-            if notified
-            else "no notification sent",
-            "" if taken and self.note == f"acked by {self.operator}" else self.note,
-            f"held back until {until}" if (until := self.fields.held_until) else "",
-            self.upcoming_text(),
-            f"alert {self.id}",
+            f"{condition} for {formatting.age(self.age_ms(now))}",
         ]
-        return "; ".join(part for part in parts if part)
+
+        if self.operator:
+            since_ms = (self.fields.operator_ms or 0.0) + (now - self.received) * 1000
+            parts.append(f"{self.state} {formatting.age(since_ms)} ago by {self.operator_text()}")
+        elif is_muted:
+            parts.append(self.state)
+        if self.silence:
+            parts.append(f"`qd silence {self.id} --for 0` ends the silence")
+
+        parts.append(self._delivery_text())
+        note_repeats_ack = bool(self.operator) and self.note == f"acked by {self.operator}"
+        if not note_repeats_ack:
+            parts.append(self.note)
+        if self.fields.held_until:
+            parts.append(f"held back until {self.fields.held_until}")
+        parts += [self.upcoming_text(), f"alert {self.id}"]
+        return "; ".join(filter(None, parts))
+
+    def _delivery_text(self) -> str:
+        receivers = self.notified_text()
+        if not receivers:
+            return "no notification sent"
+        return f"sent to {receivers} by {self.by}" if self.by else f"sent to {receivers}"
 
     def search_words(self) -> list[str]:
         return [
@@ -131,7 +149,7 @@ class AlertRow(ReportedRow):
 
 
 class Alerts(PolledRows[AlertRow]):
-    """Holds the alerts of the last answer."""
+    """The alerts from the latest poll."""
 
     def __init__(self) -> None:
         super().__init__(AlertRow)

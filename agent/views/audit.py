@@ -1,7 +1,8 @@
-"""Lists every op that the mesh has on record, with its result and signature. Refused ops are included."""
+"""Defines the audit view: every operation that a mesh recorded, including refused ones, with result and signature."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Literal, cast
 
@@ -16,21 +17,24 @@ from agent.views.spans import Line
 from agent.views.table import CellContext, Column, hidden_column, text_column
 from agent.views.view_spec import PolledView
 
+logger = logging.getLogger(__name__)
+
+
 BAD_RESULTS = frozenset({"refused", "void", "failed"})
 """Results of ops that had no effect."""
 REREAD_ROWS = 200
-"""Number of latest rows that are fetched again each time, because the result of a young op arrives later."""
+"""Number of newest rows that every poll fetches again, because a recent operation may get its result later."""
 
 
 class NamedRecord(AuditRecord, total=False):
-    """An audit record with the names of its nodes, where the client knows them."""
+    """An audit record with node names added. A name is None if the client can't resolve the node's id."""
 
     target_name: str | None
     node_name: str | None
 
 
 class AuditRow:
-    """Shows one op. `target` and `by_node` are names if the view knows them, else ids."""
+    """A row of the audit view. `target` and `by_node` are node names, or ids if the names are unknown."""
 
     __slots__ = (
         *("at_ms", "by_node", "data", "id", "key", "mesh", "node", "op", "operator", "reason", "received"),
@@ -64,10 +68,10 @@ class AuditRow:
 
     @property
     def signature(self) -> str:
-        """Result of the signature check; `–` if no signed message is kept."""
-        return (
-            formatting.UNKNOWN if self.verified is None else "verified" if self.verified else "NOT VERIFIED"
-        )
+        """The result of the signature check, or a dash if the signed message isn't stored."""
+        if self.verified is None:
+            return formatting.UNKNOWN
+        return "verified" if self.verified else "NOT VERIFIED"
 
     @property
     def spec_id(self) -> str:
@@ -76,12 +80,12 @@ class AuditRow:
 
     @property
     def outcome(self) -> str:
-        """Result as people read it: `exit 100` for a command that failed, which is recorded as `done`."""
+        """The result to display. A failed shell command is recorded as `done`, but displayed like `exit 100`."""
         return failure_text(self.data) or self.result
 
     @property
     def output_log(self) -> str:
-        """NODE/run:ID, the log with the last lines of a command that failed; empty for all others."""
+        """Name of the log with a failed command's output, as `NODE/run:ID`. Empty for other operations."""
         failed = self.op == "run" and self.outcome not in ("", "done", "refused", "void")
         return f"{self.target}/run:{self.text('op_id')}" if failed and self.text("op_id") else ""
 
@@ -92,8 +96,10 @@ class AuditRow:
 
     @property
     def weight(self) -> int:
-        """Sort value of the result: trouble first."""
-        return 0 if self.role != "text" else 2 if self.result in ("done", "accepted") else 1
+        """The sort value of the result: problems first, successes last."""
+        if self.role != "text":
+            return 0
+        return 2 if self.result in ("done", "accepted") else 1
 
     @property
     def role(self) -> str:
@@ -122,13 +128,12 @@ class AuditRow:
 
 
 def row_identity(data: AuditRecord) -> str:
-    """Returns a key that distinguishes this op from all others, as far as the row allows."""
+    """Returns a key for an audit record, made of its time, operation and nodes."""
     return "/".join(str(data.get(key)) for key in ("at_ms", "op_id", "op", "target", "node"))
 
 
 def with_names(rows: Iterable[AuditRecord], names: Mapping[str, str]) -> list[NamedRecord]:
-    """Returns the rows with `target_name` and `node_name` beside the ids, and the exit `status` of commands. `names` maps
-    ids to names; unknown ones are None."""
+    """Returns copies of the records with node names and exit status added. `names` maps node ids to names."""
     return [
         {
             **row,
@@ -141,114 +146,119 @@ def with_names(rows: Iterable[AuditRecord], names: Mapping[str, str]) -> list[Na
 
 
 class AuditHistory:
-    """Holds the latest ops of one mesh, oldest first. After the first answer only the end is fetched again."""
+    """A cache of one mesh's audit records, oldest first. After the first poll, only the newest are fetched again."""
 
     def __init__(self, mesh: str = "") -> None:
         self.mesh = mesh
         self.rows: list[AuditRecord] = []
         self.answered_by = ""
-        """Name of the node that answered. Offsets are valid only for that node."""
+        """Name of the node that sent the records. Offsets are valid only for that node."""
         self.gaps = Listing()
-        """The nodes that were missing in the last answer."""
+        """The nodes whose records were missing from the latest response."""
         self._dropped = 0
-        """Number of older rows that are no longer held."""
+        """Number of old records that were evicted from the cache."""
 
-    def next_offset(self, by: str) -> int:
-        """Returns the offset from which to ask this node."""
-        return self._dropped + max(0, len(self.rows) - REREAD_ROWS) if by == self.answered_by else 0
+    def next_offset(self, node_name: str) -> int:
+        """Returns the offset of the first record to request from the node."""
+        return self._dropped + max(0, len(self.rows) - REREAD_ROWS) if node_name == self.answered_by else 0
 
-    def apply(self, by: str, offset: int, rows: Iterable[AuditRecord]) -> bool:
-        """Adds the rows from `offset` on. Returns False if they don't fit those held, so that all must be
-        fetched.
+    def apply(self, node_name: str, offset: int, rows: Iterable[AuditRecord]) -> bool:
+        """Replaces the cached records from `offset` on.
 
-        A record that arrives late is sorted in by its time, which moves the later ones.
+        Returns False if the offsets have shifted, in which case the caller must fetch all records. That happens when the
+        node receives a record late and inserts it by its time.
         """
-        fresh: list[AuditRecord] = [{"mesh": self.mesh, **row} for row in rows if isinstance(row, Mapping)]
+        records: list[AuditRecord] = [{"mesh": self.mesh, **row} for row in rows if isinstance(row, Mapping)]
         if offset:
-            at = offset - self._dropped
-            if (
-                not 0 <= at < len(self.rows)
-                or not fresh
-                or row_identity(self.rows[at]) != row_identity(fresh[0])
-            ):
+            index = offset - self._dropped
+            overlaps = bool(records) and 0 <= index < len(self.rows)
+            if not overlaps or row_identity(self.rows[index]) != row_identity(records[0]):
+                logger.debug("audit records of %s don't match the cache at offset %s", node_name, offset)
                 return False
-            fresh = [*self.rows[:at], *fresh]
+            records = [*self.rows[:index], *records]
         else:
             self._dropped = 0
-        dropped = max(0, len(fresh) - ROWS_MAX)
-        self._dropped += dropped
-        self.answered_by, fresh = by, fresh[dropped:]
-        if fresh != self.rows:
-            self.rows = fresh
+
+        excess = max(0, len(records) - ROWS_MAX)
+        self._dropped += excess
+        records = records[excess:]
+        self.answered_by = node_name
+        if records != self.rows:
+            self.rows = records
         return True
 
 
-def merge_histories(records: Sequence[AuditHistory]) -> list[AuditRecord]:
+def merge_histories(histories: Sequence[AuditHistory]) -> list[AuditRecord]:
     """Returns the rows of several meshes, oldest first."""
-    if len(records) == 1:
-        return records[0].rows
+    if len(histories) == 1:
+        return histories[0].rows
     return sorted(
-        (row for record in records for row in record.rows),
+        (row for history in histories for row in history.rows),
         key=lambda row: finite_number(row.get("at_ms")) or 0.0,
     )
 
 
 class Audit(PolledRows[AuditRow]):
-    """Holds the ops of one mesh or several."""
+    """The audit rows from the latest poll, of one or more meshes."""
 
     def __init__(self) -> None:
         # The base class passes back the records that `fold_stepwise` gave it.
         super().__init__(lambda data, now: AuditRow(cast(NamedRecord, data), now))
-        self._order: list[AuditRecord] = []
+        self._records: list[AuditRecord] = []
         self._names: Mapping[str, str] = {}
 
     def clear(self) -> None:
-        """Drops all rows, as before the first answer."""
-        self._order, self.rows, self.answered_by, self.answered_at, self.error = [], {}, "", None, ""
+        """Drops all rows, as before the first poll."""
+        self._records = []
+        self.rows = {}
+        self.answered_at = None
+        self.error = ""
         self.version += 1
 
     def fold_stepwise(self, response: PollResponse, now: float) -> Iterator[AuditRow]:
-        """Applies `{"rows", "names", "answered_by", "silent"}`: rows oldest first, names by id. If there are
-        too many, the newest are kept."""
+        """Applies a poll response, keeping the newest `ROWS_MAX` records.
+
+        The response has `rows`, oldest first, and `names`, which maps node ids to names.
+        """
         fields: Mapping[str, object] = response if isinstance(response, Mapping) else {}
-        given: list[AuditRecord] = list_of(fields.get("rows"))
+        received: list[AuditRecord] = list_of(fields.get("rows"))
+        records = [record for record in received if isinstance(record, Mapping)][-ROWS_MAX:]
         names = fields.get("names")
-        rows = [row for row in given if isinstance(row, Mapping)][-ROWS_MAX:]
         names = dict(names) if isinstance(names, Mapping) else {}
-        if (
-            self.answered_at is not None
-            and rows == self._order
-            and names == self._names
-            and not (fields.get("silent") or fields.get("notes") or self.missing_text())
-        ):
-            self.answered_at, self.error = now, ""
+
+        is_unchanged = self.answered_at is not None and records == self._records and names == self._names
+        if is_unchanged and not (fields.get("silent") or fields.get("notes") or self.missing_text()):
+            # The same complete response as last time needs no new rows.
+            self.answered_at = now
+            self.error = ""
             return
-        self._order, self._names = rows, names
-        yield from super().fold_stepwise({**fields, "rows": with_names(reversed(rows), names)}, now)
+
+        self._records = records
+        self._names = names
+        yield from super().fold_stepwise({**fields, "rows": with_names(reversed(records), names)}, now)
 
     def is_stale(self, row: AuditRow, now: float) -> bool:
-        """Returns True if the last answer is old. Records themselves don't age."""
+        """Returns True if the latest successful poll is too old. The age of the record doesn't matter."""
         return self.answered_at is not None and now - self.answered_at > 2 * STALE_S
 
     def summary(self) -> Line:
         """Returns the number of failed, refused, void and superseded ops, and of wrong signatures."""
         entries = self.rows.values()
-        words = [(sum(e.outcome != e.result for e in entries), "failed")]
-        words += [
-            (sum(e.result == word for e in entries), word) for word in ("refused", "void", "superseded")
+        counts = [(sum(entry.outcome != entry.result for entry in entries), "failed")]
+        counts += [
+            (sum(entry.result == label for entry in entries), label)
+            for label in ("refused", "void", "superseded")
         ]
-        words.append((sum(e.verified is False for e in entries), "NOT VERIFIED"))
-        text = "  ".join(f"{count} {word}" for count, word in words if count)
+        counts.append((sum(entry.verified is False for entry in entries), "NOT VERIFIED"))
+        text = "  ".join(f"{count} {label}" for count, label in counts if count)
         return [(text, "hot")] if text else []
 
 
 def audit_lead(entry: AuditRow, context: CellContext) -> Line:
-    """Sign before an op: `!` if it needs attention."""
-    return (
-        [("!", "dead" if entry.verified is False else "hot")]
-        if entry.needs_attention
-        else [(context.glyphs.bullet, "text")]
-    )
+    """Returns the icon in front of an audit row: `!` if the operation needs attention."""
+    if not entry.needs_attention:
+        return [(context.glyphs.bullet, "text")]
+    return [("!", "dead" if entry.verified is False else "hot")]
 
 
 def _when(entry: AuditRow, context: CellContext, cells: int) -> Line:
@@ -257,12 +267,10 @@ def _when(entry: AuditRow, context: CellContext, cells: int) -> Line:
 
 
 def _result(entry: AuditRow, context: CellContext, cells: int) -> Line:
-    word = entry.outcome
-    return (
-        [(elide(word, cells, context.glyphs.ellipsis), entry.role)]
-        if word
-        else [(formatting.UNKNOWN, "soft")]
-    )
+    outcome = entry.outcome
+    if not outcome:
+        return [(formatting.UNKNOWN, "soft")]
+    return [(elide(outcome, cells, context.glyphs.ellipsis), entry.role)]
 
 
 def _signature(entry: AuditRow, context: CellContext, cells: int) -> Line:
@@ -272,56 +280,63 @@ def _signature(entry: AuditRow, context: CellContext, cells: int) -> Line:
 
 AUDIT: tuple[Column[AuditRow], ...] = (
     Column(
-        "time", "WHEN", "number", (14, 19), 1, _when, lambda e, now: e.at_ms, "when, by the recording node's clock",
-        ideal=lambda e, s: 19, grows=(7,),
+        "time", "WHEN", "number", (14, 19), 1, _when, lambda row, now: row.at_ms, "when, by the recording node's clock",
+        ideal=lambda row, context: 19, grows=(7,),
     ),
-    text_column("op", "COMMAND", (8, 20), 0, lambda e: e.op, "the command", value=lambda e, now: e.text("op"), grows=(0,)),
-    text_column("target", "TARGET", (14, 40), 1, lambda e: e.target, "the node that received it", role="name", grows=(1,)),
-    text_column("mesh", "MESH", (5, 16), 6, lambda e: e.mesh, "the mesh", kind="word", needs="meshes"),
+    text_column(
+        "op", "COMMAND", (8, 20), 0, lambda row: row.op, "the command", value=lambda row, now: row.text("op"), grows=(0,),
+    ),
+    text_column(
+        "target", "TARGET", (14, 40), 1, lambda row: row.target, "the node that received it", role="name", grows=(1,),
+    ),
+    text_column("mesh", "MESH", (5, 16), 6, lambda row: row.mesh, "the mesh", kind="word", needs="meshes"),
     Column(
-        "result", "RESULT", "word", (8, 20), 0, _result, lambda e, now: e.result or None,
+        "result", "RESULT", "word", (8, 20), 0, _result, lambda row, now: row.result or None,
         "done, accepted, refused; `exit 1`: the command failed; void: no longer valid; superseded: replaced by a spec "
         "applied during a network split; sorts the worst first",
-        ideal=lambda e, s: width(e.outcome), grows=(1,), weight=lambda e: e.weight,
+        ideal=lambda row, context: width(row.outcome), grows=(1,), weight=lambda row: row.weight,
     ),
-    text_column("operator", "OPERATOR", (8, 32), 2, lambda e: e.operator, "who signed it", grows=(4,)),
+    text_column("operator", "OPERATOR", (8, 32), 2, lambda row: row.operator, "who signed it", grows=(4,)),
     Column(
-        "signature", "SIGNATURE", "word", (12,), 4, _signature, lambda e, now: e.signature.lower(),
+        "signature", "SIGNATURE", "word", (12,), 4, _signature, lambda row, now: row.signature.lower(),
         "verified, NOT VERIFIED, or – if no signature is stored", urgent="unverified",
     ),
-    text_column("reason", "REASON", (16, 30, 400), 0, lambda e: e.reason, "why",
+    text_column("reason", "REASON", (16, 30, 400), 0, lambda row: row.reason, "why",
         cut=shorten_reason, needs="reason", grows=(1, 4)),
 )  # fmt: skip
 
 
 AUDIT_HIDDEN: tuple[Column[AuditRow], ...] = (
-    hidden_column("op_id", "word", "the id of the command", lambda e, now: e.text("op_id") or None),
-    hidden_column("id", "word", "the id of its target", lambda e, now: e.text("target") or None),
-    hidden_column("by", "text", "the node that recorded it", lambda e, now: e.by_node or None),
+    hidden_column("op_id", "word", "the id of the command", lambda row, now: row.text("op_id") or None),
+    hidden_column("id", "word", "the id of its target", lambda row, now: row.text("target") or None),
+    hidden_column("by", "text", "the node that recorded it", lambda row, now: row.by_node or None),
     hidden_column(
-        "fingerprint", "word", "the key that signed it", lambda e, now: e.text("fingerprint") or None
+        "fingerprint", "word", "the key that signed it", lambda row, now: row.text("fingerprint") or None
     ),
-    hidden_column("status", "number", "the exit status of a command", lambda e, now: exit_status(e.data)),
-    hidden_column("verified", "flag", "whether its signature is valid", lambda e, now: e.verified),
+    hidden_column("status", "number", "the exit status of a command", lambda row, now: exit_status(row.data)),
+    hidden_column("verified", "flag", "whether its signature is valid", lambda row, now: row.verified),
     hidden_column(
         "trouble",
         "flag",
         "whether it had no effect or failed, or its signature is not valid",
-        lambda e, now: e.needs_attention,
+        lambda row, now: row.needs_attention,
     ),
 )
 
 
 def audit_facts(rows: list[AuditRow]) -> frozenset[str]:
-    """Returns the optional columns that have content."""
-    facts = {"reason"} if any(entry.reason for entry in rows) else set()
-    facts |= {"unverified"} if any(entry.verified is False for entry in rows) else set()
-    return frozenset(facts | ({"meshes"} if len({entry.mesh for entry in rows}) > 1 else set()))
+    """Returns the `Column.needs` names of the optional columns that have content in these rows."""
+    conditions = {
+        "reason": any(entry.reason for entry in rows),
+        "unverified": any(entry.verified is False for entry in rows),
+        "meshes": len({entry.mesh for entry in rows}) > 1,
+    }
+    return frozenset(fact for fact, is_true in conditions.items() if is_true)
 
 
 AUDIT_VIEW: PolledView[AuditRow] = PolledView(
     name="audit", about="all recorded commands, with their results and signatures",
     columns=AUDIT, hidden=AUDIT_HIDDEN, items=Audit.read, order=lambda entry: entry.key,
-    facts=lambda found, me: audit_facts(found), model=Audit, noun=("command", "commands"), every_s=3,
+    facts=lambda rows, me: audit_facts(rows), model=Audit, noun=("command", "commands"), every_s=3,
     lead=audit_lead,
 )  # fmt: skip

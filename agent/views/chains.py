@@ -1,4 +1,4 @@
-"""Lists chains and artifacts of the mesh, with the number of their replicas and the copies under way."""
+"""Defines the chains view: a mesh's replicated logs and stored files, with their replica counts and transfers."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from agent.views.table import CellContext, hidden_column, text_cell, text_column
 from agent.views.view_spec import PolledView
 
 FORECAST_FRESH_S = 15.0
-"""Seconds for which an answer is fresh enough for a forecast."""
+"""Maximum age of a poll that may be used to predict an operation's effects."""
 NAMES_MAX = 64
-"""Number of holders and pulls that are read from a row."""
+"""Maximum number of replica holders, and of transfers, that are read from a row."""
 
 
 class Pull:
-    """Describes a copy under way: its node, and the share that has arrived; None if that isn't known yet."""
+    """A replica transfer in progress. `share` is the fraction that `node` has received, or None if unknown."""
 
     __slots__ = ("node", "share")
 
@@ -32,7 +32,9 @@ class Pull:
         self.node = clean(data.get("node"))
         done = finite_number(data.get("done"))
         total = finite_number(data.get("total"))
-        self.share = None if done is None or not total or total < 0 else max(0.0, min(1.0, done / total))
+        self.share: float | None = None
+        if done is not None and total is not None and total > 0:
+            self.share = max(0.0, min(1.0, done / total))
 
     @property
     def text(self) -> str:
@@ -40,7 +42,7 @@ class Pull:
 
 
 class ChainRow(ReportedRow):
-    """Shows one chain or artifact, with counts by the answering node. `settles` counts on by the viewer's clock."""
+    """A row of the chains view: one chain or stored file, with its replicas as counted by the queried node."""
 
     __slots__ = ("desired", "fields", "held", "holders", "kind", "leader", "name", "pulls", "rank")
     spec = CHAINS
@@ -64,15 +66,18 @@ class ChainRow(ReportedRow):
         self._search = " ".join([*words, chain.hash or ""]).lower()
 
     def _rank(self) -> float:
-        """Returns the sort rank: chains without any holder first, then those with one, those with too few, and running
-        copies."""
+        """Returns the sort rank, which puts the chains at the greatest risk of loss first."""
         if self.missing:
-            return 0 if not self.held else 1 if self.held > 1 else 0.5
-        return 2 if self.pulls else 3 if self.surplus or self.held is None else 4
+            if not self.held:
+                return 0
+            return 1 if self.held > 1 else 0.5
+        if self.pulls:
+            return 2
+        return 3 if self.surplus or self.held is None else 4
 
     @property
     def is_system(self) -> bool:
-        """True for chains that the mesh keeps by itself: the admin chain and each node's action chain."""
+        """True for the built-in chains: the admin chain and each node's action chain."""
         return is_system_chain(self.kind, self.name)
 
     @property
@@ -82,66 +87,70 @@ class ChainRow(ReportedRow):
 
     @property
     def surplus(self) -> int:
-        """Number of replicas more than wanted."""
+        """Number of replicas above the desired count."""
         return 0 if self.held is None or self.desired is None else max(0, int(self.held - self.desired))
 
     @property
     def uncounted_text(self) -> str:
-        """Text about holders that don't count, because they are drained or in maintenance."""
+        """A note on the replicas that aren't counted because their nodes are drained or in maintenance."""
         extra = len(self.holders) - int(self.held or 0)
         if extra <= 0 or self.held is None or len(self.holders) == NAMES_MAX:
             return ""
-        who = "1 holder is" if extra == 1 else f"{extra} holders are"
-        return f"{who} drained or in maintenance and not counted"
+        subject = "1 holder is" if extra == 1 else f"{extra} holders are"
+        return f"{subject} drained or in maintenance and not counted"
 
     @property
     def held_text(self) -> str:
-        """Returns `2/3`: replicas that exist and that are wanted; `–` for unknown."""
+        """The existing and the desired number of replicas, such as `2/3`."""
         return "/".join(formatting.UNKNOWN if n is None else f"{n:.0f}" for n in (self.held, self.desired))
 
     def left_ms(self, now: float) -> float | None:
-        """Milliseconds until changes of the chain may go on, once it has settled; None if none wait."""
+        """Returns the milliseconds until replicas may be added or removed again, or None if they may be now."""
         if not self.fields.stabilising_ms:
             return None
         left_ms = self.fields.stabilising_ms - (now - self.received) * 1000
         return left_ms if left_ms > 0 else None
 
     def pulls_text(self) -> str:
-        """Returns each copy under way with its progress; empty if there is none."""
+        """Lists the transfers in progress, such as `web-2 40%`."""
         return ", ".join(pull.text for pull in self.pulls)
 
     def repair_text(self, now: float) -> str:
-        """Returns what is done about its missing copies, or what holds that back."""
-        coming, left = self.pulls_text(), self.left_ms(now)
-        again = f"replaced in {formatting.countdown(left)}" if left else "about to be replaced"
-        soon = again if self.held else "no copy is being made"
-        how = f"being copied to {coming}" if coming else self.fields.held_back or soon
-        return "; ".join(filter(None, (how, self.uncounted_text)))
+        """Describes how the missing replicas are being replaced, or why they aren't."""
+        left_ms = self.left_ms(now)
+        if self.pulls:
+            status = f"being copied to {self.pulls_text()}"
+        elif self.fields.held_back:
+            status = self.fields.held_back
+        elif not self.held:
+            status = "no copy is being made"
+        elif left_ms:
+            status = f"replaced in {formatting.countdown(left_ms)}"
+        else:
+            status = "about to be replaced"
+        return "; ".join(filter(None, (status, self.uncounted_text)))
 
     def detail(self, now: float) -> str:
-        """Returns the line below a chain with too few or too many replicas; empty if the number is right."""
-        coming, left = self.pulls_text(), self.left_ms(now)
-        waits = (
-            f"changes to its copies wait for another {formatting.countdown(left)}" if left is not None else ""
-        )
+        """Explains missing or surplus replicas, or a transfer in progress. Empty if there are none."""
         if self.missing:
-            lack = f"{self.missing} more wanted" if self.held else "no node has a copy"
-            return f"{lack}: {self.repair_text(now)}"
+            shortage = f"{self.missing} more wanted" if self.held else "no node has a copy"
+            return f"{shortage}: {self.repair_text(now)}"
         if self.surplus:
-            return ", ".join(part for part in (f"{self.surplus} more than wanted", waits) if part)
-        return f"being copied to {coming}" if coming else ""
+            text = f"{self.surplus} more than wanted"
+            left_ms = self.left_ms(now)
+            if left_ms is not None:
+                text += f", changes to its copies wait for another {formatting.countdown(left_ms)}"
+            return text
+        return f"being copied to {self.pulls_text()}" if self.pulls else ""
 
     def paragraph(self, now: float) -> str:
         """Returns everything about the chain as one paragraph."""
         left = self.left_ms(now)
+        leaderless_text = "on every node" if self.name == ADMIN_CHAIN else "no leader"
         parts = [
             f"{self.kind or 'chain'} {self.name}",
             f"{self.held_text} held" + (f": {', '.join(self.holders)}" if self.holders else ""),
-            f"leader {self.leader}"
-            if self.leader
-            else "no leader"
-            if self.name != ADMIN_CHAIN
-            else "on every node",
+            f"leader {self.leader}" if self.leader else leaderless_text,
             self.detail(now),
             f"settles in {formatting.countdown(left)}" if left is not None and not self.missing else "",
             "" if self.size is None else formatting.size(self.size),
@@ -161,39 +170,40 @@ class ChainRow(ReportedRow):
 
 
 def read_chain(data: Mapping[str, object], now: float) -> ChainRow | None:
-    """Returns a row from a document; None if it has no name."""
+    """Parses a received row. Returns None if it has no name."""
     row = ChainRow(data, now)
     return row if row.name else None
 
 
 class Chains(PolledRows[ChainRow]):
-    """Holds the chains and artifacts of the last answer."""
+    """The chains and stored files from the latest poll."""
 
     def __init__(self) -> None:
         super().__init__(read_chain)
 
     def recent(self, now: float) -> list[ChainRow]:
-        """Returns all rows if the answer is fresh enough for a forecast, else none."""
-        return (
-            list(self.rows.values())
-            if self.answered_at is not None and now - self.answered_at <= FORECAST_FRESH_S
-            else []
-        )
+        """Returns all rows, or an empty list if the latest poll is older than `FORECAST_FRESH_S`."""
+        if self.answered_at is None or now - self.answered_at > FORECAST_FRESH_S:
+            return []
+        return list(self.rows.values())
 
 
 def _summary(chains: list[ChainRow]) -> Line:
-    """Returns the number of chains that lack replicas, and of those with copies under way."""
-    lacking, moving = sum(chain.missing > 0 for chain in chains), sum(bool(chain.pulls) for chain in chains)
-    out: Line = [(f"{lacking} short of copies  ", "hot")] if lacking else []
-    return [*out, (f"{moving} being copied", "text")] if moving else out
+    """Counts the under-replicated chains and the chains being copied, for the view's title."""
+    under_replicated = sum(chain.missing > 0 for chain in chains)
+    in_transfer = sum(bool(chain.pulls) for chain in chains)
+    line: Line = []
+    if under_replicated:
+        line.append((f"{under_replicated} short of copies  ", "hot"))
+    if in_transfer:
+        line.append((f"{in_transfer} being copied", "text"))
+    return line
 
 
 def chain_lead(chain: ChainRow, context: CellContext) -> Line:
-    """Sign before a chain: missing replicas, a copy under way, or all well."""
+    """Returns the icon in front of a chain: under-replicated, being copied, healthy or unknown."""
     if chain.missing:
-        return [
-            (context.glyphs.state("degraded") if chain.held else "!", "degraded" if chain.held else "dead")
-        ]
+        return [(context.glyphs.state("degraded"), "degraded")] if chain.held else [("!", "dead")]
     if chain.pulls:
         return [(context.glyphs.state("updating"), "updating")]
     return [(context.glyphs.state("alive"), "alive")] if chain.held is not None else [("?", "soft")]
@@ -213,7 +223,7 @@ def _coming(chain: ChainRow, context: CellContext, cells: int) -> Line:
 
 
 def _held_by(chain: ChainRow) -> str:
-    """Returns the holders, without the mesh's name before each."""
+    """Lists the nodes that have a replica, without the mesh prefix of their names."""
     return ", ".join(name.removeprefix(f"{chain.mesh}.") for name in chain.holders)
 
 
@@ -228,7 +238,7 @@ VIEW: PolledView[ChainRow] = list_view(
     field("kind", "", (8,)),
     field("held", "", (5,), 0, cell=_held, about="number of copies: existing / wanted"),
     field("size", priority=5),
-    field("leader", "", (14, 40), 3, cell=text_cell(_led_by), ideal=lambda c, s: width(_led_by(c)), grows=(6,)),
+    field("leader", "", (14, 40), 3, cell=text_cell(_led_by), ideal=lambda row, context: width(_led_by(row)), grows=(6,)),
     field("stabilising_ms", "SETTLES", key="settles", cell=_settles, value=ChainRow.left_ms, needs="settles"),
     text_column(
         "coming", "COMING", (16, 60), 1, ChainRow.pulls_text, "copies being made, with their progress",
@@ -237,11 +247,11 @@ VIEW: PolledView[ChainRow] = list_view(
     field.mesh(7),
     field(
         "holders", "", (16, 400), 4,
-        cell=text_cell(_held_by, cut=shorten), ideal=lambda c, s: width(_held_by(c)), grows=(6,),
+        cell=text_cell(_held_by, cut=shorten), ideal=lambda row, context: width(_held_by(row)), grows=(6,),
     ),
     hidden=(
-        hidden_column("missing", "number", "number of copies missing", lambda c, now: float(c.missing)),
-        hidden_column("underheld", "flag", "whether copies are missing", lambda c, now: c.missing > 0),
+        hidden_column("missing", "number", "number of copies missing", lambda row, now: float(row.missing)),
+        hidden_column("underheld", "flag", "whether copies are missing", lambda row, now: row.missing > 0),
     ),
     model=Chains,
     order=lambda chain: (chain.rank, chain.is_system, chain.name, chain.kind, chain.mesh),

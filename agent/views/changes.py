@@ -1,4 +1,4 @@
-"""Lists what changed on all hosts, newest first."""
+"""Defines the changes view: changes on all hosts, such as package upgrades, newest first."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ from agent.views.view_spec import PolledView
 from discovery.wording import some_names
 
 RUN_PAUSE_MS = 60_000
+"""A longer gap between two package changes means that they belong to different runs of the package manager."""
 NAMES_MAX = 12
 
 
 class ChangeRow(ListRow[ListedChange]):
-    """Shows one change."""
+    """A row of the changes view."""
 
     __slots__ = ()
 
@@ -29,7 +30,7 @@ class ChangeRow(ListRow[ListedChange]):
 
 
 class PackageRun(ChangeRow):
-    """Shows the changes of one run of a package manager as one."""
+    """A row that summarises all package changes from one run of a package manager."""
 
     __slots__ = ("packages",)
 
@@ -40,11 +41,13 @@ class PackageRun(ChangeRow):
         super().__init__(
             CHANGES, {**first.data, "subject": None, "from": None, "to": None, "text": text}, first.received
         )
-        self.id, self.packages = first.id, packages
+        self.id = first.id
+        self.packages = packages
 
     def opens(self) -> Locator:
-        """Returns a locator that shows its packages."""
-        first, last = (round(self.packages[at].at_ms or 0) for at in (0, -1))
+        """Returns the locator that lists this run's individual package changes."""
+        first = round(self.packages[0].at_ms or 0)
+        last = round(self.packages[-1].at_ms or 0)
         times = (Term("compare", str(first), "time", ">="), Term("compare", str(last), "time", "<="))
         return Locator(
             "changes", (Term("match", "package", "kind"), Term("compare", self.node, "node"), *times)
@@ -52,25 +55,35 @@ class PackageRun(ChangeRow):
 
 
 def with_package_runs(rows: Iterable[ChangeRow]) -> list[ChangeRow]:
-    """Returns the rows with one in place of those of each run. Logs don't say where a run ends: it does at a pause, and
-    before a package that it has changed already."""
-    found, runs = list[ChangeRow](), list[dict[str, ChangeRow]]()
-    last_of: dict[tuple[str, str], tuple[float, dict[str, ChangeRow]]] = {}
+    """Collapses the package changes from each run of a package manager into one row.
+
+    The logs don't mark the end of a run, so a new run is assumed after a pause or when a package occurs again.
+    """
+    result: list[ChangeRow] = []
+    runs: list[dict[str, ChangeRow]] = []
+    latest_by_host: dict[tuple[str, str], tuple[float, dict[str, ChangeRow]]] = {}
     for row in sorted(rows, key=lambda row: row.at_ms or 0.0):
         if row.fields.kind != "package":
-            found.append(row)
+            result.append(row)
             continue
-        host, at_ms = (row.mesh, row.node), row.at_ms or 0.0
-        last_ms, run = last_of.get(host, (0.0, {}))
-        if not run or at_ms - last_ms > RUN_PAUSE_MS or row.name in run:
-            runs.append(run := {})
+        host = (row.mesh, row.node)
+        at_ms = row.at_ms or 0.0
+        previous_ms, run = latest_by_host.get(host, (0.0, {}))
+        if not run or at_ms - previous_ms > RUN_PAUSE_MS or row.name in run:
+            run = {}
+            runs.append(run)
         run[row.name] = row
-        last_of[host] = at_ms, run
-    return found + [PackageRun([*run.values()]) if len(run) > 1 else next(iter(run.values())) for run in runs]
+        latest_by_host[host] = at_ms, run
+
+    for run in runs:
+        packages = list(run.values())
+        result.append(PackageRun(packages) if len(packages) > 1 else packages[0])
+    return result
 
 
 field: Fields[ChangeRow] = Fields(CHANGES)
-NODE, KIND = field("node", "", (10, 40), 0, role="name"), field("kind", "", (7,), 3)
+NODE = field("node", "", (10, 40), 0, role="name")
+KIND = field("kind", "", (7,), 3)
 TEXT = field("text", "CHANGE", (20, 400), 0, cut=shorten, grows=(1,))
 BY = field("by", "", (8, 24), 4, needs="by", grows=(2,))
 

@@ -1,4 +1,4 @@
-"""Lists the checks of a mesh, trouble first, each with a bar of its last hours."""
+"""Defines the checks view: a mesh's checks, problems first, each with a bar of its recent results."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ STATES = States(
     counted=(DOWN, PARTIAL, UNKNOWN, WARNING, PENDING, DISABLED),
 )
 IN_PAUSE = "within its pause, so no new alert fires"
-_LETTERS = {"d": (7, "dead"), "p": (4, "degraded"), "u": (1, "alive")}
-"""Height and colour of each letter of a bar. The height alone tells them apart, too."""
+_BAR_STYLES = {"d": (7, "dead"), "p": (4, "degraded"), "u": (1, "alive")}
+"""Bar height and colour for down, partial and up. The heights differ so that the bar is readable without colour."""
 
 
 class CheckRow(ReportedRow):
-    """Shows one check. Its node is the first host that it belongs to, if there is any."""
+    """A row of the checks view. `node` is the first of the check's hosts, preferring one that is present."""
 
     __slots__ = ("fields", "name", "state")
     spec = CHECKS
@@ -56,10 +56,13 @@ class CheckRow(ReportedRow):
     def __init__(self, data: Mapping[str, object], now: float) -> None:
         super().__init__(data, now)
         self.fields = check = typed_row(ListedCheck, data)
-        self.name, self.state = check.name, check.state
+        self.name = check.name
+        self.state = check.state
         self.id = f"{self.mesh}/{clean(data.get('id')) or self.name}"
-        if first := min(check.hosts, key=lambda host: host.absent, default=None):
-            self.node, self.node_id = first.node, first.node_id
+        if check.hosts:
+            first = min(check.hosts, key=lambda host: host.absent)
+            self.node = first.node
+            self.node_id = first.node_id
 
     @property
     def host_ids(self) -> tuple[str, ...]:
@@ -81,25 +84,29 @@ class CheckRow(ReportedRow):
         return None if since_ms is None else since_ms + (now - self.received) * 1000
 
     def detail(self, now: float) -> str:
-        """Returns the line that explains its trouble; empty without any."""
+        """Explains a failure, an expiring certificate or a pause. Empty if there is nothing to explain."""
         check = self.fields
         is_complete = len(check.results) == len(check.hosts)
         if check.kind == COMMAND and self.state == UP and is_complete and not check.paused:
             return ""
         has_expired = check.cert_left_ms is not None and check.cert_left_ms <= 0
         if has_expired and self.state in (DOWN, PARTIAL):
-            return self.reason  # mostly that is the reason, and the column `CERT` has it, too
-        return "; ".join(
-            filter(None, (self.reason, expiry_text(check) * check.expiring, IN_PAUSE * check.paused))
-        )
+            return self.reason  # the reason usually names the expiry already, as does the column CERT
+        parts = [self.reason]
+        if check.expiring:
+            parts.append(expiry_text(check))
+        if check.paused:
+            parts.append(IN_PAUSE)
+        return "; ".join(filter(None, parts))
 
     def paragraph(self, now: float) -> str:
-        check, why = self.fields, self.detail(now)
-        seen = ", ".join(
-            f"{each.node} {took_text(each.took_ms) if each.ok else 'fails'}" for each in check.results
+        check = self.fields
+        detail = self.detail(now)
+        results = ", ".join(
+            f"{result.node} {took_text(result.took_ms) if result.ok else 'fails'}" for result in check.results
         )
-        verdict = why if why.startswith(self.state) else "; ".join(filter(None, (self.state, why)))
-        return "; ".join(filter(None, (f"{self.name} ({check.target}) is {verdict}", seen)))
+        verdict = detail if detail.startswith(self.state) else "; ".join(filter(None, (self.state, detail)))
+        return "; ".join(filter(None, (f"{self.name} ({check.target}) is {verdict}", results)))
 
     def search_words(self) -> list[str]:
         check = self.fields
@@ -107,7 +114,7 @@ class CheckRow(ReportedRow):
 
 
 def took_text(ms: float | None) -> str:
-    """Returns the time of a probe, or of a job that may run for hours."""
+    """Formats the duration of a check, which ranges from milliseconds for a probe to hours for a job."""
     return formatting.age(ms) if ms is not None and ms >= 100_000 else formatting.rtt(ms)
 
 
@@ -119,12 +126,12 @@ def uptime_text(share: float | None) -> str:
 
 
 def state_bar(letters: str, glyphs: Glyphs, cells_each: int = 1) -> Line:
-    """Returns a bar for letters as in the field `recent`."""
+    """Draws a check's history as a bar. `letters` has one letter per interval: `u` up, `p` partial or `d` down."""
     line: Line = []
-    for letter, same in groupby(letters):
-        level, role = _LETTERS.get(letter, (None, "track"))
-        sign = glyphs.separator if level is None and glyphs.name != "ascii" else glyphs.spark[level or 0]
-        line.append((sign * cells_each * len(list(same)), role))
+    for letter, run in groupby(letters):
+        level, role = _BAR_STYLES.get(letter, (None, "track"))
+        glyph = glyphs.separator if level is None and glyphs.name != "ascii" else glyphs.spark[level or 0]
+        line.append((glyph * cells_each * len(list(run)), role))
     return line
 
 
@@ -133,7 +140,8 @@ def _recent(row: CheckRow, context: CellContext, cells: int) -> Line:
 
 
 def _certificate(row: CheckRow, context: CellContext, cells: int) -> Line:
-    if (left_ms := row.fields.cert_left_ms) is None:
+    left_ms = row.fields.cert_left_ms
+    if left_ms is None:
         return []
     return [(formatting.age(left_ms) if left_ms > 0 else "over", "hot" if row.fields.expiring else "text")]
 
@@ -143,11 +151,11 @@ def _rank(row: CheckRow) -> int:
 
 
 def _facts(rows: list[CheckRow], me: str) -> frozenset[str]:
-    found = {
+    conditions = {
         "certificates": any(row.fields.cert_left_ms is not None for row in rows),
         "meshes": len({row.mesh for row in rows}) > 1,
     }
-    return frozenset(fact for fact, holds in found.items() if holds)
+    return frozenset(fact for fact, is_true in conditions.items() if is_true)
 
 
 field: Fields[CheckRow] = Fields(CHECKS)
@@ -157,9 +165,12 @@ VIEW: PolledView[CheckRow] = list_view(
     field.mesh(1),
     field("state", "", (8,), 0, cell=STATES.cell, weight=_rank),
     field("since_ms", "FOR", (4,), 1),
-    field("took_ms", "TOOK", (5,), 2, kind="number", cell=lambda row, c, n: [(took_text(row.fields.took_ms), "text")]),
+    field(
+        "took_ms", "TOOK", (5,), 2, kind="number", cell=lambda row, context, cells: [(took_text(row.fields.took_ms),
+        "text")],
+    ),
     field("recent", "LAST HOURS", (12, 24), 1, cell=_recent, ideal=None, grows=(5,)),
-    field("uptime", "", (6,), 3, cell=lambda row, c, n: [(uptime_text(row.fields.uptime), "text")]),
+    field("uptime", "", (6,), 3, cell=lambda row, context, cells: [(uptime_text(row.fields.uptime), "text")]),
     field("cert_left_ms", "CERT", (4,), 4, cell=_certificate, needs="certificates"),
     field("target", "", (14, 80), 2, cut=shorten, grows=(3,)),
     hidden=(hidden_column("node", "text", "the host that it belongs to", lambda row, now: row.node or None),),

@@ -1,6 +1,7 @@
-"""Tells from an audit row or an event how a remote command ended.
+"""Reads a remote command's exit status from an audit record or an event.
 
-A command that ran is recorded as `done`, whatever its exit status. The record has its `status`, or else a `code`.
+Any command that ran is recorded as `done`, even if it failed. The record also has an exit `status` or an error
+`code`.
 """
 
 from __future__ import annotations
@@ -12,29 +13,37 @@ if TYPE_CHECKING:
     from agent.core.api.audit import AuditRecord
     from agent.core.api.events import Event
 
-_OLD_END = re.compile(r"(?:^|: )exit (\d+)\Z|(ended at its time limit; its outcome is unknown)\Z")
-"""Versions up to 0.3.0 store and send both only at the end of the reason, whose wording can't change any more."""
+_LEGACY_OUTCOME = re.compile(r"(?:^|: )exit (\d+)\Z|(ended at its time limit; its outcome is unknown)\Z")
+"""Matches the exit status or timeout at the end of a reason, the only place where versions up to 0.3.0 record them."""
 
 
-def _ending(row: AuditRecord | Event) -> tuple[int | None, bool]:
-    """Returns the exit status, and True if the command timed out."""
-    status = row.get("status")
-    code = row.get("code")
+def _read_outcome(row: AuditRecord | Event) -> tuple[int | None, bool]:
+    """Returns (exit status, timed out), where the status is None if the record has none."""
     if row.get("op") != "run":
         return None, False
+    status = row.get("status")
     if isinstance(status, int):
         return status, False
-    if code or not (found := _OLD_END.search(str(row.get("reason")))):
+    code = row.get("code")
+    if code:
         return None, code == "timed_out"
-    return int(found[1]) if found[1] else None, bool(found[2])
+
+    match = _LEGACY_OUTCOME.search(str(row.get("reason")))
+    if match is None:
+        return None, False
+    status_text, timeout_text = match.groups()
+    return int(status_text) if status_text else None, bool(timeout_text)
 
 
 def exit_status(row: AuditRecord | Event) -> int | None:
     """Returns the exit status of a recorded command; None if it has none, and for all other ops."""
-    return _ending(row)[0]
+    status, _ = _read_outcome(row)
+    return status
 
 
 def failure_text(row: AuditRecord | Event) -> str:
     """Returns `exit 100` or `timed out` for a recorded command that failed; empty for all others."""
-    status, timed_out = _ending(row)
-    return "timed out" if timed_out else f"exit {status}" if status else ""
+    status, timed_out = _read_outcome(row)
+    if timed_out:
+        return "timed out"
+    return f"exit {status}" if status else ""

@@ -1,4 +1,4 @@
-"""Lists the contacts of a mesh by name."""
+"""Defines the contacts view: the destinations of a mesh's notifications."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ COLUMNS = (
 
 VIEW: PolledView[ContactRow] = list_view(
     CONTACTS,
-    *(COLUMNS[0], field.mesh(), *COLUMNS[1:]),
+    COLUMNS[0],
+    field.mesh(),
+    *COLUMNS[1:],
     printed=COLUMNS,
     order=lambda row: row.name,
     empty=("no contacts", "`qd contacts add phone ntfys://ntfy.sh/TOPIC` sends alerts to your phone"),

@@ -19,7 +19,7 @@ from agent.views.view_spec import PolledView
 
 
 def daemon_lead(daemon: DaemonRow, glyphs: Glyphs) -> Line:
-    """Sign before a daemon, which shows its state without colour too."""
+    """Returns the icon in front of a service. Its shape shows the state even without colour."""
     if daemon.is_unhealthy:
         return [(glyphs.state("degraded") if daemon.health == "degraded" else "!", daemon.role)]
     if daemon.last_error:
@@ -50,12 +50,13 @@ def _restarts(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
 
 
 def _errors(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
-    value = daemon.fields.errors_per_min
-    role = "soft" if value is None else "hot" if daemon.last_error else "text"
-    return [(formatting.UNKNOWN if value is None else f"{value:.0f}", role)]
+    count = daemon.fields.errors_per_min
+    if count is None:
+        return [(formatting.UNKNOWN, "soft")]
+    return [(f"{count:.0f}", "hot" if daemon.last_error else "text")]
 
 
-def _full(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
+def _saturation(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
     value = saturation(daemon)
     return [(formatting.share(value), load_role(value))]
 
@@ -71,11 +72,12 @@ def _memory(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
 
 
 def _note(daemon: DaemonRow) -> str:
+    """Returns the daemon's status message, or else its reason, unless a detail line is shown below the row."""
     return daemon.status or ("" if daemon.detail(daemon.received) else daemon.reason)
 
 
 def _facts(rows: list[DaemonRow], me: str) -> frozenset[str]:
-    """Returns the optional columns that have content."""
+    """Returns the `Column.needs` names of the optional columns that have content in these rows."""
     facts = mesh_facts(rows)
     tests: dict[str, Callable[[DaemonRow], object]] = {
         "next": lambda daemon: daemon.left_ms(daemon.received) is not None,
@@ -89,18 +91,18 @@ def _facts(rows: list[DaemonRow], me: str) -> frozenset[str]:
 
 
 def _text_columns(rows: list[DaemonRow], me: str) -> list[Column[DaemonRow]]:
-    """Returns the columns of `qd view`. HEALTH is always among them, because scripts count them."""
+    """Returns the columns of `qd view`. HEALTH is always included, because scripts read columns by position."""
     facts = _facts(rows, me) | {"health"}
     return [column for column in VIEW.columns if not column.needs or column.needs in facts]
 
 
 field: Fields[DaemonRow] = Fields(DAEMONS)
-of_service: Fields[DaemonRow] = Fields(SERVICES)
+service_field: Fields[DaemonRow] = Fields(SERVICES)
 VIEW: PolledView[DaemonRow] = list_view(
     DAEMONS,
-    of_service("name", "SERVICE", (10, 24, 32), 0, role="name", grows=(1, 3)),
+    service_field("name", "SERVICE", (10, 24, 32), 0, role="name", grows=(1, 3)),
     field(
-        "state", "", (13,), 0, cell=_state, weight=lambda d: d.rank,
+        "state", "", (13,), 0, cell=_state, weight=lambda row: row.rank,
         about="running, starting, stopping, stopped, backing_off, crash_looping; units and containers also failed, "
         "restarting; `0 of 1` if no node can run it; sorts the worst first",
     ),
@@ -109,9 +111,9 @@ VIEW: PolledView[DaemonRow] = list_view(
     field("until_ms", "RETRY IN", (8,), 1, key="next", cell=_next, value=DaemonRow.left_ms, needs="next", right=False),
     field("restarts", priority=4, cell=_restarts),
     field("errors_per_min", "ERR/MIN", priority=3, key="errors", cell=_errors, needs="errors"),
-    of_service("cpu", cell=_cpu, needs="usage"),
-    of_service("mem_bytes", "", (5,), 3, cell=_memory, needs="usage"),
-    field("saturation", "LOAD", priority=4, cell=_full, value=lambda d, now: saturation(d), needs="saturation"),
+    service_field("cpu", cell=_cpu, needs="usage"),
+    service_field("mem_bytes", "", (5,), 3, cell=_memory, needs="usage"),
+    field("saturation", "LOAD", priority=4, cell=_saturation, value=lambda row, now: saturation(row), needs="saturation"),
     field("node", "", (8, 16, 40), 1, grows=(1, 3)),
     field.mesh(),
     field("pid", priority=7),
@@ -120,11 +122,11 @@ VIEW: PolledView[DaemonRow] = list_view(
         cut=shorten_reason, needs="status",
     ),
     hidden=(
-        of_service.hidden("name", "daemon"),
-        of_service.hidden("project"),
-        of_service.hidden("image"),
-        hidden_column("kind", "word", "daemon, unit (a systemd service) or container", lambda d, now: d.kind),
-        hidden_column("trouble", "flag", "whether it has a problem", lambda d, now: d.has_trouble),
+        service_field.hidden("name", "daemon"),
+        service_field.hidden("project"),
+        service_field.hidden("image"),
+        hidden_column("kind", "word", "daemon, unit (a systemd service) or container", lambda row, now: row.kind),
+        hidden_column("trouble", "flag", "whether it has a problem", lambda row, now: row.has_trouble),
         hidden_column("failing", "flag", "whether the alert `service failed` applies to it", is_failing),
     ),
     values={"state": (*STATES, "none"), "health": (*HEALTHS, "none"), "kind": KINDS},

@@ -1,8 +1,8 @@
-"""Lists daemons, systemd units and containers of the fleet, trouble first."""
+"""The rows of the services view: the fleet's daemons, systemd units and containers."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from agent.core import formatting
 from agent.core.formatting import finite_number
@@ -22,7 +22,7 @@ STATES = (
     "stopped",
     "running",
 )
-"""States of daemons, units and containers, trouble first."""
+"""States of daemons, units and containers, worst first."""
 EXPLAINED_STATES = frozenset({"failed", "restarting"})
 """States of units and containers that are shown with their reason."""
 STATE_ROLES = {
@@ -43,15 +43,16 @@ NO_INTENT_TEXTS = {
 }
 """Text for a service that no spec mentions, by kind."""
 RESOURCE_MAX = 2**62
-"""Limit for cores and bytes. Larger figures are invalid."""
+"""Upper bound for a valid number of cores or bytes."""
 SERVICES_STALE_S = 60.0
-"""Seconds after which units and containers are old. They are fetched less often than daemons."""
+"""Age at which a unit's or container's row is stale. These rows are polled less often than daemons."""
 FORECAST_FRESH_S = 15.0
-"""Seconds for which a forecast names a node's daemons. After that it only counts them."""
+"""Maximum age of the daemon names in an operation's preview. With older data, the preview only shows a count."""
+_LAST_PROBLEM_RANK = 3
 
 
 class DaemonRow(ReportedRow):
-    """Shows one daemon, unit or container on one node."""
+    """A row of the services view: one daemon, unit or container on one node."""
 
     __slots__ = ("fields", "health", "held_back", "kind", "last_state", "name", "rank", "state", "wanted")
     spec = DAEMONS
@@ -59,16 +60,19 @@ class DaemonRow(ReportedRow):
     def __init__(self, data: Mapping[str, object], now: float) -> None:
         super().__init__(data, now)
         self.fields = service = typed_row(AnyService, data)
-        self.name, self.kind = service.name, service.kind
-        self.state, self.last_state = service.state or "", service.last_state or ""
-        self.health, self.held_back = service.health or "", service.held_back or ""
+        self.name = service.name
+        self.kind = service.kind
+        self.state = service.state or ""
+        self.last_state = service.last_state or ""
+        self.health = service.health or ""
+        self.held_back = service.held_back or ""
         self.wanted = service.wanted
-        """Number of nodes that should run it, if fewer do and so no node lists it."""
+        """The desired number of instances. Only set in the extra row for a daemon that runs on too few nodes."""
         self.id = f"{self.node_id or self.node or self.mesh}/{self.op_name}"
         self.rank = self._rank()
 
     def _rank(self) -> int:
-        """Returns the sort rank: trouble first. A daemon that is stopped on purpose is no trouble."""
+        """Returns the sort rank, problems first. A daemon that was stopped on purpose is not a problem."""
         if self.state in ("crash_looping", "failed") or self.wanted is not None:
             return 0
         if self.is_lost:
@@ -83,7 +87,7 @@ class DaemonRow(ReportedRow):
 
     @property
     def op_name(self) -> str:
-        """Name in ops and log requests: `web`, or with its kind `unit:nginx.service`."""
+        """The name that operations and log requests use: `web` for a daemon, `unit:nginx.service` for a unit."""
         return self.name if self.kind == "daemon" else f"{self.kind}:{self.name}"
 
     @property
@@ -93,21 +97,21 @@ class DaemonRow(ReportedRow):
 
     @property
     def is_lost(self) -> bool:
-        """True if its node is dead. Only the last reported state is known then."""
+        """True if the service's node is dead, so that only `last_state` is known."""
         return not self.state and bool(self.last_state)
 
     @property
     def barred_nodes(self) -> tuple[str, ...]:
-        """Ids of the nodes that can't run it now, if it runs nowhere."""
+        """Ids of the nodes that currently can't run this unplaced daemon."""
         return tuple(self.fields.barred_nodes or ())
 
     @property
     def has_trouble(self) -> bool:
-        return self.rank <= 3
+        return self.rank <= _LAST_PROBLEM_RANK
 
     @property
     def is_unhealthy(self) -> bool:
-        """True if it runs but reports that it is degraded or unhealthy."""
+        """True if the service is running, but reports that it is degraded or unhealthy."""
         return self.state == "running" and self.health in ("degraded", "unhealthy")
 
     @property
@@ -120,21 +124,24 @@ class DaemonRow(ReportedRow):
 
     @property
     def last_error(self) -> str:
-        """The newest error in its log if it logs more errors than anything else; else empty."""
-        return self.fields.last_error or "" if self.state == "running" else ""
+        """The newest error line of a running service whose log consists mostly of errors. Otherwise empty."""
+        if self.state != "running":
+            return ""
+        return self.fields.last_error or ""
 
     @property
     def is_waiting(self) -> bool:
-        """True if it should run, doesn't, and nothing is being done about it."""
+        """True if the daemon should be running, but is neither running nor being started."""
         return self.fields.is_waiting
 
     @property
     def intent(self) -> str:
-        """`run`, `stop`, or empty."""
+        """The desired state: `run`, `stop`, or empty if none is set."""
         return self.fields.intent or ""
 
     @property
     def word(self) -> str:
+        """The state to display, such as `crash looping`, `was running` or `0 of 1`."""
         if self.wanted is not None:
             return f"{self.fields.placed or 0} of {self.wanted}"
         if self.is_lost:
@@ -143,18 +150,14 @@ class DaemonRow(ReportedRow):
 
     @property
     def role(self) -> str:
-        """Colour role of its state, or of its health or its log if that is worse."""
+        """The colour role for the service's state. Bad health and logged errors take precedence."""
         if self.is_unhealthy:
             return "dead" if self.health == "unhealthy" else "degraded"
         if self.last_error:
             return "degraded"
-        return (
-            "dead"
-            if self.wanted is not None
-            else "dim"
-            if self.is_lost
-            else STATE_ROLES.get(self.state, "text")
-        )
+        if self.wanted is not None:
+            return "dead"
+        return "dim" if self.is_lost else STATE_ROLES.get(self.state, "text")
 
     @property
     def status(self) -> str:
@@ -163,73 +166,83 @@ class DaemonRow(ReportedRow):
 
     @property
     def resources(self) -> str:
-        """Resources reserved for it, in words; empty if none are."""
+        """The reserved resources, such as `0.5 cores, 512M memory`. Empty if there are none."""
         return resources_text(self.fields.resources)
 
     def left_ms(self, now: float) -> float | None:
-        """Milliseconds until it is started again after a crash, at least 0; None if it isn't waiting."""
+        """Returns the milliseconds until the restart after a crash, at least 0, or None if none is scheduled."""
         if self.state not in WAITING_STATES:
             return None
         left = self.fields.until_ms
         return None if left is None else max(0.0, left - (now - self.received) * 1000)
 
     def restart_text(self, now: float) -> str:
-        """Returns `in 4:20` until the next start; empty if none is waited for."""
+        """Returns the time until the scheduled restart, as `in 4:20` or `now`. Empty if none is scheduled."""
         left = self.left_ms(now)
-        return "" if left is None else f"in {formatting.countdown(left)}" if left > 0 else "now"
+        if left is None:
+            return ""
+        return f"in {formatting.countdown(left)}" if left > 0 else "now"
 
     def detail(self, now: float) -> str:
-        """Returns the line below a daemon that needs an explanation; empty for others."""
+        """Explains the service's problem, for the line below its row. Empty if it has none."""
         parts = []
-        if (
-            self.state in WAITING_STATES
-            or self.is_unhealthy
-            or self.state in EXPLAINED_STATES
-            or self.state not in STATES
-        ):
+        is_abnormal = (
+            self.state in WAITING_STATES or self.state in EXPLAINED_STATES or self.state not in STATES
+        )
+        if is_abnormal or self.is_unhealthy:
             parts.append(self.reason)
         if self.last_error:
             parts.append(f"logs {self.errors_text()}: {self.last_error}")
-        if self.state in WAITING_STATES and (wait := self.restart_text(now)):
-            parts.append(f"restarts {wait}")
+        if self.left_ms(now) is not None:
+            parts.append(f"restarts {self.restart_text(now)}")
         if self.held_back and self.state != "running":
             parts.append(f"held back: {self.held_back}")
         elif self.is_waiting:
             parts.append(self.reason or "should run but doesn't; its node reports no reason")
-        return ", ".join(part for part in parts if part)
+        return ", ".join(filter(None, parts))
 
     def errors_text(self) -> str:
-        """Returns `12 errors a minute`; empty if nobody has counted them."""
+        """Returns the log's error rate, such as `12 errors a minute`. Empty if it wasn't measured."""
         count = self.fields.errors_per_min
-        return "" if count is None else f"{count:.0f} error{'s' * (count != 1)} a minute"
+        if count is None:
+            return ""
+        noun = "error" if count == 1 else "errors"
+        return f"{count:.0f} {noun} a minute"
 
     def paragraph(self, now: float) -> str:
-        """Returns everything about the daemon as one paragraph."""
-        age = self.age_ms(now)
-        pid = self.fields.pid
-        health = "" if not self.health else f"{self.health}: {self.reason}" if self.reason else self.health
-        parts = [
-            f"{self.name} on {self.node}" if self.node else self.name,
-            self.word + (f" for {formatting.age(age)}" if age is not None else ""),
-            f"restarts {self.restart_text(now)}" if self.restart_text(now) else "",
-            health or self.reason,
-            f"held back: {self.held_back}" if self.held_back else "",
-            f"status: {self.status}" if self.status else "",
-            f"{self.errors_text()} in its log" + (f": {self.last_error}" if self.last_error else "")
-            if self.fields.errors_per_min
-            else "",
-            f"needs {self.resources}" if self.resources and not self.held_back else "",
-            f"should {self.intent}" if self.intent else NO_INTENT_TEXTS.get(self.kind, ""),
-            f"image {self.fields.image}" if self.fields.image else "",
-            f"ports {self.text('ports')}" if self.container and self.fields.ports else "",
-            f"pid {pid:.0f}" if pid is not None else "",
-            self.snapshot_text(),
-        ]
-        return "; ".join(part for part in parts if part)
+        """Returns everything about the service as one paragraph."""
+        title = f"{self.name} on {self.node}" if self.node else self.name
+        return "; ".join(filter(None, (title, *self._state_phrases(now), *self._setup_phrases())))
+
+    def _state_phrases(self, now: float) -> Iterator[str]:
+        age_ms = self.age_ms(now)
+        yield self.word if age_ms is None else f"{self.word} for {formatting.age(age_ms)}"
+        if self.left_ms(now) is not None:
+            yield f"restarts {self.restart_text(now)}"
+        yield ": ".join(filter(None, (self.health, self.reason)))
+        if self.held_back:
+            yield f"held back: {self.held_back}"
+        if self.status:
+            yield f"status: {self.status}"
+        if self.fields.errors_per_min:
+            yield ": ".join(filter(None, (f"{self.errors_text()} in its log", self.last_error)))
+
+    def _setup_phrases(self) -> Iterator[str]:
+        if self.resources and not self.held_back:
+            yield f"needs {self.resources}"
+        yield f"should {self.intent}" if self.intent else NO_INTENT_TEXTS.get(self.kind, "")
+        if self.fields.image:
+            yield f"image {self.fields.image}"
+        if self.container and self.fields.ports:
+            yield f"ports {self.text('ports')}"
+        if self.fields.pid is not None:
+            yield f"pid {self.fields.pid:.0f}"
+        yield self.snapshot_text()
 
     def snapshot_text(self) -> str:
-        """Returns the snapshot of another host from which it was started; empty if there was none."""
-        host, age_ms = self.fields.snapshot_from, self.fields.snapshot_age_ms
+        """Names the host whose snapshot the daemon was restored from, and its age. Empty if it wasn't restored."""
+        host = self.fields.snapshot_from
+        age_ms = self.fields.snapshot_age_ms
         return f"started from the snapshot of {host}, {formatting.age(age_ms)} old" if host else ""
 
     def search_words(self) -> list[str]:
@@ -237,11 +250,11 @@ class DaemonRow(ReportedRow):
         return [self.name, self.word, self.state, self.health, self.held_back, self.status, self.intent, kind]
 
 
-def resources_text(given: object) -> str:
+def resources_text(resources: object) -> str:
     """Returns `0.5 cores, 512M memory` for `{"cpu": cores, "memory": bytes}`; empty if neither is known."""
-    if not isinstance(given, Mapping):
+    if not isinstance(resources, Mapping):
         return ""
-    return _amounts_text(finite_number(given.get("cpu")), finite_number(given.get("memory")))
+    return _amounts_text(finite_number(resources.get("cpu")), finite_number(resources.get("memory")))
 
 
 def capacity_text(capacity: Capacity | None) -> str:
@@ -252,35 +265,44 @@ def capacity_text(capacity: Capacity | None) -> str:
 def _amounts_text(cpu: float | None, memory: float | None) -> str:
     amounts = []
     if cpu is not None and 0 <= cpu < RESOURCE_MAX:
-        amounts.append(f"{cores_text(round(cpu * 1000))} core{'s' * (cpu != 1)}")
+        noun = "core" if cpu == 1 else "cores"
+        amounts.append(f"{cores_text(round(cpu * 1000))} {noun}")
     if memory is not None and 0 <= memory < RESOURCE_MAX:
         amounts.append(f"{size_text(int(memory))} memory")
     return ", ".join(amounts)
 
 
 def read_daemon(data: Mapping[str, object], now: float) -> DaemonRow | None:
-    """Returns a row from a document; None if it has no name."""
+    """Parses a received row. Returns None if it has no name."""
     row = DaemonRow(data, now)
     return row if row.name else None
 
 
 def daemon_key(daemon: DaemonRow) -> tuple[int, str, str, str]:
-    """Sort key of the default order: trouble first, then by name and node."""
+    """Returns the default sort key: problems first, then by name and node."""
     return daemon.rank, daemon.name, daemon.node, daemon.node_id
 
 
 class Daemons(PolledRows[DaemonRow]):
-    """Holds the daemons of the last answer, and those of single nodes from their own pages."""
+    """The services from the latest poll, and the daemon names from recently opened host pages."""
 
     def __init__(self) -> None:
         super().__init__(read_daemon)
         self._pages: dict[str, tuple[float, tuple[str, ...]]] = {}
+        """(time received, names of the running daemons) from each host page, by node id."""
 
     def add_page(self, node_id: str, documents: object, now: float) -> None:
-        """Takes the daemons of one node from its own page."""
+        """Records the running daemons that were fetched for a host's page."""
         if isinstance(documents, list):
-            self._pages = {n: page for n, page in self._pages.items() if now - page[0] <= FORECAST_FRESH_S}
-            self._pages[node_id] = now, tuple(_running(Daemons.read(documents, now)))
+            self._pages = self._fresh_pages(now)
+            self._pages[node_id] = now, tuple(_running_names(Daemons.read(documents, now)))
+
+    def _fresh_pages(self, now: float) -> dict[str, tuple[float, tuple[str, ...]]]:
+        return {
+            node_id: (received, names)
+            for node_id, (received, names) in self._pages.items()
+            if now - received <= FORECAST_FRESH_S
+        }
 
     def is_stale(self, row: DaemonRow, now: float) -> bool:
         if row.kind != "daemon":
@@ -288,36 +310,35 @@ class Daemons(PolledRows[DaemonRow]):
         return row.is_lost or super().is_stale(row, now)
 
     def running_names(self, now: float) -> dict[str, tuple[str, ...]]:
-        """Names of running daemons by node id, if they are fresh enough for a forecast."""
-        found: dict[str, list[DaemonRow]] = {}
+        """Returns the names of the running daemons by node id, from data no older than `FORECAST_FRESH_S`."""
+        by_node: dict[str, list[DaemonRow]] = {}
         for daemon in self.rows.values():
             if daemon.state and daemon.kind == "daemon" and now - daemon.received <= FORECAST_FRESH_S:
-                found.setdefault(daemon.node_id, []).append(daemon)
-        names_by_node = {node: tuple(_running(rows)) for node, rows in found.items()}
-        return {
-            n: names for n, (at, names) in self._pages.items() if now - at <= FORECAST_FRESH_S
-        } | names_by_node
+                by_node.setdefault(daemon.node_id, []).append(daemon)
+        from_poll = {node_id: tuple(_running_names(rows)) for node_id, rows in by_node.items()}
+        from_pages = {node_id: names for node_id, (_, names) in self._fresh_pages(now).items()}
+        return from_pages | from_poll
 
 
 def by_state(daemons: Iterable[DaemonRow]) -> list[list[DaemonRow]]:
     """Groups daemons by state and health, healthy ones first."""
-    found: dict[tuple[str, str, bool], list[DaemonRow]] = {}
+    groups: dict[tuple[str, str, bool], list[DaemonRow]] = {}
     for daemon in daemons:
-        found.setdefault((daemon.state, daemon.health, daemon.wanted is None), []).append(daemon)
-    return sorted(found.values(), key=lambda group: _standing(group[0]))
+        groups.setdefault((daemon.state, daemon.health, daemon.wanted is None), []).append(daemon)
+    return sorted(groups.values(), key=lambda group: _state_order(group[0]))
 
 
-def _standing(daemon: DaemonRow) -> tuple[int, bool, bool]:
+def _state_order(daemon: DaemonRow) -> tuple[int, bool, bool]:
     """Sort key of a state: running first, crash loops last, and unhealthy daemons after healthy ones."""
     place = -STATES.index(daemon.state) if daemon.state in STATES else 1
     return place, daemon.is_unhealthy, daemon.health == "unhealthy"
 
 
-def _running(rows: Iterable[DaemonRow]) -> list[str]:
+def _running_names(rows: Iterable[DaemonRow]) -> list[str]:
     return sorted(daemon.name for daemon in rows if daemon.state in ("running", "starting", "stopping"))
 
 
 def saturation(daemon: DaemonRow) -> float | None:
-    """Returns how full the daemon says it is, 0 to 1; None if it doesn't say or the figure is invalid."""
+    """Returns the daemon's self-reported utilisation, clamped to 0 to 1, or None if it reports none."""
     value = daemon.fields.saturation
     return None if value is None else max(0.0, min(1.0, value))

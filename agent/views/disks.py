@@ -1,4 +1,4 @@
-"""Lists the file systems of all hosts, trouble first and then the fullest."""
+"""Defines the disks view: the file systems of all hosts, problems first and then the fullest."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SIGNS = States(
 
 
 class DiskRow(ListRow[ListedDisk]):
-    """Shows one file system."""
+    """A row of the disks view: one file system on one host."""
 
     __slots__ = ("state",)
 
@@ -32,12 +32,12 @@ class DiskRow(ListRow[ListedDisk]):
 
     @property
     def is_mounted(self) -> bool:
-        """False for a pool without a folder, and for what is missing."""
+        """False for a storage pool without a mount point, and for a file system that has disappeared."""
         return self.fields.mount.startswith("/") and self.state != MISSING
 
     @property
     def level(self) -> float:
-        """The used share of what runs out first."""
+        """The used fraction of space or of inodes, whichever is higher."""
         return max(self.fields.used or 0.0, self.fields.inodes_used or 0.0)
 
     def paragraph(self, now: float) -> str:
@@ -48,7 +48,7 @@ class DiskRow(ListRow[ListedDisk]):
 
 
 def disk_key(row: DiskRow) -> tuple[int, float, str, str]:
-    """Sort key: trouble first, then the fullest by whole percent, so that rows don't jump."""
+    """Returns the sort key: problems first, then the fullest. Usage is rounded so that rows rarely swap places."""
     return STATES.index(row.state) if row.state in STATES else 0, -round(row.level, 2), row.node, row.name
 
 

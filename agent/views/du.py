@@ -1,4 +1,4 @@
-"""Lists what fills a folder of a host, the largest first."""
+"""Defines the disk usage view: the entries of a folder on a host, largest first."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from agent.views.view_spec import PolledView
 
 
 def folder_locator(node: str, folder: str) -> Locator:
-    """Returns the locator of what fills a folder."""
+    """Returns the locator that shows the disk usage of a folder on a node."""
     return Locator(DU.name, (Term("compare", node, "node"), Term("compare", folder, "folder")))
 
 
 class EntryRow(ListRow[ListedEntry]):
-    """Shows one folder or file."""
+    """A row of the disk usage view: one folder or file."""
 
     __slots__ = ()
 

@@ -13,7 +13,7 @@ from agent.views.view_spec import ViewSpec
 
 
 def event_sign(event: EventRow, glyphs: Glyphs) -> str:
-    """Returns the sign before an event, which shows its gravity without colour too."""
+    """Returns the icon in front of an event. Its shape shows the severity even without colour."""
     return {"text": glyphs.bullet, "hot": "!"}.get(event.role) or glyphs.state(event.role)
 
 
@@ -41,23 +41,23 @@ def _kind(event: EventRow, context: CellContext, cells: int) -> Line:
 
 
 EVENTS: tuple[Column[EventRow], ...] = (
-    time_column(lambda e: e.at_ms, 2, "when, by the reporting node's clock", "soft"),
+    time_column(lambda row: row.at_ms, 2, "when, by the reporting node's clock", "soft"),
     Column(
-        "node", "NODE", "text", (8, 20, 32), 1, _event_node, lambda e, now: e.node or None, "the node",
-        ideal=lambda e, s: width(e.node), grows=(1, 3),
+        "node", "NODE", "text", (8, 20, 32), 1, _event_node, lambda row, now: row.node or None, "the node",
+        ideal=lambda row, context: width(row.node), grows=(1, 3),
     ),
     Column(
-        "story", "WHAT HAPPENED", "text", (20, 50, 400), 0, _event_cell, lambda e, now: e.sentence or None,
+        "story", "WHAT HAPPENED", "text", (20, 50, 400), 0, _event_cell, lambda row, now: row.sentence or None,
         "what happened, why, and who did it",
-        ideal=lambda e, s: width(e.sentence), grows=(2, 3),
+        ideal=lambda row, context: width(row.sentence), grows=(2, 3),
     ),
     Column(
-        "mesh", "MESH", "word", (5, 16), 6, _event_mesh, lambda e, now: e.mesh or None, "the mesh",
-        ideal=lambda e, s: width(e.mesh), needs="meshes",
+        "mesh", "MESH", "word", (5, 16), 6, _event_mesh, lambda row, now: row.mesh or None, "the mesh",
+        ideal=lambda row, context: width(row.mesh), needs="meshes",
     ),
     Column(
-        "kind", "EVENT", "text", (16, 20), 7, _kind, lambda e, now: e.kind, "the kind of event, as scripts see it",
-        ideal=lambda e, s: width(e.kind), needs="scripts",
+        "kind", "EVENT", "text", (16, 20), 7, _kind, lambda row, now: row.kind, "the kind of event, as scripts see it",
+        ideal=lambda row, context: width(row.kind), needs="scripts",
     ),
 )  # fmt: skip
 
@@ -72,7 +72,7 @@ def _event_hidden(key: EventKey, kind: Kind, about: str) -> Column[EventRow]:
 EVENTS_HIDDEN: tuple[Column[EventRow], ...] = (
     _event_hidden("id", "word", "the node's id"),
     _event_hidden("from", "word", "the previous state"),
-    hidden_column("to", "word", "the new state", lambda e, now: e.text("to") or None),
+    hidden_column("to", "word", "the new state", lambda row, now: row.text("to") or None),
     _event_hidden("source", "word", "evidence: left, exited, silent"),
     _event_hidden("reason", "text", "why"),
     _event_hidden("op_id", "word", "the id of the command"),
@@ -83,6 +83,6 @@ EVENTS_HIDDEN: tuple[Column[EventRow], ...] = (
 EVENTS_VIEW: ViewSpec[EventRow] = ViewSpec(
     name="events", about="what happened, and the fleet as it was at that time",
     columns=EVENTS, hidden=EVENTS_HIDDEN,
-    items=lambda documents, now: [EventRow(document, at) for at, document in enumerate(documents)],
-    order=lambda event: event.order, facts=lambda found, me: frozenset({"meshes", "scripts"}),
+    items=lambda documents, now: [EventRow(document, index) for index, document in enumerate(documents)],
+    order=lambda event: event.order, facts=lambda rows, me: frozenset({"meshes", "scripts"}),
 )  # fmt: skip

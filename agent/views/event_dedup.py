@@ -1,5 +1,4 @@
-"""Drops events and log lines that an earlier stream has delivered. A new stream, even of another agent,
-repeats the latest ones."""
+"""Removes duplicate events and log lines after a reconnection, because every new stream replays the latest ones."""
 
 from __future__ import annotations
 
@@ -14,72 +13,75 @@ if TYPE_CHECKING:
 
 REMEMBERED_MAX = 10_000
 SAME_EVENT_MS = 10_000
-"""Greatest difference between the times of two agents for the same event, because each uses its own clock."""
+"""Maximum difference between two agents' timestamps for the same event. Each agent uses its own clock."""
 REPORTED_BY_ALL = ("node.joined", "node.changed", "node.evicted", "lease.", "mesh.", "build.", "wire.")
-"""Prefixes of event kinds that every node reports for itself."""
+"""Prefixes of the event kinds that every node records independently, with its own timestamp."""
+_IDENTITY_KEYS = ("kind", "id", "mesh", "from", "to", "op_id", "daemon", "target", "subject")
 
 
 class SeenEvents:
-    """Accepts each event once. If one stream has several equal events, that many are accepted."""
+    """Detects events that were already received. Similar events at different times in one stream all count as new."""
 
     def __init__(self) -> None:
-        self._held: dict[tuple[str, ...], list[list[float]]] = {}
-        """Times of accepted events and the last stream that had each, by identity; sorted by time."""
+        self._occurrences: dict[tuple[str, ...], list[tuple[float, int]]] = {}
+        """For each event identity, a sorted list of (timestamp, number of the last stream that delivered it)."""
         self._order: deque[tuple[str, ...]] = deque()
         self._stream = 0
 
     def next_stream(self) -> None:
-        """Begins another stream."""
+        """Marks the start of a new stream, which may replay earlier events."""
         self._stream += 1
 
     def add(self, event: Event) -> bool:
-        """Remembers an event. Returns True if it is new."""
+        """Records an event. Returns True if it is new."""
         if event.get("kind") == "node.state_changed":
             # A node's own report of a change and a peer's report are the same event.
             event = {**event, "kind": "node.changed", "op_id": None}
-        keys = ("kind", "id", "mesh", "from", "to", "op_id", "daemon", "target", "subject")
-        key = tuple(str(event.get(name)) for name in keys)
+        identity = tuple(str(event.get(name)) for name in _IDENTITY_KEYS)
         at_ms = finite_number(event.get("at_ms")) or 0.0
-        apart_ms = SAME_EVENT_MS if key[0].startswith(REPORTED_BY_ALL) else 0
-        times = self._held.setdefault(key, [])
-        near = bisect_left(times, [at_ms - apart_ms])
-        while near < len(times) and times[near][0] <= at_ms + apart_ms:
-            held = times[near]
-            if held[0] == at_ms or held[1] != self._stream:
-                held[1] = self._stream
+        tolerance_ms = SAME_EVENT_MS if str(event.get("kind")).startswith(REPORTED_BY_ALL) else 0
+
+        occurrences = self._occurrences.setdefault(identity, [])
+        for index in range(bisect_left(occurrences, (at_ms - tolerance_ms,)), len(occurrences)):
+            seen_ms, stream = occurrences[index]
+            if seen_ms > at_ms + tolerance_ms:
+                break
+            if seen_ms == at_ms or stream != self._stream:
+                # Each earlier occurrence accounts for only one similar event of this stream.
+                occurrences[index] = (seen_ms, self._stream)
                 return False
-            near += 1
-        insort(times, [at_ms, self._stream])
-        self._order.append(key)
+
+        insort(occurrences, (at_ms, self._stream))
+        self._order.append(identity)
         if len(self._order) > REMEMBERED_MAX:
             oldest = self._order.popleft()
-            del self._held[oldest][0]
-            if not self._held[oldest]:
-                del self._held[oldest]
+            del self._occurrences[oldest][0]
+            if not self._occurrences[oldest]:
+                del self._occurrences[oldest]
         return True
 
 
 class SeenLines:
-    """Accepts each line of a log once, when the log is followed again over another connection."""
+    """Detects the log lines that are replayed when a followed log reconnects."""
 
     def __init__(self) -> None:
-        self._last: deque[tuple[float | None, str]] = deque(maxlen=REMEMBERED_MAX)
-        self._again: Counter[tuple[float | None, str]] = Counter()
+        self._recent: deque[tuple[float | None, str]] = deque(maxlen=REMEMBERED_MAX)
+        self._expected_repeats: Counter[tuple[float | None, str]] = Counter()
 
     def restart(self) -> None:
-        """Begins another stream, which starts somewhere before the log's end."""
-        self._again = Counter(self._last)
+        """Marks the start of a new stream, which may replay earlier lines."""
+        self._expected_repeats = Counter(self._recent)
 
     def add(self, at_ms: float | None, line: str) -> bool:
         """Remembers a line. Returns True if it is new."""
-        if self._again:
-            if (at_ms, line) in self._again:
-                self._again[at_ms, line] -= 1
-                self._again += Counter()
+        if self._expected_repeats:
+            if (at_ms, line) in self._expected_repeats:
+                self._expected_repeats[at_ms, line] -= 1
+                self._expected_repeats += Counter()  # removes the entries whose count is 0
                 return False
-            newest = finite_number(self._last[-1][0]) if self._last else None
-            at = finite_number(at_ms)
-            if at is not None and newest is not None and at < newest:
+            newest_ms = finite_number(self._recent[-1][0]) if self._recent else None
+            line_ms = finite_number(at_ms)
+            if line_ms is not None and newest_ms is not None and line_ms < newest_ms:
                 return False
-        self._last.append((at_ms, line))
+        self._recent.append((at_ms, line))
         return True

@@ -1,6 +1,6 @@
-"""Puts events into words that stand beside the name of their node, such as `left: shut down, by ops`.
+"""Formats events as phrases that follow the node's name, such as `left: shut down, by ops`.
 
-For kinds without words here, the kind itself is used: a newer agent may send more kinds.
+An unknown kind of event, which a newer agent may send, is described by the kind's own name.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ EventKey = Literal[
 
 
 class EventFields(Protocol):
-    """Lists the fields of an event that its text needs."""
+    """The attributes of an event row that are needed to format it."""
 
     kind: str
     node: str
@@ -39,11 +39,11 @@ ENDING_TEXTS = {
     "update": "for its update",
     "error": "after an error",
 }
-"""Text for the reason why a node ended."""
+"""Display text for each reason code with which an agent stops."""
 PLAIN_REASONS = frozenset(
     {"synced with a first peer", "started", "drain", "drained", "update", "updated", "resumed"}
 )
-"""Reasons that add nothing to the state."""
+"""Routine reasons for a state change, which are omitted from the event's text."""
 LOGIN_REFUSAL_TEXTS = {
     "flood": "too many connections were waiting to log in",
     "links_full": "too many connections are open",
@@ -106,88 +106,106 @@ KIND_TEXTS = {
     "unconfirmed.undone": "undid a change",
     "wire.incompatible": "",
 }
-"""Text for a kind of event; empty if its reason is a sentence of its own."""
+"""Display text for each kind of event. If it is empty, only the event's reason is shown."""
 
 
 def event_sentence(event: EventFields) -> str:
-    """Returns the event in words."""
+    """Formats an event as a phrase that follows the node's name."""
     if event.kind in ("node.changed", "node.state_changed", "node.joined") and event.to_state:
         return _state(event)
     group, _, rest = event.kind.partition(".")
-    if (made := _MADE.get(event.kind) or _MADE.get(group)) is not None:
-        return made(event)
+    formatter = _FORMATTERS.get(event.kind) or _FORMATTERS.get(group)
+    if formatter is not None:
+        return formatter(event)
     text = KIND_TEXTS.get(event.kind, rest.replace("_", " ") or group)
     return with_reason(text, event.text("reason"), event.text("by"))
 
 
 def with_reason(head: str, reason: str, by: str = "") -> str:
-    """Returns `text: reason, by somebody`, without the parts that are empty."""
+    """Joins the parts as `HEAD: REASON, by BY`, omitting the empty ones."""
     joined = ": ".join(part for part in (head, reason) if part)
     return f"{joined}, by {by}" if by and joined else joined or by
 
 
 def remaining_problem(event: EventFields) -> str:
-    """Returns what was still wrong when a peer saw a host become alive. The host's own event lacks that."""
+    """Returns the problem that a host still had when it became alive, or an empty string.
+
+    Only the events of its peers include this problem.
+    """
     is_seen_by_peer = event.kind == "node.changed" and event.to_state == "alive"
     reason = event.text("reason")
     return reason if is_seen_by_peer and reason not in (*PLAIN_REASONS, THERE_BEFORE) else ""
 
 
 def _state(event: EventFields) -> str:
-    to, before, source = event.to_state, event.text("from"), event.text("source")
-    if to == "dead":
-        who = event.text("by").replace(f"{event.mesh}.", "") if event.mesh else event.text("by")
-        if source == "exited":
-            return f"dead: its process has exited{f', reported by {who}' if who else ''}"
-        if source == "left":
-            return "dead: stopped or shut down, and not back in time"
-        return f"dead: it doesn't respond{f' to {who}' if who else ''}" if source == "silent" else "dead"
-    new_state = to
-    if event.kind == "node.joined":
-        new_state = "joined" if to in ("joining", "alive") else f"joined, {to}"
-    elif to == "alive" and before not in ("", "joining"):
-        new_state = "alive again"
+    state = event.to_state
+    if state == "dead":
+        return _death_text(event)
     reason = event.text("reason")
     if reason == THERE_BEFORE:
-        return f"{to}, as before"
+        return f"{state}, as before"
+
+    previous = event.text("from")
+    label = state
+    if event.kind == "node.joined":
+        label = "joined" if state in ("joining", "alive") else f"joined, {state}"
+    elif state == "alive" and previous not in ("", "joining"):
+        label = "alive again"
+
     if remaining_problem(event):
-        return f"{new_state}, but {reason}"
-    return with_reason(
-        new_state, "" if reason in PLAIN_REASONS or reason in (to, before) else reason, event.text("by")
-    )
+        return f"{label}, but {reason}"
+    is_redundant = reason in PLAIN_REASONS or reason in (state, previous)
+    return with_reason(label, "" if is_redundant else reason, event.text("by"))
 
 
-def _left(event: EventFields) -> str:
+def _death_text(event: EventFields) -> str:
+    witnesses = event.text("by")
+    if event.mesh:
+        witnesses = witnesses.replace(f"{event.mesh}.", "")
+    match event.text("source"):
+        case "exited":
+            return "dead: its process has exited" + (f", reported by {witnesses}" if witnesses else "")
+        case "left":
+            return "dead: stopped or shut down, and not back in time"
+        case "silent":
+            return "dead: it doesn't respond" + (f" to {witnesses}" if witnesses else "")
+    return "dead"
+
+
+def _eviction_text(event: EventFields) -> str:
     if event.text("source") != "left":
         return "removed from the list: it is dead"
     return with_reason("left", ENDING_TEXTS.get(event.text("reason"), event.text("reason")), event.text("by"))
 
 
-def _stops(event: EventFields) -> str:
+def _stopping_text(event: EventFields) -> str:
     return with_reason(
         "stops", ENDING_TEXTS.get(event.text("reason"), event.text("reason")), event.text("by")
     )
 
 
 def _daemon(event: EventFields) -> str:
-    words = {"exited_cleanly": "exited", "released": "is no longer managed"}
-    word = event.kind.partition(".")[2]
+    texts = {"exited_cleanly": "exited", "released": "is no longer managed"}
+    action = event.kind.partition(".")[2]
     return with_reason(
-        f"{event.text('daemon')} {words.get(word, word.replace('_', ' '))}", event.text("reason")
+        f"{event.text('daemon')} {texts.get(action, action.replace('_', ' '))}", event.text("reason")
     )
 
 
 def _op(event: EventFields, effective: bool, node: str) -> str:
-    """Returns `cordoned web-1`, or `cordon web-1` for an op without effect."""
+    """Describes an operation in the past tense (`cordoned web-1`) if it took effect, and otherwise as `cordon web-1`."""
     op = event.text("op")
-    if (verb := VERBS.get(op)) is None:
+    verb = VERBS.get(op)
+    if verb is None:
         return f"sent {op.replace('_', ' ')} to {node or 'the node'}" if effective else op.replace("_", " ")
     return f"{verb.past if effective else verb.present} {verb.what}".format(node=node or "the node")
 
 
-def _received(event: EventFields) -> str:
+def _received_op_text(event: EventFields) -> str:
     """Returns `ops cordoned web-1`, or `ops tried to cordon web-1: refused, REASON`."""
-    by, result, reason = event.text("by") or "an unknown operator", event.text("result"), event.text("reason")
+    by = event.text("by") or "an unknown operator"
+    result = event.text("result")
+    reason = event.text("reason")
     if not event.text("op"):
         return with_reason(f"{by} sent a command", reason)
     if result in ("", "done", "accepted"):
@@ -195,55 +213,56 @@ def _received(event: EventFields) -> str:
     return f"{by} tried to {_op(event, False, event.node)}: {result}" + (f", {reason}" if reason else "")
 
 
-def _sent(event: EventFields) -> str:
+def _sent_op_text(event: EventFields) -> str:
     """Returns `sent to web-1: cordon, done`. The node only forwards the op, and doesn't know who signed it."""
     phrases = (event.text("op").replace("_", " "), event.text("result"), event.text("reason"))
     return with_reason(f"sent to {event.text('target')}", ", ".join(filter(None, phrases)), event.text("by"))
 
 
-def _refused(event: EventFields) -> str:
+def _refused_login_text(event: EventFields) -> str:
     reason = event.text("reason")
     count = event.text("count")
-    what = "a login" if count in ("", "1") else f"{count} more logins"
-    return with_reason(f"refused {what}{_whose(event)}", LOGIN_REFUSAL_TEXTS.get(reason, reason))
+    logins = "a login" if count in ("", "1") else f"{count} more logins"
+    return with_reason(f"refused {logins}{_login_origin(event)}", LOGIN_REFUSAL_TEXTS.get(reason, reason))
 
 
-def _whose(event: EventFields) -> str:
-    key, addr = event.text("key"), event.text("addr")
+def _login_origin(event: EventFields) -> str:
+    key = event.text("key")
+    addr = event.text("addr")
     return (f" with key {key}" if key else "") + (f" from {addr}" if addr else "")
 
 
-def _speaker(event: EventFields) -> str:
-    to = event.text("to")
-    if to and to == event.node:
+def _publisher_text(event: EventFields) -> str:
+    publisher = event.text("to")
+    if publisher and publisher == event.node:
         return f"publishes mesh {event.mesh}"
-    return f"{to} publishes mesh {event.mesh}" if to else f"no node publishes mesh {event.mesh}"
+    return f"{publisher} publishes mesh {event.mesh}" if publisher else f"no node publishes mesh {event.mesh}"
 
 
 def _mesh(event: EventFields) -> str:
-    words = {"seen": "is reachable", "expired": "is unreachable", "dropped": "was removed from the list"}
-    word = event.kind.partition(".")[2]
-    return with_reason(f"mesh {event.mesh} {words[word]}" if word in words else "", event.text("reason"))
+    texts = {"seen": "is reachable", "expired": "is unreachable", "dropped": "was removed from the list"}
+    action = event.kind.partition(".")[2]
+    return with_reason(f"mesh {event.mesh} {texts[action]}" if action in texts else "", event.text("reason"))
 
 
 def _placement(event: EventFields) -> str:
     """Returns `orders: copied from web-2`. Agents up to 0.2.0 leave the verb out of some reasons."""
-    word = event.kind.partition(".")[2]
+    action = event.kind.partition(".")[2]
     reason = event.text("reason")
-    if word == "avoided":
+    if action == "avoided":
         return with_reason(f"avoids {event.text('target')}", reason)
-    return with_reason(event.text("target"), reason or word)
+    return with_reason(event.text("target"), reason or action)
 
 
 def _alert(event: EventFields) -> str:
-    words = {
+    texts = {
         "firing": "alert",
         "over": "alert resolved",
         "told": "notification sent",
         "failed": "notification failed",
     }
-    word = event.kind.partition(".")[2]
-    return with_reason(words.get(word, f"alert {clean(word)}"), event.text("reason"))
+    action = event.kind.partition(".")[2]
+    return with_reason(texts.get(action, f"alert {clean(action)}"), event.text("reason"))
 
 
 def _check(event: EventFields) -> str:
@@ -256,35 +275,40 @@ def _check(event: EventFields) -> str:
     return with_reason(f"{subject} {change}", event.text("reason"))
 
 
-_MADE: dict[str, Callable[[EventFields], str]] = {
+_FORMATTERS: dict[str, Callable[[EventFields], str]] = {
     "alert": _alert,
     "check.down": _check,
     "check.recovered": _check,
-    "control.received": _received,
-    "control.sent": _sent,
+    "control.received": _received_op_text,
+    "control.sent": _sent_op_text,
     "daemon": _daemon,
-    "lease.changed": _speaker,
-    "login.refused": _refused,
+    "lease.changed": _publisher_text,
+    "login.refused": _refused_login_text,
     "mesh": _mesh,
-    "node.evicted": _left,
-    "node.maintenance": lambda e: with_reason(e.text("to").replace("_", " "), e.text("reason"), e.text("by")),
-    "node.ready": lambda e: with_reason("started", e.text("reason")),
-    "node.stopping": _stops,
-    "order.obeyed": lambda e: with_reason(
-        f"{e.text('op').replace('_', ' ')} as ordered while it was away: {e.text('result')}",
-        e.text("reason"),
-        e.text("by"),
+    "node.evicted": _eviction_text,
+    "node.maintenance": lambda event: with_reason(
+        event.text("to").replace("_", " "), event.text("reason"), event.text("by")
+    ),
+    "node.ready": lambda event: with_reason("started", event.text("reason")),
+    "node.stopping": _stopping_text,
+    "order.obeyed": lambda event: with_reason(
+        f"{event.text('op').replace('_', ' ')} as ordered while it was away: {event.text('result')}",
+        event.text("reason"),
+        event.text("by"),
     ),
     "placement": _placement,
-    "reach.checked": lambda e: with_reason(f"checked a connection to {e.text('target')}", "", e.text("by")),
-    "spec.applied": lambda e: with_reason(
-        f"uses the spec that {e.text('by') or 'an unknown operator'} applied", e.text("reason")
+    "reach.checked": lambda event: with_reason(
+        f"checked a connection to {event.text('target')}", "", event.text("by")
     ),
-    "spec.void": lambda e: (
-        f"the spec that {e.text('by') or 'an unknown operator'} applied is no longer valid"
+    "spec.applied": lambda event: with_reason(
+        f"uses the spec that {event.text('by') or 'an unknown operator'} applied", event.text("reason")
     ),
-    "ssh.opened": lambda e: with_reason(
-        f"opened a connection to sshd on {e.text('target')}", "", e.text("by")
+    "spec.void": lambda event: (
+        f"the spec that {event.text('by') or 'an unknown operator'} applied is no longer valid"
     ),
-    "visitor.came": lambda e: f"ssh login{_whose(e)}",
+    "ssh.opened": lambda event: with_reason(
+        f"opened a connection to sshd on {event.text('target')}", "", event.text("by")
+    ),
+    "visitor.came": lambda event: f"ssh login{_login_origin(event)}",
 }
+"""Formatters by event kind, or by the part of the kind before the dot."""

@@ -1,7 +1,8 @@
-"""Holds the latest events of the fleet in order of time."""
+"""The rows of the events view, and a buffer of the fleet's latest events."""
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
@@ -18,19 +19,22 @@ from discovery.lifecycle import THERE_BEFORE
 if TYPE_CHECKING:
     from agent.core.api.events import Event
 
+logger = logging.getLogger(__name__)
+
+
 EVENTS_MAX = 4096
-_KEYS = (
+_COMMON_KEYS = (
     *("at_ms", "kind", "node", "id", "mesh", "from", "to", "source", "reason", "op_id", "by", "daemon"),
     *("op", "target", "result"),
 )
 
 
 ROUTINE_SOURCES = frozenset({"gossip", "directory", "supervisor", "self", "heard", "claimed"})
-"""Ways in which nodes learn of events; not worth showing."""
+"""Values of an event's `source` that are too ordinary to display."""
 
 
 class EventRow:
-    """Shows one event. `key` numbers events as they arrive; `order` sorts them by time."""
+    """A row of the events view. `key` is its number in order of arrival, and `order` is its sort key by time."""
 
     __slots__ = ("_search", "at_ms", "data", "id", "key", "kind", "mesh", "node", "node_id", "order")
 
@@ -58,13 +62,15 @@ class EventRow:
 
     @property
     def to_state(self) -> str:
-        """New state of the node; empty if the event is no state change. A lease, for example, moves to a node."""
+        """The node's new state. Empty for other events, whose `to` field may hold something else, such as a node name."""
         to = self.text("to")
         return to if to in RANK else ""
 
     @property
     def place(self) -> str:
-        """Its host; or `@mesh` for an alert or a check, whose node only evaluates it and may be healthy."""
+        """The name for the NODE column. Alerts and checks show `@mesh`, because the reporting node isn't the affected
+        one.
+        """
         is_about_mesh = self.kind.startswith(("alert.", "check.")) or not self.node
         return f"@{self.mesh}" if is_about_mesh and self.mesh else self.node
 
@@ -81,7 +87,7 @@ class EventRow:
 
     @property
     def state_change(self) -> tuple[str, str]:
-        """Old and new state of the node; both empty if the event is no state change."""
+        """The node's (old state, new state). Both are empty for other kinds of events."""
         return (self.text("from"), self.to_state) if self.to_state else ("", "")
 
     @property
@@ -106,17 +112,19 @@ class EventRow:
         return [
             f"{clean(key)}={clean(value)}"
             for key, value in self.data.items()
-            if key not in _KEYS and value not in (None, "", [], {}) and not isinstance(value, (Mapping, list))
+            if key not in _COMMON_KEYS
+            and value not in (None, "", [], {})
+            and not isinstance(value, (Mapping, list))
         ]
 
     @property
     def sentence(self) -> str:
-        """The event in words that follow the node's name."""
+        """The event as a phrase that follows the node's name, with the reason as the node reported it."""
         return event_sentence(self)
 
     @property
     def story(self) -> str:
-        """`sentence` on a terminal."""
+        """The event's `sentence` with technical reasons simplified, for display on a terminal."""
         return plain_reason(self.sentence)
 
     @property
@@ -125,29 +133,31 @@ class EventRow:
 
     @property
     def role(self) -> str:
-        """Colour role: the new state, else by gravity: `dead`, `hot` or `text`."""
+        """The colour role: the node's new state, or else `dead`, `hot` or `text`, depending on severity."""
         if self.to_state:
             return "hot" if remaining_problem(self) else self.to_state
         if self.kind == "node.evicted":
             return "leaving" if self.text("source") == "left" else "dead"
-        word = self.kind.rpartition(".")[2]
-        if self.kind in _GRAVE_KINDS or word in _GRAVE_WORDS:
+        suffix = self.kind.rpartition(".")[2]
+        if self.kind in _CRITICAL_KINDS or suffix in _CRITICAL_SUFFIXES:
             return "dead"
-        return "hot" if self.kind in _LOUD_KINDS or word in _LOUD_WORDS or self.is_failed_op else "text"
+        return (
+            "hot"
+            if self.kind in _WARNING_KINDS or suffix in _WARNING_SUFFIXES or self.is_failed_op
+            else "text"
+        )
 
     @property
     def is_routine(self) -> bool:
-        """True for the mesh's own housekeeping, and for consoles that come and go."""
+        """True for events that are hidden by default: mesh housekeeping, and consoles joining or leaving."""
         if self.kind.startswith("node.") and ".console." in self.node:
             return True
         if self.kind == "spec.applied":
             return not self.text("reason")  # without changes, an agent has only loaded the spec at its start
         if self.text("reason") == THERE_BEFORE:
             return self.to_state != "dead"
-        if self.kind in (
-            "node.changed",
-            "node.state_changed",
-        ):  # `node.joined` and `node.ready` tell of a start
+        if self.kind in ("node.changed", "node.state_changed"):
+            # `node.joined` and `node.ready` already report a start.
             return self.state_change in (("", "joining"), ("joining", "alive"))
         return self.role == "text" and self.kind.startswith(_ROUTINE_KINDS)
 
@@ -176,22 +186,14 @@ class EventRow:
 
 
 _ROUTINE_KINDS = (
-    *(
-        "admission.",
-        "backbone.",
-        "control.sent",
-        "daemons.adopted",
-        "keys.rotated",
-        "lease.",
-        "metrics.ready",
-    ),
-    *("placement.", "reach.", "ssh.opened", "visitor."),
-)
-"""Beginnings of the kinds of events that Events folds away while they tell of no trouble."""
-_GRAVE_WORDS = frozenset({"crashed", "damaged", "defect"})
-_GRAVE_KINDS = frozenset({"alert.firing", "check.down", "host.fault", "journal.refused"})
-"""Kinds of events, and last words of kinds, that are as grave as a dead node."""
-_LOUD_WORDS = frozenset(
+    "admission.", "backbone.", "control.sent", "daemons.adopted", "keys.rotated", "lease.", "metrics.ready",
+    "placement.", "reach.", "ssh.opened", "visitor.",
+)  # fmt: skip
+"""Prefixes of the event kinds that are hidden by default, unless the event reports a problem."""
+_CRITICAL_SUFFIXES = frozenset({"crashed", "damaged", "defect"})
+_CRITICAL_KINDS = frozenset({"alert.firing", "check.down", "host.fault", "journal.refused"})
+"""Event kinds that get the colour of a dead node."""
+_WARNING_SUFFIXES = frozenset(
     {
         "bad_chunk",
         "close_failed",
@@ -203,18 +205,22 @@ _LOUD_WORDS = frozenset(
         "lost",
         "problem",
         "refused",
+        "stale",
+        "twins",
+        "unreadable",
     }
-    | {"stale", "twins", "unreadable"}
 )
-_LOUD_KINDS = frozenset({"operators.disabled", "roster.differs", "spec.kept", "spec.superseded", "spec.void"})
-"""Kinds of events, and last words of kinds, that need attention."""
+_WARNING_KINDS = frozenset(
+    {"operators.disabled", "roster.differs", "spec.kept", "spec.superseded", "spec.void"}
+)
+"""Event kinds that get the warning colour."""
 
 
 class RecentEvents:
-    """Holds the latest events, each once, sorted by time. `next_key` numbers the next event."""
+    """A bounded buffer of the latest events, sorted by time and without duplicates."""
 
-    def __init__(self, kept: int = EVENTS_MAX) -> None:
-        self.items: deque[EventRow] = deque(maxlen=kept)
+    def __init__(self, capacity: int = EVENTS_MAX) -> None:
+        self.items: deque[EventRow] = deque(maxlen=capacity)
         self.next_key = 0
         self._seen = SeenEvents()
 
@@ -223,7 +229,7 @@ class RecentEvents:
         before = self.next_key
         for data in events:
             if self._seen.add(data):
-                self._put(EventRow(data, self.next_key))
+                self._insert(EventRow(data, self.next_key))
                 self.next_key += 1
         return self.next_key - before
 
@@ -233,8 +239,8 @@ class RecentEvents:
         self._seen.next_stream()
         return self.extend(events)
 
-    def _put(self, event: EventRow) -> None:
-        """Inserts an event at its place, which is nearly always the end."""
+    def _insert(self, event: EventRow) -> None:
+        """Inserts an event in time order, which nearly always means appending it."""
         items = self.items
         if not items or items[-1].order <= event.order:
             items.append(event)
@@ -243,30 +249,33 @@ class RecentEvents:
             if event.order < items[0].order:
                 return
             items.popleft()
-        at = len(items)
-        while at and items[at - 1].order > event.order:
-            at -= 1
-        items.insert(at, event)
+        index = len(items)
+        while index and items[index - 1].order > event.order:
+            index -= 1
+        items.insert(index, event)
 
     def backfill(self, events: Sequence[Event]) -> int:
-        """Adds older events, as far as there is room. Returns the number of new ones.
+        """Adds older events, up to the buffer's capacity, and returns the number added.
 
-        Adds none if there is a gap between them and those held.
+        The events are ignored unless they reach the oldest buffered one, because the history would have a gap.
         """
-        if self.items and (
-            not events or (finite_number(events[-1].get("at_ms")) or 0.0) < self.items[0].order[0]
-        ):
-            return 0  # there is a gap between them and those held
+        if self.items:
+            if not events:
+                return 0
+            newest_ms = finite_number(events[-1].get("at_ms")) or 0.0
+            if newest_ms < (self.items[0].at_ms or 0.0):
+                logger.debug("ignoring %s older events that don't overlap the buffer", len(events))
+                return 0
         before = len(self.items)
         self.replace(events)
         return len(self.items) - before
 
     def of_node(self, node_id: str, limit: int = 20) -> list[EventRow]:
         """Latest events of one node, oldest first."""
-        found: list[EventRow] = []
+        newest_first: list[EventRow] = []
         for event in reversed(self.items):
             if event.node_id == node_id:
-                found.append(event)
-                if len(found) == limit:
+                newest_first.append(event)
+                if len(newest_first) == limit:
                     break
-        return found[::-1]
+        return newest_first[::-1]

@@ -18,7 +18,7 @@ from agent.views.view_spec import PolledView
 
 
 class FailureRow(ReportedRow):
-    """Shows one failure. Its age is measured by its node's clock, and then by the viewer's."""
+    """A row of the failures view. Its age is the age that the node reported, plus the time since it was received."""
 
     __slots__ = (
         "action",
@@ -42,7 +42,7 @@ class FailureRow(ReportedRow):
         self.target = failure.target or ""
         self.from_replica = failure.from_replica or ""
         self.changed = failure.changed or ""
-        """The nearest change of the host before it, as a hint."""
+        """The last change on the host before the failure, which is shown as a possible cause."""
         self.id = f"{self.node_id or self.node}/{self.at_ms}/{self.action}/{self.target}"
         self.key = (-(self.at_ms or 0.0), self.node, self.action, self.target)
         self.is_superseded = False
@@ -50,16 +50,18 @@ class FailureRow(ReportedRow):
 
     @property
     def is_event(self) -> bool:
-        """True if it happened once, and has no end."""
+        """True for a one-off failure, which has no recovery."""
         return self.source in EVENT_SOURCES
 
     @property
     def place(self) -> str:
-        """The host; or `@mesh` for the check of an outside address."""
+        """The host's name, or `@mesh` for a check of an external address."""
         return self.node or f"@{self.mesh}"
 
     def opens(self) -> Locator | None:
-        """Returns a locator for a check that has no host whose page could open."""
+        """Returns the locator of the failed check if it belongs to no host. Otherwise returns None, to open the host's
+        page.
+        """
         if self.source != "check" or self.node_id:
             return None
         return Locator("checks", (Term("compare", self.target, "name"),))
@@ -74,7 +76,7 @@ class FailureRow(ReportedRow):
         return None if after is None or age is None else after - age
 
     def retry_text(self, now: float) -> str:
-        """Returns `rests 4:20` or `retry 0:03`; empty if no attempt is waited for."""
+        """Returns the countdown to the next attempt, as `rests 4:20` or `retry 0:03`. Empty if none is scheduled."""
         left = self.left_ms(now)
         if left is None or left <= 0:
             return ""
@@ -82,7 +84,7 @@ class FailureRow(ReportedRow):
 
     @property
     def reason_text(self) -> str:
-        """Reason, and the node whose replica it was read from if its own node is dead."""
+        """The reason. For a dead node's failure, it also names the node that supplied the replicated record."""
         mark = f"from the copy on {self.from_replica}" if self.from_replica else ""
         return ", ".join(part for part in (self.reason, mark) if part)
 
@@ -105,27 +107,29 @@ class FailureRow(ReportedRow):
 
 
 class Failures(PolledRows[FailureRow]):
-    """Holds the failures of the last answer."""
+    """The failures from the latest poll."""
 
     def __init__(self) -> None:
         super().__init__(FailureRow)
 
     def fold_stepwise(self, response: PollResponse, now: float) -> Iterator[FailureRow]:
-        """Applies a response."""
+        """Applies a poll response, and then marks each daemon's older failures as superseded."""
         yield from super().fold_stepwise(response, now)
-        drop_old_rests(sorted(self.rows.values(), key=lambda f: f.at_ms or 0.0))
+        drop_old_rests(sorted(self.rows.values(), key=lambda row: row.at_ms or 0.0))
 
 
 def drop_old_rests(failures: Iterable[FailureRow]) -> None:
-    """Marks all but the newest failure of each daemon as superseded, so that one countdown is shown. The
-    oldest comes first."""
-    resting = [f for f in failures if f.source == "daemon" or f.fields.until_ms is not None]
-    newest = {(f.node_id, f.node, f.target): f for f in resting}
-    for failure in resting:
+    """Marks all but each daemon's newest failure as superseded, so that only one shows a countdown.
+
+    `failures` must be sorted oldest first.
+    """
+    retried = [row for row in failures if row.source == "daemon" or row.fields.until_ms is not None]
+    newest = {(row.node_id, row.node, row.target): row for row in retried}
+    for failure in retried:
         failure.is_superseded = newest[failure.node_id, failure.node, failure.target] is not failure
 
 
-def _then(failure: FailureRow, context: CellContext, cells: int) -> Line:
+def _next_attempt(failure: FailureRow, context: CellContext, cells: int) -> Line:
     text = failure.retry_text(context.now)
     if not context.for_scripts:  # pipes keep the released word
         text = text.replace("rests", "retry")
@@ -133,28 +137,30 @@ def _then(failure: FailureRow, context: CellContext, cells: int) -> Line:
 
 
 def failure_lead(failure: FailureRow, context: CellContext) -> Line:
-    """Sign before a failure: an attempt is due, its node is dead, or neither."""
+    """Returns the icon in front of a failure, which marks a scheduled retry or a dead node."""
     if failure.retry_text(context.now):
         return [("!", "hot")]
-    return (
-        [(context.glyphs.state("dead"), "dead")]
-        if failure.from_replica
-        else [(context.glyphs.bullet, "text")]
-    )
+    if failure.from_replica:
+        return [(context.glyphs.state("dead"), "dead")]
+    return [(context.glyphs.bullet, "text")]
 
 
 def _possible_causes(failures: list[FailureRow]) -> list[str]:
-    """Returns what changed before the newest failure of each service."""
+    """Returns a line for each service, naming the host change that preceded its newest failure."""
     newest = {
         (failure.target or failure.source, failure.node): failure.changed for failure in reversed(failures)
     }
-    return [f"possible cause of {target} on {node}: {why}" for (target, node), why in newest.items() if why]
+    return [
+        f"possible cause of {target} on {node}: {change}"
+        for (target, node), change in newest.items()
+        if change
+    ]
 
 
 field: Fields[FailureRow] = Fields(FAILURES)
 VIEW: PolledView[FailureRow] = list_view(
     FAILURES,
-    time_column(lambda f: f.at_ms, 4, FAILURES.fields["at_ms"].about, "soft"),
+    time_column(lambda row: row.at_ms, 4, FAILURES.fields["at_ms"].about, "soft"),
     field("age_ms", priority=1),
     field("node", "", (14, 40), 1, role="name", grows=(3,)),
     field.mesh(),
@@ -162,15 +168,15 @@ VIEW: PolledView[FailureRow] = list_view(
     field("action", "", (10, 30), 3, needs="action"),
     field("target", "", (8, 32), 1),
     Column(
-        "next", "NEXT", "duration", (10,), 1, _then, FailureRow.left_ms, "time until the next attempt", needs="next",
+        "next", "NEXT", "duration", (10,), 1, _next_attempt, FailureRow.left_ms, "time until the next attempt", needs="next",
     ),
     text_column(
-        "reason", "REASON", (14, 40, 400), 0, lambda f: f.reason_text,
+        "reason", "REASON", (14, 40, 400), 0, lambda row: row.reason_text,
         "the reason, and the node whose copy reported it", cut=shorten_reason, grows=(2, 3),
     ),
     hidden=(field.hidden("retry_after_ms", "retry"),),
     model=Failures,
-    order=lambda f: f.key,
+    order=lambda row: row.key,
     lead=failure_lead,
     footnotes=_possible_causes,
     every_s=1,

@@ -1,14 +1,14 @@
-"""Builds the fleet as one agent sees it from the frames of `watch`."""
+"""Maintains a client's copy of the fleet state, from the frames of an agent's `watch` stream."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from agent.core.formatting import finite_number, list_of, minute
+from agent.core.formatting import finite_number, list_of, mappings, minute
 from agent.core.lists.contacts import GAP, GAPS, AlertGap
 from agent.core.safe_text import clean
 from agent.views.events import EventRow, RecentEvents
@@ -22,11 +22,10 @@ if TYPE_CHECKING:
     from agent.core.lists.unconfirmed import ListedUnconfirmed
 
 
-M = TypeVar("M")
-
-
 class FleetChange(msgspec.Struct):
-    """Describes what a frame changed: `rows` new or changed, `gone`, and the number of new events."""
+    """The effects of a frame: the ids of new or updated nodes (`rows`) and removed ones (`gone`), and the count of new
+    events.
+    """
 
     rows: set[str] = msgspec.field(default_factory=set)
     gone: set[str] = msgspec.field(default_factory=set)
@@ -35,7 +34,7 @@ class FleetChange(msgspec.Struct):
     meshes: bool = False
     """True if the frame listed the meshes."""
     has_news: bool = False
-    """True if a node came, left or changed its state, or if a mesh did. False if only figures changed."""
+    """True if a node or mesh was added, was removed or changed its state. False if only metrics changed."""
 
     def merge(self, other: FleetChange) -> None:
         self.rows |= other.rows
@@ -47,19 +46,14 @@ class FleetChange(msgspec.Struct):
 
 
 class PendingRollback(NamedTuple):
-    """An unconfirmed change, and the time of its rollback by the viewer's clock."""
+    """An unconfirmed change, and the local monotonic time at which it will be rolled back."""
 
     change: ListedUnconfirmed
     ends_at: float
 
 
-def _maps(items: list[M] | None) -> list[M]:
-    """Returns the items that really are maps, because frames aren't validated."""
-    return [item for item in items if isinstance(item, Mapping)] if isinstance(items, list | tuple) else []
-
-
 def acked_text(alert: AckedAlert) -> str:
-    """Returns `ops is handling host down: web-2: new disk is coming`."""
+    """Describes an acknowledged alert, as in `ops is handling host down: web-2: new disk is coming`."""
     sentence = (
         f"{clean(alert.get('by'))} is handling {clean(alert.get('name'))}: {clean(alert.get('subject'))}"
     )
@@ -67,7 +61,7 @@ def acked_text(alert: AckedAlert) -> str:
 
 
 def silence_text(silence: ActiveSilence) -> str:
-    """Returns `ops silenced daemons name:noisy until 12-24 15:20: known trouble`."""
+    """Describes a silence, as in `ops silenced daemons name:noisy until 12-24 15:20: known bug`."""
     until = minute(finite_number(silence.get("until_ms")))
     sentence = f"{clean(silence.get('by'))} silenced {clean(silence.get('about'))} until {until}"
     return ": ".join(filter(None, (sentence + _in_mesh(silence), clean(silence.get("reason")))))
@@ -79,16 +73,16 @@ def _in_mesh(entry: AckedAlert | ActiveSilence) -> str:
 
 
 class Fleet:
-    """Builds the fleet from one `watch` stream after another.
+    """The nodes, meshes, events and alert status that an agent's `watch` stream reports.
 
-    When a stream breaks, the rows stay and age. The next full frame replaces them.
+    If the stream breaks, the rows remain and grow stale until the next full frame replaces them.
     """
 
     def __init__(self) -> None:
         self.rows: dict[str, NodeRow] = {}
-        """Nodes in view."""
+        """The current members, by node id."""
         self.away: dict[str, NodeRow] = {}
-        """Nodes that are gone but not forgotten."""
+        """Nodes that are no longer members but are still in the inventory, by node id."""
         self.events = RecentEvents()
         self.directory = Meshes()
         self.me: AgentIdentity | None = None
@@ -96,28 +90,29 @@ class Fleet:
         self.counters: dict[str, int] = {}
         self.counted_by: Mapping[str, list[str]] = {}
         self.counted_at: float | None = None
-        """Time at which a counter last grew."""
+        """Time at which one of the agent's error `counters` last changed."""
         self.counts: Counter[tuple[str, str]] = Counter()
-        """Number of hosts by (mesh, state). Other nodes count with an empty state."""
-        self._counted = 0
+        """Number of hosts by (mesh, state). Consoles and workstations are counted under an empty state."""
+        self._counts_version = 0
+        """Increases with every change to `counts`."""
         self.firing = 0
         """Number of alerts in the connected meshes that fire and are neither acked nor silenced."""
         self.alert_gaps: dict[str, AlertGap | None] = {}
-        """For each connected mesh: why its alerts may reach nobody, or None."""
+        """For each connected mesh, the reason why its alerts may not be delivered, or None."""
         self.acked: list[str] = []
-        """A sentence for each alert there that fires and is acked: the operator, the alert, and the reason."""
+        """A description of each acknowledged alert that is firing in the connected meshes."""
         self.silences: list[str] = []
-        """A sentence for each silence there: the operator, what it is about, its end, and the reason."""
+        """A description of each active silence in the connected meshes."""
         self.unconfirmed: list[PendingRollback] = []
-        """Changes that are undone unless somebody confirms them."""
+        """Changes that will be rolled back unless an operator confirms them."""
         self.received: float | None = None
         """Time of the last frame; None before the first."""
         self.unheard_ms: float | None = None
-        """Age of all rows in that frame, if its sender is a console or workstation that no host answers."""
+        """Age of the last frame's data, if it came from a console or workstation that can't reach any host."""
         self.version = 0
 
     def find_host(self, node_id: str) -> NodeRow | None:
-        """Returns the row of a node, even if the node is away."""
+        """Returns the row of a current or absent node, or None if the id is unknown."""
         return self.rows.get(node_id) or self.away.get(node_id)
 
     @property
@@ -126,7 +121,7 @@ class Fleet:
 
     @property
     def mesh(self) -> str:
-        """Mesh of the attached node."""
+        """Name of the mesh of the node that sends the stream."""
         return clean(self.me.get("mesh")) if self.me else ""
 
     @property
@@ -139,27 +134,32 @@ class Fleet:
         return self.directory.holders if len(self.directory.rows) > 1 else ()
 
     def learn_state_times(self, events: Iterable[EventRow], wall_ms: float, now: float) -> set[str]:
-        """Takes from events, oldest first, since when nodes are in their state. Returns the ids of changed
-        rows.
+        """Uses past events to set the time at which each node entered its state. Returns the ids of the updated rows.
 
-        A node that has just joined saw none of these states begin. `wall_ms`: the time now by the clock that
-        dated the events.
+        An agent that has just joined can't report these times. `events` must be sorted oldest first, and `wall_ms`
+        is the current time on the clock that stamped them.
         """
-        last = {event.node_id: event for event in events if event.to_state and event.at_ms is not None}
-        learnt = set()
-        for node, event in last.items():
-            row = self.rows.get(node)
+        last_changes = {
+            event.node_id: event for event in events if event.to_state and event.at_ms is not None
+        }
+        updated = set()
+        for node_id, event in last_changes.items():
+            row = self.rows.get(node_id)
             if row is not None and row.state == event.to_state and event.at_ms is not None:
                 row.began = now - max(0.0, wall_ms - event.at_ms) / 1000
-                learnt.add(node)
-        return learnt
+                updated.add(node_id)
+        return updated
 
     def mesh_of(self, row: NodeRow) -> MeshRow | None:
         """Returns the mesh of a node, if the agent lists it."""
         return self.directory.rows.get(row.mesh)
 
     def fold(self, frame: WatchFrame, now: float) -> FleetChange:
-        """Applies one frame of `watch`. Invalid parts are skipped and never raise, so that the screen goes on."""
+        """Applies one frame of the `watch` stream, and returns its effects.
+
+        A full frame replaces the state, and any other frame contains only changes. Invalid parts are skipped, so that
+        they can't crash the console.
+        """
         change = FleetChange(full=frame.get("full") is True)
         self.received = now
         self.unheard_ms = finite_number(frame.get("unheard_ms"))
@@ -167,68 +167,100 @@ class Fleet:
         me = frame.get("me")
         if isinstance(me, Mapping):
             self.me = me
+
         if change.full or "alerts" in frame:
-            self.firing = int(finite_number(frame.get("alerts")) or 0)
-            gaps = frame.get(GAPS)
-            if not isinstance(gaps, Mapping):
-                gaps = {self.mesh: frame.get(GAP)}
-            self.alert_gaps = {clean(mesh): AlertGap.read(gap) for mesh, gap in gaps.items()}
-            self.acked = [acked_text(alert) for alert in _maps(frame.get("acked"))]
-            self.silences = [silence_text(each) for each in _maps(frame.get("silences"))]
-        rows: list[Row] = []
-        away: list[Row] = []
-        for row in _maps(frame.get("rows")):
-            if row.get("id"):
-                (away if row.get("away") is True else rows).append(row)
-        self._fold_away(change, away, list_of(frame.get("gone")), now)
-        if change.full:
-            fresh = {clean(row["id"]) for row in rows}
-            change.gone |= set(self.rows) - fresh
-        if gone := [*list_of(frame.get("gone")), *(row["id"] for row in away)]:
-            change.gone |= {clean(node) for node in gone} & self.rows.keys()
-        for node in change.gone & self.rows.keys():
-            self._count(self.rows.pop(node), -1)
-        counted = self._counted
-        for data in rows:
-            node = self._put(data, now)
-            change.rows.add(node)
-            self.away.pop(node, None)
-        change.has_news |= bool(change.gone) or self._counted != counted
-        change.gone -= change.rows
-        events = _maps(frame.get("events"))
+            self._apply_alerts(frame)
+        self._apply_nodes(frame, change, now)
+        events = mappings(frame.get("events"))
         change.events = self.events.replace(events) if change.full else self.events.extend(events)
+        self._apply_meshes(frame, change, now)
+        self._apply_counters(frame, change.full, now)
+        return change
+
+    def _apply_alerts(self, frame: WatchFrame) -> None:
+        self.firing = int(finite_number(frame.get("alerts")) or 0)
+        gaps = frame.get(GAPS)
+        if not isinstance(gaps, Mapping):  # the frame covers only the sender's own mesh
+            gaps = {self.mesh: frame.get(GAP)}
+        self.alert_gaps = {clean(mesh): AlertGap.read(gap) for mesh, gap in gaps.items()}
+        self.acked = [acked_text(alert) for alert in mappings(frame.get("acked"))]
+        self.silences = [silence_text(silence) for silence in mappings(frame.get("silences"))]
+
+    def _apply_nodes(self, frame: WatchFrame, change: FleetChange, now: float) -> None:
+        """Updates `rows` and `away`, and records the affected ids in `change`."""
+        member_rows: list[Row] = []
+        away_rows: dict[str, Row] = {}
+        for data in mappings(frame.get("rows")):
+            if not data.get("id"):
+                continue
+            if data.get("away") is True:
+                away_rows[clean(data["id"])] = data
+            else:
+                member_rows.append(data)
+        gone_ids = set(map(clean, list_of(frame.get("gone"))))
+
+        self._apply_away(away_rows, gone_ids, change, now)
+        self._apply_members(member_rows, gone_ids | away_rows.keys(), change, now)
+        # A node that only moved between `rows` and `away` still has a row.
+        change.gone -= change.rows
+
+    def _apply_away(
+        self, rows: Mapping[str, Row], gone_ids: set[str], change: FleetChange, now: float
+    ) -> None:
+        # A full frame removes every node that it doesn't list.
+        candidates = self.away.keys() if change.full else gone_ids & self.away.keys()
+        removed_ids = candidates - rows.keys()
+        for node_id in removed_ids:
+            del self.away[node_id]
+        for node_id, data in rows.items():
+            self.away[node_id] = NodeRow(data, now)
+
+        change.gone |= removed_ids
+        change.rows.update(rows)
+        change.has_news |= bool(removed_ids or rows)
+
+    def _apply_members(
+        self, rows: list[Row], departed_ids: set[str], change: FleetChange, now: float
+    ) -> None:
+        counts_version = self._counts_version
+        if change.full:
+            change.gone |= self.rows.keys() - {clean(data["id"]) for data in rows}
+        change.gone |= departed_ids & self.rows.keys()
+        for node_id in change.gone & self.rows.keys():
+            self._count(self.rows.pop(node_id), -1)
+
+        for data in rows:
+            node_id = self._upsert(data, now)
+            change.rows.add(node_id)
+            self.away.pop(node_id, None)
+        # The counts change whenever a member is added, is removed or changes its state.
+        change.has_news |= self._counts_version != counts_version
+
+    def _apply_meshes(self, frame: WatchFrame, change: FleetChange, now: float) -> None:
         if change.full and not isinstance(frame.get("meshes"), list):
             self.directory.clear()
         elif "meshes" in frame:
             change.meshes = True
             change.has_news |= self.directory.fold(frame["meshes"], now)
-        counters = frame.get("counters")
-        if isinstance(counters, Mapping):
-            before = dict(self.counters)
-            if change.full:
-                self.counters = {}
-            for code, count in counters.items():
-                if (figure := finite_number(count)) is not None:
-                    self.counters[clean(code)] = int(figure)
-            self.counted_by = frame.get("counted_by") or {}
-            if self.counters != before:
-                self.counted_at = now
-        return change
 
-    def _fold_away(self, change: FleetChange, rows: list[Row], gone: list[str], now: float) -> None:
-        """Updates the nodes that are gone but not forgotten."""
-        fresh = {clean(row["id"]) for row in rows}
-        left = self.away.keys() - fresh if change.full else {clean(node) for node in gone} & self.away.keys()
-        for node in left - fresh:
-            del self.away[node]
-            change.gone.add(node)
-        for data in rows:
-            self.away[clean(data["id"])] = NodeRow(data, now)
-        change.rows |= fresh
-        change.has_news |= bool(left or fresh)
+    def _apply_counters(self, frame: WatchFrame, is_full: bool, now: float) -> None:
+        counters = frame.get("counters")
+        if not isinstance(counters, Mapping):
+            return
+
+        previous = dict(self.counters)
+        if is_full:
+            self.counters = {}
+        for code, value in counters.items():
+            count = finite_number(value)
+            if count is not None:
+                self.counters[clean(code)] = int(count)
+        self.counted_by = frame.get("counted_by") or {}
+        if self.counters != previous:
+            self.counted_at = now
 
     def mark_problems(self, hosts: Collection[tuple[str, str]]) -> bool:
-        """Marks exactly these (mesh, name) as having a listed problem. Returns True if a row has changed."""
+        """Sets `has_listed_problem` on these (mesh, name) pairs and clears it elsewhere. Returns True if any row changed."""
         if not hosts and not self._has_marks:
             return False  # the usual case, which needn't scan a large fleet every second
         self._has_marks = bool(hosts)
@@ -244,7 +276,7 @@ class Fleet:
         return has_changed
 
     def find(self, node: str) -> NodeRow | None:
-        """Returns the row of a node, in view or away."""
+        """Returns the row of a current or absent node, or None if the id is unknown."""
         return self.rows.get(node) or self.away.get(node)
 
     def has_equal_names(self) -> bool:
@@ -258,7 +290,7 @@ class Fleet:
         return node if len(meshes) > 1 else name
 
     def add_spawned(self, node: NodeIdentity, now: float, since_ms: int = 0) -> FleetChange:
-        """Shows a node that this console has started, until its mesh reports it."""
+        """Adds a placeholder row for a node that this console started, until the mesh reports the node."""
         if clean(node["id"]) in self.rows:
             return FleetChange()
         row: Row = {
@@ -286,7 +318,7 @@ class Fleet:
             "last_seen_ms": None,
             "evidence": None,
         }
-        return FleetChange({self._put(row, now)}, has_news=True)
+        return FleetChange({self._upsert(row, now)}, has_news=True)
 
     def remove_spawned(self, node: str) -> FleetChange:
         """Removes a node that this console started and that ended before its mesh reported it."""
@@ -296,49 +328,50 @@ class Fleet:
         self._count(self.rows.pop(node), -1)
         return FleetChange(gone={node}, has_news=True)
 
-    def _put(self, data: Row, now: float) -> str:
-        node = clean(data["id"])
-        row = self.rows.get(node)
+    def _upsert(self, data: Row, now: float) -> str:
+        """Inserts or updates a member's row, and returns the node's id."""
+        node_id = clean(data["id"])
+        row = self.rows.get(node_id)
         if row is None:
-            row = self.rows[node] = NodeRow(data, now)
+            row = self.rows[node_id] = NodeRow(data, now)
             self._count(row, 1)
-            return node
-        before = _counted_as(row)
+            return node_id
+        before = _count_key(row)
         row.update(data, now)
-        if before != _counted_as(row):
+        if before != _count_key(row):
             self.counts[before] -= 1
             self._count(row, 1)
-        return node
+        return node_id
 
-    def _count(self, row: NodeRow, by: int) -> None:
-        self.counts[_counted_as(row)] += by
-        self._counted += 1
+    def _count(self, row: NodeRow, delta: int) -> None:
+        self.counts[_count_key(row)] += delta
+        self._counts_version += 1
 
     def _all_counts(self) -> Counter[tuple[str, str]]:
-        return self.counts + Counter(map(_counted_as, self.away.values()))
+        return self.counts + Counter(map(_count_key, self.away.values()))
 
     def by_state(self, mesh: str | None = None) -> Counter[str]:
-        """Number of hosts by state, of one mesh or of all. Those that are away count too, as they have a row."""
-        found: Counter[str] = Counter()
-        for (of, state), count in self._all_counts().items():
-            if state and mesh in (None, of):
-                found[state] += count
-        return found
+        """Counts the hosts of one mesh, or of all meshes, by state. Absent hosts are included."""
+        totals: Counter[str] = Counter()
+        for (host_mesh, state), count in self._all_counts().items():
+            if state and mesh in (None, host_mesh):
+                totals[state] += count
+        return totals
 
     def meshes(self) -> dict[str, int]:
-        """Number of hosts by mesh. A mesh that lists no nodes has its own count."""
-        found: Counter[str] = Counter()
+        """Counts the hosts of each mesh. For a mesh that doesn't list its nodes, uses the total that it publishes."""
+        totals: Counter[str] = Counter()
         for (mesh, state), count in self._all_counts().items():
-            found[mesh] += count if state else 0
+            totals[mesh] += count if state else 0
         for mesh, row in self.directory.rows.items():
-            if mesh not in found:
-                found[mesh] = int(row.total or 0)
-        return dict(sorted(found.items()))
+            if mesh not in totals:
+                totals[mesh] = int(row.total or 0)
+        return dict(sorted(totals.items()))
 
     def silence_ms(self, now: float) -> float | None:
-        """Milliseconds since the last news of the mesh; None before the first frame."""
+        """Returns the age of the fleet's data in milliseconds, or None before the first frame."""
         return None if self.received is None else (now - self.received) * 1000 + (self.unheard_ms or 0.0)
 
 
-def _counted_as(row: NodeRow) -> tuple[str, str]:
+def _count_key(row: NodeRow) -> tuple[str, str]:
     return row.mesh, row.role if row.is_host else ""

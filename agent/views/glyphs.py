@@ -1,4 +1,4 @@
-"""Defines the signs on the screen: Unicode, and ASCII for terminals that draw some of these two cells wide."""
+"""Defines the console's icons and drawing characters, with an ASCII set for terminals that draw them double-width."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from functools import lru_cache
 import msgspec
 
 UNSEEN = "unseen"
-"""Shown instead of a state if the node's mesh is out of sight, so that its state isn't known."""
+"""The state shown for a node whose real state is unknown because its mesh is unreachable."""
 STATES = ("dead", "degraded", "draining", "updating", "leaving", UNSEEN, "joining", "alive")
-"""States of a node, trouble first, in the default order of the fleet."""
-RANK = {state: at for at, state in enumerate(STATES)}
+"""Node states, worst first. This is the fleet's default sort order."""
+RANK = {state: index for index, state in enumerate(STATES)}
 PROBLEM = "problem"
-"""Sign and colour of a host whose state doesn't reflect its problem, such as a failed service or a full disk."""
+"""Icon and colour role for a running host that has a problem, such as a failed service or a full disk."""
 
 
 class Glyphs(msgspec.Struct, frozen=True):
-    """Holds one set of signs. Each is one cell wide, except `ellipsis`."""
+    """A set of icons and drawing characters. Each is one cell wide, except `ellipsis`."""
 
     name: str
     states: dict[str, str]
     spark: str
-    """Eight levels, lowest first."""
+    """The eight characters of a sparkline, lowest first."""
     bar: tuple[str, str, str]
-    """Full, half and empty cell."""
+    """The characters for a full, a half-full and an empty cell of a bar."""
     mark: str
     bullet: str
     separator: str
@@ -36,13 +36,13 @@ class Glyphs(msgspec.Struct, frozen=True):
     box: str
     """Corners top left, top right, bottom left, bottom right; then horizontal and vertical line."""
     tree: str
-    """Branch, last branch, trunk, edge."""
+    """Tree-drawing characters: branch, last branch, vertical line and horizontal line."""
     relayed: str
-    """Edge of a path that goes through a relay."""
+    """The line character for a connection through a relay."""
     lease: str
-    """Sign before the holder of a mesh's lease."""
+    """The icon for the node that publishes a mesh."""
     daemons: dict[str, str]
-    """Sign of each daemon state."""
+    """The icon for each service state."""
 
     def state(self, state: str) -> str:
         return self.states.get(state, "?")
@@ -131,7 +131,7 @@ ASCII = Glyphs(
 
 GLYPH_SETS = {"unicode": UNICODE, "ascii": ASCII}
 ASCII_REPLACEMENTS = str.maketrans("–…→·×↑↓⚑┄○●◐↻▽←✕□", "-~>|xAVL.o*!@v<x-")
-"""Replaces signs inside sentences by ASCII, for terminals that draw them two cells wide."""
+"""Translation table from the Unicode symbols in running text to ASCII."""
 
 
 def spark(history: Sequence[int | None], cells: int, glyphs: Glyphs = UNICODE) -> str:
@@ -141,30 +141,29 @@ def spark(history: Sequence[int | None], cells: int, glyphs: Glyphs = UNICODE) -
     """
     if cells <= 0 or not history:
         return " " * cells
-    per = -(-len(history) // cells)
+    per_cell = -(-len(history) // cells)  # rounded up
     # Cached, because a row is drawn every second and only its last cell changes.
-    return (_levels(tuple(history[:-per]), per, glyphs.spark) + _level(history[-per:], glyphs.spark)).rjust(
-        cells
-    )
+    older = _levels(tuple(history[:-per_cell]), per_cell, glyphs.spark)
+    newest = _level(history[-per_cell:], glyphs.spark)
+    return (older + newest).rjust(cells)
 
 
 @lru_cache(1024)
-def _levels(history: Sequence[int | None], per: int, signs: str) -> str:
+def _levels(history: Sequence[int | None], per_cell: int, characters: str) -> str:
     return "".join(
-        _level(history[max(0, end - per) : end], signs)
-        for end in range(len(history) % per or per, len(history) + 1, per)
+        _level(history[max(0, end - per_cell) : end], characters)
+        for end in range(len(history) % per_cell or per_cell, len(history) + 1, per_cell)
     )
 
 
-def _level(samples: Sequence[int | None], signs: str) -> str:
-    known = [value for value in samples if value is not None]
-    return signs[min(7, max(0, *known) * 8 // 1001)] if known else " "
+def _level(samples: Sequence[int | None], characters: str) -> str:
+    values = [value for value in samples if value is not None]
+    return characters[min(7, max(0, *values) * 8 // 1001)] if values else " "
 
 
 def bar(value: float | None, cells: int, glyphs: Glyphs = UNICODE) -> tuple[str, str]:
-    """Returns the filled and the empty part of a bar for a share of 1, together `cells` wide. An unknown
-    share is all empty."""
-    full, half, rest = glyphs.bar
+    """Returns (filled part, empty part) of a bar `cells` wide, for a value from 0 to 1. None gives an empty bar."""
+    full, half, empty = glyphs.bar
     halves = round(max(0.0, min(1.0, value or 0.0)) * cells * 2)
     filled = full * (halves // 2) + (half if halves % 2 else "")
-    return filled, rest * (cells - len(filled))
+    return filled, empty * (cells - len(filled))

@@ -1,12 +1,13 @@
-"""Draws loads over time with a time axis, for a node's page and `qd history`. Pure.
+"""Draws time series as text graphs, for a node's page and `qd history`.
 
-Unrecorded times are gaps, never zeros.
+Times without data are drawn as gaps, never as zeros.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Literal
 
 from agent.core.formatting import finite_number, list_of, load_share, metric_text, share
@@ -23,12 +24,13 @@ Share = float | None
 
 LABEL_CELLS = 5
 """Width of the scale at the left, including its line."""
-CELLS_MIN, LINES_MIN = LABEL_CELLS + 8, 3
-"""Smallest size of a graph. With less room none is drawn."""
+CELLS_MIN = LABEL_CELLS + 8
+LINES_MIN = 3
+"""No graph is drawn in an area smaller than `CELLS_MIN` by `LINES_MIN`."""
 AXIS_LINES = 2
 FIGURE_LINES = 5
 FLAT_SHARE = 0.01
-"""Share below which swap and pressure get a line of text and no graph."""
+"""If swap or pressure stays below this fraction, only its caption is shown, without a graph."""
 _DOTS = ((0x40, 0x04, 0x02, 0x01), (0x80, 0x20, 0x10, 0x08))
 """Bits of a braille cell: left and right column, from the bottom."""
 _AXES: dict[Style, tuple[str, str, str, str]] = {
@@ -58,84 +60,109 @@ def load_graph(
     role: str = "text",
     scale: tuple[str, str, str] = ("100%", "50%", "0%"),
 ) -> list[Line]:
-    """Draws one load in exactly `lines` lines of at most `cells`, the last two for the time axis. Empty
-    without enough room.
+    """Draws a time series in `lines` lines of at most `cells`, including the time axis. Empty if the area is too
+    small.
 
-    `values` are shares of 1 at even steps between two Unix times, oldest first. `peaks` are the highest
-    values within each step, drawn above the mean. Without `style` the glyphs decide. `scale`: the labels
-    of top, middle and bottom.
+    `values` range from 0 to 1, and are evenly spaced between the two Unix times. `peaks` has the maximum of each
+    step. `scale` has the labels for the top, middle and bottom. The default `style` depends on the glyph set.
     """
     if cells < CELLS_MIN or lines < LINES_MIN or not to_ms > from_ms:
         return []
     style = style or ("ascii" if glyphs.name == "ascii" else "braille")
-    wide, high = cells - LABEL_CELLS, lines - AXIS_LINES
-    columns = 2 * wide if style == "braille" else wide
-    usual, most = resample(values, columns, mean), resample(peaks or values, columns, max)
-    plot = braille_rows(usual, most, high) if style == "braille" else block_rows(most, high, glyphs.spark)
+    plot_width = cells - LABEL_CELLS
+    plot_height = lines - AXIS_LINES
+    columns = 2 * plot_width if style == "braille" else plot_width
+    means = resample(values, columns, mean)
+    maxima = resample(peaks or values, columns, max)
+    plot = (
+        braille_rows(means, maxima, plot_height)
+        if style == "braille"
+        else block_rows(maxima, plot_height, glyphs.spark)
+    )
+
     side, corner, floor, tick = _AXES[style]
-    drawn: list[Line] = []
-    for at, row in enumerate(plot):
-        label = scale[0] if at == 0 else scale[2] if at == high - 1 else scale[1] if at * 2 == high else ""
-        drawn.append([(label.rjust(LABEL_CELLS - 1) + side, "soft"), (row, role)])
-    marks = time_ticks(from_ms, to_ms, wide)
-    line, below = [floor] * wide, ""
-    for cell, text in marks:
-        line[cell] = tick
-        below = below.ljust(cell) + text
-    drawn.append([(" " * (LABEL_CELLS - 1) + corner + "".join(line), "soft")])
-    drawn.append([(" " * LABEL_CELLS + below, "soft")])
-    return drawn
+    top_label, middle_label, bottom_label = scale
+    # Only an even height has a middle label. In a very low plot, the later entries win.
+    labels = {plot_height / 2: middle_label, plot_height - 1: bottom_label, 0: top_label}
+    graph: list[Line] = []
+    for y, row in enumerate(plot):
+        label = labels.get(y, "")
+        graph.append([(label.rjust(LABEL_CELLS - 1) + side, "soft"), (row, role)])
+
+    axis = [floor] * plot_width
+    tick_labels = ""
+    for cell, text in time_ticks(from_ms, to_ms, plot_width):
+        axis[cell] = tick
+        tick_labels = tick_labels.ljust(cell) + text
+    graph.append([(" " * (LABEL_CELLS - 1) + corner + "".join(axis), "soft")])
+    graph.append([(" " * LABEL_CELLS + tick_labels, "soft")])
+    return graph
 
 
 LOADS = (("cpu", "cpu_most", "CPU"), ("mem", "mem_most", "memory"), ("disk", "", "disk"))
+"""The main metrics, as (key of the means, key of the peaks, title)."""
 
 
 def load_graphs(
     series: LoadSeries, cells: int, lines: int, *, glyphs: Glyphs = UNICODE, role: str = "text"
 ) -> list[Line]:
-    """Draws all loads of a node, one below the other."""
+    """Draws a graph for each of a node's metrics, one below the other."""
     return [line for graph in each_graph(series, cells, lines, glyphs=glyphs, role=role) for line in graph]
 
 
 def each_graph(
     series: LoadSeries, cells: int, lines: int, *, glyphs: Glyphs = UNICODE, role: str = "text"
 ) -> Iterator[list[Line]]:
-    """Yields a graph of each load, `lines` high at most, with its last and highest value. CPU and memory come first.
+    """Yields a captioned graph for each metric, at most `lines` high.
 
-    A load without records is one line that says so.
+    CPU, memory and disk come first, and have a caption even without data. Other metrics without data are skipped.
     """
-    from_ms, to_ms = finite_number(series.get("from_ms")) or 0.0, finite_number(series.get("to_ms")) or 0.0
-    for key, most, name in LOADS:
+    from_ms = finite_number(series.get("from_ms")) or 0.0
+    to_ms = finite_number(series.get("to_ms")) or 0.0
+    draw = partial(load_graph, from_ms=from_ms, to_ms=to_ms, cells=cells, glyphs=glyphs, role=role)
+
+    for key, peak_key, name in LOADS:
         values = read_shares(series.get(key))
-        peaks = read_shares(series.get(most)) or values
-        known = [value for value in values if value is not None]
-        highest = max((value for value in peaks if value is not None), default=None)
-        if known:
-            caption = f"{load_share(key, known[-1])} last, {load_share(key, highest)} peak"
-            plot = load_graph(values, from_ms, to_ms, cells, lines - 1, peaks=peaks, glyphs=glyphs, role=role)
-            yield [[(f" {name}", "title"), (f"  {caption}", "soft")], *plot]
-        else:
-            yield [[(f" {name}", "title"), ("  nothing recorded", "soft")]]
-    for figure in HOST_METRICS:
-        values = [None if value is None else value / figure.scale for value in read_figure(series, figure)]
-        if not (known := [value for value in values if value is not None]):
+        recorded = _without_gaps(values)
+        if not recorded:
+            yield [_heading(name, "nothing recorded")]
             continue
-        caption = f"{metric_text(known[-1], figure.unit)} last, {metric_text(max(known), figure.unit)} peak"
-        drawn: list[Line] = [[(f" {figure.name}", "title"), (f"  {caption}", "soft")]]
-        if figure.unit != "share" or max(known) >= FLAT_SHARE:
-            top, label = figure_top(figure, max(known))
-            drawn += load_graph(
-                [None if value is None else value / top for value in values], from_ms, to_ms, cells,
-                min(lines - 1, FIGURE_LINES), glyphs=glyphs, role=role, scale=(label, "", "0"),
-            )  # fmt: skip
-        yield drawn
+        peaks = read_shares(series.get(peak_key)) or values
+        highest = max(_without_gaps(peaks), default=None)
+        caption = f"{load_share(key, recorded[-1])} last, {load_share(key, highest)} peak"
+        yield [_heading(name, caption), *draw(values, lines=lines - 1, peaks=peaks)]
+
+    for metric in HOST_METRICS:
+        values = _divide(read_figure(series, metric), metric.scale)
+        recorded = _without_gaps(values)
+        if not recorded:
+            continue
+        highest = max(recorded)
+        caption = f"{metric_text(recorded[-1], metric.unit)} last, {metric_text(highest, metric.unit)} peak"
+        graph = [_heading(metric.name, caption)]
+        if metric.unit != "share" or highest >= FLAT_SHARE:
+            top, label = figure_top(metric, highest)
+            graph += draw(_divide(values, top), lines=min(lines - 1, FIGURE_LINES), scale=(label, "", "0"))
+        yield graph
 
 
-def figure_top(figure: HostMetric, highest: float) -> tuple[float, str]:
-    """Returns a round value for the top of a figure's graph, with its label in four cells."""
-    if figure.unit == "share":
+def _heading(name: str, caption: str) -> Line:
+    return [(f" {name}", "title"), (f"  {caption}", "soft")]
+
+
+def _without_gaps(values: Sequence[float | None]) -> list[float]:
+    return [value for value in values if value is not None]
+
+
+def _divide(values: Sequence[float | None], divisor: float) -> list[float | None]:
+    return [None if value is None else value / divisor for value in values]
+
+
+def figure_top(metric: HostMetric, highest: float) -> tuple[float, str]:
+    """Returns (maximum, label) for the y-axis of a metric's graph. The label is at most four cells wide."""
+    if metric.unit == "share":
         return next((top, share(top)) for top in (0.1, 0.2, 0.5, 1.0) if highest <= top or top == 1)
-    return round_top(highest, 1024 if figure.unit == "bytes_s" else 1000)
+    return round_top(highest, 1024 if metric.unit == "bytes_s" else 1000)
 
 
 def round_top(highest: float, base: int = 1024) -> tuple[float, str]:
@@ -148,51 +175,51 @@ def round_top(highest: float, base: int = 1024) -> tuple[float, str]:
     return highest, ""
 
 
-def read_figure(series: LoadSeries, figure: HostMetric) -> list[float | None]:
-    """Returns the values of a figure in a time series, as nodes send them; none if it wasn't recorded."""
-    given = series.get("figures")
-    values = list_of(given.get(figure.key)) if isinstance(given, Mapping) else []
+def read_figure(series: LoadSeries, metric: HostMetric) -> list[float | None]:
+    """Returns a metric's values, still multiplied by `metric.scale`. Empty if the metric wasn't recorded."""
+    by_key = series.get("figures")
+    values = list_of(by_key.get(metric.key)) if isinstance(by_key, Mapping) else []
     return [None if finite_number(value) is None else value for value in values]
 
 
 def read_shares(permille: object) -> list[Share]:
-    """Returns shares of 1 from permille values of another node. Invalid ones are unknown."""
-    found = permille if isinstance(permille, list | tuple) else ()
-    return [
-        None if (value := finite_number(each)) is None else min(1.0, max(0.0, value / 1000)) for each in found
-    ]
+    """Converts received permille values to fractions from 0 to 1. Invalid values become None."""
+    values = map(finite_number, list_of(permille))
+    return [None if value is None else min(1.0, max(0.0, value / 1000)) for value in values]
 
 
-def resample(values: Sequence[Share], columns: int, of: Callable[[list[float]], float]) -> list[Share]:
-    """Returns `values` in so many columns. `of` combines the values of a column; a column without known
-    values is None."""
-    count, found = len(values), list[Share]()
-    for column in range(columns if count else 0):
-        first = column * count // columns
-        known = [v for v in values[first : max(first + 1, (column + 1) * count // columns)] if v is not None]
-        found.append(min(1.0, max(0.0, of(known))) if known else None)
-    return found or [None] * columns
+def resample(values: Sequence[Share], columns: int, aggregate: Callable[[list[float]], float]) -> list[Share]:
+    """Resamples a series to one value per column, combining samples with `aggregate`. A column without data is None."""
+    count = len(values)
+    result: list[Share] = []
+    for column in range(columns):
+        start = column * count // columns
+        end = max(start + 1, (column + 1) * count // columns)
+        samples = [value for value in values[start:end] if value is not None]
+        result.append(min(1.0, max(0.0, aggregate(samples))) if samples else None)
+    return result
 
 
 def time_ticks(from_ms: float, to_ms: float, cells: int) -> list[tuple[int, str]]:
     """Returns round local times for the axis, as (cell, label). Labels never touch and are never cut."""
     if not 0 <= from_ms < to_ms < _NO_DATE_MS:
         return []
-    begin, end = datetime.fromtimestamp(from_ms / 1000), datetime.fromtimestamp(to_ms / 1000)
+    begin = datetime.fromtimestamp(from_ms / 1000)
+    end = datetime.fromtimestamp(to_ms / 1000)
     for step in _STEPS:
-        found: list[tuple[int, str]] = []
-        free = 0
+        ticks: list[tuple[int, str]] = []
+        next_free_cell = 0
         for moment in _round_times(begin, end, step):
             cell = int((moment.timestamp() * 1000 - from_ms) * cells / (to_ms - from_ms))
-            midnight = not (moment.hour or moment.minute)
-            text = f"{_MONTHS[moment.month - 1]} {moment.day}" if midnight else f"{moment:%H:%M}"
-            if cell < free:
-                break
-            free = cell + width(text) + 1
-            if free - 1 <= cells:
-                found.append((cell, text))
+            is_midnight = not (moment.hour or moment.minute)
+            text = f"{_MONTHS[moment.month - 1]} {moment.day}" if is_midnight else f"{moment:%H:%M}"
+            if cell < next_free_cell:
+                break  # the labels would overlap, so try the next larger step
+            next_free_cell = cell + width(text) + 1
+            if next_free_cell - 1 <= cells:
+                ticks.append((cell, text))
         else:
-            return found
+            return ticks
     return []
 
 
@@ -209,28 +236,28 @@ def _round_times(begin: datetime, end: datetime, step: timedelta) -> Iterator[da
         moment += step
 
 
-def mean(known: list[float]) -> float:
-    return sum(known) / len(known)
+def mean(values: list[float]) -> float:
+    return sum(values) / len(values)
 
 
-def braille_rows(usual: Sequence[Share], most: Sequence[Share], lines: int) -> list[str]:
-    """Draws two columns and four rows of dots in each cell: filled up to the mean, with a dot at the peak.
+def braille_rows(means: Sequence[Share], peaks: Sequence[Share], lines: int) -> list[str]:
+    """Draws an area chart in braille characters, filled up to each mean, with a dot at each peak.
 
-    A known value has one dot at least.
+    A character has two columns and four rows of dots. Zero gets one dot, to distinguish it from missing data.
     """
-    high = 4 * lines
-    cells = [[0] * (len(usual) // 2) for _ in range(lines)]
-    for column, (value, peak) in enumerate(zip(usual, most, strict=True)):
+    dot_rows = 4 * lines
+    cells = [[0] * (len(means) // 2) for _ in range(lines)]
+    for column, (value, peak) in enumerate(zip(means, peaks, strict=True)):
         if value is None:
             continue
-        top = round((value if peak is None else peak) * high) or 1
-        for dot in {*range(round(value * high) or 1), top - 1}:
+        top = round((value if peak is None else peak) * dot_rows) or 1
+        for dot in {*range(round(value * dot_rows) or 1), top - 1}:
             cells[lines - 1 - dot // 4][column // 2] |= _DOTS[column % 2][dot % 4]
     return ["".join(chr(0x2800 + dots) if dots else " " for dots in row) for row in cells]
 
 
-def block_rows(most: Sequence[Share], lines: int, levels: str) -> list[str]:
-    """Draws one column in each cell, as high as its peak. `levels`: eight signs, lowest first."""
-    heights = [0 if value is None else round(value * 8 * lines) or 1 for value in most]
+def block_rows(peaks: Sequence[Share], lines: int, levels: str) -> list[str]:
+    """Draws a bar chart with one character per value. `levels` has eight block characters, lowest first."""
+    heights = [0 if value is None else round(value * 8 * lines) or 1 for value in peaks]
     rows = range(lines - 1, -1, -1)
     return ["".join((" " + levels)[min(8, max(0, height - 8 * row))] for height in heights) for row in rows]

@@ -1,4 +1,4 @@
-"""Lists drives, RAID arrays, pools and sensors of all hosts, trouble first."""
+"""Defines the hardware view: the drives, RAID arrays, pools and sensors of all hosts, problems first."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ VERDICTS = States(
 
 
 class HardwareRow(ListRow[ListedHardware]):
-    """Shows one drive, array, pool or sensor."""
+    """A row of the hardware view: one drive, array, pool or sensor."""
 
     __slots__ = ()
 
@@ -36,8 +36,9 @@ class HardwareRow(ListRow[ListedHardware]):
 
 
 def hardware_key(row: HardwareRow) -> tuple[object, ...]:
-    """Sort key: by state, then node, kind and name; `md2` stands before `md10`."""
-    state, kind = row.fields.state, row.fields.kind
+    """Returns the sort key: state, node, kind and name. Names sort naturally, so `md2` comes before `md10`."""
+    state = row.fields.state
+    kind = row.fields.kind
     name = re.sub(r"\d+", lambda number: number[0].zfill(8), row.name)
     return STATES.index(state) if state in STATES else 0, row.node, (*KINDS, kind).index(kind), name
 

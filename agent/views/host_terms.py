@@ -1,4 +1,4 @@
-"""Recognises the conditions of a filter that select hosts, and the spellings that filters share with `on`."""
+"""Recognises the filter terms that select hosts, including the comma-separated syntax of a spec's `on` selector."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def has_wildcard(term: Term) -> bool:
 
 
 def is_host_kind(term: Term, schema: Schema) -> bool:
-    """Returns True if the term asks for the kind of a row's host, as in `disks kind:compute`."""
+    """Returns True if the term filters by the kind of a row's host, as in `disks kind:compute`."""
     if term.kind == "tag" or term.column != "kind" or "node" not in schema:
         return False
     if "kind" not in schema:
@@ -40,26 +40,31 @@ def is_host_kind(term: Term, schema: Schema) -> bool:
 
 
 def joined_terms(term: Term) -> list[Term]:
-    """Returns the terms of `node=a,b,tag.zone=c`, as `on` reads that text; nothing if the term contains no other."""
+    """Splits a term such as `node=a,b,tag.zone=c` into separate terms, as a spec's `on` selector does.
+
+    Returns an empty list if the term's values contain no further condition.
+    """
     if term.kind != "tag" and term.column not in ("kind", "node"):
         return []
     first, *others = split_values(term.value)
     terms = [replace(term, value=first, negated=False)]
     for value in others:
-        found = re.fullmatch(_JOINED_TERM, value)
-        if found is None:
+        match = re.fullmatch(_JOINED_TERM, value)
+        if match is None:
             terms[-1] = replace(terms[-1], value=f"{terms[-1].value}\0{value}")
-        elif found[1].startswith("tag."):
-            terms.append(Term("tag", found[3], found[1].removeprefix("tag."), pos=term.pos))
+            continue
+        column, operator, operand = match.groups()
+        if column.startswith("tag."):
+            terms.append(Term("tag", operand, column.removeprefix("tag."), pos=term.pos))
         else:
-            terms.append(Term("compare" if found[2] == "=" else "match", found[3], found[1], pos=term.pos))
+            terms.append(Term("compare" if operator == "=" else "match", operand, column, pos=term.pos))
     return terms if len(terms) > 1 else []
 
 
 def split_joined(term: Term) -> list[Term]:
-    """Returns the `joined_terms` if a filter may read them as such.
+    """Returns `joined_terms(term)`, or an empty list if splitting would change the meaning of a working filter.
 
-    `kind=compute,tag.zone=a` selected every compute node in version 0.5.0, and has to keep doing so.
+    For example, `kind=compute,tag.zone=a` selected every compute node in version 0.5.0, and has to keep doing so.
     """
     terms = joined_terms(term)
     if not terms:
@@ -91,7 +96,7 @@ def host_filter(locator: Locator, schema: Schema) -> Locator:
 
 
 def needs_hosts(locator: Locator, schema: Schema) -> bool:
-    """Returns True if the locator only works together with `Locator.with_hosts`."""
+    """Returns True if the filter uses the tags or kind of a row's host, and therefore needs `Locator.with_hosts`."""
     if locator.view in NODE_VIEWS:
         return False
     return any(
@@ -100,7 +105,7 @@ def needs_hosts(locator: Locator, schema: Schema) -> bool:
 
 
 def reinterpreted_terms(locator: Locator, schema: Schema) -> list[Term]:
-    """Returns the conditions that can select other rows than in version 0.5.0."""
+    """Returns the terms that may select different rows now than they did in version 0.5.0."""
     return [term for term in locator.terms if _is_reinterpreted(term, locator.view, schema)]
 
 
@@ -115,6 +120,7 @@ def _is_reinterpreted(term: Term, view: str | None, schema: Schema) -> bool:
     if term.kind != "compare":
         return False
     if term.column == "node":
+        # Version 0.5.0 didn't match node ids.
         return any(re.fullmatch("[0-9a-f]{16}", value) for value in values)
     lists_units = view in ("daemons", "failures") and term.column in UNIT_COLUMNS
     return lists_units and not all(value.endswith(".service") for value in values)

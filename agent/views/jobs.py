@@ -1,4 +1,4 @@
-"""Lists the jobs of a mesh, newest first, with what each of their hosts does."""
+"""Defines the jobs view: a mesh's jobs, newest first, with the progress of their hosts."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ STATES = States(
 
 
 class JobRow(ReportedRow):
-    """Shows one job."""
+    """A row of the jobs view."""
 
     __slots__ = ("by", "command", "fields", "hosts", "state")
     spec = JOBS
@@ -52,7 +52,7 @@ class JobRow(ReportedRow):
 
     @property
     def at_ms(self) -> float | None:
-        """Returns when it was done."""
+        """The Unix time at which the job ended, or None if it hasn't."""
         return self.fields.ended_at_ms
 
     @property
@@ -61,12 +61,12 @@ class JobRow(ReportedRow):
 
     @property
     def at_work(self) -> str:
-        """Returns what the hosts at work do, as `web-2 rebooting`, and what they wait for."""
+        """The current step of each active host, such as `web-2 rebooting`."""
         return at_work(self.hosts)
 
     @property
     def note(self) -> str:
-        """Returns why the job does not go on, else what is being done."""
+        """The reason why the job paused or failed, or else the current steps of its hosts."""
         return self.reason or self.at_work
 
     def opens(self) -> Locator:
@@ -76,9 +76,11 @@ class JobRow(ReportedRow):
 
     def paragraph(self, now: float) -> str:
         """Returns the whole job as one paragraph."""
-        printed = (host for host in self.hosts if host.get("failed") and output_lines(host))
-        last = (f"last line on {clean(host.get('node'))}: {output_lines(host)[-1]}" for host in printed)
-        return "; ".join((self.problems[0].text, *last))
+        failed_hosts = (host for host in self.hosts if host.get("failed") and output_lines(host))
+        last_lines = (
+            f"last line on {clean(host.get('node'))}: {output_lines(host)[-1]}" for host in failed_hosts
+        )
+        return "; ".join((self.problems[0].text, *last_lines))
 
     def search_words(self) -> list[str]:
         nodes = [clean(host.get("node")) for host in self.hosts]
@@ -98,23 +100,24 @@ field: Fields[JobRow] = Fields(JOBS)
 VIEW: PolledView[JobRow] = list_view(
     JOBS,
     field("state", "", (9,), 0, cell=STATES.cell),
-    field("done", "", (5, 9), 0, cell=text_cell(lambda j: j.progress), ideal=lambda j, s: width(j.progress)),
+    field("done", "", (5, 9), 0, cell=text_cell(lambda row: row.progress), ideal=lambda row, context: width(row.progress)),
     field("failed", "", (6,), 1, cell=_failed, needs="failed"),
     field("started_at_ms", "", (14,), cell=_started),
     field("by", "", (8, 32), 3, grows=()),
     text_column(
-        "command", "COMMAND", (10, 60), 1, lambda j: j.command, "the command that each host runs, or reboot",
+        "command", "COMMAND", (10, 60), 1, lambda row: row.command, "the command that each host runs, or reboot",
         role="name", cut=shorten, grows=(1,),
     ),
     field("id", "", (26,), 4),
     or_blank(text_column(
-        "note", "", (14, 400), 1, lambda j: j.note, "why it is paused or has failed, or what its hosts do",
+        "note", "", (14, 400), 1, lambda row: row.note, "why it is paused or has failed, or what its hosts do",
         cut=shorten, grows=(2,),
     )),
     field.mesh(1),
     hidden=(
         hidden_column("trouble", "flag", "whether it has failed, is overdue, or waits for a majority", is_failing),
-        hidden_column("report", "flag", "whether it is a window that sends a `patch report`", lambda j, now: j.is_report),
+        hidden_column("report", "flag", "whether it is a window that sends a `patch report`",
+        lambda row, now: row.is_report),
     ),
     model=lambda: PolledRows(JobRow),
     order=lambda job: (-(job.fields.started_at_ms or 0.0), job.id),
@@ -129,7 +132,7 @@ VIEW: PolledView[JobRow] = list_view(
 
 
 def hosts_lines(job: Mapping[str, object]) -> list[list[str]]:
-    """Returns the titles, then a list of texts for each host of a job."""
+    """Returns a table of a job's hosts as rows of text, beginning with the headings."""
     lines = [["NODE", "BATCH>", "STATE", "STATUS>", "REBOOTED", "TOOK>", "WHY"]]
     for host in decode_row(ListedJob, job).hosts:
         status = finite_number(host.get("status"))

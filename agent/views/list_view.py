@@ -1,4 +1,4 @@
-"""Makes the rows, the columns and the view of a list from its declaration."""
+"""Generates the rows, columns and view of a list from its `ListSpec`."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ FIGURES: dict[FieldKind, tuple[Kind, int, Callable[[float | None], str]]] = {
     "duration": ("duration", 4, formatting.age),
     "time": ("number", 19, formatting.date),
 }
-"""For each kind of figure: its kind in filters, its width, and its text."""
+"""For each numeric field type: (kind in filters, column width, formatter)."""
 AGES = ("age_ms", "since_ms")
-"""Fields that count on by the viewer's clock."""
+"""Duration fields to which the time since the row's arrival is added."""
 IDS = ("node_id", "boot", "machine")
-"""Fields that mean nothing to a reader."""
+"""Opaque identifiers, which are left out of a row's description."""
 R = TypeVar("R", bound=Listed)
 T = TypeVar("T", bound=ReportedRow)
 
 
 class ListRow(ReportedRow, Generic[R]):
-    """Shows a row by its declared fields."""
+    """A generic row for any list, driven by the fields in the list's `ListSpec`."""
 
     __slots__ = ("_fields", "at_ms", "name", "spec")
     spec: ListSpec[R]
@@ -57,38 +57,40 @@ class ListRow(ReportedRow, Generic[R]):
         return self._fields
 
     def paragraph(self, now: float) -> str:
-        """Returns all fields that are known, as one paragraph."""
+        """Returns all fields that have a value as one paragraph."""
         return "; ".join(f"{label} {text}" for label, text in self.known_fields(now))
 
     def known_fields(self, now: float) -> list[tuple[str, str]]:
-        """Returns the label and text of each field that has a value."""
-        fields = (
-            field for field in self.spec.fields.values() if field.kind != "nested" and field.key not in IDS
-        )
-        known = (field for field in fields if value_of(field, self, now) not in (None, False))
-        return [(column_key(field).replace("_", " "), text_of(field, self, now)) for field in known]
+        """Returns (label, text) for each field that has a value."""
+        pairs = []
+        for field in self.spec.fields.values():
+            if field.kind == "nested" or field.key in IDS:
+                continue
+            if value_of(field, self, now) not in (None, False):
+                pairs.append((column_key(field).replace("_", " "), text_of(field, self, now)))
+        return pairs
 
     def search_words(self) -> list[str]:
         return [self.text(key) for key, field in self.spec.fields.items() if field.kind in ("text", "word")]
 
 
 def column_key(field: ListField) -> str:
-    """Returns the name of a field in filters: without its unit."""
-    return (
-        "time"
-        if field.key == "at_ms"
-        else field.key.removesuffix("_ms").removesuffix("_bytes").removesuffix("_at")
-    )
+    """Returns a field's name in filters, which omits suffixes such as `_ms` and `_bytes`."""
+    if field.key == "at_ms":
+        return "time"
+    return field.key.removesuffix("_ms").removesuffix("_bytes").removesuffix("_at")
 
 
 def value_of(field: ListField, row: ReportedRow, now: float) -> Value:
-    """Returns a field as filters and sorting use it."""
+    """Returns the value of a row's field for filtering and sorting."""
     if field.kind == "flag":
         return row.data.get(field.key) is True
     if field.kind not in FIGURES:
         return row.text(field.key) or None
     value = row.figure(field.key)
-    return value + (now - row.received) * 1000 if value is not None and field.key in AGES else value
+    if value is not None and field.key in AGES:
+        return value + (now - row.received) * 1000
+    return value
 
 
 def is_failing(row: ReportedRow, now: float) -> bool:
@@ -99,16 +101,15 @@ def text_of(field: ListField, row: ReportedRow, now: float) -> str:
     value = value_of(field, row, now)
     if isinstance(value, bool):
         return "yes" if value else "no"
-    return (
-        FIGURES[field.kind][2](value)
-        if field.kind in FIGURES and not isinstance(value, str)
-        else str(value or "")
-    )
+    if field.kind in FIGURES and not isinstance(value, str):
+        _, _, format_number = FIGURES[field.kind]
+        return format_number(value)
+    return str(value or "")
 
 
 @dataclass(frozen=True)
 class Fields(Generic[T]):
-    """Makes the columns for the fields of one list, whose rows are of type `T`."""
+    """A factory that creates columns from the field declarations of one list."""
 
     spec: ListSpec
 
@@ -133,23 +134,23 @@ class Fields(Generic[T]):
         title = title or column_key(field).upper().replace("_", " ")
         if field.kind in ("text", "word", "nested"):
             widths = widths or (max(len(title), 8), 60)
-            made: Column[T] = text_column(
+            column: Column[T] = text_column(
                 key, title, widths, priority, lambda row: row.text(name), about, role=role, cut=cut
             )
             options.setdefault("kind", field.kind)
             options.setdefault("grows", (priority,))
-            return replace(made, **options)
+            return replace(column, **options)
 
         def cell(row: ReportedRow, context: CellContext, cells: int) -> Line:
             return [(text_of(field, row, context.now), "soft" if value(row, context.now) is None else role)]
 
         kind, cells = FIGURES[field.kind][:2] if field.kind in FIGURES else ("flag", 3)
         widths = widths or (max(len(title), cells),)
-        made = Column(key, title, kind, widths, priority, cell, value, about, right=field.kind != "time")
-        return replace(made, **options)
+        column = Column(key, title, kind, widths, priority, cell, value, about, right=field.kind != "time")
+        return replace(column, **options)
 
     def mesh(self, priority: int = 6) -> Column[T]:
-        """Returns the column MESH, which is shown if there are several, and kept if names alone are ambiguous."""
+        """Returns the MESH column. It appears if the rows span several meshes, with high priority if names are ambiguous."""
         return self("mesh", "", (5, 16), priority, role="soft", needs="meshes", urgent="namesakes")
 
     def hidden(self, name: str, key: str = "") -> Column[T]:
@@ -158,7 +159,7 @@ class Fields(Generic[T]):
 
 
 def or_blank(column: Column[T]) -> Column[T]:
-    """Returns a column that shows nothing, and no dash, where it has no value."""
+    """Returns a copy of the column whose empty values are left blank instead of showing a dash."""
     return replace(
         column,
         cell=lambda row, context, cells: (
@@ -169,12 +170,12 @@ def or_blank(column: Column[T]) -> Column[T]:
 
 @dataclass(frozen=True)
 class States:
-    """Shows the field `state` of rows by colour and sign."""
+    """Maps the `state` field of a list's rows to icons and colours."""
 
     roles: Mapping[str, str]
-    """For each state, the state of a node that has the same meaning."""
+    """For each state, the node state whose icon and colour it uses."""
     counted: tuple[str, ...]
-    """States whose rows the title counts."""
+    """The states that are counted in the view's title."""
 
     def lead(self, row: ReportedRow, context: CellContext) -> Line:
         role = self.roles.get(row.text("state"))
@@ -185,11 +186,12 @@ class States:
         return [(elide(state, cells) or formatting.UNKNOWN, self.roles.get(state, "text"))]
 
     def summary(self, rows: Sequence[ReportedRow]) -> Line:
-        """Returns `3 firing  1 acked`, in colour."""
-        found, out = Counter(row.text("state") for row in rows), Line()
-        for state in filter(found.get, self.counted):
-            out += [(f"{found[state]} {state}", self.roles[state]), ("  ", "text")]
-        return out[:-1]
+        """Counts the rows by state for the view's title, as in `3 firing  1 acked`."""
+        counts = Counter(row.text("state") for row in rows)
+        line: Line = []
+        for state in filter(counts.get, self.counted):
+            line += [(f"{counts[state]} {state}", self.roles[state]), ("  ", "text")]
+        return line[:-1]
 
 
 class ViewOptions(TypedDict, Generic[T], total=False):
@@ -217,24 +219,20 @@ def list_view(
     model: Callable[[], PolledRows[T]] | None = None,
     **options: Unpack[ViewOptions[T]],
 ) -> PolledView[T]:
-    """Returns the view of a list. Without `columns` it shows each field. Fields that have no column become hidden ones.
-    Without `model` the rows are of type `ListRow`."""
-    field: Fields[T] = Fields(spec)
-    plain = [name for name, each in spec.fields.items() if each.kind != "nested" and name != "node_id"]
-    columns = columns or tuple(
-        field.mesh() if name == "mesh" else field(name, priority=at) for at, name in enumerate(plain)
-    )
-    given = {column.key for column in (*columns, *hidden)}
-    hidden += tuple(each for each in map(field.hidden, plain) if each.key not in given)
-    if "node_id" in spec.fields and "id" not in given | spec.fields.keys():
-        hidden += (field.hidden("node_id", "id"),)
+    """Builds the view of a list.
+
+    Without `columns`, every field is shown. Otherwise the remaining fields become hidden columns. Without `model`,
+    the rows are of type `ListRow`.
+    """
+    columns, hidden = _complete_columns(spec, columns, hidden)
     new_model: Callable[[], PolledRows[Any]] = model or (lambda: PolledRows(partial(ListRow, spec)))
 
     def facts(rows: list[T], me: str) -> frozenset[str]:
-        found = {c.needs for c in columns if c.needs and any(_has_content(c, row) for row in rows)} - {
-            "meshes"
-        }
-        return frozenset(found | mesh_facts(rows))
+        names = mesh_facts(rows)
+        for column in columns:
+            if column.needs not in ("", "meshes") and any(_has_content(column, row) for row in rows):
+                names.add(column.needs)
+        return frozenset(names)
 
     view: PolledView[Any] = PolledView(
         name=spec.name,
@@ -242,7 +240,7 @@ def list_view(
         of=spec,
         columns=columns,
         hidden=hidden,
-        values={column_key(each): each.words for each in spec.fields.values() if each.words},
+        values={column_key(field): field.words for field in spec.fields.values() if field.words},
         model=new_model,
         items=lambda documents, now: new_model().read_once(documents, now),
         order=lambda row: (row.node, row.name),
@@ -256,12 +254,31 @@ def list_view(
     return replace(view, **options)
 
 
+def _complete_columns(
+    spec: ListSpec, columns: tuple[Column[T], ...], hidden: tuple[Column[T], ...]
+) -> tuple[tuple[Column[T], ...], tuple[Column[T], ...]]:
+    """Returns (visible columns, hidden columns), extended so that every scalar field of the list has a column."""
+    factory: Fields[T] = Fields(spec)
+    names = [name for name, field in spec.fields.items() if field.kind != "nested" and name != "node_id"]
+    if not columns:
+        columns = tuple(
+            factory.mesh() if name == "mesh" else factory(name, priority=index)
+            for index, name in enumerate(names)
+        )
+
+    used_keys = {column.key for column in (*columns, *hidden)}
+    hidden += tuple(column for column in map(factory.hidden, names) if column.key not in used_keys)
+    if "node_id" in spec.fields and "id" not in used_keys | spec.fields.keys():
+        hidden += (factory.hidden("node_id", "id"),)
+    return columns, hidden
+
+
 def mesh_facts(rows: Sequence[ReportedRow]) -> set[str]:
-    """Returns `meshes` for rows of several meshes, and `namesakes` if only the mesh tells two of them apart."""
+    """Returns a set with `meshes` if the rows span several meshes, and `namesakes` if two rows differ only by mesh."""
     if len({row.mesh for row in rows}) < 2:
         return set()
     places = {(row.mesh, row.node, getattr(row, "name", "")) for row in rows}
-    has_namesakes = len({place[1:] for place in places}) < len(places)
+    has_namesakes = len({(node, name) for _, node, name in places}) < len(places)
     return {"meshes", "namesakes"} if has_namesakes else {"meshes"}
 
 

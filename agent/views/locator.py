@@ -20,10 +20,10 @@ import msgspec
 from agent.core.lists.listing import ROWS_PER_NODE, Query
 
 Kind = Literal["text", "word", "number", "share", "duration", "flag", "nested"]
-"""Type of a column's values. `word` matches from the start (states, kinds, ids), `text` anywhere.
+"""The type of a column's values. Filters match a `word` by prefix, and a `text` by substring.
 
-Shares are typed in percent; durations are typed as `30s`, `5m` or `2d` and stored in milliseconds. Numbers may end in K, M,
-G or T, also with B or iB behind that.
+Users enter a `share` in percent, and a `duration` as `30s`, `5m` or `2d`. A `number` may have a suffix such as K,
+MB or GiB.
 """
 FIGURE_KINDS = ("number", "share", "duration")
 Value = str | float | bool | None
@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 
 class LocatorError(ValueError):
-    """Says what is wrong, and at which character."""
+    """An invalid locator. `pos` is the index of the offending character."""
 
     def __init__(self, pos: int, text: str) -> None:
         super().__init__(text)
@@ -42,7 +42,7 @@ class LocatorError(ValueError):
 
 @dataclass(frozen=True)
 class Term:
-    """Holds one condition. `kind` says which of the fields count; positions are ignored in comparisons."""
+    """One condition of a filter, such as `cpu>80`. The positions are for error messages, and don't affect equality."""
 
     kind: Literal["word", "regex", "match", "compare", "tag"]
     value: str
@@ -68,7 +68,7 @@ FindHost = Callable[[str], Host | None]
 
 @dataclass(frozen=True)
 class Locator:
-    """Holds a parsed line. `view` is None if the line names none."""
+    """A parsed view name, filter and sort order. `view` is None if the text doesn't name a view."""
 
     view: str | None = None
     terms: tuple[Term, ...] = ()
@@ -91,15 +91,15 @@ class Locator:
         return replace(self, sort=sort)
 
     def query(self, mesh: str | None) -> Query:
-        """Returns the question for the rows that this selects from. A filter needs all that nodes can list."""
+        """Returns the query that fetches the rows. With a filter, it requests the maximum number of rows per node."""
         return Query(mesh=mesh, limit=ROWS_PER_NODE if self.terms else None, path=self.value_of("folder"))
 
     def value_of(self, column: str) -> str | None:
-        """Returns the value that a condition asks of a column; None if none does."""
+        """Returns the value of the first non-negated term for the column, or None if there is none."""
         return next((term.value for term in self.terms if term.column == column and not term.negated), None)
 
     def filter_text(self) -> str:
-        """Returns the conditions alone, as `/` edits them."""
+        """Formats only the filter terms, without the view, sort order and mesh."""
         return " ".join(map(_term_text, self.terms))
 
     def text(self) -> str:
@@ -107,22 +107,24 @@ class Locator:
         parts = [self.view] if self.view else []
         for term in self.terms:
             # Quoted, because the first word could be read as a view.
-            bare = not parts and term.kind == "word" and not term.negated
-            parts.append(_quoted(term.value, always=True) if bare else _term_text(term))
+            is_first_bare_word = not parts and term.kind == "word" and not term.negated
+            parts.append(_quoted(term.value, always=True) if is_first_bare_word else _term_text(term))
         if self.sort:
-            parts.append("sort:" + ",".join(("-" if down else "") + column for column, down in self.sort))
+            parts.append(
+                "sort:" + ",".join(("-" if descending else "") + column for column, descending in self.sort)
+            )
         if self.mesh:
             parts.append(f"@{self.mesh}")
         return " ".join(parts)
 
 
 class Field(msgspec.Struct, frozen=True):
-    """Says how to filter and sort by a column: its kind, and how to get its value at `now`."""
+    """The part of a column that filtering and sorting need: its type, and a function `value(row, now)`."""
 
     kind: Kind
     value: Callable[[Any, float], Value]
     weight: Callable[[Any], float] | None = None
-    """Sort value instead of the field's own, such as the severity of a state; lowest first."""
+    """Returns a custom sort value for a row, such as the severity of its state. Lower values come first."""
 
 
 Schema = Mapping[str, Field]
@@ -131,9 +133,10 @@ Predicate = Callable[[T, float], bool]
 _IDENT = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]*")
 _OPERATOR = re.compile(r":|>=|<=|>|<|=")
 _COMPARISON = re.compile(r"\s+(>=|<=|>|<|=)")
+_SORT_PREFIX = re.compile("sort:")
 _MESH = re.compile(r"[a-z0-9][a-z0-9-]{0,63}")
 _PATH = r"/[\w.~%-]+(/[\w.~%-]+([/?]\S*)?(\s|$)|(\?[^\s/]*)?(\s[^/]*)?$)"
-"""Two or more path segments, or a single one that no later slash could close."""
+"""Matches text that is a path rather than a `/regex/`: it has several segments, or no closing slash."""
 _BARE = re.compile(r"[^\s\"!@/:<>=,\\-][^\s\":<>=,\\]*")
 
 
@@ -157,67 +160,69 @@ def _term_text(term: Term) -> str:
 
 
 def split_values(value: str) -> list[str]:
-    """Returns the alternatives of a value. They are joined by NUL, which no line can contain."""
+    """Splits a term's value into its alternatives. They are stored joined by NUL, which can't occur in a parsed value."""
     return value.split("\0")
 
 
 class _Scanner:
     def __init__(self, text: str) -> None:
         self.text = text
-        self.at = 0
+        self.pos = 0
 
     def skip_blanks(self) -> bool:
-        while self.at < len(self.text) and self.text[self.at].isspace():
-            self.at += 1
-        return self.at < len(self.text)
+        """Skips whitespace. Returns True if any text remains."""
+        while self.pos < len(self.text) and self.text[self.pos].isspace():
+            self.pos += 1
+        return self.pos < len(self.text)
 
     def peek(self) -> str:
-        return self.text[self.at : self.at + 1]
+        return self.text[self.pos : self.pos + 1]
 
     def take(self, pattern: re.Pattern[str]) -> str:
-        found = pattern.match(self.text, self.at)
-        if not found:
+        match = pattern.match(self.text, self.pos)
+        if not match:
             return ""
-        self.at = found.end()
-        return found[0]
+        self.pos = match.end()
+        return match[0]
 
-    def run(self, stop: str = "") -> str:
-        """Returns the text up to a blank, or up to a character of `stop`."""
-        start = self.at
+    def read_until(self, stop: str = "") -> str:
+        """Consumes and returns the text up to the next whitespace or character in `stop`."""
+        start = self.pos
         while (
-            self.at < len(self.text) and not self.text[self.at].isspace() and self.text[self.at] not in stop
+            self.pos < len(self.text)
+            and not self.text[self.pos].isspace()
+            and self.text[self.pos] not in stop
         ):
-            self.at += 1
-        return self.text[start : self.at]
+            self.pos += 1
+        return self.text[start : self.pos]
 
-    def quoted(self) -> str:
-        start = self.at
-        self.at += 1
-        out: list[str] = []
-        while self.at < len(self.text):
-            char = self.text[self.at]
+    def read_quoted(self) -> str:
+        start = self.pos
+        self.pos += 1
+        characters: list[str] = []
+        while self.pos < len(self.text):
+            char = self.text[self.pos]
             if char == '"':
-                self.at += 1
-                return "".join(out)
-            if char == "\\" and self.at + 1 < len(self.text):
-                self.at += 1
-                char = self.text[self.at]
-            out.append(char)
-            self.at += 1
+                self.pos += 1
+                return "".join(characters)
+            if char == "\\" and self.pos + 1 < len(self.text):
+                self.pos += 1
+                char = self.text[self.pos]
+            characters.append(char)
+            self.pos += 1
         raise LocatorError(start, 'the " is not closed')
 
-    def value(self, stop: str = "") -> str:
-        return self.quoted() if self.peek() == '"' else self.run(stop)
+    def read_value(self, stop: str = "") -> str:
+        return self.read_quoted() if self.peek() == '"' else self.read_until(stop)
 
 
 def parse(
     text: str, views: Collection[str] = (), schema: Callable[[str | None], Schema] = lambda view: {}
 ) -> Locator:
-    """Parses a line; raises LocatorError for a syntax error. `check_columns` checks the columns, once the
-    view is known.
+    """Parses a locator. Raises LocatorError for a syntax error, but leaves unknown columns to `check_columns`.
 
-    `schema` returns the columns of a view, or for None those of the current one. Only before these may a
-    comparison have blanks.
+    `schema` returns the columns of a view, or of the current view for None. It is needed to distinguish `cpu > 80`
+    from three search words.
     """
     scan = _Scanner(text.replace("\0", " "))
     view: str | None = None
@@ -225,71 +230,86 @@ def parse(
     terms: list[Term] = []
     sort: list[tuple[str, bool]] = []
     sort_pos = 0
-    first = True
+    scan.skip_blanks()
+    first_pos = scan.pos
+
     while scan.skip_blanks():
-        start = scan.at
-        negated = scan.peek() == "!"
-        if negated:
-            scan.at += 1
-            if not scan.peek().strip():
-                raise LocatorError(start, "nothing after !")
-            if scan.peek() in "!@":
-                raise LocatorError(scan.at, f"! can't negate {scan.peek()}")
+        start = scan.pos
+        negated = _parse_negation(scan)
         if scan.peek() == "@":
-            scan.at += 1
-            name = scan.run()
-            if not _MESH.fullmatch(name):
-                raise LocatorError(start, "a mesh is @ and its name: a-z, 0-9 and -")
-            if mesh not in (None, name):
-                raise LocatorError(start, "one mesh at a time")
-            mesh = name
-        elif scan.peek() == "/" and _is_path(scan, schema(view)):
-            pos = scan.at
-            terms.append(Term("word", scan.run(), negated=negated, pos=start, value_pos=pos))
+            mesh = _parse_mesh(scan, mesh)
         elif scan.peek() == "/":
-            terms.append(_regex(scan, start, negated))
+            terms.append(_parse_path_or_regex(scan, start, negated, schema(view)))
         elif scan.peek() == '"':
-            pos = scan.at
-            value = scan.quoted()
-            if not value:
-                raise LocatorError(pos, "nothing between the quotes")
-            terms.append(Term("word", value, negated=negated, pos=start, value_pos=pos))
-        else:
-            term = _term(scan, start, negated, schema(view))
-            if isinstance(term, Term):
-                bare = term.kind == "word" and not negated
-                if first and bare and term.value in views:
-                    view = term.value
-                else:
-                    terms.append(term)
-            elif negated:
+            terms.append(_parse_quoted_word(scan, start, negated))
+        elif scan.take(_SORT_PREFIX):
+            sort += _parse_sort(scan)
+            sort_pos = start
+            if negated:
                 raise LocatorError(start, "! can't reverse a sort order; use sort:-column")
+        else:
+            term = _parse_term(scan, start, negated, schema(view))
+            is_first_word = start == first_pos and term.kind == "word" and not negated
+            if is_first_word and term.value in views:
+                view = term.value
             else:
-                sort.extend(term)
-                sort_pos = start
-        first = False
+                terms.append(term)
     return Locator(view, tuple(terms), tuple(sort), mesh, sort_pos)
 
 
-def _is_path(scan: _Scanner, schema: Schema) -> bool:
-    """Returns True if the text at a slash is a path to search for, such as `/page/12`, and no regular expression.
+def _parse_negation(scan: _Scanner) -> bool:
+    """Consumes a leading `!`. Returns True if there was one."""
+    if scan.peek() != "!":
+        return False
+    scan.pos += 1
+    if not scan.peek().strip():
+        raise LocatorError(scan.pos - 1, "nothing after !")
+    if scan.peek() in "!@":
+        raise LocatorError(scan.pos, f"! can't negate {scan.peek()}")
+    return True
 
-    Only logs take paths. In other views, stored alerts and silences have to keep their meaning.
+
+def _parse_mesh(scan: _Scanner, earlier_mesh: str | None) -> str:
+    start = scan.pos
+    scan.pos += 1
+    name = scan.read_until()
+    if not _MESH.fullmatch(name):
+        raise LocatorError(start, "a mesh is @ and its name: a-z, 0-9 and -")
+    if earlier_mesh not in (None, name):
+        raise LocatorError(start, "one mesh at a time")
+    return name
+
+
+def _parse_quoted_word(scan: _Scanner, start: int, negated: bool) -> Term:
+    pos = scan.pos
+    value = scan.read_quoted()
+    if not value:
+        raise LocatorError(pos, "nothing between the quotes")
+    return Term("word", value, negated=negated, pos=start, value_pos=pos)
+
+
+def _is_path(scan: _Scanner, schema: Schema) -> bool:
+    """Returns True if the next text is a path to search for, such as `/page/12`, rather than a regular expression.
+
+    Only the logs view accepts paths. In other views, stored alerts and silences have to keep their meaning.
     """
     is_log = "line" in schema and "level" in schema
-    return is_log and re.match(_PATH, scan.text[scan.at :]) is not None
+    return is_log and re.match(_PATH, scan.text[scan.pos :]) is not None
 
 
-def _regex(scan: _Scanner, start: int, negated: bool) -> Term:
-    pos = scan.at
-    scan.at += 1
-    begin = scan.at
-    while scan.at < len(scan.text) and scan.text[scan.at] != "/":
-        scan.at += 2 if scan.text[scan.at] == "\\" else 1
-    if scan.at >= len(scan.text):
+def _parse_path_or_regex(scan: _Scanner, start: int, negated: bool, schema: Schema) -> Term:
+    pos = scan.pos
+    if _is_path(scan, schema):
+        return Term("word", scan.read_until(), negated=negated, pos=start, value_pos=pos)
+
+    scan.pos += 1
+    begin = scan.pos
+    while scan.pos < len(scan.text) and scan.text[scan.pos] != "/":
+        scan.pos += 2 if scan.text[scan.pos] == "\\" else 1
+    if scan.pos >= len(scan.text):
         raise LocatorError(pos, "the / is not closed")
-    source = scan.text[begin : scan.at]
-    scan.at += 1
+    source = scan.text[begin : scan.pos]
+    scan.pos += 1
     if not source:
         raise LocatorError(pos, "nothing between the slashes")
     try:
@@ -302,92 +322,108 @@ def _regex(scan: _Scanner, start: int, negated: bool) -> Term:
     return Term("regex", source, negated=negated, pos=start, value_pos=begin)
 
 
-def _term(scan: _Scanner, start: int, negated: bool, schema: Schema) -> Term | list[tuple[str, bool]]:
-    """Parses a word, a condition on a column or tag, or the columns of `sort:`."""
-    begin = scan.at
+def _parse_term(scan: _Scanner, start: int, negated: bool, schema: Schema) -> Term:
+    """Parses a search word, or a condition on a column or tag."""
+    begin = scan.pos
     column = scan.take(_IDENT)
-    op = (scan.take(_OPERATOR) or _apart(scan, column, schema)) if column else ""
+    op = ""
+    if column:
+        op = scan.take(_OPERATOR) or _parse_spaced_operator(scan, column, schema)
     if not op:
-        scan.at = begin
-        word = scan.run()
-        return Term("word", word, negated=negated, pos=start, value_pos=begin)
+        scan.pos = begin
+        return Term("word", scan.read_until(), negated=negated, pos=start, value_pos=begin)
+
     if op != ":":
         scan.skip_blanks()
-    pos = scan.at
-    if column == "sort" and op == ":":
-        return _sort(scan)
-    values = [scan.value(",") if op in (":", "=") else scan.value()]
-    while op in (":", "=") and scan.peek() == ",":
-        scan.at += 1
-        values.append(scan.value(","))
-    if scan.at < len(scan.text) and not scan.peek().isspace():
-        raise LocatorError(scan.at, "a space is missing here")
-    if len(values) == 1 and scan.at == pos:
+    pos = scan.pos
+    is_equality = op in (":", "=")
+    value = _parse_values(scan, allow_list=is_equality)
+    if scan.pos == pos:
         raise LocatorError(pos, f"nothing after {column}{op}")
-    if column.startswith("tag.") and len(column) > 4:
-        if op not in (":", "="):
+
+    if column.startswith("tag.") and column != "tag.":
+        if not is_equality:
             raise LocatorError(pos - len(op), "a tag takes = only")
-        return Term("tag", "\0".join(values), column[4:], negated=negated, pos=start, value_pos=pos)
-    column = column.lower()
+        return Term("tag", value, column.removeprefix("tag."), negated=negated, pos=start, value_pos=pos)
     if op == ":":
-        return Term("match", "\0".join(values), column, negated=negated, pos=start, value_pos=pos)
-    kept: Op = op  # type: ignore[assignment]
-    return Term("compare", "\0".join(values), column, kept, negated, start, pos)
+        return Term("match", value, column.lower(), negated=negated, pos=start, value_pos=pos)
+    comparison: Op = op  # type: ignore[assignment]
+    return Term("compare", value, column.lower(), comparison, negated, start, pos)
 
 
-def _apart(scan: _Scanner, column: str, schema: Schema) -> str:
-    """Returns the comparison that follows a column after blanks; empty if these are words to search for, as
-    in `reason <none>`."""
-    found, held = _COMPARISON.match(scan.text, scan.at), schema.get(column.lower())
-    if not found or not schema:
+def _parse_values(scan: _Scanner, allow_list: bool) -> str:
+    """Parses the value after an operator. Comma-separated alternatives are returned joined by NUL."""
+    values = [scan.read_value("," if allow_list else "")]
+    while allow_list and scan.peek() == ",":
+        scan.pos += 1
+        values.append(scan.read_value(","))
+    if scan.peek().strip():
+        raise LocatorError(scan.pos, "a space is missing here")
+    return "\0".join(values)
+
+
+def _parse_spaced_operator(scan: _Scanner, column: str, schema: Schema) -> str:
+    """Consumes and returns an operator that follows whitespace, as in `cpu > 80`.
+
+    Returns an empty string if the column doesn't support the operator, so that `reason <none>` remains a text search.
+    """
+    match = _COMPARISON.match(scan.text, scan.pos)
+    if not match or not schema:
         return ""
-    if found[1] == "=":
-        takes = held is not None or column.startswith("tag.")
+
+    operator = match[1]
+    definition = schema.get(column.lower())
+    if operator == "=":
+        is_supported = definition is not None or column.startswith("tag.")
     else:
-        takes = held is not None and held.kind in FIGURE_KINDS
-    if takes:
-        scan.at = found.end()
-    return found[1] if takes else ""
+        is_supported = definition is not None and definition.kind in FIGURE_KINDS
+    if not is_supported:
+        return ""
+    scan.pos = match.end()
+    return operator
 
 
-def _sort(scan: _Scanner) -> list[tuple[str, bool]]:
+def _parse_sort(scan: _Scanner) -> list[tuple[str, bool]]:
     keys = []
-    at = scan.at
-    for part in scan.run().split(","):
-        down = part.startswith("-")
-        name = part[1:] if down else part
+    pos = scan.pos
+    for part in scan.read_until().split(","):
+        descending = part.startswith("-")
+        name = part[1:] if descending else part
         if not _IDENT.fullmatch(name):
-            raise LocatorError(at, "sort: takes columns, with - before one for descending")
-        keys.append((name.lower(), down))
-        at += len(part) + 1
+            raise LocatorError(pos, "sort: takes columns, with - before one for descending")
+        keys.append((name.lower(), descending))
+        pos += len(part) + 1
     return keys
 
 
 def sort_key(locator: Locator, schema: Schema, now: float) -> list[tuple[Callable[[Any], Any], bool]]:
-    """Returns (key, descending) for each sort column, to be applied from last to first. Unknown values always
-    come last."""
+    """Returns (key function, descending) for each sort column, least significant first, for successive stable sorts.
+
+    Unknown values always sort last.
+    """
     keys: list[tuple[Callable[[Any], Any], bool]] = []
-    for column, down in reversed(locator.sort):
-        keys.append((_key(schema[column], now, down), down))
+    for column, descending in reversed(locator.sort):
+        keys.append((_column_sort_key(schema[column], now, descending), descending))
     return keys
 
 
 _LAST_TEXT = chr(0x10FFFF)
 
 
-def _key(column: Field, now: float, down: bool) -> Callable[[Any], Any]:
-    """Returns plain floats or strings, because Python sorts lists of one such type several times faster than
-    tuples."""
-    get = column.value
+def _column_sort_key(column: Field, now: float, descending: bool) -> Callable[[Any], Any]:
+    """Returns a column's sort key function. Keys are plain floats or strings, which sort several times faster than
+    tuples.
+    """
+    get_value = column.value
     if column.weight is not None:
         return column.weight
     if column.kind in ("text", "word", "nested"):
-        last = "" if down else _LAST_TEXT
-        return lambda item: get(item, now) or last
-    unknown = -math.inf if down else math.inf
+        last = "" if descending else _LAST_TEXT
+        return lambda item: get_value(item, now) or last
+    unknown = -math.inf if descending else math.inf
 
-    def figure(item: Any) -> float:
-        value = get(item, now)
+    def numeric_key(item: Any) -> float:
+        value = get_value(item, now)
         return float(value) if isinstance(value, (int, float)) else unknown
 
-    return figure
+    return numeric_key

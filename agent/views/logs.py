@@ -1,6 +1,6 @@
-"""Merges the lines of several logs by time, cleans them and detects their level.
+"""Defines the logs view, which merges several logs by time and detects each line's level.
 
-A line is whatever a program wrote. Nothing in it is markup or moves the cursor, and very long lines are cut.
+Log lines are untrusted: control characters are removed, nothing is treated as markup, and long lines are truncated.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ LINES_MAX = 5_000
 BACKLOG = 500
 """Number of earlier lines that are requested from each source."""
 LINE_LIMIT = 4_000
-"""Number of characters kept of a line."""
+"""Maximum number of characters in a line. The rest is truncated."""
 SOURCES_MAX = 64
 GAP = "-- older lines are on the disk of the host; scroll up to read them --"
 END_EVENTS = {"daemon.crashed": "crashed", "daemon.exited_cleanly": "ended", "daemon.killed": "killed"}
-"""Events of a node for the end of a daemon's run."""
+"""Display text for the event kinds that mark the end of a daemon's process."""
 START_EVENTS = {"daemon.started": "started"}
 WRAPPED = "wrapped"
-"""Fact for `Column.needs`: long lines are wrapped, not cut."""
+"""If this name is in `CellContext.facts`, long lines are wrapped instead of truncated."""
 
 
 class LogSource(msgspec.Struct, frozen=True):
-    """Names a daemon's log, or without `daemon` the events of a node."""
+    """Identifies a daemon's log, or a node's event log if `daemon` is empty."""
 
     node_id: str
     node: str
@@ -55,7 +55,7 @@ class LogSource(msgspec.Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        """NODE or NODE/DAEMON, as people write it."""
+        """The display name: `NODE` or `NODE/DAEMON`."""
         return f"{self.node}/{self.daemon}" if self.daemon else self.node
 
 
@@ -67,11 +67,11 @@ class SourcedLine(SentLine, total=False):
     mesh: str
     daemon: str | None
     event: Event
-    """An event of the node, in place of the line. It may be about another node or about a daemon."""
+    """Set instead of `line` for an entry of a node's event log."""
 
 
 class LogLine:
-    """Shows one line. `key` sorts by time, then by arrival."""
+    """A row of the logs view. `key` sorts by time, then by order of arrival."""
 
     __slots__ = (
         "_search", "at_ms", "data", "ends_run", "id", "is_event", "key", "level", "role", "source", "text"
@@ -84,9 +84,9 @@ class LogLine:
         self.at_ms = at_ms
         self.text = text
         self.ends_run = kind in END_EVENTS
-        """True for a line by which the node marks the end of a daemon's run."""
+        """True for the marker line that is inserted when a daemon's process ends."""
         self.is_event = bool(kind)
-        """True for a line that the program did not write."""
+        """True for an inserted marker, such as `-- started --`, rather than the program's own output."""
         self.level = "" if kind else level_of(text)
         self.key: tuple[float, float] = (order, seq)
         self.id = str(seq)
@@ -102,7 +102,7 @@ class LogLine:
 
     @property
     def search(self) -> str:
-        """Text for bare words and regular expressions."""
+        """The lower-case text that search words and regular expressions are matched against."""
         if self._search is None:
             self._search = f"{self.text} {self.source.name}".lower()
         return self._search
@@ -117,14 +117,13 @@ def is_line(item: SentLine | Event) -> TypeGuard[SentLine]:
 
 
 def run_event(item: SentLine | Event) -> str:
-    """Returns the kind of an event at which a daemon's run starts or ends; empty for other items."""
+    """Returns the event's kind if the item marks a daemon's start or exit, and otherwise an empty string."""
     kind = item["kind"] if is_event(item) else None
     return kind if isinstance(kind, str) and (kind in END_EVENTS or kind in START_EVENTS) else ""
 
 
 def item_text(source: LogSource, item: SentLine | Event, limit: int = LINE_LIMIT) -> str:
-    """Returns the text of a stream's item: a daemon's line, or a node's event as one line. What is longer than `limit`
-    characters ends with `…`."""
+    """Formats a log line or an event as one printable line. A log line is truncated to `limit` characters and `…`."""
     kind = run_event(item)
     if source.daemon and kind and is_event(item):
         phrase = END_EVENTS.get(kind) or START_EVENTS[kind]
@@ -148,72 +147,79 @@ class LogBuffer:
         self.kept = kept
         self.lines: list[LogLine] = []
         self.taken = 0
-        """Number of lines added so far, without repeated ones."""
+        """Number of lines added so far, excluding duplicates."""
         self._repeated: dict[str, Counter[tuple[float | None, str]]] = {}
         self.cut: set[str] = set()
-        """Keys of the sources that have older lines on the disk of their host."""
+        """Keys of the sources whose older lines are only available on their host's disk."""
 
     def start_stream(self, source: LogSource) -> None:
-        """Begins a new stream of a source. It repeats lines of the earlier one, which are skipped."""
-        held = Counter((line.at_ms, line.text) for line in self.lines if line.source.key == source.key)
-        self._repeated[source.key] = held
+        """Prepares for a new stream from a source, so that replayed lines are skipped."""
+        counts = Counter((line.at_ms, line.text) for line in self.lines if line.source.key == source.key)
+        self._repeated[source.key] = counts
 
     def joins(self, source: LogSource, item: SentLine | Event) -> bool:
-        """Returns True if a new stream that begins with this item leaves no line out after those of the earlier one."""
+        """Returns True if a new stream that begins with this item continues the buffered lines without a gap."""
         if not any(line.source.key == source.key and not line.is_event for line in self.lines):
             return True
         return self._repeated[source.key][(finite_number(item.get("at_ms")), item_text(source, item))] > 0
 
     def drop_source(self, source: LogSource) -> None:
-        """Drops the lines of a source, which are on the disk of its host."""
+        """Removes a source's lines from the buffer, except for start and exit markers."""
         self.lines = [line for line in self.lines if line.source.key != source.key or line.is_event]
         self.start_stream(source)
 
     def add(self, source: LogSource, item: SentLine | Event) -> bool:
         """Adds one item of a source's stream. Returns True if it is new."""
-        text, at_ms = item_text(source, item), finite_number(item.get("at_ms"))
-        again = self._repeated.get(source.key)
-        if again and again[(at_ms, text)] > 0:
-            again[(at_ms, text)] -= 1
+        text = item_text(source, item)
+        at_ms = finite_number(item.get("at_ms"))
+        expected_repeats = self._repeated.get(source.key)
+        if expected_repeats and expected_repeats[(at_ms, text)] > 0:
+            expected_repeats[(at_ms, text)] -= 1
             return False
-        last = self.lines[-1].key[0] if self.lines else 0.0
+        newest_ms = self.lines[-1].key[0] if self.lines else 0.0
         kind = run_event(item) if source.daemon else ""
-        made = LogLine(source, at_ms, last if at_ms is None else at_ms, text, self.taken, kind)
+        new_line = LogLine(source, at_ms, newest_ms if at_ms is None else at_ms, text, self.taken, kind)
         self.taken += 1
-        if not self.lines or made.key >= self.lines[-1].key:
-            self.lines.append(made)
+        if not self.lines or new_line.key >= self.lines[-1].key:
+            self.lines.append(new_line)
         else:
-            insort(self.lines, made, key=lambda line: line.key)
+            insort(self.lines, new_line, key=lambda line: line.key)
+
+        # Evict in batches, because deleting from the front of a list is slow.
         if len(self.lines) > self.kept + self.kept // 8:
             self.cut.update(line.source.key for line in self.lines[: -self.kept])
             del self.lines[: -self.kept]
         return True
 
     def newest(self) -> list[LogLine]:
-        """Returns the last `kept` lines."""
+        """Returns the newest lines, up to the buffer's capacity."""
         return self.lines[-self.kept :]
 
     def gaps(self) -> list[tuple[LogLine, LogLine, int]]:
-        """Returns for each source with older lines on the disk: a line that says so, the first line below it, and the number
-        of lines from there on. The oldest gap comes first."""
+        """Returns (marker line, first buffered line, number of buffered lines) for each source with older lines on
+        disk.
+
+        The oldest marker comes first.
+        """
         first: dict[str, LogLine] = {}
         count: Counter[str] = Counter()
         for line in self.newest():
             if line.source.key in self.cut and not line.is_event:
                 first.setdefault(line.source.key, line)
                 count[line.source.key] += 1
-        found = []
+        gaps = []
         for key, line in first.items():
-            gap = LogLine(line.source, line.at_ms, line.key[0], GAP, line.key[1], "gap")
-            gap.key, gap.id = (line.key[0], line.key[1] - 0.5), f"{key}:gap"
-            found.append((gap, line, count[key]))
-        return found
+            order, seq = line.key
+            gap = LogLine(line.source, line.at_ms, order, GAP, seq - 0.5, "gap")  # sorts just before the line
+            gap.id = f"{key}:gap"
+            gaps.append((gap, line, count[key]))
+        return gaps
 
     def keep_sources(self, keys: Iterable[str]) -> None:
         """Drops the lines of all other sources."""
         wanted = set(keys)
         self.lines = [line for line in self.lines if line.source.key in wanted]
-        self._repeated = {key: held for key, held in self._repeated.items() if key in wanted}
+        self._repeated = {key: counts for key, counts in self._repeated.items() if key in wanted}
         self.cut &= wanted
 
 
@@ -229,14 +235,15 @@ def log_lines(documents: Iterable[SourcedLine], now: float = 0.0) -> list[LogLin
 
 
 def selected_sources(locator: Locator) -> list[str]:
-    """Returns the names after `from:`, each NODE or NODE/DAEMON, in their order."""
-    found = [
-        value
-        for term in locator.terms
-        if term.kind == "match" and term.column == "from" and not term.negated
-        for value in split_values(term.value)
-    ]
-    return list(dict.fromkeys(found))[:SOURCES_MAX]
+    """Returns the distinct log names in the locator's `from:` terms, each `NODE` or `NODE/DAEMON`."""
+    names = []
+    for term in filter(_selects_sources, locator.terms):
+        names += split_values(term.value)
+    return list(dict.fromkeys(names))[:SOURCES_MAX]
+
+
+def _selects_sources(term: Term) -> bool:
+    return term.kind == "match" and term.column == "from" and not term.negated
 
 
 def sources_locator(sources: Iterable[str]) -> Locator:
@@ -245,14 +252,14 @@ def sources_locator(sources: Iterable[str]) -> Locator:
 
 
 def without_sources(locator: Locator) -> Locator:
-    """Returns the locator without `from:`, which selects the logs to follow and is no filter."""
-    terms = tuple(t for t in locator.terms if t.kind != "match" or t.column != "from" or t.negated)
+    """Returns the locator without its `from:` terms, which choose the logs to follow rather than filter lines."""
+    terms = tuple(term for term in locator.terms if not _selects_sources(term))
     return Locator(locator.view, terms, locator.sort, locator.mesh, locator.sort_pos)
 
 
 def with_min_level(locator: Locator, level: str) -> Locator:
-    """Returns the locator for lines of this level and louder; with an empty level, for all lines."""
-    terms = [t for t in locator.terms if t.kind != "match" or t.column != "level"]
+    """Returns the locator restricted to lines of at least this severity. An empty level removes the restriction."""
+    terms = [term for term in locator.terms if term.kind != "match" or term.column != "level"]
     if level:
         terms.append(Term("match", "\0".join(LEVELS[LEVELS.index(level) :]), "level"))
     return Locator(locator.view, tuple(terms), locator.sort, locator.mesh)
@@ -261,10 +268,10 @@ def with_min_level(locator: Locator, level: str) -> Locator:
 def min_level(locator: Locator) -> str:
     """Returns the level that `with_min_level` has set; empty if there is none."""
     term = next((t for t in locator.terms if t.kind == "match" and t.column == "level"), None)
-    return min(split_values(term.value), key=_loudness) if term else ""
+    return min(split_values(term.value), key=_severity) if term else ""
 
 
-def _loudness(level: str) -> int:
+def _severity(level: str) -> int:
     return LEVELS.index(level) if level in LEVELS else -1
 
 
@@ -286,62 +293,65 @@ def _line(line: LogLine, context: CellContext, cells: int) -> Line:
     return highlight(shorten(line.text, cells, context.glyphs.ellipsis), context.search_text, line.role)
 
 
-def wrapped_part(line: LogLine, which: int, context: CellContext, cells: int) -> Line:
-    """Returns one part of a long line that is wrapped."""
+def wrapped_part(line: LogLine, index: int, context: CellContext, cells: int) -> Line:
+    """Wraps a log line to `cells`, and returns the screen line with this index."""
     pieces = fold(line.text, cells)
-    return highlight(pieces[which], context.search_text, line.role) if which < len(pieces) else []
+    return highlight(pieces[index], context.search_text, line.role) if index < len(pieces) else []
 
 
-def highlight(text: str, find: str, role: str) -> Line:
-    """Returns `text` with each occurrence of `find` marked, in capitals or not."""
-    low = text.lower()
-    needle = find.lower()
-    if not needle or len(low) != len(text):
+def highlight(text: str, query: str, role: str) -> Line:
+    """Splits `text` into spans that highlight each occurrence of `query`, ignoring case."""
+    lowered = text.lower()
+    needle = query.lower()
+    if not needle or len(lowered) != len(text):  # lower-casing can change the length, and thus the offsets
         return [(text, role)]
-    out: Line = []
-    at = 0
-    while (hit := low.find(needle, at)) >= 0:
-        out += [(text[at:hit], role), (text[hit : hit + len(needle)], "caret")]
-        at = hit + len(needle)
-    return [piece for piece in [*out, (text[at:], role)] if piece[0]]
+    line: Line = []
+    pos = 0
+    while (hit := lowered.find(needle, pos)) >= 0:
+        line += [(text[pos:hit], role), (text[hit : hit + len(needle)], "caret")]
+        pos = hit + len(needle)
+    return [piece for piece in [*line, (text[pos:], role)] if piece[0]]
 
 
 LOGS: tuple[Column[LogLine], ...] = (
-    time_column(lambda n: n.at_ms, 1, "when, by the clock of its node", "soft"),
+    time_column(lambda row: row.at_ms, 1, "when, by the clock of its node", "soft"),
     Column(
-        "source", "FROM", "text", (14, 40), 1, _source, lambda n, now: n.source.name, "the service or node that wrote it",
-        needs="sources", ideal=lambda n, s: width(n.source.name), grows=(4,),
+        "source", "FROM", "text", (14, 40), 1, _source, lambda row, now: row.source.name,
+        "the service or node that wrote it",
+        needs="sources", ideal=lambda row, context: width(row.source.name), grows=(4,),
     ),
-    Column("level", "LEVEL", "word", (5,), 3, _level, lambda n, now: n.level or None,
+    Column("level", "LEVEL", "word", (5,), 3, _level, lambda row, now: row.level or None,
         "error, warn, info or debug, if the line says so", needs="levels",
     ),
-    Column("line", "LINE", "text", (20, 4096), 0, _line, lambda n, now: n.text or None, "the line",
-        ideal=lambda n, s: width(n.text), grows=(2,),
+    Column("line", "LINE", "text", (20, 4096), 0, _line, lambda row, now: row.text or None, "the line",
+        ideal=lambda row, context: width(row.text), grows=(2,),
     ),
 )  # fmt: skip
 
 
 LOGS_HIDDEN: tuple[Column[LogLine], ...] = (
-    hidden_column("from", "text", "the logs to follow: NODE/DAEMON, or NODE", lambda n, now: n.source.name),
-    hidden_column("node", "text", "the node", lambda n, now: n.source.node),
-    hidden_column("daemon", "text", "the daemon", lambda n, now: n.source.daemon or None),
-    hidden_column("mesh", "word", "the node's mesh", lambda n, now: n.source.mesh or None),
+    hidden_column(
+        "from", "text", "the logs to follow: NODE/DAEMON, or NODE", lambda row, now: row.source.name
+    ),
+    hidden_column("node", "text", "the node", lambda row, now: row.source.node),
+    hidden_column("daemon", "text", "the daemon", lambda row, now: row.source.daemon or None),
+    hidden_column("mesh", "word", "the node's mesh", lambda row, now: row.source.mesh or None),
 )
 
 
 def log_facts(lines: list[LogLine]) -> frozenset[str]:
-    """Returns the optional columns that have content."""
+    """Returns the `Column.needs` names of the optional columns that have content in these rows."""
     facts = {"sources"} if len({line.source.key for line in lines}) > 1 else set()
     return frozenset(facts | ({"levels"} if any(line.level for line in lines) else set()))
 
 
 def log_lead(line: LogLine, context: CellContext) -> Line:
-    """Sign before a line, which shows its level without colour too."""
+    """Returns the icon in front of a log line. Its shape shows the level even without colour."""
     return [({"error": context.glyphs.state("dead"), "warn": "!"}.get(line.level, " "), line.role)]
 
 
 LOGS_VIEW: ViewSpec[LogLine] = ViewSpec(
     name="logs", about="logs of daemons, units, containers and nodes, merged by time",
     columns=LOGS, hidden=LOGS_HIDDEN, items=log_lines, order=lambda line: line.key,
-    facts=lambda found, me: log_facts(found),
+    facts=lambda rows, me: log_facts(rows),
 )  # fmt: skip

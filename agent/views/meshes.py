@@ -1,7 +1,7 @@
-"""Lists the meshes that one agent knows, with their publisher, its lease, and any trouble.
+"""The rows of the meshes view: each mesh in an agent's directory, with its publisher, lease and problems.
 
-Each mesh keeps the time at which it arrived. Its countdown and age go on by the viewer's own clock, so that a
-lease never looks valid only because the connection is lost.
+Countdowns and ages keep running on the local clock, so that a lease doesn't appear valid after the connection is
+lost.
 """
 
 from __future__ import annotations
@@ -25,23 +25,24 @@ NumberKey = Literal["epoch", "version", "expires_in_ms", "age_ms", "cpu", "mem",
 """Keys of `MeshInfo` that are read as numbers."""
 TextKey = Literal["access", "backbone", "pub", "reason", "route"]
 """Keys of `MeshInfo` that are read as text."""
+IMPOSTORS_MAX = 8
 MESHES_MAX = 1_000
-"""Number of meshes read from one frame, which is also the most that an agent knows."""
+"""Maximum number of meshes read from one frame. An agent's directory has the same limit."""
 NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,63}")
 """Pattern of valid mesh names, which `@` in a locator accepts."""
 
 
 class Impostor(msgspec.Struct, frozen=True):
-    """Describes another key that publishes under the name of a mesh."""
+    """A publisher that uses a known mesh's name with a different key."""
 
     pub: str
     publisher: str
     age_ms: float | None
-    """Age at the time when the mesh arrived."""
+    """Time since the impostor was last seen, as of the arrival of the mesh's row."""
 
 
 class MeshMark(msgspec.Struct, frozen=True):
-    """Holds a trouble of a mesh, and a line that says what to do."""
+    """A badge on a mesh, such as `EXPIRED`, with its colour role and a line of advice."""
 
     word: str
     role: str
@@ -49,7 +50,7 @@ class MeshMark(msgspec.Struct, frozen=True):
 
 
 class MeshRow:
-    """Shows one mesh. `data` is the row as received."""
+    """A row of the meshes view. `data` is the row as received."""
 
     __slots__ = (
         "_search",
@@ -72,7 +73,7 @@ class MeshRow:
         self.update(data, now)
 
     def update(self, data: MeshInfo, now: float) -> None:
-        """Takes a newer row of the same mesh."""
+        """Replaces the row's contents with newly received data."""
         self.data = data
         self.received = now
         self.name = self.id = mesh_name(data)
@@ -89,16 +90,16 @@ class MeshRow:
         nodes = data.get("hosts") or data.get("nodes")
         counts = nodes if isinstance(nodes, Mapping) else {}
         self.total = finite_number(counts.get("total"))
-        """Number of its hosts, the dead included; None if unknown."""
-        figures = {state: finite_number(counts.get(state)) for state in STATES}
-        self.counts = {state: int(count) for state, count in figures.items() if count and count > 0}
+        """Number of hosts, including dead ones, or None if unknown."""
+        by_state = {state: finite_number(counts.get(state)) for state in STATES}
+        self.counts = {state: int(count) for state, count in by_state.items() if count and count > 0}
         if self.expired:  # the last reported states are no longer known to be true
-            met = finite_number(counts.get("total")) or sum(self.counts.values())
-            self.counts = {UNSEEN: int(met)} if met > 0 else {}
+            unseen = finite_number(counts.get("total")) or sum(self.counts.values())
+            self.counts = {UNSEEN: int(unseen)} if unseen > 0 else {}
         self._search: str | None = None
 
     def figure(self, key: NumberKey) -> float | None:
-        """Returns a number of the row; None if it is unknown or invalid."""
+        """Returns a numeric field, or None if it is missing or invalid."""
         return finite_number(self.data.get(key))
 
     def text(self, key: TextKey) -> str:
@@ -107,12 +108,12 @@ class MeshRow:
 
     @property
     def is_own(self) -> bool:
-        """True for the mesh of the answering node."""
+        """True if the queried node belongs to this mesh."""
         return self.data.get("listed") is None
 
     @property
     def counts_only(self) -> bool:
-        """True if the mesh shows this one only the number of its nodes."""
+        """True if the mesh shares only its node counts with the queried mesh, and not its node list."""
         return self.data.get("listed") is False
 
     @property
@@ -128,27 +129,23 @@ class MeshRow:
 
     @property
     def backbone_problem(self) -> str:
-        """Problem of its backbone, such as `nats away`; empty if there is none."""
-        found = re.search(r"\(([^()]+)\)", self.backbone)
-        return found[1].strip() if found else ""
+        """The problem with the transport between meshes, such as `nats away`, or an empty string."""
+        match = re.search(r"\(([^()]+)\)", self.backbone)
+        return match[1].strip() if match else ""
 
     @property
     def has_valid_name(self) -> bool:
-        """True if a locator can name the mesh. Another machine may use any name."""
+        """True if the name is valid after `@` in a locator. A remote publisher can send an arbitrary name."""
         return NAME.fullmatch(self.name) is not None
 
     @property
     def rank(self) -> int:
-        """Sort rank, trouble first."""
-        return (
-            0
-            if self.impostors
-            else 1
-            if self.expired
-            else 2
-            if self.backbone_problem or self.has_no_publisher
-            else 3
-        )
+        """The sort rank, worst problem first."""
+        if self.impostors:
+            return 0
+        if self.expired:
+            return 1
+        return 2 if self.backbone_problem or self.has_no_publisher else 3
 
     @property
     def publisher_short(self) -> str:
@@ -156,88 +153,86 @@ class MeshRow:
         return self.publisher.removeprefix(f"{self.name}.")
 
     def expires_ms(self, now: float) -> float | None:
-        """Milliseconds until its lease ends, negative once it has; None if no node holds it."""
+        """Returns the milliseconds until the publisher's lease expires, negative afterwards, or None without a lease."""
         left = self.figure("expires_in_ms")
         return None if left is None else left - (now - self.received) * 1000
 
     def age_ms(self, now: float) -> float | None:
-        """Milliseconds since the answering node last had news of the mesh."""
+        """Returns the milliseconds since the queried node last received a report from the mesh."""
         age = self.figure("age_ms")
         return None if age is None else age + (now - self.received) * 1000
 
     def expired_ms(self, now: float) -> float | None:
-        """Milliseconds since the mesh expired; None if unknown. Such agents always send 0."""
+        """Returns the milliseconds since the mesh expired, or None if the agent doesn't report that time and sends 0."""
         left_ms = self.figure("expires_in_ms")
         return None if left_ms is None or left_ms >= 0 else (now - self.received) * 1000 - left_ms
 
     def lease_text(self, now: float) -> str:
-        """Returns `4s`, `expired 42s`, `overdue 3s` if the lease should have been renewed, or `none`."""
-        left = self.expires_ms(now)
+        """Formats the lease's status: the time left (`4s`), `overdue 3s`, `expired 42s` or `none`."""
+        left_ms = self.expires_ms(now)
         if self.expired:
-            gone = self.expired_ms(now)
-            return "expired" if gone is None else f"expired {formatting.age(gone)}"
+            expired_ms = self.expired_ms(now)
+            return "expired" if expired_ms is None else f"expired {formatting.age(expired_ms)}"
         if not self.publisher_id:
             return "none"
-        if left is None:
+        if left_ms is None:
             return formatting.UNKNOWN
-        if left <= -1000:
-            return f"overdue {formatting.age(-left)}"
-        return formatting.age(math.ceil(max(0.0, left) / 1000) * 1000)
+        if left_ms <= -1000:
+            return f"overdue {formatting.age(-left_ms)}"
+        return formatting.age(math.ceil(max(0.0, left_ms) / 1000) * 1000)
 
     def expiry_text(self, now: float) -> str:
-        """Returns a sentence that says why its nodes are not shown as live."""
+        """Returns a sentence stating that the mesh expired, and how long it has sent no reports."""
         age = self.age_ms(now)
-        heard = "no reports from it" if age is None else f"no reports from it for {formatting.age(age)}"
-        return f"mesh {self.name} expired: {heard}"
+        reason = "no reports from it" if age is None else f"no reports from it for {formatting.age(age)}"
+        return f"mesh {self.name} expired: {reason}"
 
     def path_text(self) -> str:
         """Returns the path to the mesh: `direct, 18ms`, `by relay`; empty if unknown."""
         if self.expired:
             return ""
-        way = {"relay": "by relay"}.get(self.route, self.route)
+        route = {"relay": "by relay"}.get(self.route, self.route)
         rtt = self.figure("rtt_ms")
-        return ", ".join(part for part in (way, "" if rtt is None else formatting.rtt(rtt)) if part)
+        return ", ".join(part for part in (route, "" if rtt is None else formatting.rtt(rtt)) if part)
 
-    def marks(self, now: float, mine: bool = False) -> list[MeshMark]:
-        """Returns everything about the mesh that needs attention, the worst first."""
-        found = []
+    def marks(self, now: float, is_connected: bool = False) -> list[MeshMark]:
+        """Returns the mesh's badges, worst first. `is_connected` adds the badge `you`."""
+        marks = []
         if self.impostors:
-            found.append(MeshMark("IMPOSTOR", "hot", impostor_text(self.name)))
+            marks.append(MeshMark("IMPOSTOR", "hot", impostor_text(self.name)))
         if self.expired:
             age = self.age_ms(now)
-            heard = "" if age is None else f" for {formatting.age(age)}"
-            sentence = f"unreachable{heard}: if it is gone for good, run `qd meshes forget {self.name}`"
-            found.append(MeshMark("EXPIRED", "dead", sentence))
+            duration = "" if age is None else f" for {formatting.age(age)}"
+            advice = f"unreachable{duration}: if it is gone for good, run `qd meshes forget {self.name}`"
+            marks.append(MeshMark("EXPIRED", "dead", advice))
         if self.cut_from:
-            sentence = f"unreachable from {', '.join(self.cut_from)}: check the network between the sites"
-            found.append(MeshMark("link down", "hot", sentence))
+            advice = f"unreachable from {', '.join(self.cut_from)}: check the network between the sites"
+            marks.append(MeshMark("link down", "hot", advice))
         if self.backbone_problem:
-            sentence = (
-                f"{self.backbone_problem}: nodes connect the meshes directly for now; check its servers"
-            )
-            found.append(MeshMark(self.backbone_problem, "hot", sentence))
+            advice = f"{self.backbone_problem}: nodes connect the meshes directly for now; check its servers"
+            marks.append(MeshMark(self.backbone_problem, "hot", advice))
         if self.has_no_publisher:
-            sentence = "no node publishes it: other meshes don't see it; start a gateway or console"
-            found.append(MeshMark("no publisher", "hot", sentence))
+            advice = "no node publishes it: other meshes don't see it; start a gateway or console"
+            marks.append(MeshMark("no publisher", "hot", advice))
         if self.text("access") == "refused":
-            found.append(
+            marks.append(
                 MeshMark("no access", "text", "refuses your key: one of its admins can grant you a role")
             )
         elif self.counts_only and not self.expired:
-            sentence = "counts only: it must list this mesh's key in its config/authorized_meshes"
-            found.append(MeshMark("counts only", "text", sentence))
-        if mine:
-            found.append(MeshMark("you", "accent", "the mesh of the node that this console is connected to"))
-        return found
+            advice = "counts only: it must list this mesh's key in its config/authorized_meshes"
+            marks.append(MeshMark("counts only", "text", advice))
+        if is_connected:
+            marks.append(MeshMark("you", "accent", "the mesh of the node that this console is connected to"))
+        return marks
 
     def detail(self, now: float) -> str:
-        """Returns the line below the mesh: its worst trouble, else a note of its agent; mostly empty."""
+        """Returns the line below the mesh's row: the advice for its worst problem, or else the agent's note, if any."""
         advice = [mark.advice for mark in self.marks(now)]
         return advice[0] if advice else self.text("reason")
 
     @property
     def search(self) -> str:
-        """All texts of the row in lower case, for bare words and regular expressions."""
+        """The lower-case text that search words and regular expressions are matched against."""
         if self._search is None:
             words = [self.name, self.publisher, self.publisher_id, self.publisher_addr, self.text("pub")]
             words += [self.route, self.backbone, self.text("reason")]
@@ -249,7 +244,7 @@ class MeshRow:
 
 
 def impostor_text(mesh: str) -> str:
-    """Returns a sentence about another key under a mesh's name, and what to do."""
+    """Returns the warning that a different key is publishing under this mesh's name."""
     return f"another key publishes {mesh} (not shown): check who has your backbone key"
 
 
@@ -259,23 +254,26 @@ def mesh_name(data: MeshInfo) -> str:
     return clean(name).strip()[:64] if isinstance(name, str) else ""
 
 
-def _impostors(given: list[ImpostorInfo] | None) -> Iterable[Impostor]:
-    for item in given[:8] if isinstance(given, list) else ():
+def _impostors(entries: list[ImpostorInfo] | None) -> Iterable[Impostor]:
+    if not isinstance(entries, list):
+        return
+    for item in entries[:IMPOSTORS_MAX]:
         if isinstance(item, Mapping):
-            by = item.get("publisher")
-            name = by.get("name") if isinstance(by, Mapping) else by
+            publisher = item.get("publisher")
+            name = publisher.get("name") if isinstance(publisher, Mapping) else publisher
             yield Impostor(clean(item.get("pub")), clean(name), finite_number(item.get("age_ms")))
 
 
 def mesh_rows(documents: Iterable[MeshInfo], now: float = 0.0) -> list[MeshRow]:
-    """Returns the meshes of a list, each once. Entries without a name are skipped."""
-    found: dict[str, MeshRow] = {}
+    """Parses received meshes, skipping duplicates and entries without a name."""
+    rows: dict[str, MeshRow] = {}
     for data in documents:
-        if isinstance(data, Mapping) and (name := mesh_name(data)) and name not in found:
-            found[name] = MeshRow(data, now)
-            if len(found) == MESHES_MAX:
+        name = mesh_name(data) if isinstance(data, Mapping) else ""
+        if name and name not in rows:
+            rows[name] = MeshRow(data, now)
+            if len(rows) == MESHES_MAX:
                 break
-    return list(found.values())
+    return list(rows.values())
 
 
 class Meshes:
@@ -284,23 +282,23 @@ class Meshes:
     def __init__(self) -> None:
         self.rows: dict[str, MeshRow] = {}
         self.holders: dict[str, MeshRow] = {}
-        """Publishers' node ids, each with its mesh."""
+        """The published meshes, by the node id of their publisher."""
 
-    def fold(self, given: list[MeshInfo], now: float) -> bool:
-        """Applies the list of a frame. Returns True for news, False if only figures changed. Invalid input is
-        skipped."""
-        if not isinstance(given, list):
+    def fold(self, meshes: list[MeshInfo], now: float) -> bool:
+        """Replaces the meshes with a frame's list, if it is valid. Returns True if more than metrics changed."""
+        if not isinstance(meshes, list):
             return False
-        before = {name: self._standing(row) for name, row in self.rows.items()}
-        self.rows = {row.name: row for row in mesh_rows(given, now)}
+        before = {name: self._state_of(row) for name, row in self.rows.items()}
+        self.rows = {row.name: row for row in mesh_rows(meshes, now)}
         self.holders = {
             row.publisher_id: row for row in self.rows.values() if row.publisher_id and not row.expired
         }
-        return before != {name: self._standing(row) for name, row in self.rows.items()}
+        return before != {name: self._state_of(row) for name, row in self.rows.items()}
 
     def clear(self) -> None:
-        self.rows, self.holders = {}, {}
+        self.rows = {}
+        self.holders = {}
 
     @staticmethod
-    def _standing(row: MeshRow) -> tuple[object, ...]:
+    def _state_of(row: MeshRow) -> tuple[object, ...]:
         return row.publisher_id, row.expired, row.counts, row.backbone, len(row.impostors), row.counts_only

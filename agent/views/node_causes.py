@@ -1,4 +1,4 @@
-"""Reads the causes behind the reason of a node from its row."""
+"""Reads the structured causes of a node's state, such as high CPU load or a crashing daemon, from its row."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ if TYPE_CHECKING:
 
 DAEMON_CODES = frozenset({CauseCode.DAEMON_DOWN, CauseCode.DAEMON_UNHEALTHY})
 MARK_CODES = frozenset({CauseCode.CLOCK, CauseCode.SERVICE, CauseCode.FILE_SYSTEM, CauseCode.HARDWARE})
-"""Causes that leave the state of a node as it is."""
+"""Causes that are reported without making the node degraded."""
 CAUSES_MAX = 16
-_PLAIN_WORDS = (
+_SIMPLIFICATIONS = (
     (re.compile(r"\bloop late by \d+ ms or more for [\d.]+ s"), "slow to respond"),
     (re.compile(r"\bloop on time for [\d.]+ s"), "responds in time"),
     (re.compile(r"(?:[\w-]+\.)?\bconsole\.[0-9a-f]{6}\b"), "a console"),
@@ -28,22 +28,22 @@ _PLAIN_WORDS = (
 
 
 def causes_of(row: Row) -> tuple[Cause, ...]:
-    """Returns the causes in the row of a node. Codes of later versions are kept as they are."""
-    given = row.get("causes")
-    if isinstance(given, list):
-        found = (each for each in given[:CAUSES_MAX] if isinstance(each, Mapping))
-        return tuple(Cause(clean(each.get("code")), clean(each.get("detail"))) for each in found)
+    """Returns the causes in a node's row. Unknown codes from newer versions are preserved."""
+    entries = row.get("causes")
+    if isinstance(entries, list):
+        valid = (entry for entry in entries[:CAUSES_MAX] if isinstance(entry, Mapping))
+        return tuple(Cause(clean(entry.get("code")), clean(entry.get("detail"))) for entry in valid)
     return causes_in_reason(row.get("reason"))
 
 
 def causes_in_reason(reason: object) -> tuple[Cause, ...]:
     """Parses the causes from the text of a reason, for events and rows that have no `causes`."""
     phrases = clean(reason).replace("; ", ", ").split(", ") if reason else ()
-    return tuple(map(_released_cause, phrases))
+    return tuple(map(_parse_legacy_cause, phrases))
 
 
-def _released_cause(phrase: str) -> Cause:
-    """Returns the cause of a phrase of 0.1.0 to 0.3.0, which send no causes, and whose wording can't change any more."""
+def _parse_legacy_cause(phrase: str) -> Cause:
+    """Parses one phrase of a reason. Versions 0.1.0 to 0.3.0 send only these fixed phrases, without cause codes."""
     match phrase.split():
         case ["daemon", name, "crash-looping"]:
             return Cause(CauseCode.DAEMON_DOWN, name)
@@ -63,10 +63,13 @@ def _released_cause(phrase: str) -> Cause:
 
 
 def plain_reason(reason: str) -> str:
-    """Returns a node's reason for people: without the agent's loop, the names of consoles, and the time after which a
-    load counts, which reads like its duration. Scripts and filters get the reason as the node words it."""
-    for pattern, words in _PLAIN_WORDS:
-        reason = pattern.sub(words, reason)
+    """Simplifies a node's reason for display. Scripts and filters use the original text.
+
+    Removes event loop details, generated console names, and threshold periods, which look like the problem's
+    duration.
+    """
+    for pattern, replacement in _SIMPLIFICATIONS:
+        reason = pattern.sub(replacement, reason)
     return reason
 
 
@@ -76,5 +79,5 @@ def ailments(causes: Collection[Cause]) -> list[Cause]:
 
 
 def only_busy(causes: Collection[Cause]) -> bool:
-    """Returns True if a node has no other trouble than much to do."""
+    """Returns True if there are causes, and all of them are high load."""
     return bool(causes) and all(cause.code in BUSY_CODES for cause in causes)

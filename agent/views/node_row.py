@@ -1,7 +1,7 @@
-"""One node's row in the fleet table, which ages by the viewer's own clock.
+"""A node's row in the fleet table.
 
-Each row keeps the time at which it arrived. Its age on screen includes the time since then, so it never looks
-fresher than it is, even if the connection is lost.
+Displayed ages include the time since the row arrived, so that data doesn't appear fresh after the connection is
+lost.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ HISTORY_SAMPLES = 60
 STALE_PERIODS = 3
 DEFAULT_PERIOD_MS = 5_000.0
 COUNTED_DOWN_MS = 10 * 3_600_000
-"""A shorter time left is shown to the second."""
+"""A remaining time below this limit is shown as a countdown with seconds."""
 PRESENT_STATES = frozenset({"joining", "alive", "degraded", "updating", "draining"})
-_SELDOM_NEW = (
+_STABLE_KEYS = (
     "name",
     "mesh",
     "kind",
@@ -54,6 +54,7 @@ _SELDOM_NEW = (
     "incompatible",
     "cordoned",
 )
+"""Keys that rarely change. The attributes derived from them are only recomputed after a change."""
 
 
 class NodeRow:
@@ -67,7 +68,7 @@ class NodeRow:
     __slots__ = (
         "_fields",
         "_search",
-        "_seldom_changed",
+        "_stable_values",
         "away",
         "began",
         "causes",
@@ -97,14 +98,14 @@ class NodeRow:
         self.history: list[int | None] = []
         self.sampled = now
         self.began: float | None = None
-        """Start of its state by the viewer's clock, if a node that saw the change has reported it."""
+        """Local monotonic time at which the node entered its state, if an event has supplied it."""
         self.state = ""
         self.has_listed_problem = False
         """True if a polled list has a problem on this host. Set by `Fleet.mark_problems`."""
-        self._seldom_changed: tuple[object, ...] = ()
+        self._stable_values: tuple[object, ...] = ()
         self._read(data, now)
-        given = data.get("history")
-        if not isinstance(given, list):
+        history = data.get("history")
+        if not isinstance(history, list):
             self._sample(now)
 
     def _read(self, data: Row, now: float) -> None:
@@ -113,24 +114,26 @@ class NodeRow:
         self._fields: ListedNode | None = None
         self._search: str | None = None
         self.version += 1
-        fixed_values = tuple(map(data.get, _SELDOM_NEW))
-        if fixed_values != self._seldom_changed:
-            self._seldom_changed = fixed_values
-            self._read_seldom_changed(data)
-        given = data.get("history")
-        if isinstance(given, list):
-            self.history = [v if type(v) is int else _sample_of(v) for v in given[-HISTORY_SAMPLES:]]
+        stable_values = tuple(map(data.get, _STABLE_KEYS))
+        if stable_values != self._stable_values:
+            self._stable_values = stable_values
+            self._read_stable_fields(data)
+        history = data.get("history")
+        if isinstance(history, list):
+            self.history = [
+                sample if type(sample) is int else _sample_of(sample) for sample in history[-HISTORY_SAMPLES:]
+            ]
             self.sampled = now
 
-    def _read_seldom_changed(self, data: Row) -> None:
-        """Reads fields that seldom change: most rows of a frame only have newer figures."""
+    def _read_stable_fields(self, data: Row) -> None:
+        """Recomputes the attributes that depend on `_STABLE_KEYS`. Most updates only change metrics, and skip this."""
         self.name = clean(data.get("name")) or self.id
         self.mesh = clean(data.get("mesh"))
         self.kind = clean(data.get("kind"))
         self.is_host = is_host_row(data)
         self.expired = data.get("expired") is True
         self.away = data.get("away") is True
-        """True if the node is gone but not forgotten. It then has only this row."""
+        """True if the node is no longer a member of the mesh, but is still in the inventory."""
         maintenance = clean(data.get("maintenance"))
         self.maintenance = "" if maintenance == "active" else maintenance
         """Maintenance state; empty if active or unknown."""
@@ -145,23 +148,30 @@ class NodeRow:
             self.state = state
             self.began = None
         self.is_busy = self.state == "degraded" and only_busy(self.causes)
-        self.rank: float = RANK.get(self.state, 0)
-        if not self.is_host:  # it stands last, and is no trouble
-            self.rank = len(RANK)
-        elif (self.maintenance == "drain_failed" or data.get("overdue") is True) and self.state != UNSEEN:
-            self.rank = min(self.rank, RANK["degraded"])
-        elif self.is_busy:
-            self.rank += 0.5
-        elif self.away:
-            self.rank = RANK["alive"] - 0.5 if self.state == "leaving" else RANK["dead"] + 0.5
+        self.rank = self._rank()
+
+    def _rank(self) -> float:
+        """Returns the sort rank, worst first. Half steps place a node between two states."""
+        if not self.is_host:  # a console or workstation is never a problem
+            return len(RANK)
+        rank = RANK.get(self.state, 0)
+        is_stuck = self.maintenance == "drain_failed" or self.flag("overdue")
+        if is_stuck and self.state != UNSEEN:
+            return min(rank, RANK["degraded"])
+        if self.is_busy:
+            return rank + 0.5
+        if self.away:
+            return RANK["alive"] - 0.5 if self.state == "leaving" else RANK["dead"] + 0.5
+        return rank
 
     def update(self, data: Row, now: float) -> None:
-        """Takes a newer row of the same node, and adds a sample to its history."""
+        """Applies newly received data for the node, and updates its CPU history."""
         self._read(data, now)
         if not isinstance(data.get("history"), list):
             self._sample(now)
 
     def _sample(self, now: float) -> None:
+        """Appends the current CPU load to the history, or replaces the last sample if it is from the same period."""
         cpu = finite_number(self.data.get("cpu"))
         permille = None if cpu is None else round(cpu * 1000)
         if self.history and now - self.sampled < self.period_ms / 1000 * 0.8:
@@ -178,7 +188,7 @@ class NodeRow:
         return self._fields
 
     def figure(self, key: NumberKey) -> float | None:
-        """Returns the number that a column or filter names; None if it is unknown or invalid."""
+        """Returns a numeric field, or None if it is missing or invalid."""
         return finite_number(self.data.get(key))
 
     def metric(self, metric: HostMetric) -> float | None:
@@ -193,19 +203,21 @@ class NodeRow:
         return self.data.get(key) is True
 
     def age_ms(self, now: float) -> float | None:
-        """Milliseconds since the answering node last had news of this one."""
+        """Returns the milliseconds since the queried node last received an update about this node."""
         seen = self.fields.last_seen_ms
         return None if seen is None else seen + (now - self.received) * 1000
 
     def since_ms(self, now: float) -> float | None:
-        """Milliseconds for which the node has been in this state, as far as any node has seen it."""
+        """Returns the longest time for which the node has been observed in its current state, in milliseconds."""
         since = self.fields.since_ms
         seen = None if since is None else since + (now - self.received) * 1000
         return seen if self.began is None else max(seen or 0.0, (now - self.began) * 1000)
 
     def is_stale(self, now: float) -> bool:
-        """Returns True if its figures are older than three periods. A dead node's figures always are, so they
-        don't count."""
+        """Returns True if the node is absent, or its metrics are more than three reporting periods old.
+
+        A dead member isn't marked as stale, because no newer metrics are expected.
+        """
         age = self.age_ms(now)
         if self.away:
             return True
@@ -219,31 +231,28 @@ class NodeRow:
 
     @property
     def word(self) -> str:
-        """State as people read it: `drained` for a draining node that has nothing left to stop."""
+        """The state's name in scripts and notifications, with `drained` and `left` for a completed drain or departure."""
         if self.away and self.state == "leaving":
             return "left"
         if self.state != "draining":
             return self.state
-        return (
-            "drained"
-            if self.maintenance == "maintenance" or self.has_cause(CauseCode.DRAINED)
-            else self.state
-        )
+        is_drained = self.maintenance == "maintenance" or self.has_cause(CauseCode.DRAINED)
+        return "drained" if is_drained else self.state
 
     @property
     def label(self) -> str:
-        """The word beside its sign on a screen. Scripts and notifications use `word`."""
+        """The state's name on screen. It equals `word`, except that an alive host with a problem shows `problem`."""
         if self.state == "alive" and self.role == PROBLEM:
             return PROBLEM
         return self.word or "unknown"
 
     def label_age(self, now: float) -> str:
-        """Returns how long `label` has applied. Empty for a problem, which didn't begin when the state did."""
+        """Formats the time in the current state. Empty for the label `problem`, whose start time is unknown."""
         return "" if self.label == PROBLEM else age(self.since_ms(now))
 
     @property
     def role(self) -> str:
-        """The sign and colour that it has, and by which it is counted: its state, or PROBLEM."""
+        """The category for the node's icon, colour and counts: its state, or `PROBLEM`."""
         has_problem = self.has_listed_problem or (bool(self.causes) and not self.is_busy)
         if not has_problem or not self.is_host:
             return self.state
@@ -252,7 +261,9 @@ class NodeRow:
 
     @property
     def is_degraded_by_load(self) -> bool:
-        """True if it would be alive without its load. Unlike a busy host, it may also have a problem."""
+        """True if high load is the only reason for `degraded`. Unlike `is_busy`, this allows other problems, such as a
+        failed unit.
+        """
         return self.state == "degraded" and only_busy(ailments(self.causes))
 
     def has_cause(self, code: CauseCode) -> bool:
@@ -260,18 +271,20 @@ class NodeRow:
 
     @property
     def is_remote(self) -> bool:
-        """True if only the publisher of its mesh reports it. No round trip to it is measured then."""
+        """True if the node is only known through its mesh's publisher, so that it has no round-trip time."""
         return self.fields.source == "directory"
 
     @property
     def host(self) -> str:
-        """Hostname of its machine; empty if its build doesn't report it."""
-        return self.fields.host or "" if "away" in self.data else ""
+        """The machine's hostname. Empty if the agent's version doesn't report it."""
+        if "away" not in self.data:
+            return ""
+        return self.fields.host or ""
 
     def planned_text(self, now: float) -> str:
-        """Returns who has put the node out of service, when, why and until when: `by ops, 2h ago: new disk`; empty if
-        unknown."""
-        if (planned := self.fields.planned) is None:
+        """Describes the node's planned downtime, as in `by ops, 2h ago, 4:20 left: new disk`. Empty without one."""
+        planned = self.fields.planned
+        if planned is None:
             return ""
         passed_ms = (now - self.received) * 1000
         end = ""
@@ -286,8 +299,9 @@ class NodeRow:
 
     @property
     def orders_text(self) -> str:
-        """Returns the commands that wait until the node is back: `when it is back: drain by ops, until 12-31 15:20`; empty
-        without one."""
+        """The commands queued for an absent node, as in `when it is back: drain by ops, until 12-31 15:20`, or an
+        empty string.
+        """
         phrases = [
             f"{order.op.replace('_', ' ')} by {order.by}, until {minute(order.until_ms)}"
             for order in self.fields.orders
@@ -295,23 +309,23 @@ class NodeRow:
         return f"when it is back: {'; '.join(phrases)}" if phrases else ""
 
     def cordon_text(self, now: float) -> str:
-        """Returns that the node is cordoned, and by whom; empty if it isn't."""
+        """Describes the node's cordon, as in `cordoned by ops, 2h ago`. Empty if the node isn't cordoned."""
         if not self.fields.cordoned:
             return ""
-        return " ".join(filter(None, ("cordoned", self.planned_text(now)))) + (
-            "" if self.fields.planned else ": takes no new work"
-        )
+        if self.fields.planned is None:
+            return "cordoned: takes no new work"
+        return f"cordoned {self.planned_text(now)}"
 
     @property
     def clock_trouble(self) -> str:
-        """Returns `clock 1h ahead of the others` if its clock is wrong; empty if not."""
+        """The node's clock skew, such as `clock 1h ahead of the others`. Empty if the clock is correct."""
         if not self.causes or not self.present:
             return ""
         return next((cause.detail for cause in self.causes if cause.code == CauseCode.CLOCK), "")
 
     @property
     def runs_old_code(self) -> bool:
-        """True if the node says that the code on its disk is newer than the code it runs."""
+        """True if the running agent is older than the version installed on its host."""
         return self.fields.fresh is False and self.present
 
     @property
@@ -320,7 +334,7 @@ class NodeRow:
 
     @property
     def daemons(self) -> tuple[int, int] | None:
-        """Number of running daemons and of all; None if unknown."""
+        """The daemon counts as (running, total), or None if unknown."""
         counts = self.fields.daemons
         if counts.running is None or counts.total is None:
             return None
@@ -336,26 +350,33 @@ class NodeRow:
 
     @property
     def evidence(self) -> DeathEvidence:
-        """Evidence of a dead node's end; empty if there is none."""
+        """How the node's death was detected. All fields are empty if there is no evidence."""
         return self.fields.evidence or DeathEvidence()
 
     @property
     def reason(self) -> str:
-        """Reason of its state: the evidence for a dead node, else the node's own words."""
+        """The reason for the state: the evidence for a dead or absent node, otherwise the text that the node reported."""
         if self.state == "dead":
-            kind, by, text = self.evidence.kind, self.evidence.by, self.evidence.text
-            names = ", ".join(name.removeprefix(f"{self.mesh}.") for name in by)
-            if names and kind == "exited":
-                return f"process has exited, or a firewall closed its port; seen by {names}"
-            if names and kind == "silent":
-                return f"no answer to {names}: host down, frozen or disconnected"
-            description = text or kind
-            return f"{description}: by {names}" if description and names else description or names
-        return self.evidence.text if self.away else self.fields.reason or ""
+            return self._death_reason()
+        if self.away:
+            return self.evidence.text
+        return self.fields.reason or ""
+
+    def _death_reason(self) -> str:
+        evidence = self.evidence
+        description = evidence.text or evidence.kind
+        witnesses = ", ".join(name.removeprefix(f"{self.mesh}.") for name in evidence.by)
+        if not witnesses:
+            return description
+        if evidence.kind == "exited":
+            return f"process has exited, or a firewall closed its port; seen by {witnesses}"
+        if evidence.kind == "silent":
+            return f"no answer to {witnesses}: host down, frozen or disconnected"
+        return f"{description}: by {witnesses}" if description else witnesses
 
     @property
     def search(self) -> str:
-        """All texts of the row in lower case, for bare words and regular expressions."""
+        """The lower-case text that search words and regular expressions are matched against."""
         if self._search is None:
             parts = [
                 self.name,
@@ -376,55 +397,60 @@ class NodeRow:
 
 
 def _sample_of(value: object) -> int | None:
-    """Reads a sample that is no plain integer. Nearly all are, and a full frame of a large fleet has 300,000."""
-    known = finite_number(value)
-    return None if known is None else int(known)
+    """Converts a history sample to an integer or None. Callers skip this for integers, since a frame can have 300,000."""
+    number = finite_number(value)
+    return None if number is None else int(number)
 
 
-_MARKING = frozenset({"incompatible", "suspect", "cordoned", "workstation"})
+_MARK_KEYS = frozenset({"incompatible", "suspect", "cordoned", "workstation"})
 
 
 def node_marks(
     row: NodeRow, me: str = "", holders: Collection[str] = (), lease: str = UNICODE.lease
 ) -> list[tuple[str, str, str]]:
-    """Returns (word, role, advice) for everything about a node that needs attention, the worst first.
+    """Returns the node's badges, such as `STALE`, as (label, colour role, advice), worst first.
 
-    `holders`: ids of the nodes that hold a mesh's lease.
+    `me` is the id of the connected node, and `holders` has the ids of the nodes that publish a mesh.
     """
-    found: list[tuple[str, str, str]] = []
-    data = row.data
-    holds = row.id in holders
-    if row.id != me and not holds and data.get("fresh") is not False and not (_MARKING & data.keys()):
-        return found
-    if row.fields.incompatible:
-        theirs = row.fields.wire
-        found.append(("INCOMPATIBLE", "hot", f"uses protocol {theirs or '?'}: update the older one"))
+    is_publisher = row.id in holders
+    may_have_status = row.data.get("fresh") is False or not row.data.keys().isdisjoint(_MARK_KEYS)
+    if not may_have_status and not is_publisher and row.id != me:
+        return []  # avoids decoding `fields`
+
+    marks = _status_marks(row)
+    if is_publisher:
+        marks.append((f"{lease} publisher", "text", f"publishes {row.mesh} to other meshes"))
+    if me and row.id == me:
+        marks.append((row.fields.connection or "you", "accent", "the node that this console is connected to"))
+    return marks
+
+
+def _status_marks(row: NodeRow) -> list[tuple[str, str, str]]:
+    node = row.fields
+    marks = []
+    if node.incompatible:
+        marks.append(("INCOMPATIBLE", "hot", f"uses protocol {node.wire or '?'}: update the older one"))
     if row.clock_trouble:
-        found.append(("CLOCK", "hot", "check time synchronisation there"))
+        marks.append(("CLOCK", "hot", "check time synchronisation there"))
     if row.runs_old_code:
-        found.append(
+        marks.append(
             ("STALE", "hot", "runs an older version than the one installed on its host: update restarts it")
         )
-    if row.fields.suspect:
-        found.append(("no answer", "hot", "other nodes are checking it; dead if it still doesn't respond"))
-    if row.fields.cordoned and row.state != "draining":
-        found.append(("cordoned", "text", "takes no new work"))
-    if row.fields.workstation:
-        found.append(("workstation", "text", "an operator's own machine: only its name selects it"))
-    if (max_role := row.fields.max_role) not in (None, "admin"):
-        found.append(
-            (f"max_role {max_role}", "text", "refuses commands above this role; excluded from the spec")
+    if node.suspect:
+        marks.append(("no answer", "hot", "other nodes are checking it; dead if it still doesn't respond"))
+    if node.cordoned and row.state != "draining":
+        marks.append(("cordoned", "text", "takes no new work"))
+    if node.workstation:
+        marks.append(("workstation", "text", "an operator's own machine: only its name selects it"))
+    if node.max_role not in (None, "admin"):
+        marks.append(
+            (f"max_role {node.max_role}", "text", "refuses commands above this role; excluded from the spec")
         )
-    if row.fields.behind_nat:
-        found.append(("behind NAT", "text", "reached from outside through a node that has a link to it"))
-    if holds:
-        found.append((f"{lease} publisher", "text", f"publishes {row.mesh} to other meshes"))
-    if me and row.id == me:
-        word = row.fields.connection or "you"
-        found.append((word, "accent", "the node that this console is connected to"))
-    return found
+    if node.behind_nat:
+        marks.append(("behind NAT", "text", "reached from outside through a node that has a link to it"))
+    return marks
 
 
 def node_rows(documents: Iterable[Row], now: float = 0.0) -> list[NodeRow]:
-    """Returns rows from documents that are read once, such as those of `qd nodes`."""
+    """Parses received nodes, skipping entries without an id."""
     return [NodeRow(data, now) for data in documents if isinstance(data, Mapping) and data.get("id")]

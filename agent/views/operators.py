@@ -1,4 +1,4 @@
-"""Lists the keys that may command a mesh, then those that were revoked."""
+"""Defines the operators view: the keys that are authorized for a mesh, followed by the revoked ones."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SOURCES = {
 
 
 def _last_change(row: OperatorRow) -> Revocation:
-    """Returns who revoked the key and when, or else who granted it."""
+    """Returns the operator and time of the key's revocation, or of its grant if it isn't revoked."""
     key = row.fields
     return key.revoked or {"by": key.by, "at_ms": key.at_ms}
 
@@ -30,12 +30,16 @@ def _origin(row: OperatorRow) -> str:
 
 
 def _limits(row: OperatorRow, wall_ms: float | None = None) -> str:
-    until_ms = row.fields.expires_at_ms
+    """Describes the key's expiry date and permitted source addresses."""
+    parts = []
+    expires_at_ms = row.fields.expires_at_ms
+    if expires_at_ms is not None:
+        prefix = "expired" if expires_at_ms <= (wall_ms or 0) else "until"
+        parts.append(f"{prefix} {date(expires_at_ms)}")
     sources = ",".join(row.fields.sources or ()).replace(" ", "")
-    ends = (
-        "" if until_ms is None else f"{'expired' if until_ms <= (wall_ms or 0) else 'until'} {date(until_ms)}"
-    )
-    return ", ".join(filter(None, (ends, sources and f"from {sources}")))
+    if sources:
+        parts.append(f"from {sources}")
+    return ", ".join(parts)
 
 
 field: Fields[OperatorRow] = Fields(OPERATORS)
@@ -60,7 +64,9 @@ COLUMNS: tuple[Column[OperatorRow], ...] = (
 
 VIEW: PolledView[OperatorRow] = list_view(
     OPERATORS,
-    *(COLUMNS[0], field.mesh(), *COLUMNS[1:]),
+    COLUMNS[0],
+    field.mesh(),
+    *COLUMNS[1:],
     printed=COLUMNS,
     values={},
     order=lambda row: (bool(row.fields.revoked), row.fields.node or "", row.name, row.id),

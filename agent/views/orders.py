@@ -1,4 +1,4 @@
-"""Lists the commands for hosts that are or were away, newest first."""
+"""Defines the orders view: commands that were queued for offline hosts, newest first."""
 
 from __future__ import annotations
 
@@ -34,7 +34,9 @@ COLUMNS: tuple[Column[OrderRow], ...] = (
 
 VIEW: PolledView[OrderRow] = list_view(
     ORDERS,
-    *(*COLUMNS[:2], field.mesh(), *COLUMNS[2:]),
+    *COLUMNS[:2],
+    field.mesh(),
+    *COLUMNS[2:],
     printed=COLUMNS,
     order=lambda row: -(row.fields.made_at_ms or 0),
     lead=STATES.lead,

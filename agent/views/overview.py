@@ -1,4 +1,4 @@
-"""Finds what is wrong in the whole fleet, the worst first. Similar troubles of several nodes or services become one."""
+"""Collects the problems of the whole fleet, worst first, and merges similar problems into one line."""
 
 from __future__ import annotations
 
@@ -25,59 +25,67 @@ from agent.views.node_row import NodeRow
 from agent.views.polled_rows import ReportedRow
 
 NAMES_MAX = 8
-"""Number of names in a line; the rest is counted."""
-LINES_MAX, ON_TERMINAL_MAX = 2, 6
-"""Number of names with the same trouble that get a line each; and on a terminal, if each has a reason of its own."""
+"""Maximum number of names listed in one line. The rest are shown as `+3 more`."""
+LINES_MAX = 2
+"""Maximum number of separate lines for the same kind of problem. More are merged into one line."""
+ON_TERMINAL_MAX = 6
+"""Replaces `LINES_MAX` on a terminal, if every problem has a different reason."""
 SAMPLED_NODES = 200
-"""Number of nodes that are read to find out for how long the fleet has been observed."""
+"""Number of nodes sampled to estimate how long the queried agent has been in the mesh."""
+SETTLING_MS = 5_000
+"""Time that a newly joined agent needs to receive the existing states of the other nodes."""
 LONG_AWAY_MS = 24 * 3_600_000
-"""Milliseconds after which a node that is away is no news."""
+"""Time after which a dead, absent host moves down the list of problems."""
 IMPOSTOR, DEAD, EXPIRED, DOWN, FIRING, DEGRADED, WAITING, AWAY, BUSY, NOTED, RECOVERED = range(11)
 """Ranks of lines, the worst first."""
 _RANKS = {Rank.FAILING: (DOWN, "dead"), Rank.WARNING: (WAITING, "degraded"), Rank.NOTE: (NOTED, "degraded")}
-"""Rank and colour role of the line for each rank of a trouble."""
+"""Maps a `Problem`'s rank to the (rank, colour role) of its line."""
 
 
 class AffectedObject(NamedTuple):
-    """One of the nodes, services or other things that share a trouble."""
+    """A node, service or other object that a `ProblemLine` is about."""
 
     id: str
-    """Id of its row in the trouble's view; empty if that view needn't select it."""
+    """Id of the object's row in `ProblemLine.view`. Empty if there is no row to select."""
     subject: str
     node: str
     mesh: str
     reason: str
     since_ms: float | None
-    """Duration of its trouble; None if nobody saw it begin."""
+    """The problem's duration, or None if its start wasn't observed."""
 
     @property
     def title(self) -> str:
         return subject_on_node(self.subject, self.node)
 
 
+_Finding = tuple[Problem, AffectedObject]
+
+
 @dataclass(frozen=True)
 class ProblemLine:
-    """Describes one trouble, of one or several nodes or services."""
+    """A line of the overview: one problem, which may affect several nodes or services."""
 
     rank: int
     role: str
-    """Colour role of its sign, named after the state whose sign it has."""
+    """The node state whose icon and colour the line uses."""
     names: tuple[str, ...]
     what: str
-    """`dead`, `crash looping`; a whole sentence if there are no names."""
+    """The status, such as `dead` or `crash looping`. A complete sentence if `names` is empty."""
     noun: str = ""
-    """Noun for several of them: `nodes`."""
+    """The plural noun for the affected objects, such as `nodes`."""
     reason: str = ""
     view: str = ""
-    """View that shows more."""
+    """Name of the view that has the details."""
     cases: tuple[AffectedObject, ...] = field(default=(), compare=False)
     wait: str = ""
-    """Time until it is tried again, shown where there is room for it."""
+    """The countdown to the next retry, such as `retry in 0:30`. Omitted if the line is too narrow."""
     brief: str = ""
-    """A few words in place of a whole sentence in `what`."""
+    """A short version of `what`, if `what` is a complete sentence."""
     is_blind_spot: bool = False
+    """True if the line reports something that can't be monitored at the moment."""
     is_unsent: bool = False
-    """True if somebody might expect a message about it, and no built-in alert sends one."""
+    """True if no alert covers this problem, although a user might expect a notification."""
 
     @property
     def ids(self) -> tuple[str, ...]:
@@ -92,23 +100,25 @@ class ProblemLine:
         """True if nothing is broken: a node is busy or has left, an alert is silenced, and the like."""
         return self.rank >= AWAY and self.role != "dead"
 
-    def count_new(self, looked_ms: float | None) -> int:
-        """Returns the number of troubles that began after the user last looked, `looked_ms` ago."""
-        return 0 if looked_ms is None else sum(ms is not None and ms < looked_ms for ms in self.since_ms)
+    def count_new(self, last_visit_ms: float | None) -> int:
+        """Counts the affected objects whose problem began after the user's last visit, `last_visit_ms` ago."""
+        return (
+            0 if last_visit_ms is None else sum(ms is not None and ms < last_visit_ms for ms in self.since_ms)
+        )
 
 
 def notice(rank: int, view: str, sentence: str, brief: str = "") -> ProblemLine:
-    """Returns a trouble that is about no row."""
+    """Returns a line for a general problem that doesn't belong to any row."""
     return ProblemLine(rank, "", (), sentence, view=view, brief=brief)
 
 
 def affects_overview(row: ReportedRow) -> bool:
-    """Returns False for a row of a watched list that `overview` would ignore, as it does most rows of a fleet."""
+    """Returns True if `overview` needs this row. Most rows are healthy, so callers can discard them early."""
     if isinstance(row, DaemonRow) and row.is_lost:
         return True  # the line of its dead host names it
     if isinstance(row, DaemonRow) and is_healthy_service(row.data):
         return False
-    return any(trouble.rank > Rank.HEALTHY for trouble in row.problems)
+    return any(problem.rank > Rank.HEALTHY for problem in row.problems)
 
 
 def overview(
@@ -121,219 +131,285 @@ def overview(
     notes: Iterable[ProblemLine] = (),
     for_scripts: bool = False,
 ) -> list[ProblemLine]:
-    """Returns all troubles, the worst first. `lists`: rows of the watched lists. `notes`: troubles beyond rows.
-    `for_scripts` keeps the words of earlier versions."""
+    """Returns the problems of nodes, lists, alerts and meshes, worst first.
+
+    `lists` has the rows of each monitored list by name, and `notes` has extra lines to include. `for_scripts` keeps the
+    wording of earlier versions.
+    """
     nodes = list(rows)
-    dead = {row.id for row in nodes if row.state == "dead"}
+    dead_ids = {row.id for row in nodes if row.state == "dead"}
     daemons = [row for row in lists.get("daemons", ()) if isinstance(row, DaemonRow)]
-    found = [*notes, *_nodes(nodes, now, meshes, daemons, for_scripts)]
-    most = LINES_MAX if for_scripts else ON_TERMINAL_MAX
-    found += [line for name, of in lists.items() for line in _of_list(name, of, now, dead, most)]
-    listed: dict[str, set[str]] = {}
-    for trouble in (each for each in found if each.rank < AWAY):
-        for name in trouble.names:
-            listed.setdefault(name, set()).add("")
-        for case in trouble.cases:
-            listed.setdefault(case.subject, set()).add(case.node if case.node != case.subject else "")
-    for mesh in meshes.values():
-        if mesh.expired:  # it has a line of its own, which `mesh down` would repeat
-            listed.setdefault(mesh.name, set()).add("")
-    for name, of in lists.items():
-        for each in (t for row in of for t in row.problems if t.rank > Rank.NOTE):
-            listed.setdefault(each.subject, set()).add((LISTS[name].asks != "nobody" and each.node) or "")
+    lines = [*notes, *_node_lines(nodes, now, meshes, daemons, for_scripts)]
+    max_lines = LINES_MAX if for_scripts else ON_TERMINAL_MAX
+    for name, list_rows in lists.items():
+        lines += _list_lines(name, list_rows, now, dead_ids, max_lines)
+
     alerts = list(alerts)
-    sent = {alert.subject for alert in alerts if alert.state != "over"}
-    found = [
-        replace(each, is_unsent=False) if sent & {c.subject for c in each.cases} else each for each in found
-    ]
-    found += _alerts(alerts, listed, now, for_scripts)
-    found += _broken_mesh_links(meshes)
-    return sorted(found, key=lambda trouble: trouble.rank)
+    alerted_subjects = {alert.subject for alert in alerts if alert.state != "over"}
+    for index, line in enumerate(lines):
+        if any(case.subject in alerted_subjects for case in line.cases):
+            lines[index] = replace(line, is_unsent=False)
+
+    lines += _alert_lines(alerts, _listed_subjects(lines, meshes, lists), now, for_scripts)
+    lines += _broken_mesh_links(meshes)
+    return sorted(lines, key=lambda line: line.rank)
 
 
-def _nodes(
+def _listed_subjects(
+    lines: Iterable[ProblemLine], meshes: Mapping[str, MeshRow], lists: Mapping[str, Sequence[ReportedRow]]
+) -> set[tuple[str, str]]:
+    """Returns (subject, node name) for each problem that already has a line. An empty node name matches any node."""
+    # An expired mesh has its own line, which the alert `mesh down` would repeat.
+    listed = {(mesh.name, "") for mesh in meshes.values() if mesh.expired}
+    for line in lines:
+        if line.rank < AWAY:
+            listed.update((name, "") for name in line.names)
+            listed.update(
+                (case.subject, "" if case.node == case.subject else case.node) for case in line.cases
+            )
+    for name, rows in lists.items():
+        for row in rows:
+            for problem in row.problems:
+                if problem.rank > Rank.NOTE:
+                    listed.add((problem.subject, _problem_node(name, problem)))
+    return listed
+
+
+def _problem_node(list_name: str, problem: Problem) -> str:
+    """Returns the name of the problem's node. Empty for a mesh-wide list, whose rows aren't collected from each node."""
+    if LISTS[list_name].asks == "nobody":
+        return ""
+    return problem.node or ""
+
+
+def _node_lines(
     rows: Sequence[NodeRow],
     now: float,
     meshes: Mapping[str, MeshRow],
     daemons: Sequence[DaemonRow],
     for_scripts: bool,
 ) -> list[ProblemLine]:
-    detail, noun = (detail_for_scripts, "nodes") if for_scripts else (node_detail, "hosts")
-    kinds: dict[tuple[int, str, str], list[NodeRow]] = {}
-    with_unwell_daemons = {daemon.node_id for daemon in daemons if daemon.problems[0].rank > Rank.NOTE}
-    for row in rows:
-        if row.rank >= RANK["alive"] or (row.rank >= RANK["draining"] and not row.away):
-            continue
-        if (kind := _ails(row, now, row.id in with_unwell_daemons)) is not None:
-            kinds.setdefault(kind, []).append(row)
-    ran: dict[str, list[str]] = {}
-    for daemon in daemons:
-        if daemon.is_lost and daemon.last_state in ("running", "starting"):
-            ran.setdefault(daemon.node_id, []).append(daemon.name)
-    # A node that has just joined has seen nobody for long, so it does not know when their states began.
-    some = rows[:SAMPLED_NODES] if kinds else ()
-    seen_ms = max((row.since_ms(now) or 0.0 for row in some if not row.away), default=0.0)
-    found = []
-    for (rank, role, what), of in kinds.items():
+    """Returns a line for each group of nodes that have the same problem."""
+    groups = _group_unhealthy_nodes(rows, daemons, now)
+    if not groups:
+        return []
+
+    # No state can appear older than the queried agent's own time in the mesh.
+    observed_ms = max((row.since_ms(now) or 0.0 for row in rows[:SAMPLED_NODES] if not row.away), default=0.0)
+    describe = detail_for_scripts if for_scripts else node_detail
+    noun = "nodes" if for_scripts else "hosts"
+    lines = []
+    for (rank, role, status), group in groups.items():
         if for_scripts and rank == BUSY:  # as 0.5.0 printed it
             role = "alive"
-            what = "busy"
-        of.sort(key=lambda row: (row.since_ms(now) or 0.0, row.name))
-        why = detail(of[0], now, meshes.get(of[0].mesh)) if len(of) == 1 else ""
-        why = "" if why == what else why  # `left`
-        if lost := sorted({name for row in of for name in ran.get(row.id, ())}):
-            why = "; ".join(filter(None, (f"ran {name_list(lost, 3)}", why)))
-        cases = tuple(
-            AffectedObject(row.id, row.name, row.name, row.mesh, why or row.reason, _began(row, now, seen_ms))
-            for row in of
-        )
-        found.append(ProblemLine(rank, role, _distinct_titles(cases), what, noun, why, "fleet", cases))
-    return found
+            status = "busy"
+        detail = describe(group[0], now, meshes.get(group[0].mesh)) if len(group) == 1 else ""
+        if detail == status:  # avoids `left: left`
+            detail = ""
+        reason = "; ".join(filter(None, (_lost_daemons_text(group, daemons), detail)))
+        cases = tuple(_node_case(row, reason, now, observed_ms) for row in group)
+        lines.append(ProblemLine(rank, role, _distinct_titles(cases), status, noun, reason, "fleet", cases))
+    return lines
 
 
-def _ails(row: NodeRow, now: float, is_listed: bool) -> tuple[int, str, str] | None:
-    """Returns (rank, colour role, word) for a node with trouble, else None. `is_listed`: the trouble of its
-    daemons has its own lines."""
+def _group_unhealthy_nodes(
+    rows: Sequence[NodeRow], daemons: Sequence[DaemonRow], now: float
+) -> dict[tuple[int, str, str], list[NodeRow]]:
+    """Groups the nodes that have a problem by (rank, colour role, status). In a group, the newest problem is first."""
+    with_daemon_problems = {daemon.node_id for daemon in daemons if daemon.problems[0].rank > Rank.NOTE}
+    groups: dict[tuple[int, str, str], list[NodeRow]] = {}
+    for row in rows:
+        # Planned transitions, such as a drain, aren't listed until the host is absent.
+        if row.rank >= RANK["alive"] or (row.rank >= RANK["draining"] and not row.away):
+            continue
+        category = _classify_node(row, now, row.id in with_daemon_problems)
+        if category is not None:
+            groups.setdefault(category, []).append(row)
+    for group in groups.values():
+        group.sort(key=lambda row: (row.since_ms(now) or 0.0, row.name))
+    return groups
+
+
+def _lost_daemons_text(nodes: Sequence[NodeRow], daemons: Sequence[DaemonRow]) -> str:
+    """Names the daemons that were running when these nodes died, as in `ran db, web`. Empty if there were none."""
+    node_ids = {row.id for row in nodes}
+    names = set()
+    for daemon in daemons:
+        if daemon.node_id in node_ids and daemon.is_lost and daemon.last_state in ("running", "starting"):
+            names.add(daemon.name)
+    return f"ran {name_list(sorted(names), 3)}" if names else ""
+
+
+def _classify_node(row: NodeRow, now: float, has_daemon_lines: bool) -> tuple[int, str, str] | None:
+    """Returns (rank, colour role, status) for a node's problem, or None if the node needs no line."""
     if row.state == UNSEEN:
         return None  # its mesh has a line of its own
-    if row.away:
-        long = (row.since_ms(now) or 0.0) > LONG_AWAY_MS
-        dead = row.state == "dead"
-        return (
-            (AWAY if long or not dead else DEAD),
-            ("dead" if dead else "leaving"),
-            "dead" if dead else "left",
-        )
     if row.state == "dead":
-        return DEAD, "dead", "dead"
+        is_long_gone = row.away and (row.since_ms(now) or 0.0) > LONG_AWAY_MS
+        return (AWAY if is_long_gone else DEAD), "dead", "dead"
+    if row.away:
+        return AWAY, "leaving", "left"
     if row.maintenance == "drain_failed":
         return DEGRADED, "degraded", "drain failed"
     if row.fields.overdue:
         return DEGRADED, "degraded", "still out of service"
-    if row.state != "degraded":
-        return None if row.state in RANK else (DEGRADED, "degraded", row.state or "unknown")
-    causes = [cause for cause in ailments(row.causes) if not (is_listed and cause.code in DAEMON_CODES)]
+    if row.state == "degraded":
+        return _classify_degraded(row, has_daemon_lines)
+    if row.state not in RANK:  # an unrecognised state
+        return DEGRADED, "degraded", row.state
+    return None
+
+
+def _classify_degraded(row: NodeRow, has_daemon_lines: bool) -> tuple[int, str, str] | None:
+    causes = ailments(row.causes)
+    if has_daemon_lines:
+        causes = [cause for cause in causes if cause.code not in DAEMON_CODES]
     if row.causes and not causes:
-        return None
+        return None  # other lines report every cause
     return (BUSY if only_busy(causes) else DEGRADED), "degraded", "degraded"
 
 
-def _began(row: NodeRow, now: float, seen_ms: float) -> float | None:
-    """Returns the duration of a node's state; None if nobody saw it begin."""
-    since = row.since_ms(now)
-    if since is None or row.away or row.began is not None:
-        return since
-    return since if since < seen_ms - SETTLING_MS else None
+def _node_case(row: NodeRow, reason: str, now: float, observed_ms: float) -> AffectedObject:
+    since_ms = row.since_ms(now)
+    has_recorded_start = row.away or row.began is not None
+    if since_ms is not None and not has_recorded_start and since_ms >= observed_ms - SETTLING_MS:
+        since_ms = None  # the node was already in this state when the queried agent joined
+    return AffectedObject(row.id, row.name, row.name, row.mesh, reason or row.reason, since_ms)
 
 
-SETTLING_MS = 5_000
-"""Milliseconds in which a node that has joined learns the earlier states of others."""
-
-
-def _of_list(
-    name: str, rows: Iterable[ReportedRow], now: float, dead: Container[str], most: int
+def _list_lines(
+    name: str, rows: Iterable[ReportedRow], now: float, dead_ids: Container[str], max_lines: int
 ) -> list[ProblemLine]:
-    """Returns the troubles of a list. Equal troubles share a line if they have one name and reason, or are over `most`.
-    `dead`: ids of the dead hosts, which have their own lines."""
-    kinds: dict[tuple[Rank, str, bool], list[tuple[Problem, AffectedObject]]] = {}
+    """Returns the lines for the problems in one list, such as `disks`."""
+    by_status: dict[tuple[Rank, str, bool], list[_Finding]] = {}
     for row in rows:
-        found, passed_ms = worst(row.problems), (now - row.received) * 1000
-        if found.rank == Rank.HEALTHY:
+        problem = worst(row.problems)
+        if problem.rank == Rank.HEALTHY:
             continue
-        if found.node_id in dead and all(host in dead for host in found.missing):
-            found = found._replace(rank=Rank.NOTE, status=f"{found.status} with a dead host")
-        if found.retry_ms is not None:
-            found = found._replace(retry_ms=found.retry_ms - passed_ms)
-        node = found.node if LISTS[name].asks != "nobody" else None
-        since_ms = None if found.since_ms is None else found.since_ms + passed_ms
-        case = AffectedObject(row.id, found.label, node or "", row.mesh, found.reason or "", since_ms)
-        kinds.setdefault((found.rank, found.plural or found.status, found.is_blind_spot), []).append(
-            (found, case)
+        if problem.node_id in dead_ids and all(host in dead_ids for host in problem.missing):
+            # The dead host's own line already counts as a problem.
+            problem = problem._replace(rank=Rank.NOTE, status=f"{problem.status} with a dead host")
+
+        elapsed_ms = (now - row.received) * 1000
+        if problem.retry_ms is not None:
+            problem = problem._replace(retry_ms=problem.retry_ms - elapsed_ms)
+        since_ms = None if problem.since_ms is None else problem.since_ms + elapsed_ms
+        case = AffectedObject(
+            row.id, problem.label, _problem_node(name, problem), row.mesh, problem.reason or "", since_ms
         )
+        key = (problem.rank, problem.plural or problem.status, problem.is_blind_spot)
+        by_status.setdefault(key, []).append((problem, case))
+
     lines = []
-    for of_kind in kinds.values():
-        groups: dict[tuple[str, str], list[tuple[Problem, AffectedObject]]] = {}
-        for found, case in of_kind:
-            groups.setdefault((case.subject, case.reason), []).append((found, case))
-        has_own_reasons = len({reason for _, reason in groups}) == len(groups)
-        lines += [
-            _marked(_line(name, *zip(*of, strict=True)), of[0][0])
-            for of in (
-                groups.values() if len(groups) <= (most if has_own_reasons else LINES_MAX) else [of_kind]
-            )
-        ]
+    for findings in by_status.values():
+        lines += [_list_line(name, group) for group in _split_findings(findings, max_lines)]
     return lines
 
 
-def _marked(line: ProblemLine, first: Problem) -> ProblemLine:
-    is_unsent = first.rank == Rank.WARNING or (first.is_ignored and first.cause == DAEMON)
-    rank = min(line.rank, AWAY) if first.is_blind_spot else line.rank
-    return replace(line, rank=rank, is_blind_spot=first.is_blind_spot, is_unsent=is_unsent)
+def _split_findings(findings: list[_Finding], max_lines: int) -> list[list[_Finding]]:
+    """Groups problems by subject and reason, one group per line. Returns a single group if there would be too many."""
+    groups: dict[tuple[str, str], list[_Finding]] = {}
+    for problem, case in findings:
+        groups.setdefault((case.subject, case.reason), []).append((problem, case))
+    has_distinct_reasons = len({reason for _, reason in groups}) == len(groups)
+    limit = max_lines if has_distinct_reasons else LINES_MAX
+    return list(groups.values()) if len(groups) <= limit else [findings]
 
 
-def without_lasting_notes(troubles: Iterable[ProblemLine]) -> list[ProblemLine]:
-    """Returns the troubles for a first screen, which would else say for ever what a host never could watch."""
+def _list_line(name: str, findings: Sequence[_Finding]) -> ProblemLine:
+    """Merges problems that have the same status into one line."""
+    problem, first_case = findings[0]
+    cases = tuple(case for _, case in findings)
+    rank, role = _RANKS[problem.rank]
+    line = ProblemLine(
+        rank=min(rank, AWAY) if problem.is_blind_spot else rank,
+        role=role,
+        names=(),
+        what=problem.status,
+        noun=WATCHED[name].noun or name,
+        view=name,
+        cases=cases,
+        is_blind_spot=problem.is_blind_spot,
+        is_unsent=problem.rank == Rank.WARNING or (problem.is_ignored and problem.cause == DAEMON),
+    )
+    is_mixed = len({(case.subject, case.reason) for case in cases}) > 1
+    if is_mixed or (len(cases) > 1 and not first_case.node):
+        return replace(line, names=_distinct_titles(cases), what=problem.plural or problem.status)
+
+    # One subject has the same problem on one or more nodes.
+    title = subject_on_node(problem.label, node_names_or_count([case.node for case in cases], LINES_MAX))
+    wait = _retry_text(problem.retry_ms) if len(cases) == 1 else ""
+    return replace(line, names=(title,), reason=first_case.reason, wait=wait)
+
+
+def _retry_text(retry_ms: float | None) -> str:
+    if retry_ms is None:
+        return ""
+    return f"retry in {formatting.countdown(retry_ms)}" if retry_ms > 0 else "retry now"
+
+
+def node_names_or_count(names: Sequence[str], limit: int) -> str:
+    """Returns the sorted names, or a count such as `5 nodes` if there are more than `limit`."""
+    return ", ".join(sorted(names)) if len(names) <= limit else f"{len(names)} nodes"
+
+
+def without_lasting_notes(problems: Iterable[ProblemLine]) -> list[ProblemLine]:
+    """Removes the notes about things that a host has never been able to monitor, which would stay on the dashboard
+    forever.
+    """
     return [
-        each
-        for each in troubles
-        if each.view != UNWATCHED.name or each.is_blind_spot or not any(c.node for c in each.cases)
+        line
+        for line in problems
+        if line.view != UNWATCHED.name or line.is_blind_spot or not any(case.node for case in line.cases)
     ]
 
 
-def all_healthy_text(troubles: Iterable[ProblemLine], words: str = "all healthy") -> str:
-    """Returns these words, with what is no longer seen."""
-    names = [name for each in troubles if each.is_blind_spot for name in each.names]
-    return f"{words}, but not watched: {name_list(names, 3)}" if names else words
-
-
-def _line(name: str, troubles: Sequence[Problem], cases: tuple[AffectedObject, ...]) -> ProblemLine:
-    first, noun = troubles[0], WATCHED[name].noun or name
-    if len({(case.subject, case.reason) for case in cases}) > 1 or (len(cases) > 1 and not cases[0].node):
-        names = _distinct_titles(cases)
-        return ProblemLine(*_RANKS[first.rank], names, first.plural or first.status, noun, "", name, cases)
-    nodes = (
-        ", ".join(sorted(case.node for case in cases)) if len(cases) <= LINES_MAX else f"{len(cases)} nodes"
-    )
-    title, wait = subject_on_node(first.label, nodes), ""
-    if first.retry_ms is not None and len(cases) == 1:
-        wait = f"retry in {formatting.countdown(first.retry_ms)}" if first.retry_ms > 0 else "retry now"
-    return ProblemLine(*_RANKS[first.rank], (title,), first.status, noun, cases[0].reason, name, cases, wait)
+def all_healthy_text(problems: Iterable[ProblemLine], text: str = "all healthy") -> str:
+    """Returns `text`, followed by the names of any objects that can't be monitored at the moment."""
+    names = [name for line in problems if line.is_blind_spot for name in line.names]
+    return f"{text}, but not watched: {name_list(names, 3)}" if names else text
 
 
 def _distinct_titles(cases: Sequence[AffectedObject]) -> tuple[str, ...]:
-    """Returns the title of each case, with its mesh if another mesh has the same."""
+    """Returns each object's title, adding the mesh's name if the same title occurs in another mesh."""
     meshes = Counter(title for title, _ in {(case.title, case.mesh) for case in cases})
     return tuple(
         f"{case.title} (mesh {case.mesh})" if meshes[case.title] > 1 else case.title for case in cases
     )
 
 
-def _case(row: ReportedRow, subject: str, now: float) -> AffectedObject:
-    return AffectedObject(row.id, subject, row.node, row.mesh, row.reason, row.age_ms(now))
-
-
-def _alerts(
-    alerts: Iterable[AlertRow], listed: Mapping[str, set[str]], now: float, for_scripts: bool
+def _alert_lines(
+    alerts: Iterable[AlertRow], listed: Container[tuple[str, str]], now: float, for_scripts: bool
 ) -> list[ProblemLine]:
-    """Returns firing alerts, one line for each name. `listed`: the subjects of other troubles with their nodes (empty: any),
-    which aren't repeated. Neither is the same text under the name of another alert."""
-    names: dict[str, list[AlertRow]] = {}
-    said: dict[str, str] = {}
+    """Returns a line for each rule with firing alerts, skipping alerts whose (subject, node) is already `listed`."""
+    by_rule: dict[str, list[AlertRow]] = {}
+    rule_by_text: dict[str, str] = {}
+    # If several rules produce the same text, only the first is shown, and `host down` has precedence.
     for alert in sorted(alerts, key=lambda alert: alert.name != "host down"):
-        if alert.state != "firing" or listed.get(alert.subject, set()) & {"", alert.node}:
+        if alert.state != "firing" or (alert.subject, "") in listed or (alert.subject, alert.node) in listed:
             continue
-        if said.setdefault(alert.reason or alert.id, alert.name) == alert.name:
-            names.setdefault(alert.name, []).append(alert)
-    found = []
-    for name, of in names.items():
-        title, word = (f"alert {name}", "firing") if for_scripts else (name, "")
-        why = f"{of[0].subject} is healthy again; {END_WAITS}" if of[0].note == END_WAITS else of[0].reason
-        if len(of) > 1:
-            word = f"firing ({len(of)} alerts)" if for_scripts else f"({len(of)} alerts)"
-            why = name_list([alert.subject for alert in of], NAMES_MAX)
-        cases = tuple(_case(alert, title, now) for alert in of)
-        found.append(ProblemLine(FIRING, "dead", (title,), word, "", why, "alerts", cases))
-    return found
+        first_rule = rule_by_text.setdefault(alert.reason or alert.id, alert.name)
+        if first_rule == alert.name:
+            by_rule.setdefault(alert.name, []).append(alert)
+    return [_rule_line(group, now, for_scripts) for group in by_rule.values()]
+
+
+def _rule_line(alerts: Sequence[AlertRow], now: float, for_scripts: bool) -> ProblemLine:
+    first = alerts[0]
+    title = f"alert {first.name}" if for_scripts else first.name
+    status = "firing" if for_scripts else ""
+    if len(alerts) > 1:
+        status = f"{status} ({len(alerts)} alerts)".lstrip()
+        reason = name_list([alert.subject for alert in alerts], NAMES_MAX)
+    elif first.note == END_WAITS:
+        reason = f"{first.subject} is healthy again; {END_WAITS}"
+    else:
+        reason = first.reason
+    cases = tuple(
+        AffectedObject(alert.id, title, alert.node, alert.mesh, alert.reason, alert.age_ms(now))
+        for alert in alerts
+    )
+    return ProblemLine(FIRING, "dead", (title,), status, "", reason, "alerts", cases)
 
 
 def _broken_mesh_links(meshes: Mapping[str, MeshRow]) -> list[ProblemLine]:
@@ -348,32 +424,36 @@ def _broken_mesh_links(meshes: Mapping[str, MeshRow]) -> list[ProblemLine]:
 
 
 def recovered(
-    events: Iterable[EventRow], rows: Mapping[str, NodeRow], wall_ms: float, looked_ms: float
+    events: Iterable[EventRow], rows: Mapping[str, NodeRow], wall_ms: float, last_visit_ms: float
 ) -> ProblemLine | None:
-    """Returns the nodes that were dead or degraded since the user last looked, and are well again."""
-    found: dict[str, str] = {}
+    """Returns a line naming the healthy hosts that were dead or degraded in the past `last_visit_ms`, or None."""
+    worst_states: dict[str, str] = {}
     for event in events:
-        if event.at_ms is None or wall_ms - event.at_ms > looked_ms:
+        if event.at_ms is None or wall_ms - event.at_ms > last_visit_ms:
             continue
         row = rows.get(event.node_id)
         if row is None or row.role != "alive" or event.to_state not in ("dead", "degraded") or event.is_busy:
             continue
-        if found.get(row.name) != "dead":
-            found[row.name] = event.to_state
-    if not found:
+        if worst_states.get(row.name) != "dead":
+            worst_states[row.name] = event.to_state
+    if not worst_states:
         return None
     names = tuple(
-        f"{name} (was {word})" for name, word in sorted(found.items(), key=lambda item: item[1] != "dead")
+        f"{name} (was {state})"
+        for name, state in sorted(worst_states.items(), key=lambda item: item[1] != "dead")
     )
     return ProblemLine(RECOVERED, "alive", names, "healthy again", "hosts", view="events")
 
 
-def name_list(names: Sequence[str], most: int, cells: int = 10**6) -> str:
-    """Returns `a, b, +3 more`, with as many names as there is room for."""
-    count = min(len(names), most)
+def name_list(names: Sequence[str], limit: int, cells: int = 10**6) -> str:
+    """Lists at most `limit` names within `cells`, as in `a, b, +3 more`. The first name is always included."""
+    count = min(len(names), limit)
     while True:
         rest = len(names) - count
-        listing = ", ".join([*map(clean, names[:count]), *([f"+{rest} more"] if rest else [])])
+        parts = [clean(name) for name in names[:count]]
+        if rest:
+            parts.append(f"+{rest} more")
+        listing = ", ".join(parts)
         if count <= 1 or width(listing) <= cells:
             return listing
         count -= 1

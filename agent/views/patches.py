@@ -18,7 +18,7 @@ NAMES_MAX = 6
 
 
 class PatchRow(ListRow[ListedPatches]):
-    """Shows the upgrades of one host."""
+    """A row of the patches view: one host and its pending upgrades."""
 
     __slots__ = ("packages",)
 
@@ -33,28 +33,33 @@ class PatchRow(ListRow[ListedPatches]):
 
     @property
     def remarks(self) -> list[str]:
-        """Returns why figures are unknown, why a reboot is needed, and what an upgrade leaves or can't do."""
+        """Notes on missing data, a required reboot or restart, and packages that can't be upgraded."""
         host = self.fields
-        lists = {
-            "a full upgrade fails, because it would remove": host.would_remove,
-            "to restart": host.restart_needed,
-        }
-        texts = (f"{what}: {some_names(names, NAMES_MAX)}" for what, names in lists.items() if names)
-        reboot = host.reboot_reason and f"reboot: {host.reboot_reason}"
-        return [
-            *filter(None, [self.reason, reboot]),
-            *texts,
-            *kept_texts(host.kept_back, host.kept_fixes or ()),
-        ]
+        remarks = [self.reason] if self.reason else []
+        if host.reboot_reason:
+            remarks.append(f"reboot: {host.reboot_reason}")
+        if host.would_remove:
+            remarks.append(
+                f"a full upgrade fails, because it would remove: {some_names(host.would_remove, NAMES_MAX)}"
+            )
+        if host.restart_needed:
+            remarks.append(f"to restart: {some_names(host.restart_needed, NAMES_MAX)}")
+        return [*remarks, *kept_texts(host.kept_back, host.kept_fixes or ())]
 
     @property
     def note(self) -> str:
-        names, remarks = some_names(self.names, NAMES_MAX), self.remarks
-        return "; ".join([*remarks, f"pending: {names}"] if names and remarks else remarks or [names])
+        names = some_names(self.names, NAMES_MAX)
+        remarks = self.remarks
+        if not remarks:
+            return names
+        if names:
+            remarks.append(f"pending: {names}")
+        return "; ".join(remarks)
 
     @property
     def headline(self) -> str:
-        pending, security = self.fields.pending, self.fields.security
+        pending = self.fields.pending
+        security = self.fields.security
         if not pending:
             return "pending upgrades are not known" if pending is None else "no upgrade is pending"
         fixes = "security fixes are not known" if security is None else f"{security} for security"
@@ -75,9 +80,11 @@ def _summary(rows: Sequence[PatchRow]) -> Line:
         (sum(bool(row.fields.restart_needed) for row in rows), "with units to restart", "degraded"),
         (sum(row.fields.pending is None for row in rows), "not known", "soft"),
     )
-    return [
-        span for count, what, role in counts if count for span in ((f"{count} {what}", role), ("  ", "text"))
-    ][:-1]
+    line: Line = []
+    for count, label, role in counts:
+        if count:
+            line += [(f"{count} {label}", role), ("  ", "text")]
+    return line[:-1]
 
 
 def _reboot(row: PatchRow, context: CellContext, cells: int) -> Line:

@@ -1,7 +1,7 @@
-"""Turns rows into sentences, for screen readers and terminals that can't draw. Pure.
+"""Converts table rows to sentences, for screen readers and terminals without graphics.
 
-A table read aloud is figures without titles. So each line starts with the row's name and says what each
-figure is.
+A screen reader reads cells without their headings, so each sentence starts with the row's name and labels every
+value.
 """
 
 from __future__ import annotations
@@ -30,17 +30,16 @@ COLUMN_WORDS = {
 }
 """Spoken names of columns whose key isn't clear."""
 FIRST_COLUMNS = ("state", "result", "held", "story", "text", "line", "reason")
-"""Columns that are said first: what is wrong, and why."""
+"""Columns that come first in a sentence, because they state the problem and its reason."""
 UNNAMED_COLUMNS = frozenset({*FIRST_COLUMNS, "to", "kind", "notes"}) - {"held"}
-"""Columns whose content needs no name."""
+"""Columns whose values are clear without a label."""
 _STATE_OF = {UNICODE.state(state): state for state in STATES}
 _STATE_COUNT = re.compile(rf"([{''.join(_STATE_OF)}])(\d+)")
 _GRAPH = re.compile("[\u2800-\u28ff]|^ *[0-9%]* *│|[┬┴┼]")
 
 
 def row_sentence(keys: Sequence[str], cells: Sequence[str]) -> str:
-    """Returns a row as a sentence: the first cell, then its state and the reason, then every known other one with its
-    name."""
+    """Formats a row as a sentence: the first cell, the state and reason, and then the other values with labels."""
     first, *rest = (without_signs(cell) for cell in cells)
     phrases = []
     labelled = sorted(
@@ -55,39 +54,41 @@ def row_sentence(keys: Sequence[str], cells: Sequence[str]) -> str:
 
 
 def table_sentence(titles: Sequence[str], cells: Sequence[str]) -> str:
-    """Returns a row of a printed table as a sentence. A figure in front is named, too."""
+    """Formats a row of a printed table as a sentence. The first cell is labelled too if it is a number."""
     keys = [title.lower() for title in titles]
     sentence = row_sentence(keys, cells)
-    return (
-        f"{keys[0]} {sentence}"
-        if sentence[:1].isdigit() and keys[0] not in ("at", "when", "time")
-        else sentence
-    )
+    starts_with_number = sentence[:1].isdigit() and keys[0] not in ("at", "when", "time")
+    return f"{keys[0]} {sentence}" if starts_with_number else sentence
 
 
 def without_signs(text: str) -> str:
-    """Returns `text` without the signs of states, bars and trends. `●3` becomes `3 alive`. A masked password
-    gets asterisks, so that it doesn't look empty."""
-    text = text.replace("•••", "***")
-    text = _STATE_COUNT.sub(lambda found: f"{found[2]} {_STATE_OF[found[1]]}", text)
-    words = (word for word in text.replace("→", "to").split() if any(map(_spoken, word)) or word == UNKNOWN)
-    return " ".join("".join(c for c in word if c.isascii() or _spoken(c)) or word for word in words)
+    """Removes icons, bars and sparklines from `text`. A count such as `●3` becomes `3 alive`."""
+    text = text.replace("•••", "***")  # otherwise a masked password would appear empty
+    text = _STATE_COUNT.sub(lambda match: f"{match[2]} {_STATE_OF[match[1]]}", text)
+    words = []
+    for word in text.replace("→", "to").split():
+        if word == UNKNOWN:
+            words.append(word)
+        elif any(map(_is_speakable, word)):
+            words.append("".join(char for char in word if char.isascii() or _is_speakable(char)))
+    return " ".join(words)
 
 
 def spoken_lines(lines: Iterable[str]) -> Iterator[str]:
-    """Yields the lines that a command prints, without graphs, rules, signs and blank lines."""
-    axis = False
+    """Filters a command's output for a screen reader, removing graphs, rules, icons and blank lines."""
+    follows_axis = False
     for line in lines:
-        was_axis, axis = axis, "┬" in line
-        if not line.strip() or _GRAPH.search(line) or (was_axis and not any(map(str.isalpha, line))):
+        is_tick_labels = follows_axis and not any(map(str.isalpha, line))
+        follows_axis = "┬" in line
+        if not line.strip() or _GRAPH.search(line) or is_tick_labels:
             continue
-        if all(char.isascii() or _spoken(char) or char == UNKNOWN for char in line):
+        if not all(char.isascii() or _is_speakable(char) or char == UNKNOWN for char in line):
+            line = without_signs(line)
+        if line:
             yield line
-        elif spoken_line := without_signs(line):
-            yield spoken_line
 
 
-def _spoken(char: str) -> bool:
+def _is_speakable(char: str) -> bool:
     return unicodedata.category(char)[0] in "LN" or (char.isascii() and char.isprintable())
 
 

@@ -1,4 +1,4 @@
-"""Tells the system's own units from the services that somebody set up."""
+"""Distinguishes the operating system's own systemd units from the services that an administrator installed."""
 
 from __future__ import annotations
 
@@ -84,14 +84,14 @@ SYSTEM_UNITS = (
     "podman-clean-transient",
     "quarterdeck",
 )
-"""Units that Debian, Ubuntu and RHEL bring along, as patterns for `matches_any`."""
-WELL = ("starting", "running", "stopping", "stopped")
+"""Name patterns of the units that ship with Debian, Ubuntu and RHEL."""
+HEALTHY_STATES = ("starting", "running", "stopping", "stopped")
 
 
 def is_plumbing(service: DaemonRow) -> bool:
-    """Returns True for a unit without trouble that belongs to the system, or that neither runs nor starts with its host."""
+    """Returns True for a healthy unit that is either part of the operating system, or stopped and disabled."""
     state = service.state or service.last_state  # an offline host's units have only a last state
-    if service.kind != "unit" or state not in WELL or service.is_unhealthy:
+    if service.kind != "unit" or state not in HEALTHY_STATES or service.is_unhealthy:
         return False
     return _is_system_unit(service.name) or (state == "stopped" and not service.fields.enabled)
 

@@ -1,11 +1,12 @@
-"""Holds answers that were gathered from the whole fleet: rows, their age, and the nodes that didn't answer.
+"""Stores the rows of a list that is polled from the whole fleet, and tracks the nodes that didn't respond.
 
-A silent node may still have rows. Its last ones stay for a while and age, and the node is named.
+The previous rows of an unresponsive node are retained for a minute.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import logging
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Any, Generic, Protocol, TypeVar
 
 from agent.core import formatting
@@ -17,21 +18,24 @@ from agent.core.unanswered import mesh_source
 from agent.views.locator import Locator
 from agent.views.spans import Line, line_width
 
+logger = logging.getLogger(__name__)
+
+
 PollResponse = Listing | Mapping[str, object]
 ROWS_MAX = 20_000
-"""Number of rows of one answer that the console shows."""
+"""Maximum number of rows that the console shows from one response."""
 SILENT_MAX = 1_000
 PERIOD_S = 2.0
-"""Seconds between two answers. The fleet is asked once a second, and nodes get one second to answer."""
+"""Expected time between responses: a poll interval of one second, plus one second for nodes to respond."""
 STALE_S = 3 * PERIOD_S
 SILENT_KEPT_S = 60.0
-"""Seconds for which the rows of a silent node stay, like those of a dead node."""
+"""Time for which the rows of an unresponsive node are retained."""
 
 
 class ReportedRow:
-    """Base of rows that nodes report themselves. `data` is the row as received, `ago_ms` its age by then.
+    """Base class for the rows of polled lists. `data` is the row as received.
 
-    Durations count on by the viewer's own clock.
+    `received` is the local time of arrival, minus the row's `ago_ms`. Durations keep running from that time.
     """
 
     __slots__ = ("_problems", "_search", "data", "id", "mesh", "node", "node_id", "reason", "received")
@@ -51,7 +55,7 @@ class ReportedRow:
 
     @property
     def problems(self) -> list[Problem]:
-        """The problems that the list reports for this row, as of `received`."""
+        """The row's problems according to its `ListSpec`, as of the time `received`."""
         self._problems = self._problems or self.spec.problems(self.data)
         return self._problems
 
@@ -61,20 +65,20 @@ class ReportedRow:
         return (self.node_id,) if self.node_id else ()
 
     def figure(self, key: str) -> float | None:
-        """Returns the number that a column or filter names; None if it is unknown or invalid."""
+        """Returns a numeric field, or None if it is missing or invalid."""
         return formatting.finite_number(self.data.get(key))
 
     def text(self, key: str) -> str:
-        """Returns such a field as clean text, an array of words with commas; empty if it is unknown."""
+        """Returns a field as text that is safe to print, joining a list with commas. Empty if the field is missing."""
         value = self.data.get(key)
         return ", ".join(map(clean, value)) if isinstance(value, list | tuple) else clean(value)
 
     def opens(self) -> Locator | None:
-        """Returns the locator that Enter opens, unless that is the page of its node."""
+        """Returns the locator that Enter opens on this row, or None to open the node's page."""
         return None
 
     def age_ms(self, now: float) -> float | None:
-        """Milliseconds since it began or happened."""
+        """Returns the row's `age_ms` field plus the time since the row was received, or None if it has no age."""
         age = self.figure("age_ms")
         return None if age is None else age + (now - self.received) * 1000
 
@@ -83,15 +87,15 @@ class ReportedRow:
         return self.problems[0].text
 
     def search_words(self) -> list[str]:
-        """Texts for bare words and regular expressions, besides node, mesh and reason."""
+        """Returns the row's searchable texts, in addition to its node, mesh and reason."""
         return []
 
     @property
     def search(self) -> str:
-        """All texts of the row in lower case."""
+        """The lower-case text that search words and regular expressions are matched against."""
         if self._search is None:
-            found = [*self.search_words(), self.node, self.node_id, self.mesh, self.reason]
-            self._search = " ".join(word for word in found if word).lower()
+            words = [*self.search_words(), self.node, self.node_id, self.mesh, self.reason]
+            self._search = " ".join(word for word in words if word).lower()
         return self._search
 
 
@@ -116,23 +120,23 @@ T = TypeVar("T", bound=PolledRow)
 
 
 class PolledRows(Generic[T]):
-    """Holds rows by id, updated from each answer. `make` reads a row; None for an invalid one."""
+    """The rows of a polled list, by id. `parse_row` converts a received row, and returns None if it is invalid."""
 
-    def __init__(self, make: Callable[[Mapping[str, object], float], T | None]) -> None:
-        self._make = make
+    def __init__(self, parse_row: Callable[[Mapping[str, object], float], T | None]) -> None:
+        self._parse_row = parse_row
         self.rows: dict[str, T] = {}
         self.version = 0
-        """Number of answers that changed anything."""
+        """Increases whenever `rows` is replaced."""
         self.silent: tuple[str, ...] = ()
-        """Names of the nodes that were missing in the last answer."""
+        """Names of the nodes that are missing from the latest response."""
         self.loading: tuple[str, ...] = ()
-        """Meshes whose first answer is still to come."""
+        """The meshes whose first response is still pending."""
         self._gaps = Listing()
-        """Missing nodes and cut rows of the last answer."""
-        self._most: int | None = ROWS_MAX
-        self._left_out = 0
+        """The latest response's missing nodes and notes, without its rows."""
+        self._max_rows: int | None = ROWS_MAX
+        self._omitted_rows = 0
         self.answered_at: float | None = None
-        """Time of the last answer; None before the first."""
+        """Time of the latest successful poll, or None before the first."""
         self.error = ""
         """Reason why the latest request failed; empty if it didn't."""
 
@@ -142,104 +146,131 @@ class PolledRows(Generic[T]):
             pass
 
     def fold_stepwise(self, response: PollResponse, now: float) -> Iterator[T]:
-        """Does the work of `fold`, and yields each new row so that the caller can pause. `rows` changes at the end."""
-        given = Listing.join(response)
-        found: dict[str, T] = {}
-        left_out = max(0, len(given.rows) - (self._most or len(given.rows)))
-        for data in given.rows[left_out:]:
-            made = self._make(data, now)
-            if made is None:
+        """Applies a response like `fold`, but yields after each parsed row, so that the caller can let the UI run.
+
+        Nothing changes until the iterator is exhausted.
+        """
+        listing = Listing.join(response)
+        excess = max(0, len(listing.rows) - self._max_rows) if self._max_rows else 0
+        rows: dict[str, T] = {}
+        for data in listing.rows[excess:]:
+            row = self._parse_row(data, now)
+            if row is None:
                 continue
-            name, again = made.id, 1
-            while made.id in found:
-                again += 1
-                made.id = f"{name}~{again}"
-            found[made.id] = made
-            yield made
-        self._left_out = left_out
-        self._gaps = Listing(missing=given.missing, notes=given.notes)
-        self.silent = tuple(sorted({clean(name) for name in given.missing.names[:SILENT_MAX]} - {""}))
-        pending = [mesh_source(mesh) for mesh in formatting.list_of(given.more.get(PENDING))]
-        self.loading = tuple(mesh for mesh in pending if self.answered_at is None or mesh in self.loading)
-        quiet = set(self.silent) - {row.node for row in found.values()}
-        for old in self.rows.values() if quiet or pending else ():
-            is_unanswered = old.node in quiet or mesh_source(old.mesh) in quiet
-            is_kept = mesh_source(old.mesh) in pending or (
-                is_unanswered and now - old.received <= SILENT_KEPT_S
-            )
-            if is_kept and old.id not in found:
-                found[old.id] = old
-        self.rows = found
+            if row.id in rows:
+                row.id = _unique_id(row.id, rows)
+            rows[row.id] = row
+            yield row
+
+        pending_meshes = [mesh_source(mesh) for mesh in formatting.list_of(listing.more.get(PENDING))]
+        self._record_gaps(listing, pending_meshes)
+        self._retain_previous_rows(rows, pending_meshes, now)
+        self.rows = rows
+        self._omitted_rows = excess
         self.version += 1
-        self.answered_at, self.error = now, ""
+        self.answered_at = now
+        self.error = ""
+
+    def _record_gaps(self, listing: Listing, pending_meshes: list[str]) -> None:
+        """Records the nodes and meshes that are missing from a response."""
+        self._gaps = Listing(missing=listing.missing, notes=listing.notes)
+        silent = tuple(sorted({clean(name) for name in listing.missing.names[:SILENT_MAX]} - {""}))
+        if silent != self.silent:
+            logger.debug("%s nodes are missing from the poll, previously %s", len(silent), len(self.silent))
+        self.silent = silent
+
+        # A mesh that has responded before is only slow, and doesn't count as loading again.
+        is_first_poll = self.answered_at is None
+        self.loading = tuple(mesh for mesh in pending_meshes if is_first_poll or mesh in self.loading)
+
+    def _retain_previous_rows(self, new_rows: dict[str, T], pending_meshes: list[str], now: float) -> None:
+        """Adds to `new_rows` the previous rows of pending meshes, and the recent rows of unresponsive nodes and meshes."""
+        unresponsive = set(self.silent) - {row.node for row in new_rows.values()}
+        if not unresponsive and not pending_meshes:
+            return
+
+        for row in self.rows.values():
+            mesh = mesh_source(row.mesh)
+            is_unresponsive = row.node in unresponsive or mesh in unresponsive
+            is_recent = now - row.received <= SILENT_KEPT_S
+            if mesh in pending_meshes or (is_unresponsive and is_recent):
+                new_rows.setdefault(row.id, row)
 
     @classmethod
     def read(cls, documents: Iterable[object], now: float = 0.0) -> list[T]:
-        """Returns rows from documents that are read once, as commands print them."""
+        """Parses received rows with a temporary instance, for a command that prints them once."""
         model: Any = cls
-        made: PolledRows[T] = model()
-        return made.read_once(documents, now)
+        instance: PolledRows[T] = model()
+        return instance.read_once(documents, now)
 
     def read_once(self, documents: Iterable[object], now: float) -> list[T]:
-        """Returns the rows of these documents, however many they are."""
+        """Parses and returns received rows, without the limit `ROWS_MAX`."""
         rows = list(documents)
         if not rows:  # the usual case when alerts poll a healthy mesh
             return []
-        self._most = None
+        self._max_rows = None
         self.fold({"rows": rows}, now)
         return list(self.rows.values())
 
     def clear(self) -> None:
-        """Drops the answer, because another question follows."""
-        self.rows, self.silent, self._gaps = {}, (), Listing()
-        self.answered_at, self.error = None, ""
+        """Drops the rows and the poll status, before polling with a different query."""
+        self.rows = {}
+        self.silent = ()
+        self._gaps = Listing()
+        self.answered_at = None
+        self.error = ""
         self.version += 1
 
     def failed(self, reason: str) -> None:
-        """Notes that a request failed. The rows stay, and age."""
+        """Records that a poll failed. The existing rows are retained."""
         self.error = clean(reason) or "no response"
 
     def is_stale(self, row: T, now: float) -> bool:
-        """Returns True if a row is older than three periods."""
+        """Returns True if the row is older than three polling periods."""
         return now - row.received > STALE_S
 
     def status_line(self, now: float, cells: int) -> Line:
-        """Returns the age of the answer and the silent nodes, in at most `cells`. Without room for names,
-        only their number is shown."""
-        if self.error and self.answered_at is None:
-            return _first([[("no response", "hot")]], cells)
-        age = (
-            "asking…"
-            if self.answered_at is None
-            else f"{formatting.age((now - self.answered_at) * 1000)} old"
-        )
+        """Describes the data's age and any poll error or unresponsive nodes, in as much detail as fits in `cells`."""
+        return next((line for line in self._status_variants(now) if line_width(line) <= cells), [])
+
+    def _status_variants(self, now: float) -> Iterator[Line]:
+        """Yields versions of the status line, from the most detailed to the shortest."""
+        age = "asking…"
+        if self.answered_at is not None:
+            age = f"{formatting.age((now - self.answered_at) * 1000)} old"
+        age_suffix = (f", {age}", "soft")
+
         if self.error:
-            return _first([[(f"no response: {self.error}", "hot"), (f", {age}", "soft")],
-                           [("no response", "hot"), (f", {age}", "soft")], [("no response", "hot")]], cells)  # fmt: skip
-        if not self.silent:
-            return _first([[(age, "soft")]], cells)
-        count = len(self.silent)
-        word = "missing" if self._gaps.missing.old or self._gaps.missing.refused else "silent"
-        wordings = []
-        for named in range(min(4, count), 0, -1):
-            more = f" +{count - named}" if count > named else ""
-            names = ", ".join(elide(name, 32) for name in self.silent[:named])
-            wordings.append(f"{count} {word}: {names}{more}")
-        wordings.append(f"{count} {word}")
-        return _first([[(text, "hot"), (f", {age}", "soft")] for text in wordings], cells)
+            if self.answered_at is not None:
+                yield [(f"no response: {self.error}", "hot"), age_suffix]
+                yield [("no response", "hot"), age_suffix]
+            yield [("no response", "hot")]
+        elif self.silent:
+            count = len(self.silent)
+            label = "missing" if self._gaps.missing.old or self._gaps.missing.refused else "silent"
+            for name_count in range(min(4, count), 0, -1):
+                names = ", ".join(elide(name, 32) for name in self.silent[:name_count])
+                more = f" +{count - name_count}" if count > name_count else ""
+                yield [(f"{count} {label}: {names}{more}", "hot"), age_suffix]
+            yield [(f"{count} {label}", "hot"), age_suffix]
+        else:
+            yield [(age, "soft")]
 
     def missing_text(self) -> str:
-        """Returns a sentence about all that the last answer lacks; empty if it is whole."""
+        """Describes the data that is missing from the latest response. Empty if the response was complete."""
         lines = Listing(notes=self._gaps.notes).lines()
         if self.silent:
             lines.insert(0, f"{'; '.join(self._gaps.missing.lines())}: their data is old or missing")
         if self.loading:
             lines.append(f"waiting for {', '.join(self.loading)}")
-        if self._left_out:
-            lines.append(f"{self._left_out:,} more rows are not shown; `qd view` lists all")
+        if self._omitted_rows:
+            lines.append(f"{self._omitted_rows:,} more rows are not shown; `qd view` lists all")
         return clean("; ".join(lines))
 
 
-def _first(lines: list[Line], cells: int) -> Line:
-    """Returns the first line that fits; empty if none does."""
-    return next((line for line in lines if line_width(line) <= cells), [])
+def _unique_id(row_id: str, used_ids: Container[str]) -> str:
+    """Returns the id with the first unused suffix of `~2`, `~3` and so on."""
+    number = 2
+    while f"{row_id}~{number}" in used_ids:
+        number += 1
+    return f"{row_id}~{number}"

@@ -11,34 +11,35 @@ REASON_CELLS_MIN = 8
 """Width below which no reason is shown."""
 
 
-def trouble_sentence(trouble: ProblemLine, cells: int, ellipsis: str = "…") -> Line:
-    """Returns `web-3 dead 12s: process gone` or `3 nodes dead: web-3, db-1, +1 more`, in at most `cells`."""
-    names, why = trouble.names, trouble.reason
-    if not names:
-        return [(shorten_reason(trouble.what, cells, ellipsis), trouble.role or "text")]
-    known = [ms for ms in trouble.since_ms if ms is not None]
-    age = f" {formatting.age(min(known))}" if known and len(names) == 1 else ""
-    if len(names) == 1:
-        name = elide(names[0], max(12, cells // 2), ellipsis)
-        line: Line = [(name, "name"), (f" {trouble.what}".rstrip() + age, trouble.role or "text")]
+def trouble_sentence(problem: ProblemLine, cells: int, ellipsis: str = "…") -> Line:
+    """Formats a problem for a width of `cells`, as `web-3 dead 12s: REASON` or `3 nodes dead: web-3, db-1, +1 more`."""
+    role = problem.role or "text"
+    if not problem.names:
+        return [(shorten_reason(problem.what, cells, ellipsis), role)]
+
+    if len(problem.names) == 1:
+        durations = [ms for ms in problem.since_ms if ms is not None]
+        age = f" {formatting.age(min(durations))}" if durations else ""
+        name = elide(problem.names[0], max(12, cells // 2), ellipsis)
+        line: Line = [(name, "name"), (f" {problem.what}".rstrip() + age, role)]
     else:
-        line = [(trouble_words(trouble), trouble.role or "text")]
-        why = "; ".join(filter(None, (name_list(names, NAMES_MAX, cells - line_width(line) - 2), why)))
-    room = cells - line_width(line) - 2
-    full = "; ".join(filter(None, (why, trouble.wait)))
-    why = full if width(full) <= room else why
-    return (
-        [*line, (f": {shorten_reason(why, room, ellipsis)}", "text")]
-        if why and room >= REASON_CELLS_MIN
-        else line
-    )
+        line = [(trouble_words(problem), role)]
+
+    room = cells - line_width(line) - len(": ")
+    names = name_list(problem.names, NAMES_MAX, room) if len(problem.names) > 1 else ""
+    detail = "; ".join(filter(None, (names, problem.reason, problem.wait)))
+    if width(detail) > room:  # drop the retry countdown before truncating the reason
+        detail = "; ".join(filter(None, (names, problem.reason)))
+    if detail and room >= REASON_CELLS_MIN:
+        line.append((f": {shorten_reason(detail, room, ellipsis)}", "text"))
+    return line
 
 
-def trouble_words(trouble: ProblemLine) -> str:
-    """Returns a trouble in a few words, for the last line."""
-    if not trouble.names:
-        return trouble.brief or trouble.what
-    if len(trouble.names) == 1:
-        return f"{trouble.names[0]} {trouble.what}".rstrip()
-    what = "have left" if trouble.what == "left" else trouble.what  # `5 nodes left` would say that 5 remain
-    return f"{len(trouble.names)} {trouble.noun} {what}"
+def trouble_words(problem: ProblemLine) -> str:
+    """Summarises a problem without its reason, as in `web-3 dead` or `3 nodes dead`."""
+    if not problem.names:
+        return problem.brief or problem.what
+    if len(problem.names) == 1:
+        return f"{problem.names[0]} {problem.what}".rstrip()
+    status = "have left" if problem.what == "left" else problem.what  # `5 nodes left` would say that 5 remain
+    return f"{len(problem.names)} {problem.noun} {status}"

@@ -12,20 +12,23 @@ ProcessRow = ListRow[ListedProcess]
 COMMAND_CELLS = 80
 
 field: Fields[ProcessRow] = Fields(PROCESSES)
-FIGURES = (
-    *(field("cpu", priority=0), field("mem_bytes", priority=1), field("pid", priority=3)),
-    *(
-        field("user", "", (4, 16), 4),
-        field("since_ms", "FOR", priority=5),
-        field("node", priority=1, role="name"),
-    ),
+LEADING_COLUMNS = (
+    field("cpu", priority=0),
+    field("mem_bytes", priority=1),
+    field("pid", priority=3),
+    field("user", "", (4, 16), 4),
+    field("since_ms", "FOR", priority=5),
+    field("node", priority=1, role="name"),
 )
 SERVICE = field("service", "", (8, 16, 32), 2, grows=(2, 6))
 
 VIEW: PolledView[ProcessRow] = list_view(
     PROCESSES,
-    *(*FIGURES, field.mesh(), SERVICE, field("command", "", (16, 32, 400), 0, cut=shorten, grows=(2, 7))),
-    printed=(*FIGURES, SERVICE, field("command", "", (COMMAND_CELLS,), cut=shorten)),
+    *LEADING_COLUMNS,
+    field.mesh(),
+    SERVICE,
+    field("command", "", (16, 32, 400), 0, cut=shorten, grows=(2, 7)),
+    printed=(*LEADING_COLUMNS, SERVICE, field("command", "", (COMMAND_CELLS,), cut=shorten)),
     order=lambda row: (-(row.fields.cpu or 0), -(row.fields.mem_bytes or 0), row.id),
     noun=("process", "processes"),
     every_s=3,

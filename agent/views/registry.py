@@ -78,10 +78,10 @@ class _LazyViews(Mapping[str, V]):
 LIST_VIEWS: Mapping[str, PolledView[Any]] = _LazyViews(
     name for name, spec in LISTS.items() if spec.command_name or spec.watch
 )
-"""The view of each list that has a command, or trouble. Unless a module chooses its columns, it shows every field."""
+"""The view of each list that has a CLI command or can report problems. By default, a view shows every field."""
 
 SECOND_NAMES = {"services": "daemons"}
-"""Names that are accepted everywhere beside the view's own."""
+"""Alternative view names that are valid everywhere, including in stored locators."""
 VIEWS: Mapping[str, AnyView] = _LazyViews(name for name in (*TABS, *LIST_VIEWS) if name not in SECOND_NAMES)
 VIEW_ALIASES = {
     **dict.fromkeys(("nodes", "node", "no", "hosts"), "fleet"),
@@ -92,15 +92,18 @@ VIEW_ALIASES = {
     "log": "logs",
     "top": "processes",
 }
-"""Names that people know from k9s and other tools, with our view for each."""
+"""Maps names from k9s and other tools to views. They are only valid in interactive input."""
 
 
 def parse_locator(text: str, view: str = "fleet") -> Locator:
-    """Parses a whole line and checks its columns. `view` is used if the line names none. Raises LocatorError."""
-    names = {**dict.fromkeys(VIEWS, ""), **SECOND_NAMES}
-    locator = parse(text, names, lambda named: VIEWS[names[named or view] or named or view].schema)
-    named = locator.view or view
-    spec = VIEWS[SECOND_NAMES.get(named, named)]
+    """Parses a locator and validates its columns. `view` is the default view. Raises LocatorError if it is invalid."""
+
+    def resolve(name: str | None) -> AnyView:
+        name = name or view
+        return VIEWS[SECOND_NAMES.get(name, name)]
+
+    locator = parse(text, {*VIEWS, *SECOND_NAMES}, lambda name: resolve(name).schema)
+    spec = resolve(locator.view)
     check_columns(locator, spec.schema)
     return Locator(spec.name, locator.terms, locator.sort, locator.mesh, locator.sort_pos)
 
@@ -109,18 +112,20 @@ EVENT_KIND = re.compile(
     r"[a-z]+\.(alive|changed|crashed|dead|degraded|down|evicted|expired|failed|firing|joined|left|lost|over|ready|received"
     r"|refused|seen|sent|stale|started|state_changed|stopped|stopping|up)"
 )
-"""Kinds of events and words like them, which people take for views."""
+"""Matches words that look like event kinds, such as `node.dead`, which users mistake for view names."""
 
 
 def check_first_word(text: str, aliases: Container[str] = ()) -> None:
-    """Raises LocatorError if the first word of a line looks like the name of a view, but no view has it. A word in quotes is
-    always a text to search for. `aliases`: names of VIEW_ALIASES that may be used here."""
-    found = re.match(r"\s*([^\s\":<>=,]+)(?=\s|$)", text)
-    word = found[1] if found else ""
+    """Raises LocatorError if the first word looks like a view's name, but no such view exists.
+
+    A quoted word is always a search term. `aliases` has the names from `VIEW_ALIASES` that the caller accepts.
+    """
+    match = re.match(r"\s*([^\s\":<>=,]+)(?=\s|$)", text)
+    word = match[1] if match else ""
     is_alias = word in VIEW_ALIASES and word.endswith("s") and word not in (*VIEWS, *SECOND_NAMES)
     if EVENT_KIND.fullmatch(word) or (is_alias and word not in aliases):
-        use = f"use {VIEW_ALIASES[word]}" if is_alias else f"use {', '.join(VIEWS)}"
-        raise LocatorError(text.index(word), f'no view "{word}"; {use}')
+        advice = f"use {VIEW_ALIASES[word]}" if is_alias else f"use {', '.join(VIEWS)}"
+        raise LocatorError(text.index(word), f'no view "{word}"; {advice}')
 
 
 def check_values(locator: Locator) -> None:
@@ -130,16 +135,16 @@ def check_values(locator: Locator) -> None:
 
 
 def parse_typed(text: str, view: str = "fleet") -> Locator:
-    """Parses a line that somebody typed, in which a view may have a name of VIEW_ALIASES.
+    """Parses an interactively typed locator, whose view may be named by one of `VIEW_ALIASES`.
 
-    Stored locators and plain filters must not use this: there these names are words to search for.
+    Don't use this for stored locators or plain filters, in which those names are search words.
     """
     first, space, rest = text.lstrip().partition(" ")
-    ours = f"{VIEW_ALIASES.get(first, first)}{space}{rest}"
+    expanded = f"{VIEW_ALIASES.get(first, first)}{space}{rest}"
     try:
-        return parse_locator(ours, view)
+        return parse_locator(expanded, view)
     except LocatorError as error:
-        raise LocatorError(max(0, error.pos + len(text) - len(ours)), error.text) from error
+        raise LocatorError(max(0, error.pos + len(text) - len(expanded)), error.text) from error
 
 
 __all__ = [

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 import re
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, TypeVar
@@ -33,16 +34,15 @@ def check_columns(locator: Locator, schema: Schema) -> None:
     compile_filter(locator, schema, lambda item: "", lambda item: {})
     for column, _ in locator.sort:
         if column not in schema:
-            raise LocatorError(locator.sort_pos, _no_column(column, schema))
+            raise LocatorError(locator.sort_pos, _unknown_column_message(column, schema))
 
 
-def _no_column(column: str, schema: Schema) -> str:
+def _unknown_column_message(column: str, schema: Schema) -> str:
     from difflib import get_close_matches  # late: the agents that send alerts load this module
 
-    near = get_close_matches(column, schema, 1)
-    return f'no column "{column}"' + (
-        f"; did you mean {near[0]}?" if near else "; quote it to search for the text"
-    )
+    similar = get_close_matches(column, schema, 1)
+    advice = f"did you mean {similar[0]}?" if similar else "quote it to search for the text"
+    return f'no column "{column}"; {advice}'
 
 
 def compile_filter(
@@ -51,7 +51,10 @@ def compile_filter(
     search: Callable[[T], str],
     tags: Callable[[T], Mapping[str, str]],
 ) -> Predicate[T] | None:
-    """Returns a test for an item at `now`; None if every item passes. `search(item)` is its text in lower case."""
+    """Compiles a locator's filter into a predicate `(row, now)`. Returns None if there is nothing to filter by.
+
+    `search` returns a row's lower-case text, and `tags` returns its own tags.
+    """
     tests = [_compile(term, locator, schema, search, tags) for term in locator.terms]
     if locator.mesh is not None and "mesh" in schema:
         wanted = locator.mesh
@@ -89,8 +92,8 @@ def _alternatives(
 ) -> list[Predicate[T]]:
     """Returns a test for each way in which a row can match the term, ignoring negation."""
     tests: list[Predicate[T]] = []
-    asks_host_kind = is_host_kind(term, schema)
-    if "kind" in schema or not asks_host_kind:
+    filters_host_kind = is_host_kind(term, schema)
+    if "kind" in schema or not filters_host_kind:
         tests.append(_literal(term, schema, search, tags))
     joined = split_joined(term)
     if joined:
@@ -98,7 +101,7 @@ def _alternatives(
         tests.append(lambda item, now: all(part(item, now) for part in parts))
     elif term.kind == "tag":
         tests.append(_tag_test(term, locator, tags))
-    elif asks_host_kind:
+    elif filters_host_kind:
         kind_tests = _name_tests(term, HOST_KIND)
         kind_tests.append(_literal(term, {"kind": HOST_KIND}, search, tags))
         tests.append(
@@ -162,104 +165,126 @@ def _literal(
         if wanted == "*":
             return lambda item, now: key in tags(item)
         return lambda item, now: tags(item).get(key) == wanted
-    found = schema.get(term.column)
-    if found is None:
-        raise LocatorError(term.pos + term.negated, _no_column(term.column, schema))
+    column = schema.get(term.column)
+    if column is None:
+        raise LocatorError(term.pos + term.negated, _unknown_column_message(term.column, schema))
     if term.kind == "match":
-        return _match(term, found)
-    return _compare(term, found)
+        return _match(term, column)
+    return _compare(term, column)
 
 
 def _match(term: Term, column: Field) -> Predicate[Any]:
+    """Compiles a `column:value` term."""
     wanted = [value.lower() for value in split_values(term.value)]
-    get = column.value
+    get_value = column.value
     kind = column.kind
     if kind == "flag":
         if any(value not in _FLAGS for value in wanted):
             raise LocatorError(term.value_pos, f"{term.column} is yes or no")
         flags = {_FLAGS[value] for value in wanted}
-        return lambda item, now: get(item, now) in flags
+        return lambda item, now: get_value(item, now) in flags
     if kind in FIGURE_KINDS:
-        wishes = [None if value in _NOTHING else _figure(value, kind, term) for value in wanted]
-        return lambda item, now: any(_same(get(item, now), wish, kind) for wish in wishes)
+        numbers = [None if value in _EMPTY_VALUES else _parse_number(value, kind, term) for value in wanted]
+        return lambda item, now: any(
+            _equals_as_displayed(get_value(item, now), expected, kind) for expected in numbers
+        )
 
     def test(item: Any, now: float) -> bool:
-        value = get(item, now)
+        value = get_value(item, now)
         if value is None or value == "":
-            return any(wish in _NOTHING for wish in wanted)
+            return any(expected in _EMPTY_VALUES for expected in wanted)
         text = str(value).lower()
-        return any(text.startswith(wish) if kind == "word" else wish in text for wish in wanted)
+        return any(text.startswith(expected) if kind == "word" else expected in text for expected in wanted)
 
     return test
 
 
-def check_values(locator: Locator, schema: Schema, words: Mapping[str, Collection[str]]) -> None:
-    """Raises LocatorError for a condition that no item can ever match.
+def check_values(locator: Locator, schema: Schema, choices: Mapping[str, Collection[str]]) -> None:
+    """Raises LocatorError for a term that can never match, such as `state:deda` or `cpuu > 80`.
 
-    This is a value that a column of known `words` never has (`none` among the words: it may be empty), or a
-    comparison with figures of something that is no column.
+    `choices` has the possible values of enumerated columns, including `none` if the column can be empty.
     """
-    before: Term | None = None
+    previous: Term | None = None
     for term in locator.terms:
-        if before is not None and before.kind == term.kind == "word" and term.value in ("=", *_ORDER):
-            at, column = before.pos + before.negated, before.value.lower()
-            if column not in schema:
-                raise LocatorError(at, _no_column(column, schema))
-            if (
-                schema[column].kind not in FIGURE_KINDS
-            ):  # a figure column here means that the user has quoted the comparison
-                raise LocatorError(at, f"{column} is not numeric; use {column}:value")
-        known = words.get(term.column, ()) if term.kind in ("match", "compare") else ()
-        if has_wildcard(term) or is_host_kind(term, schema):
-            known = ()
-        for value in split_values(term.value.lower()) if known else ():
-            starts = term.kind == "match" and value and any(word.startswith(value) for word in known)
-            if not starts and ("none" if value in _NOTHING else value) not in known:
-                *first, last = known
-                raise LocatorError(
-                    term.value_pos, f'{term.column} is never "{value}"; it is {", ".join(first)} or {last}'
-                )
-        before = term
+        if (
+            previous is not None
+            and previous.kind == term.kind == "word"
+            and term.value in ("=", *_COMPARISONS)
+        ):
+            _check_unparsed_comparison(previous, schema)
+        if term.kind in ("match", "compare") and not has_wildcard(term) and not is_host_kind(term, schema):
+            _check_choice(term, choices.get(term.column, ()))
+        previous = term
 
 
-_NOTHING = ("-", "–", "none", "unknown")
+def _check_unparsed_comparison(left: Term, schema: Schema) -> None:
+    """Raises LocatorError to explain why text such as `cpuu > 80` was parsed as search words."""
+    pos = left.pos + left.negated
+    column = left.value.lower()
+    if column not in schema:
+        raise LocatorError(pos, _unknown_column_message(column, schema))
+    # A numeric column only gets here if the user quoted the comparison on purpose.
+    if schema[column].kind not in FIGURE_KINDS:
+        raise LocatorError(pos, f"{column} is not numeric; use {column}:value")
+
+
+def _check_choice(term: Term, choices: Collection[str]) -> None:
+    if not choices:
+        return
+    for value in split_values(term.value.lower()):
+        if term.kind == "match" and value and any(choice.startswith(value) for choice in choices):
+            continue
+        normalised = "none" if value in _EMPTY_VALUES else value
+        if normalised not in choices:
+            *first, last = choices
+            raise LocatorError(
+                term.value_pos, f'{term.column} is never "{value}"; it is {", ".join(first)} or {last}'
+            )
+
+
+_EMPTY_VALUES = ("-", "–", "none", "unknown")
 _FLAGS: dict[str, bool | None] = {"yes": True, "true": True, "no": False, "false": False}
-_FLAGS |= dict.fromkeys(_NOTHING)
+_FLAGS |= dict.fromkeys(_EMPTY_VALUES)
 
 
 def figure_of(term: Term, kind: Kind) -> float:
-    """Returns the figure of a comparison, as the values of its column are. Raises LocatorError."""
-    return _figure(term.value, kind, term)
+    """Returns a comparison's number in the column's unit, such as 0.8 for `cpu>80`. Raises LocatorError if it is invalid."""
+    return _parse_number(term.value, kind, term)
 
 
-def _figure(text: str, kind: Kind, term: Term) -> float:
-    figure: float | None
+def _parse_number(text: str, kind: Kind, term: Term) -> float:
+    number: float | None
     try:
         if kind == "duration" or (term.column in MILLISECOND_COLUMNS and text.endswith("s")):
-            figure = duration_ms(text, None)
-        elif kind == "number" and (size := with_short_unit(text).upper())[-1:] in SUFFIXES:
-            figure = float(size[:-1]) * SUFFIXES[size[-1]]
+            number = duration_ms(text, None)
+        elif kind == "number":
+            size = with_short_unit(text).upper()
+            suffix = size[-1:]
+            number = float(size[:-1]) * SUFFIXES[suffix] if suffix in SUFFIXES else float(text)
         else:
-            figure = float(text.rstrip("%") if kind == "share" else text)
+            number = float(text.rstrip("%") if kind == "share" else text)
     except ValueError:
-        figure = None
-    if figure is None or figure != figure:
+        number = None
+    if number is None or number != number:  # only NaN differs from itself
         example = {"duration": "30s, 5m or 2d", "share": "80 (percent)"}.get(kind, "4")
         raise LocatorError(term.value_pos, f"{term.column} takes a value such as {example}")
-    return figure / 100 if kind == "share" else figure
+    return number / 100 if kind == "share" else number
 
 
-def _same(value: Value, wish: float | None, kind: Kind) -> bool:
-    """Compares as exactly as the screen shows: percent and seconds are rounded there."""
-    if value is None or wish is None or isinstance(value, str):
-        return value is None and wish is None
+def _equals_as_displayed(value: Value, expected: float | None, kind: Kind) -> bool:
+    """Tests for equality at the displayed precision: whole percent for shares, and whole seconds for durations."""
+    if value is None or expected is None or isinstance(value, str):
+        return value is None and expected is None
     if kind == "share":
-        return round(value * 100) == round(wish * 100)
-    return round(value / 1000) == round(wish / 1000) if kind == "duration" else value == wish
+        return round(value * 100) == round(expected * 100)
+    return round(value / 1000) == round(expected / 1000) if kind == "duration" else value == expected
 
 
 def _compare(term: Term, column: Field) -> Predicate[Any]:
-    get, kind, op = column.value, column.kind, term.op
+    """Compiles a term with a comparison operator, such as `cpu>80` or `name=web-1`."""
+    get_value = column.value
+    kind = column.kind
+    op = term.op
     if kind in ("text", "word", "flag"):
         if op != "=":
             raise LocatorError(
@@ -268,22 +293,22 @@ def _compare(term: Term, column: Field) -> Predicate[Any]:
         if kind == "flag":
             return _match(term, column)
         wanted = set(split_values(term.value.lower()))
-        return lambda item, now: str(get(item, now) or "").lower() in wanted
-    figure = _figure(term.value, kind, term)
+        return lambda item, now: str(get_value(item, now) or "").lower() in wanted
+    number = _parse_number(term.value, kind, term)
     if op == "=":
-        return lambda item, now: _same(get(item, now), figure, kind)
-    test = _ORDER[op]
+        return lambda item, now: _equals_as_displayed(get_value(item, now), number, kind)
+    test = _COMPARISONS[op]
 
     def compare(item: Any, now: float) -> bool:
-        value = get(item, now)
-        return isinstance(value, (int, float)) and test(value, figure)
+        value = get_value(item, now)
+        return isinstance(value, (int, float)) and test(value, number)
 
     return compare
 
 
-_ORDER: dict[str, Callable[[float, float], bool]] = {
-    ">": lambda a, b: a > b,
-    ">=": lambda a, b: a >= b,
-    "<": lambda a, b: a < b,
-    "<=": lambda a, b: a <= b,
+_COMPARISONS: dict[str, Callable[[float, float], bool]] = {
+    ">": operator.gt,
+    ">=": operator.ge,
+    "<": operator.lt,
+    "<=": operator.le,
 }

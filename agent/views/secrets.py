@@ -13,7 +13,9 @@ COLUMNS = (field("name", priority=0, role="name"), field("by", priority=1), fiel
 
 VIEW: PolledView[SecretRow] = list_view(
     SECRETS,
-    *(COLUMNS[0], field.mesh(), *COLUMNS[1:]),
+    COLUMNS[0],
+    field.mesh(),
+    *COLUMNS[1:],
     printed=COLUMNS,
     order=lambda row: row.name,
     empty=("no secrets", "`qd secrets set NAME` stores one for your programs"),

@@ -24,7 +24,7 @@ class ServiceMetric(NamedTuple):
     peak: Callable[[ServiceHour], float]
     text: Callable[[float], str]
     top: Callable[[float], tuple[float, str]]
-    """Returns a round top of the scale for the highest value, and its label."""
+    """Returns (maximum, label) for the y-axis, given the highest value."""
 
 
 def _cpu_text(share: float) -> str:

@@ -1,4 +1,4 @@
-"""Defines the table of `qd services`, and adds services to the rows of daemons."""
+"""Defines the table that `qd services` prints."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SIGNS = {
 }
 
 
-def _ailment(service: ListedService) -> str:
+def _bad_health(service: ListedService) -> str:
     """Returns the health of a running service that isn't healthy; else an empty string."""
     if service.state == "running" and service.health in ("unhealthy", "degraded"):
         return service.health or ""
@@ -35,14 +35,16 @@ def _ailment(service: ListedService) -> str:
 def service_key(row: Row) -> tuple[int, int, str, str]:
     """Sort key: problems first, then by kind, name and node."""
     service = typed_row(ListedService, row)
-    state = "restarting" if _ailment(service) else service.state
+    state = "restarting" if _bad_health(service) else service.state
     rank = STATES.index(state) if state in STATES else -1
     place = KINDS.index(service.kind) if service.kind in KINDS else len(KINDS)
     return rank, place, service.name, service.node or ""
 
 
 def distinct_services(rows: Sequence[Row]) -> list[Row]:
-    """Returns each service once: not for each agent of its host, nor as a daemon and as the unit that this adopts."""
+    """Removes duplicate services: those reported by several agents on one host, and daemons that only adopt a listed
+    unit.
+    """
     rows = once_per_host(rows)
     services = SERVICES.typed_rows(rows)
     adopted = {(service.node, service.wanted_as) for service in services if service.wanted_as}
@@ -54,13 +56,14 @@ def distinct_services(rows: Sequence[Row]) -> list[Row]:
 
 
 def _state(row: ServiceRow) -> str:
-    if ailment := _ailment(row.fields):
-        return f"{UNICODE.state('degraded')} {ailment}"
+    health = _bad_health(row.fields)
+    if health:
+        return f"{UNICODE.state('degraded')} {health}"
     state = row.fields.state or ""
     return f"{SIGNS.get(state, '?')} {state or formatting.UNKNOWN}"
 
 
-def _why(row: ServiceRow) -> str:
+def _reason_text(row: ServiceRow) -> str:
     wanted = row.fields.wanted_as
     return "; ".join(filter(None, (row.reason, f"wanted as {wanted}" if wanted else "")))
 
@@ -69,14 +72,15 @@ field: Fields[ServiceRow] = Fields(SERVICES)
 VIEW: PolledView[ServiceRow] = list_view(
     SERVICES,
     printed=(
-        *(
-            field("name", "SERVICE"),
-            field("state", cell=text_cell(_state)),
-            field("since_ms", "FOR"),
-            field("kind"),
-        ),
-        *(field("node"), field("cpu"), field("mem_bytes"), field("restarts")),
-        or_blank(text_column("why", "WHY", (3, 400), 0, _why, "its reason")),
+        field("name", "SERVICE"),
+        field("state", cell=text_cell(_state)),
+        field("since_ms", "FOR"),
+        field("kind"),
+        field("node"),
+        field("cpu"),
+        field("mem_bytes"),
+        field("restarts"),
+        or_blank(text_column("why", "WHY", (3, 400), 0, _reason_text, "its reason")),
     ),
 )
-"""Only the command uses it: the console shows services in the daemons view."""
+"""The view for `qd services` only. The console shows services in the daemons view."""

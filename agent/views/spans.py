@@ -1,4 +1,4 @@
-"""Builds lines of text pieces with a colour role each. Screens map roles to colours; text tables drop them."""
+"""Helpers for styled text. A line is a list of (text, colour role) spans, and the console's theme maps roles to colours."""
 
 from __future__ import annotations
 
@@ -25,29 +25,29 @@ def line_width(line: Iterable[Span]) -> int:
 
 
 def fit(line: Line, cells: int, role: str = "text") -> Line:
-    """Returns `line`, cut or filled to exactly `cells`."""
+    """Returns the line truncated or padded to exactly `cells`."""
     used = 0
-    out: Line = []
+    result: Line = []
     for text, span_role in line:
         size = width(text)
         if used + size > cells:
             text = head(text, cells - used)
             size = width(text)
             if text:
-                out.append((text, span_role))
+                result.append((text, span_role))
             used += size
             break
-        out.append((text, span_role))
+        result.append((text, span_role))
         used += size
     if used < cells:
-        out.append((" " * (cells - used), role))
-    return out
+        result.append((" " * (cells - used), role))
+    return result
 
 
 def merge_spans(line: Iterable[Span]) -> Iterator[Span]:
-    """Yields the line in as few pieces as possible: neighbours of one role are joined, and blanks join the
-    piece before them."""
-    run_text, role = "", ""
+    """Merges adjacent spans that have the same role. Unstyled whitespace is merged into the preceding span."""
+    run_text = ""
+    role = ""
     for text, next_role in line:
         if next_role == role or (next_role == "text" and text.isspace()):
             run_text += text
@@ -55,28 +55,28 @@ def merge_spans(line: Iterable[Span]) -> Iterator[Span]:
         else:
             if run_text:
                 yield run_text, role
-            run_text, role = text, next_role
+            run_text = text
+            role = next_role
     if run_text:
         yield run_text, role
 
 
 def changed_part(old: Line, new: Line, cells: int) -> tuple[int, Line]:
-    """Returns (x, pieces) to draw to turn one line into another, so that a slow connection carries no more
-    than that."""
-    head = tail = 0
-    most = min(len(old), len(new))
-    while head < most and old[head] == new[head]:
-        head += 1
-    x = line_width(new[:head])
+    """Returns (x, spans), the part of `new` that must be drawn over `old`. This saves bandwidth on slow connections."""
+    prefix = suffix = 0
+    max_common = min(len(old), len(new))
+    while prefix < max_common and old[prefix] == new[prefix]:
+        prefix += 1
+    x = line_width(new[:prefix])
     if x >= cells:
         return cells, []
-    while tail < most - head and old[-1 - tail] == new[-1 - tail]:
-        tail += 1
-    part = new[head : len(new) - tail]
+    while suffix < max_common - prefix and old[-1 - suffix] == new[-1 - suffix]:
+        suffix += 1
+    part = new[prefix : len(new) - suffix]
     size = line_width(part)
-    if size == line_width(old[head : len(old) - tail]) and x + size <= cells:
+    if size == line_width(old[prefix : len(old) - suffix]) and x + size <= cells:
         return x, part
-    return x, fit(new[head:], cells - x)
+    return x, fit(new[prefix:], cells - x)
 
 
 def justify(left: Line, right: Line, cells: int, role: str = "text") -> Line:
@@ -89,14 +89,14 @@ def justify(left: Line, right: Line, cells: int, role: str = "text") -> Line:
 
 def fit_pieces(pieces: Iterable[Line], cells: int, separator: Span) -> Line:
     """Returns as many whole pieces as fit into `cells`, in order. No piece is cut."""
-    out: Line = []
+    result: Line = []
     used = 0
     for piece in pieces:
-        size = line_width(piece) + (width(separator[0]) if out else 0)
+        size = line_width(piece) + (width(separator[0]) if result else 0)
         if used + size > cells:
             continue
-        if out:
-            out.append(separator)
-        out.extend(piece)
+        if result:
+            result.append(separator)
+        result.extend(piece)
         used += size
-    return out
+    return result

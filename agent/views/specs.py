@@ -19,7 +19,9 @@ def _state(row: SpecRow) -> str:
 
 field: Fields[SpecRow] = Fields(SPECS)
 COLUMNS = (
-    *(field("id", "", (26,), 3), field("at_ms", "AT", priority=0), field("by")),
+    field("id", "", (26,), 3),
+    field("at_ms", "AT", priority=0),
+    field("by"),
     or_blank(
         text_column(
             "state", "STATE", (8,), 0, _state, "`in force`, or `undone` if it was not confirmed in time"
@@ -30,7 +32,9 @@ COLUMNS = (
 
 VIEW: PolledView[SpecRow] = list_view(
     SPECS,
-    *(*COLUMNS[:2], field.mesh(), *COLUMNS[2:]),
+    *COLUMNS[:2],
+    field.mesh(),
+    *COLUMNS[2:],
     printed=COLUMNS,
     order=lambda row: -(row.at_ms or 0),
     empty=("no spec was applied", "`qd apply SPEC.toml` defines what a mesh runs"),

@@ -1,4 +1,4 @@
-"""Judges and words the state of a fleet, for `qd status` and for reports."""
+"""Evaluates and summarises the fleet's health, for `qd status` and scheduled reports."""
 
 from __future__ import annotations
 
@@ -24,39 +24,51 @@ from discovery.wording import counted
 
 STATUS_LISTS = tuple(LISTS[name] for name in (*WATCHED, ALERTS.name))
 SENTENCE_CELLS = 500
-"""Width of the sentence about a trouble; the terminal breaks the line."""
+"""Maximum width of a problem's description. The terminal wraps it if necessary."""
 
 
 class MeshLists(NamedTuple):
+    """The lists that were fetched from one mesh, by name."""
+
     lists: dict[str, Listing]
     unknown: list[ProblemLine]
     """A notice for each list that could not be read."""
 
     def note_unknown(self, name: str, mesh: str, error: QuarterdeckError) -> None:
-        rank = NOTED if isinstance(error, Refused) else WAITING  # an older agent, or a key that may not ask
+        """Records that a list couldn't be fetched."""
+        # A refusal is only a note: it means an older agent, or a key without permission.
+        rank = NOTED if isinstance(error, Refused) else WAITING
         self.unknown.append(notice(rank, "", f"{name} of mesh {mesh} are unknown: {error}", name))
 
 
 def fleet_problems(
     fleet: Fleet, meshes: Sequence[MeshLists], now_ms: float, *, for_scripts: bool = False
 ) -> list[ProblemLine]:
-    """Returns all troubles, the worst first. A list or a running node that gave no answer is a trouble, too."""
+    """Returns all problems, worst first, including lists that couldn't be fetched and live hosts that didn't respond."""
 
     def rows(name: str) -> list[Row]:
-        listings = [mesh.lists[name] for mesh in meshes if name in mesh.lists]
-        return [row for found in listings for row in (*found.rows, *LISTS[name].more_rows(found.more))]
+        merged: list[Row] = []
+        for mesh in meshes:
+            if name in mesh.lists:
+                merged += mesh.lists[name].rows
+                merged += LISTS[name].more_rows(mesh.lists[name].more)
+        return merged
 
-    found = [trouble for mesh in meshes for trouble in mesh.unknown]
-    silent = {name for mesh in meshes for name in mesh.lists.get(DAEMONS.name, Listing()).missing.silent}
-    if names := sorted(silent & {row.name for row in fleet.rows.values() if row.is_host and row.present}):
-        found.append(ProblemLine(WAITING, "degraded", tuple(names), "did not respond", "nodes"))
+    poll_problems: list[ProblemLine] = []
+    silent: set[str] = set()
+    for mesh in meshes:
+        poll_problems += mesh.unknown
+        silent.update(mesh.lists.get(DAEMONS.name, Listing()).missing.silent)
+    names = sorted(silent & {row.name for row in fleet.rows.values() if row.is_host and row.present})
+    if names:
+        poll_problems.append(ProblemLine(WAITING, "degraded", tuple(names), "did not respond", "nodes"))
     return overview(
         [*fleet.rows.values(), *fleet.away.values()],
         0.0,
         meshes=fleet.directory.rows,
         lists={name: LIST_VIEWS[name].items(rows(name), 0.0) for name in WATCHED},
         alerts=Alerts.read(rows(ALERTS.name)),
-        notes=[*ranked_notices(fleet, now_ms, "`qd update NODE`"), *found],
+        notes=[*ranked_notices(fleet, now_ms, "`qd update NODE`"), *poll_problems],
         for_scripts=for_scripts,
     )
 
@@ -65,16 +77,18 @@ def count_hosts(fleet: Fleet) -> int:
     return sum(row.is_host for row in {**fleet.away, **fleet.rows}.values())
 
 
-def verdict(fleet: Fleet, troubles: Sequence[ProblemLine]) -> str:
+def verdict(fleet: Fleet, problems: Sequence[ProblemLine]) -> str:
     """Returns `3 hosts: all healthy` or `3 hosts: 2 problems`."""
-    count = sum(len(trouble.cases) or 1 for trouble in troubles if not trouble.is_note)
-    words = counted(count, "problem") if count else all_healthy_text(troubles)
-    return f"{counted(count_hosts(fleet), 'host')}: {words}"
+    count = sum(len(problem.cases) or 1 for problem in problems if not problem.is_note)
+    summary = counted(count, "problem") if count else all_healthy_text(problems)
+    return f"{counted(count_hosts(fleet), 'host')}: {summary}"
 
 
 def gap_notes(fleet: Fleet, *, name_meshes: bool = False) -> list[str]:
-    """Returns a sentence for each reason why alerts may reach nobody, the worst first. The meshes are named if the fleet has
-    several, or with `name_meshes`."""
+    """Returns a sentence for each reason why alerts may not be delivered, worst first.
+
+    The sentences name the affected meshes if the fleet has several, or if `name_meshes` is set.
+    """
     if out_of_reach(fleet):
         return []
     meshes_by_gap: dict[AlertGap, list[str]] = {}
@@ -103,5 +117,5 @@ def _is_operators_mesh(fleet: Fleet, mesh: str) -> bool:
     return has_console and len(fleet.meshes()) > 1
 
 
-def plain_sentence(trouble: ProblemLine, cells: int = SENTENCE_CELLS) -> str:
-    return without_signs(line_text(trouble_sentence(trouble, cells)).replace("…", "..."))
+def plain_sentence(problem: ProblemLine, cells: int = SENTENCE_CELLS) -> str:
+    return without_signs(line_text(trouble_sentence(problem, cells)).replace("…", "..."))

@@ -1,24 +1,36 @@
-"""Writes the lines around a view: facts at a glance, and notices about trouble."""
+"""Formats the status texts around a view, and the notices about fleet-wide problems."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import takewhile
 
 from agent.core import formatting
 from agent.core.safe_text import clean, elide, width
 from agent.core.unanswered import mesh_source
+from agent.views.events import EventRow
 from agent.views.fleet import Fleet, PendingRollback
 from agent.views.glyphs import UNICODE, Glyphs
 from agent.views.meshes import MeshRow, impostor_text
 from agent.views.node_row import NodeRow
-from agent.views.overview import AWAY, DEAD, EXPIRED, IMPOSTOR, NOTED, AffectedObject, ProblemLine, notice
+from agent.views.overview import (
+    AWAY,
+    DEAD,
+    EXPIRED,
+    IMPOSTOR,
+    NOTED,
+    AffectedObject,
+    ProblemLine,
+    node_names_or_count,
+    notice,
+)
 from agent.views.problem_text import trouble_words
 from agent.views.table import Table
 from discovery.wording import counted, some_names
 
 NOTICE_MS = 600_000
-"""Milliseconds for which an incompatible peer or refused input is shown."""
+"""Time for which a notice about an incompatible peer or a rising error counter stays visible."""
 
 REJECT_TEXTS = {
     (
@@ -38,12 +50,12 @@ REJECT_TEXTS = {
     ),
     ("log_dropped",): ("lines of the agent's log dropped", "its reader is too slow"),
 }
-"""Texts for an agent's counters, by their codes: only those about which a person can do something."""
+"""Maps groups of an agent's error counters to (description, advice). Counters that need no action are omitted."""
 TEXTS_MAX = 2
 LOGINS_MIN = 3
-"""Number of refused logins that is worth a notice. A host that joins may knock before the others have heard of it."""
+"""Minimum number of refused logins for a notice. A joining host may be refused until its key has spread."""
 NODES_MAX = 3
-"""Number of nodes of an unconfirmed change that are named."""
+"""Maximum number of node names in a notice. With more nodes, only their count is shown."""
 
 
 def host_count(table: Table[NodeRow]) -> str:
@@ -51,82 +63,107 @@ def host_count(table: Table[NodeRow]) -> str:
     total = sum(row.is_host for row in table.items.values())
     is_filtered = bool(table.locator.terms or table.locator.mesh)
     shown = sum(table.items[key].is_host for key in table.order) if is_filtered else total
-    return f"{shown} of " * (shown != total) + counted(total, "host")
+    text = counted(total, "host")
+    return text if shown == total else f"{shown} of {text}"
 
 
 def build_text(fleet: Fleet) -> str:
-    """Returns `build 3c9a1f STALE` if the attached node runs an older version than the installed one; else nothing."""
+    """Returns `build 3c9a1f STALE` if the connected node runs an older version than is installed. Otherwise empty."""
     row = fleet.rows.get(fleet.my_id)
-    build = clean(fleet.me.get("build") if fleet.me else None) or (row and row.fields.build) or ""
-    return f"build {build[:6]} STALE" if row is not None and row.runs_old_code else ""
+    if row is None or not row.runs_old_code:
+        return ""
+    reported_build = clean(fleet.me.get("build")) if fleet.me else ""
+    build = reported_build or row.fields.build or ""
+    return f"build {build[:6]} STALE"
 
 
 def lease_text(mesh: MeshRow | None, now: float, glyphs: Glyphs = UNICODE, cells: int = 28) -> str:
-    """Returns `⚑ gateway.4f1a77 4s`, or what is wrong with the lease; empty for an unknown mesh."""
+    """Formats a mesh's publisher and lease status, as in `⚑ gateway.4f1a77 4s`. Empty if `mesh` is None."""
     if mesh is None:
         return ""
     lease = mesh.lease_text(now)
     if mesh.expired:
         return lease
-    return f"{glyphs.lease} {elide(mesh.publisher_short, cells - width(lease) - 3, glyphs.ellipsis)} {lease}".replace(
-        "  ", " "
-    )
+    publisher = elide(mesh.publisher_short, cells - width(lease) - 3, glyphs.ellipsis)
+    return f"{glyphs.lease} {publisher} {lease}".replace("  ", " ")
 
 
 def notices(fleet: Fleet, wall_ms: float, update_key: str = "u", now: float = 0.0) -> list[str]:
-    """Returns a sentence, with advice, for each trouble beyond single nodes, the worst first.
-
-    `now`: the viewer's clock, by which the meshes age.
-    """
+    """Returns the fleet-wide problems of `ranked_notices` as plain sentences."""
     return [
-        trouble_words(each) if each.names else each.what
-        for each in ranked_notices(fleet, wall_ms, update_key, now)
+        trouble_words(line) if line.names else line.what
+        for line in ranked_notices(fleet, wall_ms, update_key, now)
     ]
 
 
 def ranked_notices(
     fleet: Fleet, wall_ms: float, update_key: str = "u", now: float = 0.0
 ) -> list[ProblemLine]:
-    """Returns the same notices as troubles."""
-    found = []
-    meshes = sorted(fleet.directory.rows.values(), key=lambda m: m.name)
-    for mesh in meshes:
-        found += [
-            notice(IMPOSTOR, "meshes", mark.advice, f"another key publishes {mesh.name}")
-            for mark in mesh.marks(now)
-            if mark.word == "IMPOSTOR"
-        ]
-    incompatible: dict[str, str] = {}
-    impostors: dict[str, None] = {}
-    for event in reversed(fleet.events.items):
-        if event.at_ms is not None and wall_ms - event.at_ms > NOTICE_MS:
-            break
-        if event.kind == "wire.incompatible":
-            where = event.text("addr") or "at an unknown address"
-            incompatible.setdefault(
-                where, f"uses protocol {event.text('theirs') or '?'}, this one {event.text('ours') or '?'}"
-            )
-        elif event.kind == "mesh.impostor" and event.mesh not in fleet.directory.rows:
-            impostors.setdefault(event.mesh or "a mesh")
-    found += [
-        notice(IMPOSTOR, "events", impostor_text(name), f"another key publishes {name}") for name in impostors
+    """Returns the fleet-wide problems and notes, such as unreachable meshes and active silences, worst first.
+
+    `update_key` is the key or command that the advice suggests for updating a node.
+    """
+    meshes = sorted(fleet.directory.rows.values(), key=lambda mesh: mesh.name)
+    recent_events = list(
+        takewhile(
+            lambda event: event.at_ms is None or wall_ms - event.at_ms <= NOTICE_MS,
+            reversed(fleet.events.items),
+        )
+    )
+
+    lines = _impostor_notices(meshes, recent_events)
+    lines += _unreachable_meshes([mesh for mesh in meshes if mesh.expired], now)
+    lines += [_inaccessible_mesh(mesh) for mesh in meshes if mesh.text("access") and not mesh.expired]
+    lines += [notice(NOTED, "alerts", sentence, "an acked alert") for sentence in fleet.acked]
+    lines += [notice(NOTED, "alerts", sentence, "a silence") for sentence in fleet.silences]
+    lines += [notice(NOTED, "", sentence) for sentence in unconfirmed_texts(fleet.unconfirmed, now)]
+    lines += _backbone_notices(meshes, now)
+    incompatible = _incompatible_peer_notices(recent_events)
+    lines += incompatible
+    for summary, advice in _node_warnings(fleet, update_key, now, count_incompatible=not incompatible):
+        lines.append(notice(NOTED, "", f"{summary}: {advice}", summary))
+    return lines
+
+
+def _impostor_notices(meshes: Sequence[MeshRow], events: Sequence[EventRow]) -> list[ProblemLine]:
+    """Returns a notice for each mesh name that a different key publishes. Events cover the meshes that have no row."""
+    view_by_mesh = {mesh.name: "meshes" for mesh in meshes if mesh.impostors}
+    listed_names = {mesh.name for mesh in meshes}
+    for event in events:
+        if event.kind == "mesh.impostor" and event.mesh not in listed_names:
+            view_by_mesh.setdefault(event.mesh or "a mesh", "events")
+    return [
+        notice(IMPOSTOR, view, impostor_text(name), f"another key publishes {name}")
+        for name, view in view_by_mesh.items()
     ]
-    found += _unreachable_meshes([mesh for mesh in meshes if mesh.expired], now)
-    found += [_hidden_mesh(mesh) for mesh in meshes if mesh.text("access") and not mesh.expired]
-    found += [notice(NOTED, "alerts", sentence, "an acked alert") for sentence in fleet.acked]
-    found += [notice(NOTED, "alerts", sentence, "a silence") for sentence in fleet.silences]
-    found += [notice(NOTED, "", sentence) for sentence in unconfirmed_texts(fleet.unconfirmed, now)]
-    fallen = {m.advice: m.word for mesh in meshes for m in mesh.marks(now) if m.word == mesh.backbone_problem}
-    found += [notice(NOTED, "meshes", sentence, word) for sentence, word in fallen.items()]
-    for where, sentence in incompatible.items():
-        brief = f"incompatible node {where}"
-        found.append(notice(NOTED, "events", f"{brief} {sentence}: update the older one", brief))
-    of_nodes = _of_nodes(fleet, update_key, now, not incompatible)
-    return found + [notice(NOTED, "", f"{what}: {advice}", what) for what, advice in of_nodes]
+
+
+def _backbone_notices(meshes: Sequence[MeshRow], now: float) -> list[ProblemLine]:
+    """Returns a notice for each distinct problem with the transport between meshes."""
+    label_by_advice = {}
+    for mesh in meshes:
+        for mark in mesh.marks(now):
+            if mark.word == mesh.backbone_problem:
+                label_by_advice[mark.advice] = mark.word
+    return [notice(NOTED, "meshes", advice, label) for advice, label in label_by_advice.items()]
+
+
+def _incompatible_peer_notices(events: Sequence[EventRow]) -> list[ProblemLine]:
+    """Returns a notice for each address that uses an incompatible protocol. `events` must be sorted newest first."""
+    by_address: dict[str, ProblemLine] = {}
+    for event in events:
+        if event.kind != "wire.incompatible":
+            continue
+        address = event.text("addr") or "at an unknown address"
+        if address not in by_address:
+            brief = f"incompatible node {address}"
+            versions = f"uses protocol {event.text('theirs') or '?'}, this one {event.text('ours') or '?'}"
+            by_address[address] = notice(NOTED, "events", f"{brief} {versions}: update the older one", brief)
+    return list(by_address.values())
 
 
 def _unreachable_meshes(meshes: Sequence[MeshRow], now: float) -> list[ProblemLine]:
-    """Returns a problem for each unreachable mesh, or one for many."""
+    """Returns a line for each unreachable mesh, or one combined line if there are more than `TEXTS_MAX`."""
     cases = [
         AffectedObject(
             "", f"mesh {mesh.name} expired", "", mesh.name, _outage_text(mesh, now), mesh.age_ms(now)
@@ -150,65 +187,71 @@ def _outage_text(mesh: MeshRow, now: float) -> str:
     return f"mesh {mesh.name} is unreachable {extent}; check its network and hosts; {advice}"
 
 
-def _hidden_mesh(mesh: MeshRow) -> ProblemLine:
+def _inaccessible_mesh(mesh: MeshRow) -> ProblemLine:
     """Returns a note about a mesh that isn't known to be down, but whose hosts this machine can't query."""
-    what, reason = {
-        "connecting": ("is connecting", ""),
-        "refused": (
-            "refuses your key",
-            f"an admin can run `qd operators grant KEY.pub --role ROLE --mesh {mesh.name}`",
-        ),
-    }.get(mesh.text("access"), ("is unreachable", mesh.text("reason")))
+    match mesh.text("access"):
+        case "connecting":
+            status = "is connecting"
+            reason = ""
+        case "refused":
+            status = "refuses your key"
+            reason = f"an admin can run `qd operators grant KEY.pub --role ROLE --mesh {mesh.name}`"
+        case _:
+            status = "is unreachable"
+            reason = mesh.text("reason")
     name = mesh_source(mesh.name)
     case = AffectedObject("", name, "", mesh.name, reason, None)
     return ProblemLine(
-        AWAY, "degraded", (name,), what, "meshes", reason, "meshes", (case,), is_blind_spot=True
+        AWAY, "degraded", (name,), status, "meshes", reason, "meshes", (case,), is_blind_spot=True
     )
 
 
 def unconfirmed_texts(changes: Sequence[PendingRollback], now: float) -> list[str]:
     """Returns `copy /etc/motd on web-1 is undone in 4:12 unless confirmed` for each change, the most urgent first."""
-    found: dict[tuple[str, str, str], list[PendingRollback]] = {}
+    by_change: dict[tuple[str, str, str], list[PendingRollback]] = {}
     for row in sorted(changes, key=lambda row: row.ends_at):
-        found.setdefault((row.change.id, clean(row.change.op), clean(row.change.what)), []).append(row)
+        by_change.setdefault((row.change.id, clean(row.change.op), clean(row.change.what)), []).append(row)
     texts = []
-    for (_, op, what), rows in found.items():
-        names = sorted(clean(row.change.node) for row in rows)
-        where = ", ".join(names) if len(names) <= NODES_MAX else f"{len(names)} nodes"
+    for (_, op, subject), rows in by_change.items():
+        nodes = node_names_or_count([clean(row.change.node) for row in rows], NODES_MAX)
+        action = elide(" ".join(filter(None, (op, subject))), 60)
         left = formatting.countdown((rows[0].ends_at - now) * 1000)
-        texts.append(
-            f"{elide(' '.join(filter(None, (op, what))), 60)} on {where} is undone in {left} unless confirmed"
-        )
+        texts.append(f"{action} on {nodes} is undone in {left} unless confirmed")
     return texts
 
 
-def _of_nodes(fleet: Fleet, update_key: str, now: float, unnamed: bool) -> list[tuple[str, str]]:
-    """Returns (trouble, advice) for troubles that several nodes share, and for the attached agent's counters."""
-    found = []
+def _node_warnings(
+    fleet: Fleet, update_key: str, now: float, count_incompatible: bool
+) -> list[tuple[str, str]]:
+    """Returns (summary, advice) for incompatible nodes, clock skew, outdated agents and recent error counters."""
+    warnings = []
     rows = [row for row in fleet.rows.values() if row.may_need_notice]
-    marked = sum(row.fields.incompatible is True for row in rows)
-    if marked and unnamed:
-        found.append((counted(marked, "incompatible node"), "update the older ones"))
-    off: dict[str, list[str]] = {}
+    incompatible = sum(row.fields.incompatible is True for row in rows)
+    if incompatible and count_incompatible:
+        warnings.append((counted(incompatible, "incompatible node"), "update the older ones"))
+
+    names_by_skew: dict[str, list[str]] = {}
     for row in rows:
-        if skew := row.clock_trouble:
-            off.setdefault(skew, []).append(row.name)
-    for skew, names in off.items():
-        who = ", ".join(sorted(names)) if len(names) <= NODES_MAX else f"{len(names)} nodes"
-        found.append((f"{who}: {skew}", "check time synchronisation"))
+        skew = row.clock_trouble
+        if skew:
+            names_by_skew.setdefault(skew, []).append(row.name)
+    for skew, names in names_by_skew.items():
+        warnings.append((f"{node_names_or_count(names, NODES_MAX)}: {skew}", "check time synchronisation"))
+
     stale = sum(row.runs_old_code for row in rows)
     if stale:
-        nodes, which = ("1 node runs", "it") if stale == 1 else (f"{stale} nodes run", "them")
-        found.append(
-            (f"{nodes} an older version than installed", f":fleet stale shows {which}, {update_key} updates")
-        )
+        subject = "1 node runs" if stale == 1 else f"{stale} nodes run"
+        pronoun = "it" if stale == 1 else "them"
+        advice = f":fleet stale shows {pronoun}, {update_key} updates"
+        warnings.append((f"{subject} an older version than installed", advice))
+
     if fleet.counted_at is None or (now - fleet.counted_at) * 1000 <= NOTICE_MS:
-        found += reject_text(fleet.counters, fleet.counted_by)
-    return found
+        warnings += reject_text(fleet.counters, fleet.counted_by)
+    return warnings
 
 
 def out_of_reach(fleet: Fleet) -> ProblemLine | None:
-    """Returns the only trouble that a machine knows of when all of several hosts have fallen silent for it."""
+    """Returns a notice if the fleet has several hosts and this machine can't reach any of them. Otherwise returns None."""
     if fleet.unheard_ms is None:
         return None
     hosts = [row for row in {**fleet.away, **fleet.rows}.values() if row.is_host]
@@ -222,21 +265,21 @@ def out_of_reach(fleet: Fleet) -> ProblemLine | None:
 
 def silence_text(fleet: Fleet, now: float) -> str:
     """Returns the age of the data, for a banner."""
-    quiet = fleet.silence_ms(now)
-    return "no data yet" if quiet is None else f"data shown is {formatting.age(quiet)} old"
+    age_ms = fleet.silence_ms(now)
+    return "no data yet" if age_ms is None else f"data shown is {formatting.age(age_ms)} old"
 
 
 def reject_text(
     counters: Mapping[str, int], counted_by: Mapping[str, list[str]] = {}
 ) -> list[tuple[str, str]]:
-    """Returns `9 packets under another key dropped` and an explanation, for the highest counters."""
-    found = []
-    for codes, (what, advice) in REJECT_TEXTS.items():
+    """Returns (summary, advice) for the highest error counters. A summary reads like `9 logins refused on web-1`."""
+    warnings = []
+    for codes, (description, advice) in REJECT_TEXTS.items():
         count = sum(counters.get(code, 0) for code in codes)
         if count < (LOGINS_MIN if "login" in codes else 1):
             continue
         agents = sorted({clean(name) for code in codes for name in counted_by.get(code, ())})
         place = f" on {some_names(agents)}" if agents else ""
-        found.append((count, f"{count} {what}{place}", advice))
-    found.sort(key=lambda item: -item[0])
-    return [(text, advice) for _, text, advice in found[:TEXTS_MAX]]
+        warnings.append((count, f"{count} {description}{place}", advice))
+    warnings.sort(key=lambda item: -item[0])
+    return [(text, advice) for _, text, advice in warnings[:TEXTS_MAX]]

@@ -1,7 +1,4 @@
-"""Holds a table without a screen: its rows, order, columns, cursor and marks.
-
-Order and filter are kept: a change sorts again only if it moves a row.
-"""
+"""The model of a table, independent of any screen: its columns and their layout, and its rows, cursor and marks."""
 
 from __future__ import annotations
 
@@ -24,33 +21,33 @@ T = TypeVar("T")
 
 
 HIDDEN_FACT = "never"
-"""Fact that never holds, for columns that are only used in filters."""
+"""A value of `Column.needs` that is never satisfied, for columns that are hidden by default."""
 
 
 class CellContext(msgspec.Struct, frozen=True):
-    """Holds all that a cell depends on besides its row."""
+    """The inputs for rendering a cell, other than its row and width. `me` is the id of the connected node."""
 
     now: float = 0.0
     me: str = ""
     mesh: str | None = None
     glyphs: Glyphs = UNICODE
     facts: frozenset[str] = frozenset()
-    """Names for `Column.needs`, such as optional columns with content."""
+    """Names of the conditions that are true for the current rows, which `Column.needs` and `Column.urgent` refer to."""
     own_mesh: str = ""
-    """Mesh of the attached node."""
+    """Name of the connected node's mesh."""
     holders: Collection[str] = ()
     """Ids of the nodes that hold a mesh's lease."""
     search_text: str = ""
     """Text to highlight."""
     wall_ms: float | None = None
-    """Time by the wall clock. None writes every time with its date, for texts that are read later."""
+    """The current Unix time. If None, all times include their date, which suits output that is read later."""
     zoned: bool = False
-    """Write times with their zone."""
+    """True to include the time zone in times."""
     for_scripts: bool = False
-    """Keep the words that filters and earlier versions have."""
+    """True to use the stable wording that scripts and filters rely on, instead of the wording for screens."""
 
     def time_text(self, at_ms: float | None) -> str:
-        """Returns a Unix time as local `HH:MM:SS`, with its date unless that is clear."""
+        """Formats a Unix time as local `HH:MM:SS`, adding the date if the time alone would be ambiguous."""
         if self.wall_ms is None:
             return formatting.zoned_date(at_ms) if self.zoned else formatting.date(at_ms)
         return formatting.moment(at_ms, self.wall_ms)
@@ -68,21 +65,24 @@ class Column(Generic[T]):
     kind: Kind
     widths: tuple[int, ...]
     priority: int
-    """0 always stays; the highest is dropped first."""
+    """On a narrow screen, the columns with the highest numbers are dropped first. Priority 0 always stays."""
     cell: Callable[[T, CellContext, int], Line]
+    """Renders the cell, given the row, the context and the available width."""
     value: Callable[[T, float], Value]
+    """Returns the value for filtering and sorting, given the row and the current time."""
     about: str
     right: bool = False
+    """True to align the column to the right."""
     ideal: Callable[[T, CellContext], int] | None = None
-    """Returns the width that a row's content needs, at most the last of `widths`."""
+    """Returns the width of a row's content. If set, the column grows no wider than its content."""
     needs: str = ""
-    """Fact without which the column is left out, because it would be empty."""
+    """If set, the column is only shown while this name is in `CellContext.facts`."""
     urgent: str = ""
-    """Fact with which the column is dropped last of all that can be dropped."""
+    """While this name is in `CellContext.facts`, the column is promoted to priority 1."""
     group: str = ""
-    """Name of columns of one priority that are shown together or not at all."""
+    """Columns with the same group name are shown together or not at all. They must have the same priority."""
     grows: tuple[int, ...] = ()
-    """For each further width, the priority after whose columns it is used; by default after all."""
+    """The priority of each width after the first. By default, a column only widens after all columns are placed."""
     weight: Callable[[T], float] | None = None
     """Returns the sort value, if it isn't the column's own value."""
 
@@ -112,8 +112,8 @@ def hidden_column(key: str, kind: Kind, about: str, value: Callable[[T, float], 
 
 
 def shown_column(column: Column[T]) -> Column[T]:
-    """Returns a hidden column in a form that the table can show."""
-    figure = column.kind in ("number", "share", "duration", "flag")
+    """Gives a hidden column a title, widths and a cell, so that the user can add it to a table."""
+    is_fixed_width = column.kind in ("number", "share", "duration", "flag")
 
     def cell_text(item: T, now: float) -> str:
         value = column.value(item, now)
@@ -130,39 +130,39 @@ def shown_column(column: Column[T]) -> Column[T]:
     return replace(
         column,
         title=column.key.upper(),
-        widths=(max(4, len(column.key)),) if figure else (max(8, len(column.key)), 40),
+        widths=(max(4, len(column.key)),) if is_fixed_width else (max(8, len(column.key)), 40),
         cell=lambda item, context, cells: [
             (elide(cell_text(item, context.now), cells, context.glyphs.ellipsis), "text")
         ],
-        ideal=None if figure else lambda item, context: width(cell_text(item, context.now)),
-        right=figure,
+        ideal=None if is_fixed_width else lambda item, context: width(cell_text(item, context.now)),
+        right=is_fixed_width,
     )
 
 
 def select_columns(columns: Iterable[Column[T]], keys: Iterable[str]) -> list[Column[T]]:
-    """Returns the columns with these keys, in this order; the first stay longest. Unknown keys are skipped."""
-    known = {column.key: column for column in columns}
-    chosen = [known[key] for key in dict.fromkeys(keys) if key in known]
+    """Returns the columns with these keys, in this order and with decreasing importance. Unknown keys are skipped."""
+    by_key = {column.key: column for column in columns}
+    chosen = [by_key[key] for key in dict.fromkeys(keys) if key in by_key]
     return [
         replace(
             shown_column(column) if column.needs == HIDDEN_FACT else column,
-            priority=at,
+            priority=index,
             grows=(),
             needs="",
             urgent="",
             group="",
         )
-        for at, column in enumerate(chosen)
+        for index, column in enumerate(chosen)
     ]
 
 
 def text_cell(
-    of: Callable[[T], str], role: str = "text", cut: Callable[[str, int, str], str] = elide
+    get_text: Callable[[T], str], role: str = "text", cut: Callable[[str, int, str], str] = elide
 ) -> Callable[[T, CellContext, int], Line]:
-    """Returns a cell of one text, `–` if it is empty. `cut` shortens it."""
+    """Returns a cell renderer that shows `get_text(row)`, truncated by `cut`, or a dash if the text is empty."""
 
     def cell(item: T, context: CellContext, cells: int) -> Line:
-        text = of(item)
+        text = get_text(item)
         return [(cut(text, cells, context.glyphs.ellipsis), role)] if text else [(formatting.UNKNOWN, "soft")]
 
     return cell
@@ -173,7 +173,7 @@ def text_column(
     title: str,
     widths: tuple[int, ...],
     priority: int,
-    of: Callable[[T], str],
+    get_text: Callable[[T], str],
     about: str,
     *,
     role: str = "text",
@@ -181,22 +181,25 @@ def text_column(
     **options: Unpack[ColumnOptions[T]],
 ) -> Column[T]:
     """Returns a column that shows, filters and sorts by one text."""
-    made = Column(
-        key, title, "text", widths, priority, text_cell(of, role, cut), lambda item, now: of(item) or None, about,
-        ideal=(lambda item, context: width(of(item))) if len(widths) > 1 else None,
+    column = Column(
+        key, title, "text", widths, priority, text_cell(get_text, role, cut),
+        lambda item, now: get_text(item) or None, about,
+        ideal=(lambda item, context: width(get_text(item))) if len(widths) > 1 else None,
     )  # fmt: skip
-    return replace(made, **options)
+    return replace(column, **options)
 
 
 def time_column(
     at_ms: Callable[[T], float | None], priority: int, about: str, role: str = "text"
 ) -> Column[T]:
-    """Returns the column TIME. It has room for dates if a row needs one."""
+    """Returns a TIME column, which widens to include the date if a row needs it."""
 
     def cell(item: T, context: CellContext, cells: int) -> Line:
-        at = at_ms(item)
-        text = context.time_text(at)
-        return [(text.rjust(min(cells, DATED_CELLS)) if width(text) <= cells else formatting.clock(at), role)]
+        time_ms = at_ms(item)
+        text = context.time_text(time_ms)
+        return [
+            (text.rjust(min(cells, DATED_CELLS)) if width(text) <= cells else formatting.clock(time_ms), role)
+        ]
 
     return Column(
         "time", "TIME", "number", (8, DATED_CELLS), priority, cell, lambda item, now: at_ms(item), about,
@@ -216,8 +219,11 @@ class PlacedColumn(Generic[T]):
     width: int
 
 
-_LAST = 1000
-ROOMY_CELLS, MINOR_PRIORITY = 110, 7
+_LOWEST_PRIORITY = 1000
+ROOMY_CELLS = 110
+"""Minimum screen width at which `spaced_layout` tries two-cell gaps."""
+MINOR_PRIORITY = 7
+"""Columns with this priority number or higher may be dropped in favour of wider gaps."""
 
 
 def layout(
@@ -228,57 +234,86 @@ def layout(
     left: int = 3,
     gap: int = 1,
 ) -> list[PlacedColumn[T]]:
-    """Returns the columns that fit into `cells`: by priority at their minimum width, then each wider at its
-    turn.
+    """Chooses the columns that fit in `cells`, and returns them in their original order with positions and widths.
 
-    No column displaces one with a lower priority number. The order on screen is that of `columns`. Room that is
-    left over widens a gap of one cell.
+    Space is assigned by priority. At each priority, columns are first added at their minimum width, and then widened
+    according to `Column.grows`. `sample` has the rows whose content is measured.
     """
-    wanted = [column for column in columns if not column.needs or column.needs in context.facts]
-    items = list(sample)
+    candidates = [column for column in columns if not column.needs or column.needs in context.facts]
+    by_priority: dict[int, list[Column[T]]] = {_LOWEST_PRIORITY: []}
+    for column in candidates:
+        priority = min(column.priority, 1) if column.urgent in context.facts else column.priority
+        by_priority.setdefault(priority, []).append(column)
+        for growth_priority in column.grows:
+            by_priority.setdefault(growth_priority, [])
+
+    rows = list(sample)
     room = cells - left
-    chosen: dict[str, int] = {}
-    turns = {c.key: min(c.priority, 1) if c.urgent in context.facts else c.priority for c in wanted}
-    levels = sorted({_LAST, *turns.values()} | {turn for column in wanted for turn in column.grows})
-    for level in levels:
-        for column in wanted:
-            if turns[column.key] != level or column.key in chosen:
-                continue
-            together = (
-                [other for other in wanted if other.group == column.group] if column.group else [column]
-            )
-            need = sum(each.widths[0] + gap for each in together) - (0 if chosen else gap)
-            if need <= room:
-                chosen |= {each.key: each.widths[0] for each in together}
-                room -= need
-            elif level == 0 and room > 4:
-                chosen[column.key] = room - gap
-                room = 0
-        for column in wanted:
-            for at, target in enumerate(column.widths[1:]):
-                turn = column.grows[at] if at < len(column.grows) else _LAST
-                have = chosen.get(column.key)
-                if turn != level or have is None:
-                    continue
-                if column.ideal is not None:
-                    content = max((column.ideal(item, context) for item in items), default=have)
-                    target = max(have, min(target, content, have + room))
-                if have < target <= have + room:
-                    room -= target - have
-                    chosen[column.key] = target
+    widths: dict[str, int] = {}
+    for priority in sorted(by_priority):
+        for column in by_priority[priority]:
+            room -= _add_column(column, candidates, widths, room, gap)
+        room = _widen_columns(candidates, priority, widths, room, context, rows)
+
+    if gap == 1 and room >= len(widths):
+        gap = 2
     placed = []
-    x, gap = left, 2 if gap == 1 and room >= len(chosen) else gap
-    for column in wanted:
-        if column.key in chosen:
-            placed.append(PlacedColumn(column, x, chosen[column.key]))
-            x += chosen[column.key] + gap
+    x = left
+    for column in candidates:
+        if column.key in widths:
+            placed.append(PlacedColumn(column, x, widths[column.key]))
+            x += widths[column.key] + gap
     return placed
+
+
+def _add_column(
+    column: Column[T], candidates: Sequence[Column[T]], widths: dict[str, int], room: int, gap: int
+) -> int:
+    """Adds a column and the rest of its group to `widths`, if they fit in `room`. Returns the number of cells used."""
+    if column.key in widths:
+        return 0  # already added with its group
+
+    group = [other for other in candidates if other.group == column.group] if column.group else [column]
+    required = sum(member.widths[0] + gap for member in group)
+    if not widths:
+        required -= gap  # the first column has no gap before it
+    if required <= room:
+        widths.update((member.key, member.widths[0]) for member in group)
+        return required
+    if column.priority == 0 and room > 4:  # an essential column is narrowed rather than dropped
+        widths[column.key] = room - gap
+        return room
+    return 0
+
+
+def _widen_columns(
+    columns: Sequence[Column[T]],
+    priority: int,
+    widths: dict[str, int],
+    room: int,
+    context: CellContext,
+    rows: Sequence[T],
+) -> int:
+    """Updates `widths` for the columns that may grow at this priority. Returns the remaining room."""
+    for column in columns:
+        for step, target in enumerate(column.widths[1:]):
+            step_priority = column.grows[step] if step < len(column.grows) else _LOWEST_PRIORITY
+            current = widths.get(column.key)
+            if step_priority != priority or current is None:
+                continue
+            if column.ideal is not None:  # such a column can also grow by part of a step
+                content = max((column.ideal(row, context) for row in rows), default=current)
+                target = min(target, content, current + room)
+            if current < target <= current + room:
+                room -= target - current
+                widths[column.key] = target
+    return room
 
 
 def spaced_layout(
     columns: Sequence[Column[T]], cells: int, context: CellContext, sample: Sequence[T]
 ) -> list[PlacedColumn[T]]:
-    """Returns the columns two cells apart on a wide screen, unless that leaves out more than minor ones."""
+    """Like `layout`, but uses two-cell gaps on a wide screen, unless that would drop an important column."""
     if cells >= ROOMY_CELLS:
         placed = layout(columns, cells, context, sample, gap=2)
         shown = {place.column.key for place in placed}
@@ -290,7 +325,7 @@ def spaced_layout(
 
 @dataclass
 class Table(Generic[T]):
-    """Holds rows by id, filtered and sorted by a locator. Cursor and marks follow their rows."""
+    """Rows by id, filtered and sorted by a locator. The cursor and marks stay with their rows when the order changes."""
 
     columns: Sequence[Column[T]]
     search: Callable[[T], str]
@@ -309,7 +344,7 @@ class Table(Generic[T]):
     chosen_columns: Sequence[Column[T]] | None = None
     """Columns that the user chose, in that order; None for the view's own."""
     is_routine: Callable[[T], bool] | None = None
-    """Returns True for rows that are folded away, unless `unfolded` is set or a filter is typed."""
+    """Returns True for rows that are hidden by default. Setting `unfolded` or a filter shows them."""
     unfolded: bool = False
 
     def __post_init__(self) -> None:
@@ -327,16 +362,15 @@ class Table(Generic[T]):
         return self._filter is None or self._filter(item, now)
 
     def set_locator(self, locator: Locator, now: float) -> None:
-        """Filters and sorts by another locator. After a LocatorError nothing has changed."""
+        """Applies a locator's filter and sort order. Raises LocatorError, changing nothing, if the filter is invalid."""
         accepts = compile_filter(locator, self.schema, self.search, self.tags)
-        if self.cursor in self.index and (locator.terms, locator.mesh) != (
-            self.locator.terms,
-            self.locator.mesh,
-        ):
+        filter_changed = locator.terms != self.locator.terms or locator.mesh != self.locator.mesh
+        if self.cursor in self.index and filter_changed:
             self.cursor_moved = True  # a row found by a filter keeps the cursor when the filter is removed
         self.locator = locator
         self._filter = accepts
-        if self.is_folded and (is_routine := self.is_routine) is not None:
+        is_routine = self.is_routine
+        if self.is_folded and is_routine is not None:
             self._filter = lambda item, now: not is_routine(item) and (accepts is None or accepts(item, now))
         self.rebuild(now)
 
@@ -345,44 +379,57 @@ class Table(Generic[T]):
         return self.is_routine is not None and not self.unfolded and not self.locator.terms
 
     def fold(self, is_routine: Callable[[T], bool]) -> None:
-        """Leaves out routine rows from now on."""
+        """Hides the rows for which `is_routine` returns True, until the user unfolds the table or sets a filter."""
         self.is_routine = is_routine
         self.set_locator(self.locator, 0.0)
 
     @property
     def depends_on_time(self) -> bool:
-        """True if filter or order use the clock, so that they change without news."""
+        """True if the filter or sort order uses a duration, so that the result can change without new data."""
         used = [term.column for term in self.locator.terms] + [column for column, _ in self.locator.sort]
         return any(column in self.schema and self.schema[column].kind == "duration" for column in used)
 
     def rebuild(self, now: float) -> None:
         """Filters and sorts all rows."""
-        accepts, items, key = self._filter, self.items, self.default_key
-        # Starts from the last order, because Python sorts a nearly sorted list in one pass.
-        known = [node for node in self._default_order if node in items]
-        if len(known) != len(items):
-            have = set(known)
-            known += [node for node in items if node not in have]
-        keys = {node: key(items[node]) for node in known}
-        known.sort(key=keys.__getitem__)
-        self._default_order = known
+        accepts = self._filter
+        items = self.items
+        keys = self._sort_by_default_key()
         if accepts is None:
-            self._keys, self.order = keys, list(known)
+            self.order = list(self._default_order)
+            self._keys = keys
         else:
-            self.order = [node for node in known if accepts(items[node], now)]
-            self._keys = {node: keys[node] for node in self.order}
+            self.order = [row_id for row_id in self._default_order if accepts(items[row_id], now)]
+            self._keys = {row_id: keys[row_id] for row_id in self.order}
+
         if self.locator.sort:
             self._keys = {
-                node: (k, self._sort_values(self.items[node], now)) for node, k in self._keys.items()
+                row_id: (key, self._sort_values(items[row_id], now)) for row_id, key in self._keys.items()
             }
-            for by, down in sort_key(self.locator, self.schema, now):
-                self.order.sort(key=lambda node: by(self.items[node]), reverse=down)
-        self.marks.intersection_update(self.items)
+            for column_key, descending in sort_key(self.locator, self.schema, now):
+                self.order.sort(key=lambda row_id: column_key(items[row_id]), reverse=descending)
+        self.marks.intersection_update(items)
         self._order_changed()
+
+    def _sort_by_default_key(self) -> dict[str, Any]:
+        """Updates `_default_order`, and returns each row's default sort key by id."""
+        items = self.items
+        # Starts from the last order, because Python sorts a nearly sorted list in one pass.
+        row_ids = [row_id for row_id in self._default_order if row_id in items]
+        if len(row_ids) != len(items):
+            existing = set(row_ids)
+            row_ids += [row_id for row_id in items if row_id not in existing]
+        default_key = self.default_key
+        keys = {row_id: default_key(items[row_id]) for row_id in row_ids}
+        row_ids.sort(key=keys.__getitem__)
+        self._default_order = row_ids
+        return keys
 
     def _sort_values(self, item: T, now: float) -> tuple[Value, ...]:
         fields = (self.schema[column] for column, _ in self.locator.sort)
-        return tuple(f.value(item, now) if f.weight is None else f.weight(item) for f in fields)
+        return tuple(
+            sort_field.value(item, now) if sort_field.weight is None else sort_field.weight(item)
+            for sort_field in fields
+        )
 
     def _order_changed(self) -> None:
         self.revision += 1
@@ -397,62 +444,80 @@ class Table(Generic[T]):
         self._last_index = self.index[self.cursor]
 
     def apply_changes(self, changed: Collection[str], gone: Collection[str], now: float) -> bool:
-        """Applies changes of some rows. Returns True if lines moved."""
+        """Updates the order after the rows with these ids changed or were removed. Returns True if lines may have moved."""
         self.marks.difference_update(gone)
-        if self.depends_on_time or (gone and not self.index.keys().isdisjoint(gone)):
+        needs_rebuild = self.depends_on_time or (gone and not self.index.keys().isdisjoint(gone))
+        new_keys = None if needs_rebuild else self._changed_sort_keys(changed, now)
+        if new_keys is None:
             self.rebuild(now)
             return True
-        accepts, keys, taller = self._filter, self._keys, False
-        items, index, starts = self.items, self.index, self._starts
-        has_moved = False
-        for node in changed:
-            item = items.get(node)
-            shown = item is not None and (accepts is None or accepts(item, now))
-            if shown != (node in keys):
-                self.rebuild(now)
-                return True
-            if item is None or not shown:
-                continue
-            key: Any = self.default_key(item)
-            if self.locator.sort:
-                key = (key, self._sort_values(item, now))
-            if key != keys[node]:
-                if self.locator.sort:
-                    self.rebuild(now)
-                    return True
-                keys[node] = key
-                has_moved = True
-            if starts is not None and not taller:
-                at = index[node]
-                taller = starts[at + 1] - starts[at] != self.height(item)
-        if has_moved:  # much cheaper than `rebuild`, which filters all rows and computes their keys
-            self.order = sorted(self.order, key=keys.__getitem__)
+
+        if new_keys:  # much cheaper than `rebuild`, which filters all rows and computes their keys
+            self._keys.update(new_keys)
+            self.order = sorted(self.order, key=self._keys.__getitem__)
             self._order_changed()
             return True
-        if taller:
+
+        if self._has_new_heights(changed):
             self._starts = None
             self.revision += 1
-        return taller
+            return True
+        return False
+
+    def _changed_sort_keys(self, changed: Collection[str], now: float) -> dict[str, object] | None:
+        """Returns the sort keys that differ from the cached ones, by row id, or None if the table must be rebuilt."""
+        accepts = self._filter
+        keys = self._keys
+        new_keys = {}
+        for row_id in changed:
+            item = self.items.get(row_id)
+            is_visible = item is not None and (accepts is None or accepts(item, now))
+            if is_visible != (row_id in keys):
+                return None  # the row appears or disappears
+            if item is None or not is_visible:
+                continue
+
+            key = self.default_key(item)
+            if self.locator.sort:
+                if (key, self._sort_values(item, now)) != keys[row_id]:
+                    return None  # only `rebuild` can apply a custom sort order
+            elif key != keys[row_id]:
+                new_keys[row_id] = key
+        return new_keys
+
+    def _has_new_heights(self, changed: Collection[str]) -> bool:
+        starts = self._starts
+        if starts is None:
+            return False
+        index = self.index
+        for row_id in changed:
+            position = index.get(row_id)
+            if position is not None and starts[position + 1] - starts[position] != self.height(
+                self.items[row_id]
+            ):
+                return True
+        return False
 
     def heights_changed(self) -> None:
-        """Notes that `height` returns other values from now on."""
+        """Invalidates the cached line positions. Call this when the `height` function's results change."""
         self._starts = None
 
     # -- lines
 
     @property
     def index(self) -> dict[str, int]:
-        """Position by id."""
+        """The position of each visible row in `order`, by id."""
         if self._index is None:
-            self._index = {node: at for at, node in enumerate(self.order)}
+            self._index = {row_id: position for position, row_id in enumerate(self.order)}
         return self._index
 
     @property
     def starts(self) -> list[int]:
         """First line of each row; the last entry is the number of lines."""
         if self._starts is None:
-            height, items = self.height, self.items
-            self._starts = list(accumulate((height(items[node]) for node in self.order), initial=0))
+            height = self.height
+            items = self.items
+            self._starts = list(accumulate((height(items[row_id]) for row_id in self.order), initial=0))
         return self._starts
 
     @property
@@ -464,49 +529,54 @@ class Table(Generic[T]):
         starts = self.starts
         if not 0 <= y < starts[-1]:
             return None
-        at = bisect_right(starts, y) - 1
-        return self.order[at], y - starts[at]
+        position = bisect_right(starts, y) - 1
+        return self.order[position], y - starts[position]
 
-    def span(self, node: str) -> tuple[int, int] | None:
+    def span(self, row_id: str) -> tuple[int, int] | None:
         """Returns (first line, height) of a row; None if it isn't shown."""
-        at = self.index.get(node)
-        return None if at is None else (self.starts[at], self.starts[at + 1] - self.starts[at])
+        position = self.index.get(row_id)
+        return (
+            None
+            if position is None
+            else (self.starts[position], self.starts[position + 1] - self.starts[position])
+        )
 
     # -- cursor and marks
 
-    def move(self, by: int) -> None:
+    def move(self, delta: int) -> None:
         """Moves the cursor by this number of rows, stopping at both ends."""
-        self.move_to((self.index.get(self.cursor or "", 0)) + by)
+        self.move_to((self.index.get(self.cursor or "", 0)) + delta)
 
-    def move_to(self, at: int) -> None:
+    def move_to(self, position: int) -> None:
         if self.order:
             self.cursor_moved = True
-            self._last_index = max(0, min(len(self.order) - 1, at))
+            self._last_index = max(0, min(len(self.order) - 1, position))
             self.cursor = self.order[self._last_index]
 
-    def select(self, node: str) -> bool:
+    def select(self, row_id: str) -> bool:
         """Puts the cursor on a row. Returns False if it isn't shown."""
-        if node not in self.index:
+        if row_id not in self.index:
             return False
-        self.move_to(self.index[node])
+        self.move_to(self.index[row_id])
         return True
 
     @property
     def current(self) -> T | None:
         return self.items.get(self.cursor) if self.cursor is not None and self.cursor in self.index else None
 
-    def toggle(self, node: str) -> None:
+    def toggle(self, row_id: str) -> None:
         """Marks or unmarks one row."""
-        self.marks ^= {node}
+        self.marks ^= {row_id}
 
-    def mark_all(self, leave_out: Callable[[T], bool] = lambda row: False) -> None:
-        """Marks all rows that the filter shows, except those to leave out; if they are all marked, unmarks everything."""
-        shown = {node for node in self.order if not leave_out(self.items[node])}
+    def mark_all(self, exclude: Callable[[T], bool] = lambda row: False) -> None:
+        """Marks all visible rows except those matching `exclude`. If they are already marked, clears all marks."""
+        shown = {row_id for row_id in self.order if not exclude(self.items[row_id])}
         self.marks = set() if shown and shown <= self.marks else self.marks | shown
 
     def targets(self) -> list[T]:
-        """Returns the rows for an op: the marked ones, shown rows first; without marks the one under the cursor."""
-        if self.marks:
-            hidden = sorted(self.marks - set(self.order))
-            return [self.items[node] for node in [n for n in self.order if n in self.marks] + hidden]
-        return [] if self.current is None else [self.current]
+        """Returns the rows that an operation applies to: the marked ones, visible first, or else the row at the cursor."""
+        if not self.marks:
+            return [] if self.current is None else [self.current]
+        visible = [row_id for row_id in self.order if row_id in self.marks]
+        hidden = sorted(self.marks - set(self.order))
+        return [self.items[row_id] for row_id in visible + hidden]

@@ -1,4 +1,4 @@
-"""The views that have a key in the console. The first screen is drawn from this, before any view is imported."""
+"""The console's tabs and their shortcut keys. This module has no imports, so the first screen can be drawn early."""
 
 TABS = {
     "fleet": ("1", "Fleet"),
@@ -18,9 +18,9 @@ TABS = {
     "jobs": ("J", "Jobs"),
     "changes": ("H", "Changes"),
 }
-"""Key and title by view. Any other view is opened by its name."""
+"""(shortcut key, title) by view name. Other views are opened by typing their name."""
 
 BAR = ("fleet", "map", "alerts", "daemons", "checks", "disks", "patches", "jobs", "events", "meshes")
-"""The views that have a tab, in the order of their use."""
+"""The views in the tab bar, most frequently used first."""
 ON_DEMAND = frozenset({"checks", "jobs", "meshes"})
 """Views whose tab is hidden while they are empty. Their keys always work."""

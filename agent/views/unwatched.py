@@ -1,4 +1,4 @@
-"""Lists what can't be seen now, the lost things first."""
+"""Defines the view of monitoring gaps. Sources that used to work come first."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Describes a view: its rows, its columns, and a table that works without a screen."""
+"""Declares `ViewSpec`, which defines a view's rows, columns and order independently of any screen."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ from agent.views.tabs import TABS
 
 Docs = Iterable[Mapping[str, object]]
 """Rows in their wire form."""
+UNLIMITED_CELLS = 4096
+"""A column width at which no text is truncated."""
 EXPLANATION = "REASON"
-"""Title of the column for the line that the console shows below a row."""
+"""Heading of the extra column in text output that holds each row's `detail`."""
 
 
 class ViewRow(Protocol):
@@ -40,29 +42,29 @@ P = TypeVar("P", bound=PolledRow)
 
 @dataclass(frozen=True, kw_only=True)
 class ViewSpec(Generic[T]):
-    """The console, `qd view`, the commands that list, and alerts all use the same one."""
+    """The definition of a view, shared by the console, `qd view`, list commands and alert rules."""
 
     name: str
     about: str
     columns: tuple[Column[T], ...]
     hidden: tuple[Column[T], ...] = ()
     values: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """All values that some columns can have."""
+    """The possible values of each enumerated column, for validating filters."""
     items: Callable[[Iterable[Any], float], list[T]]
     """Builds the rows from their wire form, whose type differs from view to view."""
     order: Callable[[T], object]
     facts: Callable[[list[T], str], frozenset[str]]
-    """Returns the optional columns that have content, for the rows and the id of the attached node."""
+    """Returns the `Column.needs` names that apply, given the rows and the id of the connected node."""
     tags: Callable[[T], Mapping[str, str]] = lambda item: {}
     detail: Callable[[T, float], str] | None = None
     """Returns the line below a row, which explains its state."""
     height: Callable[[T], int] = lambda item: 1
     text_columns: Callable[[list[T], str], list[Column[T]]] | None = None
-    """Returns the columns for scripts and files, where these aren't those of the console."""
+    """Selects the columns for text output, if they differ from the console's."""
 
     @property
     def key(self) -> str:
-        """Its key in the console; empty if it has none."""
+        """The view's shortcut key in the console, or an empty string."""
         return TABS[self.name][0] if self.name in TABS else ""
 
     @property
@@ -71,7 +73,7 @@ class ViewSpec(Generic[T]):
 
     @property
     def schema(self) -> Schema:
-        """Columns, as filters use them."""
+        """The columns that filters and sorting can use, by key, including hidden ones."""
         return {column.key: column.schema for column in (*self.columns, *self.hidden)}
 
     def new_table(self) -> Table[T]:
@@ -87,7 +89,7 @@ class ViewSpec(Generic[T]):
         check_columns(locator, table.schema)
         table.items = {item.id: item for item in self.items(documents, now)}
         table.set_locator(locator, now)
-        return [table.items[node] for node in table.order]
+        return [table.items[row_id] for row_id in table.order]
 
     def shown_columns(self, items: Sequence[T], me: str = "") -> list[Column[T]]:
         """Returns the columns that have content."""
@@ -107,14 +109,16 @@ class ViewSpec(Generic[T]):
         zoned: bool = False,
         wall_ms: float | None = None,
     ) -> tuple[list[str], list[list[str]]]:
-        """Returns the titles, and a list of texts for each row; nothing is cut. `columns`: by default those that have
-        content. `explained`: the last column is the line that the console shows below a row. `zoned`: times have
-        their zone. `wall_ms`: the time now, without which every time has its date."""
+        """Formats rows as plain text, and returns (headings, rows of cells).
+
+        `columns` defaults to the columns with content. `explained` adds a last column with each row's `detail`, and
+        `zoned` adds the time zone to times. Times include their date unless `wall_ms`, the current time, is given.
+        """
         facts = self.facts(list(items), me)
         context = CellContext(now, me, None, facts=facts, zoned=zoned, wall_ms=wall_ms, for_scripts=True)
         shown = columns or self.shown_columns(items, me)
         titles = [column.title or column.key.upper() for column in shown]
-        rows = [[_cell(column, item, context) for column in shown] for item in items]
+        rows = [[_cell_text(column, item, context) for column in shown] for item in items]
         details = [self.detail(item, now) for item in items] if explained and self.detail else []
         if any(details):
             titles.append(EXPLANATION)
@@ -131,38 +135,43 @@ class ViewSpec(Generic[T]):
     def select_documents(
         self, documents: Docs, locator: Locator, now: float = 0.0
     ) -> list[Mapping[str, object]]:
-        """Returns the documents that the locator selects, in its order."""
+        """Like `select_rows`, but returns the rows in their wire form, for JSON output."""
         return [item.data for item in self.select_rows(documents, locator, now)]
 
 
 @dataclass(frozen=True, kw_only=True)
 class PolledView(ViewSpec[P]):
-    """A view whose rows the console asks for while it is shown. `list_view` makes one for a list."""
+    """A view whose rows the console polls while the view is visible. `list_view` builds one from a `ListSpec`."""
 
     of: ListSpec | None = None
-    """None for the audit, which is read page by page."""
+    """The list that supplies the rows. None for the audit view, which uses its own paginated request."""
     model: Callable[[], PolledRows[P]]
     noun: tuple[str, str]
-    """One row, and several."""
+    """The singular and plural noun for a row, such as `("process", "processes")`."""
     every_s: int = 5
     lead: Callable[[P, CellContext], Line] = lambda item, context: [(context.glyphs.bullet, "dim")]
-    """Returns the sign in front of a row."""
+    """Returns the icon in front of a row."""
     summary: Callable[[list[P]], Line] = lambda items: []
-    """Returns what the title says of all rows."""
+    """Summarises the rows for the view's title, as in `3 firing`."""
     empty: tuple[str, ...] = ()
-    """Lines for a view without rows. Commands stand in backticks."""
+    """The lines that the console shows if there are no rows. Commands are enclosed in backticks."""
     printed: tuple[Column[P], ...] = ()
-    """Columns of its command, which then keeps the order of the answer. By default it prints the view."""
+    """Columns for the list's CLI command, which then prints rows in response order. If empty, the view's own are used."""
     footnotes: Callable[[list[P]], list[str]] = lambda items: []
-    """Returns lines that its command prints below the table."""
+    """Returns the lines that the list's CLI command prints below the table."""
     none: str = ""
-    """The line that its command prints if there are no rows."""
+    """The message that the list's CLI command prints if there are no rows."""
 
 
 AnyView = ViewSpec[Any]
 """A view that is chosen by name at run time. Its rows are only read through its columns."""
 
 
-def _cell(column: Column[T], item: T, context: CellContext) -> str:
-    cells = column.widths[0] if column.key == "cpu" else 4096 if column.ideal else column.widths[-1]
+def _cell_text(column: Column[T], item: T, context: CellContext) -> str:
+    if column.key == "cpu":
+        cells = column.widths[0]  # any extra width would only hold the dashboard's sparkline
+    elif column.ideal:
+        cells = UNLIMITED_CELLS
+    else:
+        cells = column.widths[-1]
     return " ".join(line_text(column.cell(item, context, cells)).split())

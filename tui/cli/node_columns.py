@@ -12,6 +12,7 @@ from agent.views.glyphs import UNICODE
 from agent.views.node_row import NodeRow
 from agent.views.spans import line_text
 from agent.views.table import CellContext
+from agent.views.view_spec import UNLIMITED_CELLS
 
 PIPED_ORDER = (
     "name", "state", "since", "kind", "cpu", "mem", "disk", "rtt", "addr", "build", "age",
@@ -38,7 +39,6 @@ TERMINAL_ORDER = (
 PREFERRED_EXTRAS = ("patches", "security_patches", "reboot_needed")
 """The columns that get a terminal's spare width first."""
 GAP_CELLS = 2
-UNLIMITED_CELLS = 4096
 
 
 def _state_text(state: str, label: str) -> str:

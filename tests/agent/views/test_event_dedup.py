@@ -45,7 +45,7 @@ def test_events_of_a_flapping_node_are_all_kept() -> None:
 
 
 def test_late_event_is_sorted_in_within_the_limit() -> None:
-    log = RecentEvents(kept=3)
+    log = RecentEvents(capacity=3)
     log.extend([event("a", 1), event("b", 3), event("c", 5)])
     log.extend([event("late", 4), event("too.late", 2)])
     assert [item.kind for item in log.items] == ["b", "late", "c"]

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 import agent
 from agent.core.safe_text import clean
-from agent.views.event_text import _MADE, KIND_TEXTS
+from agent.views.event_text import _FORMATTERS, KIND_TEXTS
 from agent.views.events import EventRow
 
 NODE = "alpha.broker.1"
@@ -89,5 +89,5 @@ def test_every_kind_of_event_has_a_text_of_its_own() -> None:
     kinds = {kind for text in sources for kind in re.findall(r'emit\(\s*"([a-z_]+\.[a-z_]+)"', text)}
     assert len(kinds) > 40
     states = {"node.changed", "node.joined", "node.state_changed"}
-    made = {kind for kind in kinds if {kind, kind.partition(".")[0]} & _MADE.keys()}
+    made = {kind for kind in kinds if {kind, kind.partition(".")[0]} & _FORMATTERS.keys()}
     assert kinds - made - KIND_TEXTS.keys() == states

@@ -319,7 +319,7 @@ def test_changes_of_one_paint_are_taken_together() -> None:
 
 
 def test_event_log_is_bounded_and_numbers_go_on() -> None:
-    log = RecentEvents(kept=3)
+    log = RecentEvents(capacity=3)
     log.extend(events()[:2])
     log.extend(events()[:4])
     assert [e.key for e in log.items] == [1, 2, 3] and log.next_key == 4
