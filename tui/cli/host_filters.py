@@ -36,7 +36,7 @@ async def warn_of_unknown_exclusions(resolver: TargetResolver, verb: str, locato
     exclusions = [term for term in locator.terms if term.negated and term.column in ("node", "name")]
     if not exclusions:
         return
-    rows = (await all_nodes(await resolver.first()))["rows"]
+    rows = (await all_nodes(await resolver.primary_client()))["rows"]
     for term in exclusions:
         for name in split_values(term.value):
             excluded = Locator("fleet", (replace(term, negated=False, value=name),))

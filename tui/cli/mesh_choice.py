@@ -48,7 +48,7 @@ def is_for_script(scope: Scope) -> bool:
     return scope.json or not is_terminal(sys.stdout)
 
 
-def say_omitted(scope: Scope, shown: str) -> None:
+def report_omitted_meshes(scope: Scope, shown: str) -> None:
     """Prints a notice that the output covers only the mesh `shown`, if other meshes are configured."""
     omitted = [mesh for mesh in mesh_choices(scope) if mesh != shown]
     if omitted:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from discovery.errors import Refused, Unreachable
 from discovery.wording import some_names
-from tui.cli.mesh_choice import say_omitted
+from tui.cli.mesh_choice import report_omitted_meshes
 from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ async def connect_to_mesh(scope: Scope, mesh: str | None = None) -> Client:
     except BaseException:
         await client.close()
         raise
-    say_omitted(scope, client.mesh)
+    report_omitted_meshes(scope, client.mesh)
     return client
 
 
@@ -75,7 +75,7 @@ async def attach_to_meshes(scope: Scope) -> Client:
     return await (scope.attach() if scope.mesh is None else attach_in_mesh(scope))
 
 
-async def attach_to_keeper(scope: Scope) -> Client:
+async def attach_to_storage_host(scope: Scope) -> Client:
     """Connects to a host that can store a file. Raises Unreachable if the mesh's hosts can't.
 
     Uses the default node if it qualifies or was named with --via, and otherwise another host of its mesh.
@@ -143,7 +143,7 @@ def _is_silent(row: ListedNode) -> bool:
     return row.evidence is not None and row.evidence.kind == "silent"
 
 
-async def tell_split(scope: Scope, client: Client, mesh: str) -> None:
+async def warn_of_partition(scope: Scope, client: Client, mesh: str) -> None:
     """Warns that a newer spec may be active on hosts on the other side of a network partition.
 
     These are hosts that went silent, and locally known hosts that are missing from the agent's node list.

@@ -149,7 +149,7 @@ def print_result(scope: Scope, verb: str, result: OpResult) -> None:
     """Prints a target's result: a success on stdout, or a failure on stderr."""
     from tui.cli.text_table import result_line
 
-    warn_of_clock(result["target"], result["skew_ms"])
+    warn_of_clock_skew(result["target"], result["skew_ms"])
     wait = result.get("wait")
     if wait is not None and result.get("well") is False:
         result = {**result, "reason": f"{wait['reason']}, {span_text(wait['ms'])} after the command"}
@@ -166,7 +166,7 @@ def print_failure(command: str, subject: str, result: Mapping[str, object]) -> i
     return status
 
 
-def warn_of_clock(name: str, skew_ms: int | None) -> None:
+def warn_of_clock_skew(name: str, skew_ms: int | None) -> None:
     if skew_ms is not None and abs(skew_ms) > SKEW_WARNING_MS:
         direction = "ahead" if skew_ms > 0 else "behind"
         print_notice(

@@ -210,18 +210,19 @@ async def select_for_reading(
         command = str(click.get_current_context().info_name)
         selection = await select_targets(resolver, command, nodes, mesh, acts=False, effect=effect)
         return [
-            await resolver.near(await resolver.wait_until_updated(target)) for target in selection.targets
+            await resolver.via_own_mesh(await resolver.wait_until_updated(target))
+            for target in selection.targets
         ]
     targets = []
     for name in nodes:
         try:
             targets.append(
-                await resolver.near(await resolver.wait_until_updated(await resolver.resolve(name)))
+                await resolver.via_own_mesh(await resolver.wait_until_updated(await resolver.resolve(name)))
             )
         except Refused as error:
             if error.code != "gone" or not gone_too:
                 raise
-            client, missing = await resolver.missing(name)
+            client, missing = await resolver.resolve_offline(name)
             targets.append(unlisted_target(missing, client))
     return targets
 
@@ -370,7 +371,7 @@ def without_restricted(targets: Sequence[Target], effect: Effect | None) -> list
 
 async def targets_via_own_mesh(resolver: TargetResolver, selection: Selection) -> list[Target]:
     """Returns the selected targets sorted by mesh and name, each with a client in its own mesh if possible."""
-    return sorted([await resolver.near(target) for target in selection.targets], key=_mesh_and_name)
+    return sorted([await resolver.via_own_mesh(target) for target in selection.targets], key=_mesh_and_name)
 
 
 def _mesh_and_name(target: Target) -> tuple[str, str]:
@@ -432,7 +433,7 @@ async def other_meshes_hint(
 ) -> str:
     """Returns a hint about nodes outside `meshes` that also match the filter, or an empty string."""
 
-    listed = await resolver.rows(await resolver.first())
+    listed = await resolver.rows(await resolver.primary_client())
     rows = [row for row in listed if row.mesh not in meshes and row.state]
     names_by_mesh: dict[str, list[str]] = {}
     for node in _matching(_selectable_rows(resolver, rows, locator, hosts_only), locator):
@@ -462,7 +463,7 @@ async def resolve_targets(
     """
     targets: dict[tuple[str, str], Target] = {}
     missed = []
-    await resolver.first()
+    await resolver.primary_client()
     for text in dict.fromkeys(texts):
         try:
             target = await (resolve or resolver.resolve)(text)

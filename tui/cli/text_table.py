@@ -1,4 +1,4 @@
-"""Formats rows as aligned text. Text from other machines is cleaned here, before it is measured."""
+"""Formats rows as aligned text tables. Control characters from remote hosts are removed before widths are measured."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 PAGE_CELLS = 100
-"""Width of a node's page, on a terminal or not."""
+"""Width of the output of `qd node` in columns, regardless of the terminal's width."""
 STATE_COLOURS = {
     "joining": "cyan",
     "alive": "green",
@@ -49,76 +49,85 @@ SPOKEN: ContextVar[bool] = ContextVar("SPOKEN", default=False)
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]], colours: Sequence[str | None] = ()) -> str:
-    """Returns aligned columns. A heading that ends in `>` aligns right; `colours` colours the second cell of each
-    row. With SPOKEN each row is a sentence, and the first line is empty."""
-    rights = [text.endswith(">") for text in head]
+    """Formats rows as aligned columns. A heading that ends in `>` is right-aligned.
+
+    `colours` has the colour of each row's second cell. In screen reader mode, each row is a sentence and the heading
+    line is empty.
+    """
+    right_aligned = [text.endswith(">") for text in head]
     names = [text.rstrip(">") for text in head]
     body = [[clean(cell) for cell in row] for row in rows]
     if SPOKEN.get():
         return "\n".join(["", *(table_sentence(names, row) for row in body)])
     widths = [max(width(line[i]) for line in [names, *body]) for i in range(len(names))]
-    lines = [_line(names, widths, rights, None)]
-    for at, row in enumerate(body):
-        lines.append(_line(row, widths, rights, colours[at] if at < len(colours) else None))
+    lines = [_format_line(names, widths, right_aligned, None)]
+    for index, row in enumerate(body):
+        lines.append(
+            _format_line(row, widths, right_aligned, colours[index] if index < len(colours) else None)
+        )
     return "\n".join(lines)
 
 
-def _line(cells: Sequence[str], widths: Sequence[int], rights: Sequence[bool], colour: str | None) -> str:
-    padded = [pad(cell, widths[i], rights[i]) for i, cell in enumerate(cells)]
+def _format_line(
+    cells: Sequence[str], widths: Sequence[int], right_aligned: Sequence[bool], colour: str | None
+) -> str:
+    padded = [pad(cell, widths[i], right_aligned[i]) for i, cell in enumerate(cells)]
     if colour:
         padded[1] = click.style(padded[1], fg=colour)
     return "  ".join(padded).rstrip()
 
 
-def nodes_table(rows: Sequence[Row], me: str | None = None, every: bool = True) -> str:
-    """Formats `qd nodes`: trouble first in each mesh, and the evidence of a death on the line below. Without `every`, a
-    terminal gets consoles and workstations only where their mesh has no host."""
-    from agent.views.node_row import NodeRow as Whole
+def nodes_table(rows: Sequence[Row], own_id: str | None = None, show_all: bool = True) -> str:
+    """Formats the table of `qd nodes`, with problems first in each mesh and notes below their rows.
+
+    Unless `show_all` is set, terminal output includes consoles and workstations only for meshes without a host.
+    """
+    from agent.views.node_row import NodeRow
     from tui.cli.node_columns import piped_columns, terminal_columns
 
-    wholes = sorted((Whole(row, 0.0) for row in rows), key=lambda w: (not w.is_host, w.mesh, w.rank, w.name))
-    if not wholes:
+    nodes = sorted(
+        (NodeRow(row, 0.0) for row in rows),
+        key=lambda node: (not node.is_host, node.mesh, node.rank, node.name),
+    )
+    if not nodes:
         return "no nodes"
-    if not every and is_terminal(sys.stdout):
-        with_hosts = {whole.mesh for whole in wholes if whole.is_host}
-        wholes = [whole for whole in wholes if whole.is_host or whole.mesh not in with_hosts]
-    columns = terminal_columns(wholes) if is_terminal(sys.stdout) else piped_columns(wholes)
+    if not show_all and is_terminal(sys.stdout):
+        nodes = _without_visitors(nodes)
+    columns = terminal_columns(nodes) if is_terminal(sys.stdout) else piped_columns(nodes)
     text = table(
         list(columns),
         zip(*columns.values(), strict=True),
-        [STATE_COLOURS.get(whole.role) for whole in wholes],
+        [STATE_COLOURS.get(node.role) for node in nodes],
     )
     head, *body = text.split("\n")
     lines = [head]
-    for row, line in zip(wholes, body, strict=True):
-        lines.append(line + ("  you" if me and row.id == me else ""))
-        if note := row_note(row):
+    for row, line in zip(nodes, body, strict=True):
+        lines.append(line + ("  you" if own_id and row.id == own_id else ""))
+        note = row_note(row)
+        if note:
             lines.append(f"    {note}")
     return "\n".join(lines)
 
 
-def first_lines(text: str, lines: int) -> str:
-    """Returns the first `lines` lines of a table, and a line that counts the rest."""
-    found = text.split("\n")
-    if len(found) <= lines:
+def _without_visitors(nodes: Sequence[NodeRow]) -> list[NodeRow]:
+    """Removes consoles and workstations, except in meshes that have no host."""
+    meshes_with_hosts = {node.mesh for node in nodes if node.is_host}
+    return [node for node in nodes if node.is_host or node.mesh not in meshes_with_hosts]
+
+
+def first_lines(text: str, max_lines: int) -> str:
+    """Truncates a table to `max_lines` lines, the last of which counts the omitted lines."""
+    lines = text.split("\n")
+    if len(lines) <= max_lines:
         return text
-    kept = max(1, lines - 1)
-    return "\n".join([*found[:kept], f"… {len(found) - kept} more lines; `qd view` filters them"])
+    shown = max(1, max_lines - 1)
+    return "\n".join([*lines[:shown], f"… {len(lines) - shown} more lines; `qd view` filters them"])
 
 
 def row_note(row: NodeRow) -> str:
     """Returns the details that no column shows, such as the evidence of a death, a reason or a deadline."""
     node = row.fields
-    on_terminal = is_terminal(sys.stdout)
-    notes = []
-    if node.evidence is not None:
-        notes.append(plain_reason(row.reason) if on_terminal else node.evidence.text or node.evidence.kind)
-    elif node.suspect:
-        notes.append("does not respond; other nodes are checking")
-    if node.source == "spawned":
-        notes.append("started here; no response yet")
-    if node.reason and not row.has_cause(CauseCode.DRAINED):
-        notes.append(plain_reason(node.reason) if on_terminal else node.reason)
+    notes = _state_notes(row)
     if node.cordoned and node.state != "draining":
         notes.append(f"cordoned {row.planned_text(row.received)}".rstrip())
     if node.workstation:
@@ -133,6 +142,22 @@ def row_note(row: NodeRow) -> str:
     if node.incompatible:
         notes.append("runs an incompatible version: upgrade the older side")
     return "; ".join(notes)
+
+
+def _state_notes(row: NodeRow) -> list[str]:
+    """Explains a node's state. A terminal gets plain wording, and a pipe gets the agent's original text."""
+    node = row.fields
+    on_terminal = is_terminal(sys.stdout)
+    notes = []
+    if node.evidence is not None:
+        notes.append(plain_reason(row.reason) if on_terminal else node.evidence.text or node.evidence.kind)
+    elif node.suspect:
+        notes.append("does not respond; other nodes are checking")
+    if node.source == "spawned":
+        notes.append("started here; no response yet")
+    if node.reason and not row.has_cause(CauseCode.DRAINED):
+        notes.append(plain_reason(node.reason) if on_terminal else node.reason)
+    return notes
 
 
 def _maintenance_notes(row: NodeRow) -> list[str]:
@@ -154,13 +179,13 @@ def _maintenance_notes(row: NodeRow) -> list[str]:
 
 
 def view_table(lines: Sequence[Sequence[str]]) -> str:
-    """Formats a view: titles, then rows."""
+    """Formats a view as a table. The first of `lines` holds the column titles."""
     titles, *rows = lines
     return table(titles, rows) if rows else "nothing to show"
 
 
 def printed_time(at_ms: float | None) -> str:
-    """Returns the time of a line. In a file or pipe, which is read later, it has its date."""
+    """Formats a timestamp. Output to a file or pipe always includes the date, because it may be read later."""
     return moment(at_ms, time.time() * 1000) if is_terminal(sys.stdout) else date(at_ms)
 
 
@@ -170,72 +195,87 @@ def events_lines(events: Iterable[Event]) -> str:
 
 
 def event_line(event: Event) -> str:
-    """Formats one event: its sign, time, node, what happened, and in a pipe the kind that scripts use."""
+    """Formats an event as its symbol, time, node and description. Piped output also has the event kind, for scripts."""
     from agent.views.event_columns import event_sign
     from agent.views.events import EventRow
 
-    kept = EventRow(event, 0)
-    when = f"{event_sign(kept, UNICODE)} {printed_time(kept.at_ms)}"
-    what = (kept.story,) if is_terminal(sys.stdout) else (kept.sentence, f"[{kept.kind}]")
-    return "  ".join(part for part in (when, kept.node, *what) if part)
+    row = EventRow(event, 0)
+    prefix = f"{event_sign(row, UNICODE)} {printed_time(row.at_ms)}"
+    description = (row.story,) if is_terminal(sys.stdout) else (row.sentence, f"[{row.kind}]")
+    return "  ".join(part for part in (prefix, row.node, *description) if part)
 
 
 def meshes_table(rows: Sequence[MeshInfo]) -> str:
-    """Formats `qd meshes`: the columns of the console's view, trouble first, with what is wrong on the line below."""
+    """Formats the table of `qd meshes`. Meshes with problems come first, with an explanation below their rows."""
     from agent.views.mesh_columns import MESHES_VIEW
 
-    found, lines = _view(MESHES_VIEW, rows)
-    if not found:
+    items, lines = _render_view(MESHES_VIEW, rows)
+    if not items:
         return "no meshes"
     out = [lines[0]]
-    for mesh, line in zip(found, lines[1:], strict=True):
+    for mesh, line in zip(items, lines[1:], strict=True):
         out.append(line)
         out += [f"    {note.advice}" for note in mesh.marks(0.0)]
-        if reason := mesh.text("reason"):
+        reason = mesh.text("reason")
+        if reason:
             out.append(f"    {reason}")
     return "\n".join(out)
 
 
 def list_table(name: str, rows: Sequence[Mapping[str, object]], with_mesh: bool | None = None) -> str:
-    """Formats the rows of a list for its command. Where rows have an explanation, it stands below each, and a sign in
-    front. `with_mesh` adds or removes the column MESH."""
+    """Formats the rows of the list `name` as a table. `with_mesh` adds or removes the MESH column.
+
+    If the list's view has details, each row gets a status symbol in front and its detail on the next line.
+    """
     from agent.views.registry import LIST_VIEWS
     from agent.views.spans import line_text
     from agent.views.table import CellContext
 
     view = LIST_VIEWS[name]
-    found, lines = _view(view, rows, view.printed, with_mesh)
-    if not found:
+    items, lines = _render_view(view, rows, view.printed, with_mesh)
+    if not items:
         return view.none
     if view.detail is None:
-        return "\n".join([*lines, *view.footnotes(found)])
+        return "\n".join([*lines, *view.footnotes(items)])
     out = [f"  {lines[0]}"]
-    for item, line in zip(found, lines[1:], strict=True):
+    for item, line in zip(items, lines[1:], strict=True):
         out.append(f"{line_text(view.lead(item, CellContext()))} {line}")
-        if why := view.detail(item, 0.0):
-            out.append(f"      {why}")
+        detail = view.detail(item, 0.0)
+        if detail:
+            out.append(f"      {detail}")
     return "\n".join(out)
 
 
-def _view(
+def _adjust_mesh_column(
+    view: ViewSpec[T], columns: list[Column[T]], with_mesh: bool | None
+) -> list[Column[T]]:
+    """Adds MESH as the second column if `with_mesh` is True, and removes it if False."""
+    if with_mesh is False:
+        return [column for column in columns if column.key != "mesh"]
+    if with_mesh and all(column.key != "mesh" for column in columns):
+        mesh_columns = [column for column in view.columns if column.key == "mesh"]
+        return [*columns[:1], *mesh_columns, *columns[1:]]
+    return columns
+
+
+def _render_view(
     view: ViewSpec[T],
     rows: Sequence[Mapping[str, object]],
     printed: Sequence[Column[T]] = (),
     with_mesh: bool | None = None,
 ) -> tuple[list[T], list[str]]:
-    """Returns the items of a view, and its table: a line of titles, then a line for each item. With `printed` columns the
-    rows keep their order."""
+    """Returns (items, lines), where `lines` has the column titles and then one line per item.
+
+    If `printed` columns are given, the rows keep their order. Otherwise the view's columns and sort order are used.
+    """
     from agent.views.locator import Locator
 
-    found = view.items(rows, 0.0) if printed else view.select_rows(rows, Locator(view.name))
-    columns = list(printed or view.shown_columns(found))
-    if with_mesh is False:
-        columns = [column for column in columns if column.key != "mesh"]
-    elif with_mesh and all(column.key != "mesh" for column in columns):
-        columns[1:1] = [column for column in view.columns if column.key == "mesh"]
-    titles, cells = view.row_texts(found, columns=columns, wall_ms=time.time() * 1000 if printed else None)
-    heads = [title + ">" * column.right for title, column in zip(titles, columns, strict=True)]
-    return found, table(heads, cells).split("\n") if found else []
+    items = view.items(rows, 0.0) if printed else view.select_rows(rows, Locator(view.name))
+    columns = list(printed or view.shown_columns(items))
+    columns = _adjust_mesh_column(view, columns, with_mesh)
+    titles, cells = view.row_texts(items, columns=columns, wall_ms=time.time() * 1000 if printed else None)
+    heads = [f"{title}>" if column.right else title for title, column in zip(titles, columns, strict=True)]
+    return items, table(heads, cells).split("\n") if items else []
 
 
 def node_page(page: PageData, with_agent: bool = True) -> str:
@@ -264,11 +304,8 @@ def result_line(row: OpResult) -> str:
     from agent.core.formatting import elapsed
 
     phrases = [clean(row.get("result")) or UNKNOWN]
-    if state := clean(row.get("state")):
-        phrases.append(state)
-    if (ms := finite_number(row.get("took_ms"))) is not None:
-        phrases.append(elapsed(ms))
-    if route := clean(row.get("route")):
-        phrases.append(route)
+    took_ms = finite_number(row.get("took_ms"))
+    duration = "" if took_ms is None else elapsed(took_ms)
+    phrases += filter(None, (clean(row.get("state")), duration, clean(row.get("route"))))
     line = f"{clean(row.get('op'))} {clean(row.get('target'))}: {', '.join(phrases)}"
     return f"{line}: {clean(row.get('reason'))}" if clean(row.get("reason")) else line

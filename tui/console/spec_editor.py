@@ -305,13 +305,13 @@ class SpecEditor:
         change again if another change came first. Raises LocalError for an error in the spec."""
         from agent.spec.parser import read_spec
         from tui.console.dialogs.spec_dialogs import SpecChange
-        from tui.ops.apply_spec import change_lines, diff_with_current, spec_warnings, why_refused
+        from tui.ops.apply_spec import change_lines, diff_with_current, spec_error, spec_warnings
         from tui.ops.stale_spec import revert_warnings
 
         ctx = self.ctx
         spec = read_spec(text)
         if edit is not None:  # a spec from the history was already accepted once
-            refusal = why_refused(spec, current)
+            refusal = spec_error(spec, current)
             if refusal:
                 raise LocalError(refusal)
         diff = diff_with_current(current, spec, target.rows)
@@ -361,7 +361,7 @@ class SpecEditor:
         repeat: Callable[[], None] | None,
     ) -> None:
         from tui.ops.apply_spec import blank_apply
-        from tui.ops.op_result import TAKEN
+        from tui.ops.op_result import SUCCESS_RESULTS
         from tui.ops.spec_coordinator import send_in_order
 
         ctx = self.ctx
@@ -375,7 +375,7 @@ class SpecEditor:
         except asyncio.CancelledError:
             entry.finish({"result": "unknown", "reason": "the console was closed"}, ctx.now())
             raise
-        if result["result"] in TAKEN:
+        if result["result"] in SUCCESS_RESULTS:
             result["reason"] = save_copy(ctx.options.home, target.mesh, text) or result["reason"]
         if result["result"] == "done":
             if is_draft:

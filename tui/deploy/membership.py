@@ -40,7 +40,7 @@ from tui.deploy.replica_handover import chains_lost, replica_targets, replicas_m
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin
 from tui.ops.mesh_keys import fetch_join_bundle, local_join_bundle, update_own_keys
-from tui.ops.op_result import TAKEN, OpResult
+from tui.ops.op_result import SUCCESS_RESULTS, OpResult
 from tui.ops.scope import Scope, print_notice
 
 logger = logging.getLogger(__name__)
@@ -268,7 +268,7 @@ class MeshMembership:
             result = await self._act(client, "grant_operator", client.id, fields)
         except QuarterdeckError as error:
             return str(error)
-        return "" if result["result"] in TAKEN else _failure_reason(result)
+        return "" if result["result"] in SUCCESS_RESULTS else _failure_reason(result)
 
     async def wait_until_seen(self, node: KnownHost, daemons: int = 0) -> bool:
         """Waits until another host sees `node` alive with at least `daemons` running daemons. Returns False on
@@ -418,7 +418,7 @@ class MeshMembership:
                 found = await resolve_missing(client, node)
                 fields = {"node": node, "name": found["name"], "incarnation": found["incarnation"]}
                 result = await self._act(client, "forget", client.id, fields)
-                if result["result"] in TAKEN:
+                if result["result"] in SUCCESS_RESULTS:
                     return ""
                 reason = _failure_reason(result)
             except Refused as error:
@@ -472,7 +472,7 @@ class MeshMembership:
         if not target:
             return  # Versions before 0.6.0 watch no mesh.
         result = await self._act(client, "forget_mesh", target, {"name": name})
-        if result["result"] not in TAKEN:
+        if result["result"] not in SUCCESS_RESULTS:
             raise Refused(str(result["code"]), _failure_reason(result))
 
     async def _act(self, client: Client, verb: str, target: str, fields: Mapping[str, object]) -> OpResult:

@@ -19,7 +19,7 @@ from tui.client.client import Client
 from tui.deploy.inspected_host import InspectedHost
 from tui.deploy.partitions import Partition, current_partition
 from tui.keys.known_hosts import KnownHost, update_from_row
-from tui.ops.op_result import TAKEN
+from tui.ops.op_result import SUCCESS_RESULTS
 
 logger = logging.getLogger(__name__)
 
@@ -154,5 +154,5 @@ async def _read_partition(client: Client, rows: Sequence[ListedNode]) -> Partiti
 
 async def _read_rotations(client: Client) -> dict[str, str | None]:
     rows = (await client.audit(client.mesh))["rows"]
-    rotations = [row for row in rows if row["op"] in ROTATING_VERBS and row["result"] in TAKEN]
+    rotations = [row for row in rows if row["op"] in ROTATING_VERBS and row["result"] in SUCCESS_RESULTS]
     return {str(row["op_id"]): row.get("fingerprint") for row in rotations}

@@ -20,7 +20,7 @@ from discovery.levels import STAYING_DAEMONS, supports, too_old
 from discovery.rpc import Empty
 from discovery.wording import some_names
 from tui.ops.condition import Condition, with_condition
-from tui.ops.op_result import TAKEN, OpResult, blank_result, outcome_of
+from tui.ops.op_result import SUCCESS_RESULTS, OpResult, blank_result, outcome_of
 
 if TYPE_CHECKING:
     from agent.core.lists.nodes import ListedNode
@@ -96,7 +96,7 @@ def describe_spec(current: CurrentSpec) -> str:
     return f"by {current.by}{age_suffix}"
 
 
-def why_refused(spec: FleetSpec, current: CurrentSpec) -> str:
+def spec_error(spec: FleetSpec, current: CurrentSpec) -> str:
     """Returns the first error in the spec's new entries, such as an alert that can never fire, or an empty string.
 
     Entries of the active spec are exempt, because earlier versions accepted them.
@@ -301,7 +301,7 @@ def _no_contact_warnings(spec: FleetSpec) -> Iterator[str]:
             yield f'alert {alert.name}: notifies no contact; add `to = ["CONTACT"]`, or `to = []` to only display it'
 
 
-async def why_routes_refused(target: SpecTarget, spec: FleetSpec) -> str:
+async def routes_error(target: SpecTarget, spec: FleetSpec) -> str:
     """Returns an error message if a route names an unknown contact, or else an empty string."""
     if not spec.route:
         return ""
@@ -502,7 +502,7 @@ async def send_spec(
     if outdated:
         result["code"] = "old_build"
         result["reason"] = outdated
-    if result["result"] in TAKEN:
+    if result["result"] in SUCCESS_RESULTS:
         result["confirm_id"] = condition["id"] if condition else None
         try:
             result["nodes"] = await wait_until_replicated(target, str(result["op_id"]), timeout_s)

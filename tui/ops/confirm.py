@@ -14,7 +14,7 @@ from agent.core.lists.unconfirmed import UNCONFIRMED, ListedUnconfirmed
 from agent.mesh.network.greeting import AGAIN_S, lockout_text, open_ways
 from discovery.levels import NEW_CONNECTIONS, supports
 from tui.ops.exec_many import MAX_CONCURRENT_STARTS, RESPONSE_TIMEOUT_S, exec_on
-from tui.ops.op_result import TAKEN
+from tui.ops.op_result import SUCCESS_RESULTS
 from tui.ops.sender import Target
 
 if TYPE_CHECKING:
@@ -133,7 +133,7 @@ async def _confirm_spec(
     else:
         result = await send_spec(target, current, current.text, signer, RESPONSE_TIMEOUT_S)
         outcome = {"result": result["result"], "reason": result["reason"], "code": result["code"]}
-        if result["result"] in TAKEN:
+        if result["result"] in SUCCESS_RESULTS:
             outcome["reason"] = save_copy(home, target.mesh, current.text) or result["reason"]
     return _with_outcome(changes, outcome)
 

@@ -33,7 +33,7 @@ from tui.client.nearby_agents import hosts_of
 from tui.exit_codes import TIMED_OUT, Fail
 from tui.keys.signers import KeySigner, choose_signer
 from tui.ops.mesh_keys import POLL_EVERY_S, fetch_rotated_key
-from tui.ops.op_result import TAKEN, OpResult
+from tui.ops.op_result import SUCCESS_RESULTS, OpResult
 from tui.ops.revocation import revocation_fields, save_for_rebuild
 from tui.ops.scope import Scope, require_mesh
 from tui.ops.sender import OpSender
@@ -222,7 +222,7 @@ class LockOutSession:
                 break
             key = pending[0]
             result = await self._send("revoke_operator", revocation_fields(key))
-            if result["result"] in TAKEN:
+            if result["result"] in SUCCESS_RESULTS:
                 await self._save_revocation(key, keys, result["op_id"])
                 report(key)
                 continue
@@ -294,7 +294,7 @@ class LockOutSession:
 
 
 def _require_done(result: OpResult, step: str) -> None:
-    if result["result"] in TAKEN:
+    if result["result"] in SUCCESS_RESULTS:
         return
     text = f"{step}: {result['reason'] or result['result']}"
     raise Refused(str(result["code"]), text) if result["result"] == "refused" else Unreachable(text)

@@ -11,7 +11,7 @@ from tui.exit_codes import FAILED, OK, UNREACHABLE, error_line, refusal_status
 
 RESULT_KEYS = ("op_id", "target", "op", "result", "state", "route", "took_ms", "reason", "skew_ms")
 """The keys that come first in every operation's `--json` result."""
-TAKEN = ("done", "accepted")
+SUCCESS_RESULTS = ("done", "accepted")
 """The values of `result` that count as success."""
 
 
@@ -54,7 +54,7 @@ def outcome_of(error: QuarterdeckError, *, sent: bool) -> Outcome:
 
 def exit_status(result: Mapping[str, object]) -> int:
     """Returns the exit status for the outcome of one op."""
-    if result["result"] in TAKEN:
+    if result["result"] in SUCCESS_RESULTS:
         return FAILED if result.get("well") is False else OK
     return refusal_status(str(result["code"])) if result["result"] == "refused" else UNREACHABLE
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from tui.client.client import Client
 
 
-class Stored(TypedDict):
+class StoredArtifact(TypedDict):
     """The response of the node that has stored a file."""
 
     result: str
@@ -37,7 +37,7 @@ async def put_artifact(
     name: str,
     replicas: int,
     on_progress: Callable[[int], None] = lambda done: None,
-) -> Stored:
+) -> StoredArtifact:
     """Uploads a file to the connected node. Calls `on_progress` with the number of bytes transferred so far."""
     fields = {"name": name, "hash": source.hash, "list": source.list_digest, "size": source.size}
     op = await sign_op(client, signer, "put", client.id, fields | {"replicas": replicas})
@@ -51,5 +51,5 @@ async def put_artifact(
         else:
             response = item or response
     with contextlib.suppress(msgspec.ValidationError):
-        return msgspec.convert(response, Stored)
+        return msgspec.convert(response, StoredArtifact)
     raise RemoteError(f"put {name}: {client.name} did not report the result; run the command again")

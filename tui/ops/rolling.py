@@ -17,7 +17,7 @@ from tui.model.ops.rolling_state import (
     health_problem,
     not_tried_text,
 )
-from tui.ops.op_result import TAKEN, OpResult, blank_result, outcome_of
+from tui.ops.op_result import SUCCESS_RESULTS, OpResult, blank_result, outcome_of
 
 if TYPE_CHECKING:
     from agent.core.api.node_page import NodePage
@@ -70,7 +70,7 @@ class RollingOp(Generic[T]):
         self._on_end = on_end
         self._on_stage = on_stage
 
-    async def take(self, targets: Sequence[T]) -> list[OpResult]:
+    async def run(self, targets: Sequence[T]) -> list[OpResult]:
         """Runs the operation on the targets in order, and returns one result per target.
 
         A result's `well` is True if the node and its daemons were running again in time. After a failure, the remaining
@@ -99,7 +99,7 @@ class RollingOp(Generic[T]):
             result = await self._send(target, max(0.1, deadline - loop.time()))
         except Unreachable as error:
             result = {**blank_result(self._verb, target.name), **outcome_of(error, sent=True)}
-        if result.get("result") not in TAKEN:
+        if result.get("result") not in SUCCESS_RESULTS:
             return {**result, "well": False}
         self._on_stage(target, "accepted; coming back")
         problem = await self._wait_until_healthy(target, baseline, deadline)

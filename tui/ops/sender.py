@@ -7,7 +7,6 @@ refused, unreachable, or unknown if it may have arrived but there was no respons
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections.abc import Callable
@@ -30,7 +29,6 @@ from tui.client.all_nodes import resolve_missing
 from tui.client.attach import attach
 from tui.client.client import Client, PrintLine
 from tui.client.connect import attach_entry
-from tui.client.mesh_config import local_agents
 from tui.client.mesh_requests import ask_meshes
 from tui.keys.known_hosts import KnownHosts
 from tui.keys.signers import (
@@ -43,7 +41,7 @@ from tui.keys.signers import (
     grant_hint,
     sign_op,
 )
-from tui.ops.op_result import TAKEN, OpResult, blank_result, outcome_of
+from tui.ops.op_result import SUCCESS_RESULTS, OpResult, blank_result, outcome_of
 from tui.ops.replication_guard import check_can_replicate, downgrade_if_unreplicated
 
 logger = logging.getLogger(__name__)
@@ -122,7 +120,7 @@ class OpSender:
             # 0.1.0 and 0.2.0 ignore a record with a reason, and such a node may be sending the notifications.
             logger.debug("sending %s without its reason first, for older nodes", verb)
             legacy_result = await self.act(verb, target_id, legacy_fields, timeout_s, on_stage)
-            if legacy_result["result"] not in TAKEN:
+            if legacy_result["result"] not in SUCCESS_RESULTS:
                 return legacy_result
         signed_fields = fields
 
@@ -134,7 +132,7 @@ class OpSender:
             return signed_fields
 
         result = await self._send_with_retries(verb, target_id, fields_for_target, timeout_s, on_stage)
-        if signed_fields != fields and result["result"] in TAKEN:
+        if signed_fields != fields and result["result"] in SUCCESS_RESULTS:
             note = "an older version, which doesn't store the reason or planned end"
             result["reason"] = "; ".join(filter(None, (result["reason"], note)))
         on_stage(str(result["result"]))
@@ -219,7 +217,9 @@ class OpSender:
                     target_id, op.message, op.signature, remaining_s, content=content
                 )
             response = msgspec.convert(raw_response, _ResponseFields)
-            result["result"] = response.result if response.result in (*TAKEN, "refused") else "unknown"
+            result["result"] = (
+                response.result if response.result in (*SUCCESS_RESULTS, "refused") else "unknown"
+            )
             result |= {"state": response.state, "reason": response.reason, "code": response.code}
             result |= {"recorded": response.recorded, "route": response.route or result["route"]}
             if own_machine is not None:
@@ -307,7 +307,7 @@ class TargetResolver:
             with log_and_continue(logger, "closing a connection"):
                 await client.close()
 
-    async def first(self) -> Client:
+    async def primary_client(self) -> Client:
         """Returns the command's primary client, connecting on first use."""
         if not self._clients:
             client = await attach(
@@ -319,7 +319,7 @@ class TargetResolver:
 
     async def client_for_mesh(self, mesh: str | None) -> Client:
         """Returns a client connected to `mesh` if the operator can log in there, or else the primary client."""
-        client = await self.first()
+        client = await self.primary_client()
         return client if mesh is None else await client.closest_to(mesh)
 
     async def rows(self, client: Client) -> list[ListedNode]:
@@ -332,7 +332,7 @@ class TargetResolver:
         """Returns the node with this name, id or prefix. Raises Refused `unknown`, `ambiguous` or `gone`."""
         if not text.strip():
             raise Refused("unknown", "node: empty name; use a name, an id, or a prefix of one")
-        client = await self.first()
+        client = await self.primary_client()
         client.check_name(text)
         for open_client in self._clients:
             target = self._find_cached(open_client, text)
@@ -372,20 +372,20 @@ class TargetResolver:
         while target.state in TRANSIENT_STATES and time.monotonic() < deadline:
             await asyncio.sleep(POLL_EVERY_S)
             with log_and_ignore(logger, "polling an updating node", QuarterdeckError):
-                client = await self.reach(target)
+                client = await self.connected_client(target)
                 row = next((row for row in await client.nodes() if row.id == target.id), None)
                 if row is not None:
                     target = target_of(row, client)
         return target
 
-    async def near(self, target: Target) -> Target:
+    async def via_own_mesh(self, target: Target) -> Target:
         """Returns the target with a client in the target's own mesh, if possible. A host exposes its services only there."""
         client = (
             target.client if target.mesh == target.client.mesh else await self.client_for_mesh(target.mesh)
         )
         return replace(target, client=client) if client.mesh == target.mesh else target
 
-    async def reach(self, target: Target) -> Client:
+    async def connected_client(self, target: Target) -> Client:
         """Returns an open client for the target, reconnecting to its mesh if the connection has closed."""
         async with self._reattaching:
             client = self._replacements.get(id(target.client), target.client)
@@ -396,12 +396,12 @@ class TargetResolver:
                 self._clients.append(client)
             return client
 
-    async def missing(self, text: str) -> tuple[Client, ResolvedNode]:
+    async def resolve_offline(self, text: str) -> tuple[Client, ResolvedNode]:
         """Resolves the name of an offline node. Returns (client, node), where the client's agent lists the node as missing.
 
         Raises Refused `unknown`, `ambiguous` or `alive`.
         """
-        client = await self.first()
+        client = await self.primary_client()
         try:
             node = await resolve_missing(client, text)
             return client.for_mesh(node.get("mesh")), node
@@ -468,7 +468,7 @@ class TargetResolver:
 
     async def _connect_to_other_meshes(self) -> list[Client]:
         """Connects to the remaining meshes that accept the operator: local ones, and those that hide their node lists."""
-        client = await self.first()
+        client = await self.primary_client()
         try:
             hidden = [row["mesh"] for row in await client.meshes() if row.get("listed") is False]
             connected = {each.mesh for each in client.mesh_clients()}
@@ -492,146 +492,3 @@ def unlisted_target(node: ResolvedNode, client: Client) -> Target:
     return Target(
         str(node["id"]), str(node.get("name")), mesh, str(node.get("state")), None, client.for_mesh(mesh)
     )
-
-
-async def wait_for(
-    home: Home,
-    target: Target,
-    wanted: str,
-    timeout_s: float,
-    operator_key: Path | None,
-    *,
-    restarted: bool = False,
-) -> bool:
-    """Returns True if the target reaches the state `wanted` in time: a lifecycle state, a maintenance state or `gone`.
-
-    With `restarted`, as for an update, the node must also have a new incarnation. Raises Refused `drain_failed` as soon
-    as the node fails to enter maintenance.
-    """
-    deadline = time.monotonic() + timeout_s
-    poller = _StatePoller(home, target, wanted, operator_key, restarted=restarted)
-    async with contextlib.aclosing(poller):
-        while not await poller.has_reached_state():
-            if time.monotonic() >= deadline:
-                return False
-            await asyncio.sleep(POLL_EVERY_S)
-        return True
-
-
-class _StatePoller:
-    """Polls a node's state, through another agent of its mesh if possible, because the node may stop or restart."""
-
-    def __init__(
-        self, home: Home, target: Target, wanted: str, operator_key: Path | None, *, restarted: bool
-    ) -> None:
-        self._home = home
-        self._target = target
-        self._wanted = wanted
-        self._operator_key = operator_key
-        self._old_incarnation = target.row.incarnation if target.row and restarted else None
-        self._last_maintenance = target.row.maintenance if target.row else None
-        self._client = None if target.is_agent else target.client
-        self._opened_client: Client | None = None
-
-    async def aclose(self) -> None:
-        if self._opened_client is not None:
-            with log_and_continue(logger, "closing a connection"):
-                await self._opened_client.close()
-
-    async def has_reached_state(self) -> bool:
-        """Polls once. Raises Refused `drain_failed` if the awaited drain has failed since the last poll."""
-        target_id = self._target.id
-        try:
-            client = await self._connected_client()
-            if client is None:
-                # Without any agent, only the local run file shows whether the node has stopped.
-                return self._wanted == "gone" and not _is_running_locally(self._home, target_id)
-            row = next((row for row in await client.nodes() if row.id == target_id), None)
-        except QuarterdeckError as error:
-            logger.debug("polling %s failed: %s", self._target.name, type(error).__name__)
-            self._client = None
-            return False
-
-        if _has_state(row, self._wanted, self._old_incarnation):
-            return True
-        if row is not None:
-            self._check_drain(row)
-        return False
-
-    async def _connected_client(self) -> Client | None:
-        if self._client is None or self._client.closed:
-            self._opened_client = await _connect_to_observer(self._home, self._target, self._operator_key)
-            self._client = self._opened_client
-        # As a last resort, poll the target itself. It can report any state except `gone`.
-        if self._client is None and self._wanted != "gone" and not self._target.client.closed:
-            self._client = self._target.client
-        return self._client
-
-    def _check_drain(self, row: ListedNode) -> None:
-        # A `drain_failed` that was already there belongs to an earlier command.
-        has_just_failed = row.maintenance == "drain_failed" and self._last_maintenance != "drain_failed"
-        self._last_maintenance = row.maintenance
-        if self._wanted == "maintenance" and has_just_failed:
-            reason = row.reason or "its deadline passed"
-            raise Refused("drain_failed", f"{self._target.name}: drain_failed: {reason}")
-
-
-async def wait_for_node(client: Client, text: str, wanted: str, timeout_s: float) -> bool:
-    """Returns True if the client's agent reports the state `wanted` in time for the node with this name or id.
-
-    The node doesn't have to be in the node list yet.
-    """
-    deadline = time.monotonic() + timeout_s
-    while True:
-        with log_and_ignore(logger, "polling the node list", Refused):
-            row = next((row for row in await client.nodes() if text in (row.name, row.id)), None)
-            if _has_state(row, wanted, None):
-                return True
-        if time.monotonic() >= deadline:
-            return False
-        await asyncio.sleep(POLL_EVERY_S)
-
-
-def _has_state(row: ListedNode | None, wanted: str, old_incarnation: int | None) -> bool:
-    if row is None:
-        return wanted == "gone"
-    from agent.views.node_row import NodeRow
-
-    if old_incarnation is not None and row.incarnation == old_incarnation:
-        return False
-    if wanted == "alive" and row.state == "degraded":
-        return True
-    return wanted in (row.state, row.maintenance, NodeRow(row.data, 0.0).word)
-
-
-async def _connect_to_observer(home: Home, target: Target, operator_key: Path | None) -> Client | None:
-    """Connects to an agent of the target's mesh, or returns None if none responds.
-
-    Local agents are tried before known hosts. In both groups, the target itself comes last.
-    """
-    entries = [entry for entry in local_agents(home, target.mesh) if entry.mesh == target.mesh]
-    for entry in sorted(entries, key=lambda entry: entry.id == target.id):
-        with log_and_ignore(logger, "connecting to a local agent", QuarterdeckError):
-            return await attach_entry(home, entry, operator_key)
-
-    hosts = KnownHosts(home).of(target.mesh)
-    other_hosts = [host for host in hosts if host.id != target.id]
-    for candidates in (other_hosts, hosts):
-        if not candidates:
-            continue
-        from tui.client.any_host import attach_any
-        from tui.client.mesh_relay import MeshRelay
-
-        with log_and_ignore(logger, "connecting to a known host", QuarterdeckError):
-            return await attach_any(
-                home,
-                candidates,
-                operator_key,
-                {target.mesh},
-                relay=MeshRelay(home, operator_key, target.mesh),
-            )
-    return None
-
-
-def _is_running_locally(home: Home, node: str) -> bool:
-    return any(entry.id == node for entry in home.running())

@@ -49,7 +49,7 @@ def test_mesh_without_hosts_shows_its_consoles():
 @pytest.mark.parametrize("is_terminal", [True, False])
 def test_table_of_nodes_has_all_rows_and_the_released_words_only_in_a_pipe(is_terminal, monkeypatch):
     monkeypatch.setattr(text_table, "is_terminal", lambda stream: is_terminal)
-    table = text_table.nodes_table(ROWS, every=False)
+    table = text_table.nodes_table(ROWS, show_all=False)
     assert {words in table for words in (BUSY, "console.31aa90", "refused to")} == {not is_terminal}
     assert ("slow to respond, cpu went over 95 %" in table) == is_terminal
     assert "◐ degraded" in table

@@ -89,20 +89,20 @@ class FakeNodes:
         self.lives[node.name] = 2
         return {"result": "accepted", "reason": None}
 
-    def take(self) -> list[dict[str, Any]]:
+    def run(self) -> list[dict[str, Any]]:
         turns = RollingOp[PendingNode]("update", page=self.page, act=self.act, timeout_s=0.4)
-        return asyncio.run(turns.take([PendingNode(name, name) for name in "abc"]))
+        return asyncio.run(turns.run([PendingNode(name, name) for name in "abc"]))
 
 
 def test_all_nodes_take_their_turn_while_each_comes_back() -> None:
     nodes = FakeNodes()
-    assert [result["well"] for result in nodes.take()] == [True, True, True]
+    assert [result["well"] for result in nodes.run()] == [True, True, True]
     assert nodes.acted == ["a", "b", "c"]
 
 
 def test_nodes_after_the_first_that_does_not_come_back_are_not_tried() -> None:
     nodes = FakeNodes("b")
-    first, second, third = nodes.take()
+    first, second, third = nodes.run()
     assert first["well"] and not second["well"] and nodes.acted == ["a", "b"]
     assert second["wait"]["reason"] == "b does not respond"
     assert (third["result"], third["reason"]) == ("refused", "not_tried")
@@ -113,6 +113,6 @@ def test_node_whose_agent_is_lost_midway_has_a_result_and_so_has_the_next() -> N
         raise Unreachable("lost")
 
     turns = RollingOp[PendingNode]("update", page=gone, act=gone, timeout_s=1.0)
-    first, second = asyncio.run(turns.take([PendingNode("1", "a"), PendingNode("2", "b")]))
+    first, second = asyncio.run(turns.run([PendingNode("1", "a"), PendingNode("2", "b")]))
     assert (first["result"], first["reason"]) == ("unreachable", "lost")
     assert (second["result"], second["reason"]) == ("refused", "not_tried")

@@ -22,7 +22,8 @@ from tests.tui.fake_agent import CannedAgent, home_with_meshes
 from tui.client.connect import attach_entry
 from tui.keys.signers import find_signer
 from tui.ops.op_result import RESULT_KEYS
-from tui.ops.sender import OpSender, _has_state, target_of, wait_for
+from tui.ops.sender import OpSender, target_of
+from tui.ops.wait_for_state import _has_state, wait_for
 
 TARGET = "c1" * 8
 

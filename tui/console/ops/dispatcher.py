@@ -146,7 +146,7 @@ class OpDispatcher:
             on_stage=lambda node, stage: self._set_stage(entries[node.id], stage),
         )
         try:
-            await rolling.take([PendingNode(entry.target, entry.name) for entry in entries.values()])
+            await rolling.run([PendingNode(entry.target, entry.name) for entry in entries.values()])
         finally:
             unsent = {"result": "refused", "reason": "the console was closed before it was sent"}
             for entry in entries.values():

@@ -11,7 +11,7 @@ from tui.cli.help_layout import QdCommand
 from tui.cli.send_op import report, send_op
 from tui.cli.targets import require_names, resolve_targets
 from tui.exit_codes import OK, USAGE, Fail
-from tui.ops.op_result import TAKEN, blank_result
+from tui.ops.op_result import SUCCESS_RESULTS, blank_result
 from tui.ops.scope import Scope
 
 VERB = "forget"
@@ -55,7 +55,7 @@ async def _forget(scope: Scope, nodes: tuple[str, ...]) -> int:
     async with scope.resolver() as resolver:
 
         async def resolve(text: str) -> Target:
-            client, node = await resolver.missing(text)
+            client, node = await resolver.resolve_offline(text)
             if text == ALL_HOSTS and node["name"] != text:
                 raise Fail(USAGE, f"{VERB} {text}: takes node names; for {node['name']}, write its full name")
             incarnations[node["id"]] = node["incarnation"]
@@ -82,6 +82,6 @@ async def _forget(scope: Scope, nodes: tuple[str, ...]) -> int:
 
     for node, result in zip(offline, results, strict=True):
         result |= {**node.named_in(result), "state": None}
-        if result["result"] in TAKEN:
+        if result["result"] in SUCCESS_RESULTS:
             forget_host(scope.home, node.id)
     return report(scope, VERB, results, unresolved)

@@ -26,7 +26,7 @@ from tui.cli.common import is_terminal, print_json, print_text, run_async, scope
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, report_missing
-from tui.cli.mesh_choice import choose_mesh, mesh_choices, say_omitted
+from tui.cli.mesh_choice import choose_mesh, mesh_choices, report_omitted_meshes
 from tui.cli.preview import confirm_mesh_operation
 from tui.cli.row_selection import ListArguments, RowSelection, own_node
 from tui.cli.send_op import reason_field, report, send_op
@@ -166,7 +166,7 @@ async def _print_rules(scope: Scope) -> int:
 
     async with await scope.attach() as client:
         _require_own_mesh(scope, client, "--rules")
-        say_omitted(scope, client.mesh)
+        report_omitted_meshes(scope, client.mesh)
         rules = await fetch_rules(client)
     if scope.json:
         print_json([rule.spec_keys() | {"builtin": rule.builtin} for rule in rules])
@@ -354,7 +354,7 @@ async def _silence(scope: Scope, text: str, duration: str, reason: Fields) -> in
     ends_silence = not for_ms
 
     async with scope.resolver() as resolver:
-        client = await resolver.first()
+        client = await resolver.primary_client()
         if text == ALL_HOSTS and await means_all_hosts(resolver, "silence", scope.mesh, acts=True):
             text = f"fleet {EVERY_HOST}"
             locator = parse_locator(text)

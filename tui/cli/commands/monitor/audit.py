@@ -14,7 +14,7 @@ from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.list_arguments import list_arguments
 from tui.cli.lists import report_missing
-from tui.cli.mesh_choice import is_for_script, mesh_choices, say_omitted
+from tui.cli.mesh_choice import is_for_script, mesh_choices, report_omitted_meshes
 from tui.cli.row_selection import ListArguments, RowSelection
 from tui.client.reconnect import retry_on_lost_link
 from tui.ops.scope import Scope, print_notice, require_mesh
@@ -86,7 +86,7 @@ async def read_audit(
     covers_several = mesh is None and len(meshes) != 1
     if not covers_several or with_bytes or is_for_script(scope):
         if covers_several:
-            say_omitted(scope, client.mesh)
+            report_omitted_meshes(scope, client.mesh)
         log = await client.audit(mesh, with_bytes=with_bytes)
         return log["rows"], Listing.join(log)
     responses = await ask_meshes(meshes, client.audit)

@@ -93,7 +93,7 @@ async def _service_history(scope: Scope, text: str, span_ms: int) -> None:
     if span_ms > SERVICE_HISTORY_DAYS * DAY_MS:
         raise Fail(USAGE, f"history: --for: too long for a service; use at most {SERVICE_HISTORY_DAYS}d")
     async with scope.resolver() as resolver:
-        target = await resolver.near(await _resolve(resolver, reference.node))
+        target = await resolver.via_own_mesh(await _resolve(resolver, reference.node))
         now_ms = round(time.time() * 1000)
         query = ServiceHistoryQuery(target.id, reference.name, now_ms - span_ms, now_ms, now_ms)
         response = await target.client.ask(SERVICE_HISTORY, query)
@@ -112,7 +112,7 @@ async def _resolve(resolver: TargetResolver, text: str) -> Target:
     except Refused as error:
         if error.code != "gone":
             raise
-        client, missing = await resolver.missing(text)
+        client, missing = await resolver.resolve_offline(text)
         return unlisted_target(missing, client)
 
 

@@ -214,7 +214,7 @@ async def _find_node(resolver: TargetResolver, text: str) -> Target:
     from tui.ops.sender import Target
 
     try:
-        return await resolver.near(await resolver.wait_until_updated(await resolver.resolve(text)))
+        return await resolver.via_own_mesh(await resolver.wait_until_updated(await resolver.resolve(text)))
     except Refused as error:
         if error.code == "unknown":
             source = await _find_service_source(resolver, text)
@@ -225,7 +225,7 @@ async def _find_node(resolver: TargetResolver, text: str) -> Target:
         if error.code != "gone":
             raise
         try:
-            client, node = await resolver.missing(text)
+            client, node = await resolver.resolve_offline(text)
         except QuarterdeckError:
             raise error from None
     return Target(node["id"], node["name"], node["mesh"], "dead", None, client)
@@ -234,7 +234,7 @@ async def _find_node(resolver: TargetResolver, text: str) -> Target:
 async def _find_service_source(resolver: TargetResolver, program: str) -> str:
     """Returns `NODE/NAME` for the first node that has a service named `program`, or "" if no node has one."""
     with log_and_ignore(logger, "listing the services", QuarterdeckError):
-        client = await resolver.first()
+        client = await resolver.primary_client()
         rows = (await client.fetch(SERVICES, Query(all=True))).typed_rows()
         names = (program, f"{program}.service")
         return next((f"{row.node}/{program}" for row in rows if row.name in names), "")
@@ -371,9 +371,9 @@ async def _select_programs(resolver: TargetResolver, scope: Scope, selector: str
     from tui.ops.sender import target_of
 
     if not selector:
-        client = await resolver.first()
+        client = await resolver.primary_client()
         rows = await client.nodes(scope.mesh)
-        targets = [await resolver.near(target_of(row, client)) for row in rows if row.state]
+        targets = [await resolver.via_own_mesh(target_of(row, client)) for row in rows if row.state]
         return await _listed_programs(scope, without_restricted(targets, Effect.SHOW_LOGS))
 
     selection = await select_targets(
@@ -463,7 +463,7 @@ async def _follow(
     refusals = 0
     while True:
         try:
-            target = replace(program.target, client=await resolver.reach(program.target))
+            target = replace(program.target, client=await resolver.connected_client(program.target))
             async for _, item in log.items(target):
                 refusals = 0
                 log.show(target, item)

@@ -112,7 +112,7 @@ async def _probe_from(resolver: TargetResolver, targets: Sequence[Target], endpo
         if target.state in GONE_STATES:
             rows.append(_not_probed(target, "gone", f"this node is {target.state}"))
         else:
-            online.append(await resolver.near(target))
+            online.append(await resolver.via_own_mesh(target))
 
     groups: dict[int, tuple[Client, dict[str, Target]]] = {}
     for target in online:

@@ -162,7 +162,7 @@ async def _print_node(scope: Scope, text: str) -> None:
 async def _read_page(resolver: TargetResolver, text: str) -> NodePage:
     """Returns the detail page of the node that `text` names, or the last stored page if the node is gone."""
     try:
-        target = await resolver.near(await resolver.resolve(text))
+        target = await resolver.via_own_mesh(await resolver.resolve(text))
         for _ in range(PAGE_ATTEMPTS):
             page = await target.client.node(target.id)
             is_complete = page.get("told_by") in (None, target.name)
@@ -175,7 +175,7 @@ async def _read_page(resolver: TargetResolver, text: str) -> NodePage:
             raise
         logger.debug("the node is gone; requesting its last stored page")
         try:
-            client = await resolver.first()
+            client = await resolver.primary_client()
             return await client.last(text)
         except Refused:
             raise error from None
@@ -194,7 +194,7 @@ async def _read_patches(resolver: TargetResolver, row: ListedNode) -> list[Row]:
     """Returns the row of `qd patches` for a node's page, if the node has read its packages."""
     if row.reboot_needed is not None:
         with optional_request():
-            client = await resolver.first()
+            client = await resolver.primary_client()
             return (await client.fetch(PATCHES, Query(nodes=(row.id,), brief=True))).rows
     return []
 
@@ -202,7 +202,7 @@ async def _read_patches(resolver: TargetResolver, row: ListedNode) -> list[Row]:
 async def _read_node_list(resolver: TargetResolver, spec: ListSpec, node: ListedNode) -> list[Row]:
     """Returns the node's rows of one list, or no rows if the request fails."""
     with optional_request():
-        target = await resolver.near(await resolver.resolve(node.id))
+        target = await resolver.via_own_mesh(await resolver.resolve(node.id))
         query = Query(nodes=(target.id,))
         if spec is FAILURES:
             history = await fetch_failure_history(target.client, query)
@@ -214,7 +214,7 @@ async def _read_node_list(resolver: TargetResolver, spec: ListSpec, node: Listed
 
 async def _wait_for_state(scope: Scope, resolver: TargetResolver, text: str, state: str) -> None:
     """Waits until a node, which may be offline, has `state`. Raises Fail on timeout, and Refused for an unknown name."""
-    from tui.ops.sender import wait_for_node
+    from tui.ops.wait_for_state import wait_for_node
 
     timeout_s = scope.options["timeout"] / 1000
     try:
@@ -224,7 +224,7 @@ async def _wait_for_state(scope: Scope, resolver: TargetResolver, text: str, sta
     except Refused as error:
         if error.code != "gone":
             raise
-        client = await resolver.first()
+        client = await resolver.primary_client()
         name = text
     if not await wait_for_node(client, name, state, timeout_s):
         raise Fail(TIMED_OUT, f"{name}: not {state} within {timeout_s:g} s; allow more time with --timeout")

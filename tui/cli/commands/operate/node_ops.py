@@ -31,7 +31,7 @@ from tui.cli.send_op import (
 )
 from tui.cli.targets import Selection, require_names, select_targets
 from tui.exit_codes import OK, USAGE, Fail
-from tui.ops.op_result import TAKEN, OpResult
+from tui.ops.op_result import SUCCESS_RESULTS, OpResult
 from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
@@ -440,7 +440,7 @@ async def _wait_for_state(
     scope: Scope, verb: str, sent: Sequence[tuple[Target, OpResult]], deadline_s: float
 ) -> int:
     """Waits until each node that may have accepted the op has the state of --wait. Returns the exit status."""
-    from tui.ops.sender import wait_for
+    from tui.ops.wait_for_state import wait_for
 
     state = scope.options["wait"]
     if state is None:
@@ -452,7 +452,9 @@ async def _wait_for_state(
         )
         return None if is_reached else ""  # An empty string is a timeout without details.
 
-    accepted = [(target, result) for target, result in sent if result["result"] in (*TAKEN, "unknown")]
+    accepted = [
+        (target, result) for target, result in sent if result["result"] in (*SUCCESS_RESULTS, "unknown")
+    ]
     return await wait_after(scope, accepted, deadline_s, wait)
 
 
@@ -481,16 +483,18 @@ async def _send_rolling(
     results: dict[str, OpResult] = {}
 
     async def read_page(target: Target) -> NodePage:
-        client = await resolver.reach(target)
+        client = await resolver.connected_client(target)
         return await client.node(target.id)
 
     async def act(target: Target, timeout_s: float) -> OpResult:
-        return await OpSender(await resolver.reach(target), signer).act(verb, target.id, fields, timeout_s)
+        return await OpSender(await resolver.connected_client(target), signer).act(
+            verb, target.id, fields, timeout_s
+        )
 
     def on_end(target: Target, result: OpResult) -> None:
         results[target.id] = target.named_in(result)
         print_result(scope, verb, results[target.id])
 
     rolling_op = RollingOp(verb, page=read_page, act=act, timeout_s=scope.timeout_s, on_end=on_end)
-    await rolling_op.take(sorted(targets, key=lambda target: target.is_agent))
+    await rolling_op.run(sorted(targets, key=lambda target: target.is_agent))
     return [results[target.id] for target in targets]

@@ -234,7 +234,7 @@ async def _follow_job(
     from tui.model.ops.job_plan import summary
     from tui.ops.job_client import JobFollower
 
-    follower = JobFollower(job_id, client, lambda: resolver.reach(targets[0]))
+    follower = JobFollower(job_id, client, lambda: resolver.connected_client(targets[0]))
     printer = _JobPrinter(follower, targets, as_json=scope.json)
     try:
         job = await printer.run()

@@ -215,7 +215,9 @@ async def _run(
             ways_in = await probe_access(scope.home, target) if condition else {}
             op_fields = with_condition({**fields, **ways_in}, condition)
             running.add(target.name)
-            outcome = await exec_on("run", target, signer, op_fields, on_item, start_slots, resolver.reach)
+            outcome = await exec_on(
+                "run", target, signer, op_fields, on_item, start_slots, resolver.connected_client
+            )
             running.remove(target.name)
             has_started = outcome["op_id"] is not None and outcome["result"] != "refused"
             return outcome | {"confirm_id": condition["id"] if condition and has_started else None}
@@ -245,7 +247,7 @@ async def _wait_for_restart(
     scope: Scope, state: str, targets: Sequence[Target], outcomes: Sequence[ExecResult]
 ) -> None:
     """Waits until each node that didn't refuse the command has restarted and has `state`. Sets `wait` in its result."""
-    from tui.ops.sender import wait_for
+    from tui.ops.wait_for_state import wait_for
 
     async def wait(target: Target, outcome: ExecResult) -> None:
         reached = await wait_for(

@@ -26,7 +26,7 @@ from tui.cli.preview import confirm, prepare_for, show_forecast
 from tui.cli.send_op import needs_confirmation, report, send_op, wait_after
 from tui.cli.targets import resolve_targets, select_targets
 from tui.exit_codes import USAGE, Fail
-from tui.ops.op_result import TAKEN, OpResult, skipped_result
+from tui.ops.op_result import SUCCESS_RESULTS, OpResult, skipped_result
 from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
@@ -182,7 +182,7 @@ async def _send_stages(
                 continue
             result = next(responses)
             results.append(result)
-            if result["result"] not in TAKEN and verb in VERBS_NEEDING_DEPENDENCIES:
+            if result["result"] not in SUCCESS_RESULTS and verb in VERBS_NEEDING_DEPENDENCIES:
                 first_failures.setdefault(project_of(target), target.name)
     return results
 
@@ -220,7 +220,7 @@ async def _act_on_services(verb: str, scope: Scope, names: Sequence[str]) -> int
 
         accepted = []
         if state is not None:
-            accepted = [(target, result) for target, result in sent if result["result"] in TAKEN]
+            accepted = [(target, result) for target, result in sent if result["result"] in SUCCESS_RESULTS]
         wait_status = await wait_after(
             scope,
             accepted,

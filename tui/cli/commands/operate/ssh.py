@@ -136,14 +136,14 @@ async def _find_node(resolver: TargetResolver, text: str) -> tuple[Client, Liste
     from tui.client.all_nodes import list_all_nodes
 
     try:
-        target = await resolver.near(await resolver.resolve(text))
+        target = await resolver.via_own_mesh(await resolver.resolve(text))
         if target.row is None:
             return target.client, decode_node({"id": target.id, "name": target.name})
         return target.client, target.row
     except Refused as error:
         if error.code != "gone":
             raise
-        client = await resolver.first()
+        client = await resolver.primary_client()
         matches = [row for row in await list_all_nodes(client) if text in (row.name, row.id, row.host)]
         if len(matches) != 1:
             raise
@@ -167,7 +167,7 @@ async def _connect(scope: Scope, text: str) -> None:
     from tui.client.host_shell import stream_to
 
     async with scope.resolver() as resolver:
-        target = await resolver.near(await resolver.resolve(text))
+        target = await resolver.via_own_mesh(await resolver.resolve(text))
         tunnel = await stream_to(target.client, target.id)
         try:
             await _forward_stdio(tunnel)

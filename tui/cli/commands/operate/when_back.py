@@ -14,7 +14,7 @@ from discovery.levels import too_old
 from tui.cli.send_op import send_op
 from tui.cli.targets import selects_group
 from tui.exit_codes import USAGE, Fail
-from tui.ops.op_result import TAKEN, OpResult
+from tui.ops.op_result import SUCCESS_RESULTS, OpResult
 from tui.ops.scope import Scope
 
 if TYPE_CHECKING:
@@ -71,13 +71,13 @@ async def split_offline(resolver: TargetResolver, selectors: Sequence[str]) -> t
 
     remaining = []
     offline = {}
-    await resolver.first()
+    await resolver.primary_client()
     for selector in selectors:
         if selects_group(selector):
             remaining.append(selector)
             continue
         try:
-            client, node = await resolver.missing(selector)
+            client, node = await resolver.resolve_offline(selector)
             offline[node["id"]] = unlisted_target(node, client)
         except Refused:  # The node is online or unknown, which the normal selection handles.
             remaining.append(selector)
@@ -96,6 +96,6 @@ async def queue_orders(
         if result["code"] == "unknown_op":
             reason = too_old(node.client.name, to="queue commands for hosts that are away")
             result |= {"code": "old_build", "reason": reason}
-        if result["result"] in TAKEN:
+        if result["result"] in SUCCESS_RESULTS:
             result |= {"result": "accepted", "state": "waiting"}
     return results

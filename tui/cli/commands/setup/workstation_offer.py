@@ -61,7 +61,7 @@ async def needless_nodes(home: Home, mesh: str | None) -> list[NeedlessNode]:
 
 async def offer_to_stop(scope: Scope, mesh: str, is_interactive: bool) -> None:
     """Prints how to stop each unneeded local node. If interactive, offers to stop the nodes that hold no unique data."""
-    from tui.ops.op_result import TAKEN
+    from tui.ops.op_result import SUCCESS_RESULTS
     from tui.ops.sender import OpSender
 
     for node in await needless_nodes(scope.home, mesh):
@@ -71,7 +71,7 @@ async def offer_to_stop(scope: Scope, mesh: str, is_interactive: bool) -> None:
             continue
         async with await attach_entry(scope.home, node.entry) as client:
             result = await OpSender(client, await scope.signer()).act("kill", client.id)
-        if result["result"] in TAKEN:
+        if result["result"] in SUCCESS_RESULTS:
             print_notice(f"{name}: stopping")
         else:
             print_notice(f"{name}: still running: {result['reason']}")

@@ -14,9 +14,9 @@ from tui.cli.commands.operate.confirm import confirm_option, say_unconfirmed
 from tui.cli.commands.spec.specs import print_spec
 from tui.cli.common import print_json, print_text, read_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
-from tui.cli.mesh_choice import choose_mesh, say_omitted
-from tui.cli.mesh_client import connect_to_mesh, default_mesh, tell_split
-from tui.cli.send_op import needs_confirmation, print_failure, require_yes, warn_of_clock
+from tui.cli.mesh_choice import choose_mesh, report_omitted_meshes
+from tui.cli.mesh_client import connect_to_mesh, default_mesh, warn_of_partition
+from tui.cli.send_op import needs_confirmation, print_failure, require_yes, warn_of_clock_skew
 from tui.client.reconnect import retry_on_lost_link
 from tui.exit_codes import FAILED, OK, USAGE, Fail
 from tui.ops.apply_spec import (
@@ -29,13 +29,13 @@ from tui.ops.apply_spec import (
     find_target,
     preview_lines,
     read_current,
+    routes_error,
     send_spec,
+    spec_error,
     spec_warnings,
-    why_refused,
-    why_routes_refused,
 )
 from tui.ops.condition import Condition, new_condition
-from tui.ops.op_result import TAKEN
+from tui.ops.op_result import SUCCESS_RESULTS
 from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
@@ -215,7 +215,7 @@ async def review_and_send(
     )
     result["diff"] = None if diff is None else diff.document()
     # A spec that may still be rolled back is saved by `qd confirm`.
-    if result["result"] in TAKEN and proposal.condition is None:
+    if result["result"] in SUCCESS_RESULTS and proposal.condition is None:
         save_local_copy(scope, target.mesh, proposal.text)
     return result
 
@@ -224,10 +224,10 @@ async def _require_acceptable(target: SpecTarget, current: CurrentSpec, proposal
     """Raises a usage error if the spec adds an invalid entry or route. A rollback is always accepted."""
     if proposal.is_earlier:
         return
-    refusal = why_refused(proposal.spec, current)
+    refusal = spec_error(proposal.spec, current)
     # A route to a contact that has since been removed must not block an unrelated edit, which only gets a warning.
     if not refusal and not proposal.is_edit:
-        refusal = await why_routes_refused(target, proposal.spec)
+        refusal = await routes_error(target, proposal.spec)
     if refusal:
         raise Fail(USAGE, f"{proposal.source}: {refusal}")
 
@@ -292,7 +292,7 @@ def _unconfirmed_reason(change: UnconfirmedChange) -> str:
 
 
 async def _find_spec_target(resolver: TargetResolver, mesh: str | None) -> SpecTarget:
-    client = await resolver.first()
+    client = await resolver.primary_client()
     return await find_target(client, await resolver.rows(client), mesh or await default_mesh(client, "apply"))
 
 
@@ -301,8 +301,8 @@ async def _show(scope: Scope) -> int:
     async with scope.resolver() as resolver:
         target = await _find_spec_target(resolver, scope.mesh)
         current = await read_current(target, scope.options["timeout"] / 1000)
-        say_omitted(scope, target.mesh)
-        await tell_split(scope, target.client, target.mesh)
+        report_omitted_meshes(scope, target.mesh)
+        await warn_of_partition(scope, target.client, target.mesh)
     if current.unread is not None and current.text is None:
         raise Fail(FAILED, f"apply --show: {current.unread}; ask a node of mesh {target.mesh} with --via")
     if scope.json:
@@ -359,7 +359,7 @@ def print_result(scope: Scope, command: str, result: ApplyResult) -> int:
     """Prints the result and returns the exit status."""
     if scope.json:
         print_json([result])
-    warn_of_clock(f"mesh {result['mesh']}", result["skew_ms"])
+    warn_of_clock_skew(f"mesh {result['mesh']}", result["skew_ms"])
     status = print_failure(command, result["target"], result)
     if status:
         return status

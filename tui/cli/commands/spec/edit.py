@@ -39,9 +39,9 @@ from tui.ops.apply_spec import (
     diff_with_current,
     find_target,
     read_current,
-    why_refused,
+    spec_error,
 )
-from tui.ops.op_result import TAKEN
+from tui.ops.op_result import SUCCESS_RESULTS
 from tui.ops.scope import Scope, print_notice
 from tui.ops.spec_files import TEMPLATE, configured_editor, drafts_folder, editor
 from tui.prompts import ask_yes
@@ -186,7 +186,7 @@ def _edit_until_valid(
             if text == original:
                 return None
             spec = parse_spec(path, text)
-            refusal = why_refused(spec, current)
+            refusal = spec_error(spec, current)
             if refusal:
                 raise Fail(USAGE, f"{path}: {refusal}")
         except Fail as error:
@@ -220,7 +220,7 @@ async def _send_draft(scope: Scope, proposal: Proposal, draft: Path) -> int:
     if result is None:
         print_notice(f"your edits are saved in {draft}")
         return OK
-    if result["result"] in TAKEN:
+    if result["result"] in SUCCESS_RESULTS:
         draft.unlink(missing_ok=True)
     else:
         result["reason"] = f"{result['reason']} (your edits are saved in {draft})"

@@ -18,7 +18,7 @@ from discovery.errors import QuarterdeckError, Refused, RemoteError
 from tui.cli.common import is_terminal, print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.mesh_choice import choose_mesh
-from tui.cli.mesh_client import attach_in_mesh, attach_to_keeper
+from tui.cli.mesh_client import attach_in_mesh, attach_to_storage_host
 from tui.client.reconnect import retry_during_node_update
 from tui.exit_codes import USAGE, Fail
 from tui.ops.scope import Scope, print_notice
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from agent.programs.copies.upload import UploadSource
     from discovery.links import Link
     from tui.client.client import Client
-    from tui.ops.put_artifact import Stored
+    from tui.ops.put_artifact import StoredArtifact
 
 NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 DEFAULT_REPLICAS = 3
@@ -108,7 +108,7 @@ async def _put(scope: Scope, file: Path, replicas: int, name: str | None) -> Non
         await asyncio.to_thread(upload.compute_hash, bar.update)
         bar.clear()
         started_s = time.monotonic()
-        async with await attach_to_keeper(scope) as client:
+        async with await attach_to_storage_host(scope) as client:
             result = await _send(scope, client, upload, name, replicas)
     finally:
         upload.close()
@@ -122,7 +122,9 @@ async def _put(scope: Scope, file: Path, replicas: int, name: str | None) -> Non
         )
 
 
-async def _send(scope: Scope, client: Client, upload: UploadSource, name: str, replicas: int) -> Stored:
+async def _send(
+    scope: Scope, client: Client, upload: UploadSource, name: str, replicas: int
+) -> StoredArtifact:
     """Signs a `put` op for the connected node, and uploads the file to that node."""
     from tui.keys.signers import choose_signer, find_signer
     from tui.ops.put_artifact import put_artifact

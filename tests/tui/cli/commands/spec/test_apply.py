@@ -327,7 +327,7 @@ def test_slip_is_refused_with_its_cause_and_only_warned_of_while_it_is_in_force(
     assert qd(slip, "--yes") == 2 and cause in qd.err and not agent.asked
 
     with monkeypatch.context() as earlier:
-        earlier.setattr("tui.cli.commands.spec.apply.why_refused", lambda spec, now: "")
+        earlier.setattr("tui.cli.commands.spec.apply.spec_error", lambda spec, now: "")
         assert qd(slip, "--yes") == 0
     assert qd(slip.replace('["web"]', '["web", "-v"]'), "--yes") == 0 and f"! {cause}" in qd.err
     assert qd(slip + 'for = "5m"\n', "--yes") == 2
