@@ -15,16 +15,16 @@ ROWS_A_FRAME = 400
 """Number of rows in one frame of a link. A frame may not exceed 1 MiB."""
 
 
-def checked_count(key: str, value: int, most: int = LIMIT_MAX) -> int:
-    """Returns the value of the request's field `key`. Raises RemoteError unless the value is from 0 to `most`."""
-    if not 0 <= value <= most:
-        raise RemoteError(f"{key}: a number from 0 to {most} expected")
+def checked_count(key: str, value: int, limit: int = LIMIT_MAX) -> int:
+    """Returns the value of the request's field `key`. Raises RemoteError unless the value is from 0 to `limit`."""
+    if not 0 <= value <= limit:
+        raise RemoteError(f"{key}: a number from 0 to {limit} expected")
     return value
 
 
 def chunked(items: Iterable[Item], size: int) -> Iterator[list[Item]]:
     """Yields the items in lists of at most `size`; one empty list when there are none."""
-    rest = iter(items)
-    yield list(islice(rest, size))
-    while chunk := list(islice(rest, size)):
+    iterator = iter(items)
+    yield list(islice(iterator, size))
+    while chunk := list(islice(iterator, size)):
         yield chunk

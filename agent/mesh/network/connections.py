@@ -1,8 +1,8 @@
-"""SSH links of one node to the members of its mesh: sentinels, push/pull, and calls to any member.
+"""Manages this node's SSH links to the members of its mesh, and runs push/pull and other calls over them.
 
-The node that needs a link first opens it, and both ends use it. Sentinel links stay open, so that the death of a
-process is noticed when its connections close. Links to a gateway and to public hosts stay open too, so that other nodes
-can reach this node where nobody can dial it. Other links are closed after IDLE_CLOSE_S without use.
+Either end can open a link, and both ends use it. Links to a few neighbours, called sentinels, stay open, so that a
+crash is detected as soon as the connection closes. Links to a gateway and to public hosts stay open too, so that this
+node is reachable even if it can't be dialled. Other links are closed after IDLE_CLOSE_S without use.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from agent.mesh.network.open_links import IDLE_CLOSE_S, OpenLinks
 from agent.process.system.addresses import is_loopback
 from agent.process.tasks import PEER_ERRORS, Tasks
 from discovery.backoff import Backoff
-from discovery.error_log import log_gathered_errors
+from discovery.error_log import log_and_ignore, log_gathered_errors
 from discovery.errors import QuarterdeckError, Refused
 from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity
@@ -39,36 +39,50 @@ PUSH_PULL_TIMEOUT_S = 10.0
 SENTINEL_JITTER_S = 0.5
 RETRY_BACKOFF_S = Backoff(1.0, 30.0)
 QUEUED_DIALS_MAX = 2
-"""Links that are opened at the same time when no caller waits for them. Without this limit, many nodes that start
-together on one host slow each other down until every login times out and is tried again, for ever."""
+"""Maximum number of concurrent dials for background work.
+
+Without this limit, many nodes that start together on one host slow each other down until every login times out and is
+retried, indefinitely.
+"""
 LEAVE_TIMEOUT_S = 0.25
 GOSSIP_HEAD_START_S = 1.0
-"""Time for an open link to answer before a new link is tried too. A healthy node answers gossip within this."""
+"""Time to wait for a gossip response on an open link before also dialling a new link. A healthy node is faster."""
 GOSSIP_TIMEOUT_S = 5.0
-"""Time for an open link to answer before it counts as unresponsive. It is long because an answer is slow where many
-packets get lost."""
+"""Time without a gossip response after which a link counts as unresponsive. It is long, to allow for packet loss."""
 
 __all__ = ["DIAL_TIMEOUT_S", "IDLE_CLOSE_S", "ConnectionPool"]
 
 
 class SyncNotes(Protocol):
-    """State that members compare at every push/pull. Each member sends a note that says what it has."""
+    """Replicated state that members compare in every push/pull, by exchanging a small note such as a checksum."""
 
-    def note(self) -> object: ...
-    def heard(self, node: int, note: object, *, act: bool = False) -> None: ...
+    def note(self) -> object:
+        """Returns the value that describes this node's state to another member."""
+
+    def heard(self, node: int, note: object, *, act: bool = False) -> None:
+        """Handles a member's note. `act` is True on the node that started the push/pull, which repairs differences."""
 
 
 def usable_addrs(pool: GossipPool, member: Member) -> list[Addr]:
-    """Returns the addresses at which this node may dial a member: first the one that answered last, loopback only on its
-    own host, and none outside the interface or network of `bind`."""
+    """Returns the addresses at which this node may dial a member, starting with the last one that worked.
+
+    Loopback addresses are included only for a member on the same host. Addresses outside the `bind` scope are excluded.
+    """
     same_host = member.record.host == pool.swim.local.record.host
     addrs = [member.addr] if member.addr else []
     addrs += [(host, port) for host, port in member.record.addrs]
-    return [a for a in dict.fromkeys(addrs) if (same_host or not is_loopback(a)) and pool.port.may_reach(a)]
+    return [
+        addr
+        for addr in dict.fromkeys(addrs)
+        if (same_host or not is_loopback(addr)) and pool.port.may_reach(addr)
+    ]
 
 
 class ConnectionPool:
-    """Links by node id. `usable_addrs(member)` lists the addresses at which this node may dial a member, best first."""
+    """Opens, reuses and closes the SSH links to the members of one gossip pool.
+
+    `usable_addrs(member)` returns the addresses at which this node may dial a member, best first.
+    """
 
     def __init__(
         self,
@@ -86,19 +100,19 @@ class ConnectionPool:
         self.usable_addrs = usable_addrs
         self._username = username
         self.notes: Mapping[NoteName, SyncNotes] = {}
-        """State that is compared beside membership, by the name under which its note travels."""
+        """The components whose state is compared in each push/pull, by their key in the message."""
         self.push_pull_done: Topic[[]] = Topic()
-        """Each push/pull that this node started, after its end."""
+        """Published after each successful push/pull that this node started."""
         self.seen_at: Topic[[int, str]] = Topic()
-        """A member that this node has dialled, and the address from which it got that connection."""
+        """Published with (member id, IP address) when a member reports the source address of this node's connection."""
         self.links = OpenLinks()
         self._dialling: dict[int, asyncio.Task[Link]] = {}
         self._queued: dict[int, asyncio.Task[Link]] = {}
         self._dial_slots = asyncio.Semaphore(QUEUED_DIALS_MAX)
         self._sentinels: tuple[int, ...] = ()
-        self._outside: tuple[int, ...] = ()
-        self._kept: dict[int, asyncio.Task[None]] = {}
-        """The task that keeps a link open, for each of those members."""
+        self._public_hosts: tuple[int, ...] = ()
+        self._persistent_links: dict[int, asyncio.Task[None]] = {}
+        """The tasks that keep the persistent links open, by member id."""
         self._gateways: tuple[int, ...] = ()
         self._gateways_changed = asyncio.Event()
         self.gateway: int | None = None
@@ -108,25 +122,25 @@ class ConnectionPool:
         self._closing = False
 
     def serve(self, methods: Mapping[str, Handler], notes: Mapping[NoteName, SyncNotes]) -> None:
-        """Serves these methods on each link opened from now on, and compares these notes at every push/pull."""
+        """Sets the RPC methods for links opened from now on, and the components that are compared in each push/pull."""
         self.methods = methods
         self.notes = notes
 
     def for_pool(self, pool: GossipPool, username: str) -> ConnectionPool:
-        """Returns another ConnectionPool of this node, for the members of another gossip pool. `username` is its login
-        there."""
+        """Returns a new ConnectionPool for another gossip pool, such as the backbone. Its links log in as `username`."""
         connections = ConnectionPool(pool, self._identity, self.usable_addrs, username=username)
         connections.serve(self.methods, {})
         return connections
 
     def stretched(self, seconds: float) -> float:
-        """Returns a timeout, or a head start before another attempt, stretched while all members answer slowly. An
-        overloaded host that gives up early only does the same work again, and so stays overloaded."""
+        """Scales a timeout or delay by how slowly all members currently respond.
+
+        An overloaded host that timed out early would only repeat the same work, and so stay overloaded.
+        """
         return seconds * self._pool.swim.slowness
 
     def add_link(self, link: Link) -> None:
-        """Adds a link whose other end is a member. The link proves that the member is alive, and carries calls to
-        it."""
+        """Registers an authenticated link to a member for reuse, and marks that member as alive."""
         node = link.login.node
         if node is None:
             return
@@ -139,28 +153,30 @@ class ConnectionPool:
         return self.links.usable_link(node)
 
     def waiting_ms(self, node: int) -> int | None:
-        """Returns for how many milliseconds that member has owed an answer; None when no call is waiting."""
+        """Returns how long this node has been waiting for a response from a member, or None if no call is pending."""
         waiting_s = self.links.waiting_s(node, time.monotonic())
         return None if waiting_s is None else round(waiting_s * 1000)
 
     async def link_to(self, member: Member) -> Link:
-        """Returns an open link to a member, or dials a new one. Unreachable says which addresses were tried."""
+        """Returns an open link to a member, and dials one if needed. Raises Unreachable or Refused if that fails."""
         return self.open_link(member.id) or await self._dial_once(member)
 
     async def _dial_once(self, member: Member) -> Link:
+        """Dials a member, or joins the attempt that is already in progress."""
         task = self._dialling.get(member.id)
         if task is None:
             task = shared_task(self._dialling, member.id, self._dial(member))
         return await asyncio.shield(task)
 
     async def _queued_link(self, member: Member) -> Link:
-        """Returns a link that no caller waits for. At most QUEUED_DIALS_MAX such links are dialled at a time."""
+        """Returns a link for background work. At most QUEUED_DIALS_MAX such links are dialled at a time."""
 
         async def dial_in_turn() -> Link:
             async with self._dial_slots:
                 return await self.link_to(member)
 
-        if (link := self.open_link(member.id)) is not None:
+        link = self.open_link(member.id)
+        if link is not None:
             return link
         task = self._queued.get(member.id) or shared_task(self._queued, member.id, dial_in_turn())
         return await asyncio.shield(task)
@@ -168,14 +184,16 @@ class ConnectionPool:
     async def call(
         self, member: Member, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> Response:
-        """Calls a method of a member. Any answer, a refusal too, proves that the member is alive."""
+        """Calls a method on a member. Any response, including a refusal, marks the member as alive."""
         return await self.call_over(member.id, await self.link_to(member), method, request, timeout_s)
 
     async def call_queued(
         self, member: Member, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> Response:
-        """Calls a member when no user waits for the answer, see `_queued_link`. `timeout_s` starts when the link is
-        open, and is `stretched`: after a timeout the next call would need a new login."""
+        """Calls a method on a member for background work, which may have to queue for a dial.
+
+        The timeout starts once the link is open. It is scaled up under load, because a timeout would force a new login.
+        """
         link = await self._queued_link(member)
         return await self.call_over(member.id, link, method, request, self.stretched(timeout_s))
 
@@ -187,8 +205,9 @@ class ConnectionPool:
         request: Request,
         timeout_s: float,
     ) -> Response:
-        """Calls a member over a given link. A link that does not answer gets no new calls; calls that already run on it
-        go on."""
+        """Calls a member over a specific link. After a timeout the link gets no new calls, but its running calls
+        continue.
+        """
         try:
             response = await self.links.call(link, method, request, timeout_s)
         except Refused:
@@ -198,37 +217,45 @@ class ConnectionPool:
         return response
 
     def mark_alive(self, node: int) -> None:
-        """Tells SWIM that this member has just answered over a link that proved its key."""
+        """Reports to SWIM that a member has just responded over an authenticated link."""
         self._pool.swim.link_responded(node, time.monotonic())
         self._pool.flush()
 
     def keep_sentinels(self, nodes: tuple[int, ...]) -> None:
-        """Sets the members to which sentinel links are kept. Missing links are opened after a random delay; links to
-        other members may then close as idle."""
+        """Sets the members to which links stay open for crash detection.
+
+        Missing links are opened after a random delay. Links to former sentinels may close once idle.
+        """
         self._sentinels = nodes
-        self._update_kept()
+        self._update_persistent_links()
 
     def sentinel_links(self) -> dict[int, Link] | None:
-        """Returns a link to each sentinel; None if one has none."""
-        found = {node: link for node in self._sentinels if (link := self.open_link(node)) is not None}
-        return found if len(found) == len(self._sentinels) else None
+        """Returns the open crash-detection links by member id, or None if any of them is missing."""
+        links = {}
+        for node in self._sentinels:
+            link = self.open_link(node)
+            if link is not None:
+                links[node] = link
+        return links if len(links) == len(self._sentinels) else None
 
     def keep_outside_links(self, nodes: tuple[int, ...]) -> None:
-        """Sets the public hosts to which links are kept, as to sentinels."""
-        self._outside = nodes
-        self._update_kept()
+        """Sets the public hosts to which this node keeps links open, so that it is reachable behind NAT."""
+        self._public_hosts = nodes
+        self._update_persistent_links()
 
-    def _update_kept(self) -> None:
-        nodes = dict.fromkeys((*self._sentinels, *self._outside))
-        for node in self._kept.keys() - nodes.keys():
-            self._kept.pop(node).cancel()
+    def _update_persistent_links(self) -> None:
+        nodes = dict.fromkeys((*self._sentinels, *self._public_hosts))
+        for node in self._persistent_links.keys() - nodes.keys():
+            self._persistent_links.pop(node).cancel()
         for node in nodes:
-            if node not in self._kept and not self._closing:
-                self._kept[node] = self._tasks.keep_running(partial(self._keep_link, node))
+            if node not in self._persistent_links and not self._closing:
+                self._persistent_links[node] = self._tasks.keep_running(partial(self._keep_link, node))
 
     def keep_gateway_link(self, nodes: tuple[int, ...]) -> None:
-        """Keeps a link open to one of these gateways: the first that can be dialled, and the next one when that link
-        closes. With an empty tuple no link is kept. Call this with the present gateways whenever they change."""
+        """Keeps a link open to the first reachable gateway in `nodes`, and fails over when that link closes.
+
+        Call this whenever the running gateways change. An empty tuple keeps no link.
+        """
         if nodes == self._gateways or self._closing:
             return
         self._gateways = nodes
@@ -243,14 +270,16 @@ class ConnectionPool:
             self._tasks.spawn(self._push_pull(member))
 
     def _send_over_link(self, effect: SendOverLink) -> None:
-        """Sends gossip to a member that datagrams don't reach, or a probe to a member that owes an answer."""
+        """Sends gossip over SSH, for a member that UDP doesn't reach or whose response is overdue."""
         member = self._pool.swim.members.get(effect.node)
         if member is not None and not self._closing and (effect.dial or self.open_link(member.id)):
             self._tasks.spawn(self._send_gossip(member, {"body": effect.body}, dial=effect.dial))
 
     async def _send_gossip(self, member: Member, request: GossipMessage, *, dial: bool) -> None:
-        """Sends gossip over an open link. If no answer comes soon, a new link is tried as well: the path of the old
-        link may be dead, or may lose many packets."""
+        """Sends gossip over an open link. If the response is slow and `dial` is set, also tries a new link.
+
+        The old link's network path may be dead or lossy.
+        """
 
         async def over_new_link() -> None:
             link = await self._dial_once(member)
@@ -263,18 +292,18 @@ class ConnectionPool:
             attempts.insert(
                 0, lambda: self.call_over(member.id, link, GOSSIP, request, self.stretched(GOSSIP_TIMEOUT_S))
             )
-        with contextlib.suppress(QuarterdeckError, AllFailed):
+        with log_and_ignore(logger, "sending gossip over a link", QuarterdeckError, AllFailed):
             await first_success(
                 attempts,
                 head_start_s=self.stretched(GOSSIP_HEAD_START_S),
-                dispose=lambda none: None,
-                final=is_refusal,
+                dispose=lambda _: None,
+                is_fatal=is_refusal,
             )
         if link is not None and link.last_response_at < sent_at:
             self.links.mark_unresponsive(link, sent_at)
 
     async def send_leave(self, body: bytes) -> None:
-        """Sends the goodbye over every open link, and waits at most 250 ms for the answers."""
+        """Sends the leave message over every open link, and waits up to LEAVE_TIMEOUT_S for the responses."""
         calls = [
             asyncio.create_task(link.call(GOSSIP, GossipMessage(body=body), LEAVE_TIMEOUT_S))
             for link in self.links.all
@@ -288,11 +317,10 @@ class ConnectionPool:
             log_gathered_errors(logger, "sending a leave message", results)
 
     def close_idle(self) -> None:
-        """Closes links without use for IDLE_CLOSE_S that this node dialled and need not keep. Unresponsive links are
-        closed at either end, once no call runs on them."""
+        """Closes the idle links that this node dialled, except persistent ones, and all idle unresponsive links."""
         for node, link in self.links.idle_links(time.monotonic()):
-            is_kept = node in self._kept or node == self.gateway
-            if self.links.is_unresponsive(link) or (link.dialled and not is_kept):
+            is_persistent = node in self._persistent_links or node == self.gateway
+            if self.links.is_unresponsive(link) or (link.dialled and not is_persistent):
                 self._tasks.spawn(link.close())
 
     async def close(self) -> None:
@@ -312,7 +340,7 @@ class ConnectionPool:
         try:
             link, addr = await dial_any(
                 self.usable_addrs(member),
-                who=member.record.name,
+                node_name=member.record.name,
                 identity=self._identity,
                 username=self._username,
                 expect_pub=member.record.pub,
@@ -321,7 +349,7 @@ class ConnectionPool:
             )
         except Refused as error:
             if error.code == "login":
-                # that member does not know this node yet: send it this node's record first
+                logger.debug("%s: login refused, so this node's record is sent first", member.record.name)
                 self._pool.swim.send_hello(member.id, time.monotonic())
                 self._pool.flush()
             raise
@@ -339,6 +367,9 @@ class ConnectionPool:
             try:
                 link = await self._queued_link(member)
             except QuarterdeckError:
+                logger.debug(
+                    "%s: persistent link failed; retrying in about %s s", member.record.name, retry_s
+                )
                 await asyncio.sleep(retry_s * random.uniform(0.75, 1.25))
                 retry_s = RETRY_BACKOFF_S.next_delay(retry_s)
                 continue
@@ -358,7 +389,8 @@ class ConnectionPool:
                 wait_s = retry_s * random.uniform(0.75, 1.25) if self._gateways else None
                 retry_s = RETRY_BACKOFF_S.next_delay(retry_s)
             else:
-                retry_s, wait_s = RETRY_BACKOFF_S.initial, None
+                retry_s = RETRY_BACKOFF_S.initial
+                wait_s = None
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
                     await self._wait_gateway_change(link)
@@ -370,7 +402,8 @@ class ConnectionPool:
                 continue
             try:
                 link = await self.link_to(member)
-            except QuarterdeckError:
+            except QuarterdeckError as error:
+                logger.debug("gateway %s: no link: %s", member.record.name, type(error).__name__)
                 continue
             self.gateway = node
             return link
@@ -400,17 +433,20 @@ class ConnectionPool:
             )
             swim.push_pull_merge(response["body"], member.id, time.monotonic())
             self.push_pull_done.publish()
-            if link.dialled and isinstance(host := response.get("seen_at"), str):
+            host = response.get("seen_at")
+            if link.dialled and isinstance(host, str):
                 self.seen_at.publish(member.id, host)
             for name, notes in self.notes.items():
                 notes.heard(member.id, response.get(name), act=True)
-        except (QuarterdeckError, KeyError, TypeError):
+        except (QuarterdeckError, KeyError, TypeError) as error:
+            logger.debug("push/pull with %s failed: %s", member.record.name, type(error).__name__)
             self._pool.counters["push_pull_failed"] += 1
         self._pool.flush()
 
     def _on_link_closed(self, node: int, link: Link) -> None:
-        """Reports a broken link to SWIM as a sign of death. A link that was closed in order is none: idle links close
-        all the time."""
+        """Reports a member's last link to SWIM as a possible crash if it broke. An orderly close is normal for idle
+        links.
+        """
         if link.broken and not self.links.has_link(node) and not self._closing:
             self._pool.swim.link_closed(node, time.monotonic())
             self._pool.flush()

@@ -1,58 +1,64 @@
-"""Finds out which addresses of a host take a new connection. Agents and sshd both speak first, with `SSH-`."""
+"""Checks whether a host's agent and sshd accept new connections, by waiting for their `SSH-` banner."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Iterable
 
 from agent.core.ops.exec_args import WAYS_MAX, AccessAddress
 from discovery.member import Addr
 
-NOTE_S, AGAIN_S = 2.0, 5.0
-"""Time for a greeting before a change, and after it: a slow answer is no lock-out."""
+logger = logging.getLogger(__name__)
+
+
+NOTE_S = 2.0
+"""Timeout of the connection check before a change that could lock operators out of a host."""
+AGAIN_S = 5.0
+"""Timeout of the connection check after such a change. It is longer, so that a slow host isn't taken for a lock-out."""
 
 
 def ways_to(addrs: Iterable[Addr], ssh_port: int | None) -> list[AccessAddress]:
-    """Returns the ways to the agent at these addresses, and to the sshd of its host."""
-    ways = []
+    """Returns the endpoints to check: the agent at each address, and the host's sshd if `ssh_port` is set."""
+    endpoints = []
     for host, port in addrs:
-        ways += [
-            AccessAddress("agent", host, port),
-            *([AccessAddress("sshd", host, ssh_port)] if ssh_port else []),
-        ]
-    return list(dict.fromkeys(ways))[:WAYS_MAX]
+        endpoints.append(AccessAddress("agent", host, port))
+        if ssh_port:
+            endpoints.append(AccessAddress("sshd", host, ssh_port))
+    return list(dict.fromkeys(endpoints))[:WAYS_MAX]
 
 
-async def open_ways(ways: Iterable[AccessAddress], timeout_s: float) -> list[AccessAddress]:
-    """Returns the ways on which a new connection is greeted within `timeout_s`."""
-    tried = list(ways)
-    greeted = await asyncio.gather(*(_is_greeted(way, timeout_s) for way in tried))
-    return [way for way, is_open in zip(tried, greeted, strict=True) if is_open]
+async def open_ways(endpoints: Iterable[AccessAddress], timeout_s: float) -> list[AccessAddress]:
+    """Returns the endpoints that accept a new connection and send an SSH banner within `timeout_s`."""
+    candidates = list(endpoints)
+    results = await asyncio.gather(*(_sends_banner(endpoint, timeout_s) for endpoint in candidates))
+    return [endpoint for endpoint, is_open in zip(candidates, results, strict=True) if is_open]
 
 
-async def _is_greeted(way: AccessAddress, timeout_s: float) -> bool:
+async def _sends_banner(endpoint: AccessAddress, timeout_s: float) -> bool:
     try:
         async with asyncio.timeout(timeout_s):
-            reader, writer = await asyncio.open_connection(way.host, way.port)
+            reader, writer = await asyncio.open_connection(endpoint.host, endpoint.port)
             try:
                 while (line := await reader.readline()) and not line.startswith(b"SSH-"):
                     pass  # RFC 4253 allows other lines before it
                 return bool(line)
             finally:
                 writer.close()
-    except (OSError, ValueError):
+    except (OSError, ValueError) as error:
+        logger.debug("no banner from %s: %s", endpoint.service, type(error).__name__)
         return False
 
 
-def ways_text(ways: Iterable[AccessAddress]) -> str:
-    """Names the ways, with one address for each service."""
-    return " and ".join({way.service: str(way) for way in ways}.values())
+def ways_text(endpoints: Iterable[AccessAddress]) -> str:
+    """Formats endpoints for a message, with one address per service."""
+    return " and ".join({endpoint.service: str(endpoint) for endpoint in endpoints}.values())
 
 
 def lockout_text(closed: Iterable[AccessAddress], source: str) -> str:
-    """Returns why a change is not confirmed."""
-    ways = ways_text(closed)
+    """Returns the error message for a change after which `source` can no longer connect to the `closed` endpoints."""
+    endpoints = ways_text(closed)
     return (
-        f"{source} could connect to {ways} before the change, and can't now; wait for the rollback, or keep the change with "
-        "`qd confirm --force`"
+        f"{source} could connect to {endpoints} before the change, and can't now; wait for the rollback, "
+        "or keep the change with `qd confirm --force`"
     )

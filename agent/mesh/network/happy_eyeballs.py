@@ -1,5 +1,4 @@
-"""Several attempts at the same thing, started one after the other: the first that succeeds wins (Happy Eyeballs, RFC
-8305).
+"""Runs staggered connection attempts, and returns the first that succeeds (Happy Eyeballs, RFC 8305).
 
 Each attempt has a head start before the next one begins. So the preferred attempt wins wherever it works, and a dead
 one costs no more than its head start.
@@ -11,6 +10,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 from discovery.error_log import log_gathered_errors
@@ -39,27 +39,29 @@ async def first_success(
     *,
     head_start_s: float,
     dispose: Callable[[T], object],
-    final: Callable[[QuarterdeckError], bool] = lambda error: False,
+    is_fatal: Callable[[QuarterdeckError], bool] = lambda error: False,
 ) -> T:
-    """Returns the result of the first attempt that succeeds, or raises AllFailed. The other attempts are cancelled, and
-    `dispose` gets what they have made meanwhile. An error for which `final` is True ends all attempts and is raised."""
+    """Starts the attempts `head_start_s` apart, and returns the first successful result. Raises AllFailed if all fail.
+
+    The remaining attempts are cancelled, and any surplus results are passed to `dispose`. An error for which `is_fatal`
+    returns True cancels all attempts and is raised.
+    """
     waiting = deque(attempts)
     running: set[asyncio.Task[T]] = set()
     errors: list[QuarterdeckError] = []
-    start_next = True
     try:
         while waiting or running:
-            if waiting and (start_next or not running):
-                running.add(asyncio.create_task(waiting.popleft()()))
+            if waiting:
+                attempt = waiting.popleft()
+                running.add(asyncio.create_task(attempt()))
             wait_s = head_start_s if waiting else None
             done, _ = await asyncio.wait(running, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
-            start_next = True
             for task in done:
                 running.discard(task)
                 try:
                     result = task.result()
                 except QuarterdeckError as error:
-                    if final(error):
+                    if is_fatal(error):
                         raise
                     errors.append(error)
                 else:
@@ -78,20 +80,20 @@ async def first_success(
 async def dial_any(
     addrs: Sequence[Addr],
     *,
-    who: str,
+    node_name: str,
     identity: Identity,
     username: str,
     expect_pub: bytes,
     methods: Mapping[str, Handler],
     timeout_s: float,
 ) -> tuple[Link, Addr]:
-    """Returns a link to a node, and the address at which it answered. `timeout_s` is for each step at each address.
+    """Dials a node at several addresses, and returns (link, address) for the first that works.
 
-    A refusal by the node itself is raised at once. Otherwise raises Refused `host_key` when only other nodes answered,
-    or Unreachable with the error of the last address.
+    `timeout_s` applies to each step at each address. A refusal by the node itself is raised immediately. Otherwise
+    raises Refused `host_key` if a different node responded, or else the last address's Unreachable.
     """
 
-    async def one(addr: Addr) -> tuple[Link, Addr]:
+    async def dial_addr(addr: Addr) -> tuple[Link, Addr]:
         link = await dial(
             addr,
             identity=identity,
@@ -104,13 +106,13 @@ async def dial_any(
         return link, addr
 
     if not addrs:
-        raise Unreachable(f"{who}: has no address that this node can connect to")
+        raise Unreachable(f"{node_name}: has no address that this node can connect to")
     try:
         return await first_success(
-            [lambda addr=addr: one(addr) for addr in addrs],  # type: ignore[misc]
+            [partial(dial_addr, addr) for addr in addrs],
             head_start_s=ADDR_HEAD_START_S,
-            dispose=lambda made: made[0].abort(),
-            final=is_refusal,
+            dispose=lambda result: result[0].abort(),
+            is_fatal=is_refusal,
         )
     except AllFailed as error:
         raise describe_failure(error.errors) from error
@@ -119,21 +121,25 @@ async def dial_any(
 def shared_task(
     tasks: dict[int, asyncio.Task[T]], node: int, work: Coroutine[Any, Any, T]
 ) -> asyncio.Task[T]:
-    """Starts a task that several callers may wait for. It stays in `tasks` under the node's id until it is done. Its
-    error goes to the callers that wait; it is no defect when none of them waits any more."""
+    """Starts a task that several callers can await, and keeps it in `tasks[node]` until it is done.
 
-    def finished(done: asyncio.Task[T]) -> None:
+    An exception goes to the waiting callers. It isn't logged as unhandled if all of them have given up.
+    """
+
+    def on_done(done: asyncio.Task[T]) -> None:
         tasks.pop(node, None)
         if not done.cancelled():
             done.exception()
 
     task = tasks[node] = asyncio.create_task(work)
-    task.add_done_callback(finished)
+    task.add_done_callback(on_done)
     return task
 
 
 def is_refusal(error: QuarterdeckError) -> bool:
-    """Returns True if the node that was asked for refuses us itself. `host_key` means that another node answered."""
+    """Returns True if the intended node refused the connection. The code `host_key` means that a different node
+    responded.
+    """
     return isinstance(error, Refused) and error.code != "host_key"
 
 

@@ -1,4 +1,4 @@
-"""Tells a quiet or slow link from one whose peer is frozen or cut off."""
+"""Distinguishes an idle or slow link from one whose peer is frozen or unreachable."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ PROBE_INTERVAL_MAX_S = 5.0
 
 
 async def is_silent(link: Link, timeout_s: float) -> bool:
-    """Probes the peer, and returns True if nothing arrives within `timeout_s`. Any data counts, because on a slow
-    network the probe's response queues behind the items of streams."""
+    """Probes the peer, and returns True if no data arrives within `timeout_s`.
+
+    Any data counts, because on a slow network the probe's response queues behind stream items.
+    """
     received_bytes = link.received_bytes
     try:
         with contextlib.suppress(Refused, RemoteError):  # an error is a response too

@@ -1,12 +1,13 @@
-"""Open links by node id: which one to use, which ones don't answer, which ones to close.
+"""Tracks open links by node id, and finds those that are usable, unresponsive or idle.
 
-A link that gave no answer gets no new calls until it answers again: the node may be stopped, or the network path may be
-dead without any error. Calls that already run on it are left alone.
+A link on which a call timed out gets no new calls until it responds again, because the node may be frozen or the
+network path silently dead. Running calls are unaffected.
 """
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import time
 from math import inf
 
@@ -15,14 +16,19 @@ from discovery.errors import Unreachable
 from discovery.links import Link
 from discovery.rpc import Empty, Method, Request, Response
 
+logger = logging.getLogger(__name__)
+
+
 IDLE_CLOSE_S = 90.0
-"""Longer than a minute. Once a minute a node's load is recorded and sent to the holders of its journal, and that should
-need no new link."""
+"""Time after which an unused link is closed. It exceeds a minute, so that replicating each minute's load needs no new
+link.
+"""
 UNRESPONSIVE_CLOSE_S = 20.0
-"""An unresponsive link is closed after this time. Where many packets get lost a late answer may still come, and the
-other end may use the link."""
+"""Time after which an unresponsive link is closed. On a lossy network, it may recover or be in use by the peer until
+then.
+"""
 QUICK_CALL_S = 10.0
-"""Calls with a longer timeout don't count as unanswered while they run: they may take long on a healthy link."""
+"""Maximum timeout of the calls that `waiting_s` tracks. Calls with a longer timeout can be slow on a healthy link."""
 
 
 class OpenLinks:
@@ -33,7 +39,7 @@ class OpenLinks:
         self._used_at: dict[Link, float] = {}
         self._unresponsive: dict[Link, float] = {}
         self._pending: dict[Link, list[float]] = {}
-        """Start times of the quick calls that wait for an answer, oldest first."""
+        """Start times of each link's pending calls with a timeout of at most QUICK_CALL_S, oldest first."""
 
     def __len__(self) -> int:
         return len(self._used_at)
@@ -43,13 +49,12 @@ class OpenLinks:
         return list(self._used_at)
 
     def add(self, node: int, link: Link) -> None:
-        """Adds a link to that node."""
         self._links.setdefault(node, []).append(link)
         self._used_at[link] = time.monotonic()
         link.on_close(lambda: self._remove(node, link))
 
     def answered_since(self, node: int, since: float) -> bool:
-        """Returns True if that node has answered since then over a link that is still open."""
+        """Returns True if the node has responded after the monotonic time `since`, over a link that is still open."""
         return any(link.last_response_at > since for link in self._links.get(node, ()))
 
     def has_link(self, node: int) -> bool:
@@ -65,8 +70,10 @@ class OpenLinks:
         return None
 
     async def wait_responsive(self, node: int, timeout_s: float) -> Link:
-        """Returns an unresponsive link to that node as soon as it answers. Raises Unreachable when none does. Where
-        many packets get lost an open link is slow, but a new one takes longer still."""
+        """Probes an existing link to a node, and returns the link if it responds. Raises Unreachable otherwise.
+
+        On a lossy network an open link is slow, but dialling a new one is slower still.
+        """
         for link in self._links.get(node, ()):
             if not link.closed:
                 await link.call(HELLO, Empty(), timeout_s)
@@ -74,7 +81,7 @@ class OpenLinks:
         raise Unreachable("no open link")
 
     def is_unresponsive(self, link: Link) -> bool:
-        """Returns True if the link failed to answer, and has not answered since."""
+        """Returns True if a call on the link has timed out, and no response has arrived since."""
         since = self._unresponsive.get(link)
         if since is not None and link.last_response_at > since:
             del self._unresponsive[link]
@@ -82,8 +89,11 @@ class OpenLinks:
         return since is not None
 
     def mark_unresponsive(self, link: Link, since: float = -inf) -> None:
-        """Marks a link that failed to answer: it gets no new calls until it answers. Other links to the same node that
-        have not answered after `since` are marked too, because the same path has probably failed."""
+        """Excludes a link from new calls until it responds again.
+
+        Other links to the same node without a response after `since` are marked too, because they probably share the
+        failed path.
+        """
         if link not in self._used_at:
             return
         now = time.monotonic()
@@ -96,15 +106,16 @@ class OpenLinks:
         self, link: Link, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> Response:
         """Calls a method over a link, and marks the link unresponsive when nothing comes back."""
-        started_at, unanswered = time.monotonic(), False
+        started_at = time.monotonic()
+        got_no_response = False
         is_pending = timeout_s <= QUICK_CALL_S and link in self._used_at
         if is_pending:
             self._pending.setdefault(link, []).append(started_at)
         try:
             return await link.call(method, request, timeout_s)
         except Unreachable:
-            unanswered = link.last_response_at < started_at
-            if unanswered and link in self._used_at:
+            got_no_response = link.last_response_at < started_at
+            if got_no_response and link in self._used_at:
                 self._unresponsive[link] = time.monotonic()
             raise
         finally:
@@ -114,11 +125,16 @@ class OpenLinks:
                     del self._pending[link]
             if link in self._used_at:
                 self._used_at[link] = time.monotonic()
-                if unanswered and not link.in_use and time.monotonic() - started_at >= UNRESPONSIVE_CLOSE_S:
+                if (
+                    got_no_response
+                    and not link.in_use
+                    and time.monotonic() - started_at >= UNRESPONSIVE_CLOSE_S
+                ):
+                    logger.debug("closing a link that has stayed unresponsive")
                     link.abort()
 
     def waiting_s(self, node: int, now: float) -> float | None:
-        """Returns for how many seconds that node has owed an answer; None when no quick call is waiting."""
+        """Returns how long this node has been waiting for a response from `node`, or None if no short call is pending."""
         since = [
             max(self._pending[link][0], link.last_response_at)
             for link in self._links.get(node, ())
@@ -127,15 +143,17 @@ class OpenLinks:
         return now - min(since) if since else None
 
     def idle_links(self, now: float) -> list[tuple[int, Link]]:
-        """Returns links without use for IDLE_CLOSE_S, and unresponsive links without a running call."""
-        return [
-            (node, link)
-            for node, links in self._links.items()
-            for link in links
-            if not link.in_use
-            and now - max(self._used_at[link], link.last_response_at)
-            > (UNRESPONSIVE_CLOSE_S if self.is_unresponsive(link) else IDLE_CLOSE_S)
-        ]
+        """Returns (node id, link) for the links unused for IDLE_CLOSE_S, or for UNRESPONSIVE_CLOSE_S if unresponsive."""
+        idle = []
+        for node, links in self._links.items():
+            for link in links:
+                if link.in_use:
+                    continue
+                idle_s = now - max(self._used_at[link], link.last_response_at)
+                timeout_s = UNRESPONSIVE_CLOSE_S if self.is_unresponsive(link) else IDLE_CLOSE_S
+                if idle_s > timeout_s:
+                    idle.append((node, link))
+        return idle
 
     def least_recently_used(self) -> Link | None:
         """Returns the least recently used link without a running call, or None."""

@@ -1,13 +1,14 @@
-"""Checks the paths between this node and the others, for `qd doctor`. Gossip uses UDP; ops, logs and chains use TCP.
+"""Checks the network paths between this node and the other members, for `qd doctor`.
 
-A firewall that drops one of the two leaves a mesh that looks healthy, or half healthy. So does one that only lets old
-connections through, and a path that drops large packets. NAT is no fault, as long as some node has a link.
+Gossip uses UDP, while ops, logs and chains use TCP. A mesh can appear healthy although a firewall blocks one protocol
+or only new connections, or a path drops large packets. NAT isn't a problem as long as some node has a link to the
+member.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import logging
 import random
 from collections.abc import Sequence
 from functools import partial
@@ -20,6 +21,7 @@ from agent.mesh.network.advertise import AdvertisedAddrs
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.happy_eyeballs import AllFailed, first_success
 from agent.mesh.network.router import Router
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.links import Handler, Link
 from discovery.member import Addr, Member
@@ -27,32 +29,35 @@ from discovery.nat import is_across_nat
 from discovery.swim import Swim
 from discovery.wording import some_names
 
+logger = logging.getLogger(__name__)
+
+
 SAMPLE_SIZE = 16
 """Number of members that are tried by TCP, chosen at random each time."""
 CONNECT_TIMEOUT_S = 1.5
-"""Long enough for a second try after a lost packet."""
+"""Timeout of a test connection, long enough for one retransmission."""
 LARGE_BYTES = 20_000
-"""Fills more than one packet, also where the MTU is 9000."""
+"""Payload size of the MTU test. It needs more than one packet, even with an MTU of 9000."""
 ECHO_TIMEOUT_S = 2.0
 CHECK_TIMEOUT_S = 7.0
-"""A client waits 10 s for all checks."""
+"""Time limit for testing one member. It must stay below the 10 s that a client waits for all checks."""
 NAMES_SHOWN = 8
 
 
 class Path(msgspec.Struct):
-    """Findings on the path to one member."""
+    """The results of testing the network path to one member."""
 
     name: str
     across_nat: bool = False
     tcp: bool = True
     """True if the member accepts a new connection; across NAT, if any link reaches it."""
     tcp_back: bool = True
-    """False if the member has tried in vain to connect to this node."""
+    """False if the member failed to open a TCP connection back to this node."""
     drops_large: bool = False
 
 
 class PathChecks:
-    """Tries the paths to members, and serves the method `echo`, by which they try theirs."""
+    """Tests the network paths to members, and serves the `echo` method that their tests call."""
 
     def __init__(
         self, swim: Swim, connections: ConnectionPool, router: Router, advertised: AdvertisedAddrs
@@ -69,53 +74,59 @@ class PathChecks:
         if not request.get("dial_back"):
             return {"large": bytes(LARGE_BYTES)}
         caller = self._swim.members.get(link.login.node or 0)
-        if caller is None or not self._is_dialled(caller):
+        if caller is None or not self._is_dialable(caller):
             return {"connects": None}
         return {"connects": await accepts_tcp(self._connections.usable_addrs(caller))}
 
     async def check(self, others: Sequence[Member]) -> DoctorCheck:
         """Returns the check `others` of `qd doctor`."""
-        if (awaited := self._advertised.awaited) is not None:
+        awaited = self._advertised.awaited
+        if awaited is not None:
             text = f"this node is unreachable: waiting for its bind address, {awaited}"
             return {"what": "others", "ok": False, "text": text}
         sample = random.sample(others, min(SAMPLE_SIZE, len(others)))
-        paths = await asyncio.gather(*map(self._try, sample))
-        me = self._swim.local.record
-        lost = [
+        paths = await asyncio.gather(*map(self._test_path, sample))
+        local = self._swim.local.record
+        udp_lost = [
             member.record.name
             for member in others
-            if member.id in self._swim.udp_unreachable and not is_across_nat(member, me)
+            if member.id in self._swim.udp_unreachable and not is_across_nat(member, local)
         ]
-        return verdict(me.name, paths, lost, len(others))
+        return verdict(local.name, paths, udp_lost, len(others))
 
-    def _is_dialled(self, member: Member) -> bool:
-        """Returns True if the member's port has to be open to this node. That of an operator's machine needn't."""
+    def _is_dialable(self, member: Member) -> bool:
+        """Returns True if the member should accept direct connections. Operators' machines and hosts behind NAT
+        needn't.
+        """
         return member.record.is_host and not is_across_nat(member, self._swim.local.record)
 
-    async def _try(self, member: Member) -> Path:
-        is_dialled = self._is_dialled(member)
+    async def _test_path(self, member: Member) -> Path:
+        is_dialable = self._is_dialable(member)
         path = Path(member.record.name, is_across_nat(member, self._swim.local.record))
-        if is_dialled and not await accepts_tcp(self._connections.usable_addrs(member)):
+        if is_dialable and not await accepts_tcp(self._connections.usable_addrs(member)):
             path.tcp = False
             return path
-        path.tcp = is_dialled  # a process that doesn't answer is no fault of the path
-        with contextlib.suppress(QuarterdeckError, TimeoutError):
+        path.tcp = is_dialable  # An unresponsive process isn't a network problem.
+        with log_and_ignore(logger, "testing a network path", QuarterdeckError, TimeoutError):
             async with asyncio.timeout(CHECK_TIMEOUT_S):
                 # A link is stuck after its first lost packet, maybe before this check: the second try takes a new one.
                 for _ in range(2):
-                    link = await self._link_to(member, directly=is_dialled)
-                    with contextlib.suppress(Unreachable):
-                        await self._try_link(link, path)
+                    link = await self._link_to(member, directly=is_dialable)
+                    with log_and_ignore(logger, "testing a link", Unreachable):
+                        await self._test_link(link, path)
                         break
         return path
 
     async def _link_to(self, member: Member, *, directly: bool) -> Link:
-        return (
-            await self._connections.link_to(member) if directly else (await self._router.link_to(member))[0]
-        )
+        if directly:
+            return await self._connections.link_to(member)
+        link, _ = await self._router.link_to(member)
+        return link
 
-    async def _try_link(self, link: Link, path: Path) -> None:
-        """Sends a small message and a large one, and adds the findings to `path`. Raises Unreachable for no answer."""
+    async def _test_link(self, link: Link, path: Path) -> None:
+        """Sends a small and a large message, and stores the results in `path`. Raises Unreachable if a response is
+        missing.
+        """
         path.drops_large = False
         response = await self._echo(link, {"dial_back": True}, CONNECT_TIMEOUT_S)
         path.tcp = True
@@ -126,10 +137,12 @@ class PathChecks:
             path.drops_large = not link.closed
             raise
 
-    async def _echo(self, link: Link, request: EchoRequest, more_s: float = 0.0) -> EchoResponse:
-        """Returns a member's response; an empty one if its version doesn't know the method. It got the request then."""
+    async def _echo(self, link: Link, request: EchoRequest, extra_timeout_s: float = 0.0) -> EchoResponse:
+        """Calls `echo` on a member. An older version's refusal yields an empty response, since it proves that the path
+        works.
+        """
         try:
-            return await link.call(ECHO, request, ECHO_TIMEOUT_S + more_s)
+            return await link.call(ECHO, request, ECHO_TIMEOUT_S + extra_timeout_s)
         except Refused:
             return {}
         except Unreachable:
@@ -140,7 +153,7 @@ class PathChecks:
 async def accepts_tcp(addrs: Sequence[Addr]) -> bool:
     """Returns True as soon as one of these addresses accepts a new connection."""
 
-    async def one(addr: Addr) -> None:
+    async def connect(addr: Addr) -> None:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 _, writer = await asyncio.open_connection(*addr)
@@ -149,49 +162,76 @@ async def accepts_tcp(addrs: Sequence[Addr]) -> bool:
         writer.transport.abort()
 
     try:
-        await first_success([partial(one, addr) for addr in addrs], head_start_s=0, dispose=lambda none: None)
+        await first_success(
+            [partial(connect, addr) for addr in addrs], head_start_s=0, dispose=lambda _: None
+        )
     except AllFailed:
         return False
     return True
 
 
-def verdict(me: str, paths: Sequence[Path], udp_lost: Sequence[str], others: int) -> DoctorCheck:
-    """Returns the check for these findings of the node `me`. `udp_lost` names those of all `others` members from which no
-    datagram arrives, without those across NAT."""
+def verdict(own_name: str, paths: Sequence[Path], udp_lost: Sequence[str], member_count: int) -> DoctorCheck:
+    """Summarizes the results of the path tests as one `qd doctor` check.
+
+    `paths` covers a sample of the `member_count` other members. `udp_lost` names all members from which no datagrams
+    arrive, except those across NAT.
+    """
     direct = [path for path in paths if not path.across_nat]
-    behind = [path for path in paths if path.across_nat]
-    no_tcp = [path.name for path in direct if not path.tcp]
-    closed = [
-        f"{way} can't reach {_names(failed, tried)}"
-        for way, failed, tried in (("TCP", no_tcp, len(paths)), ("UDP", udp_lost, others))
-        if failed
-    ]
-    problems = (
-        [f"{'; '.join(closed)}: open their TCP and UDP ports in every firewall on the path"] if closed else []
-    )
-    if refused := [path.name for path in paths if not path.tcp_back]:
-        problems.append(
-            f"{_names(refused)} can't connect to {me} by TCP: open its port in every firewall on the path"
-        )
-    if small := [path.name for path in paths if path.drops_large]:
-        problems.append(
-            f"large packets get lost between {me} and {_names(small)}, so copies and large responses hang: lower the MTU "
-            "there, or let ICMP through"
-        )
-    if cut := [path.name for path in behind if not path.tcp]:
-        problems.append(f"no node has a link to {_names(cut)}, behind NAT")
-    reached = [path.name for path in behind if path.tcp]
-    notes = [f"{_names(reached)} behind NAT, reached over reverse connections"] if reached else []
+    tcp_lost = [path.name for path in direct if not path.tcp]
+    problems = _blocked_port_problems(tcp_lost, len(paths), udp_lost, member_count)
+    problems += _path_problems(own_name, paths)
+    notes = _nat_notes(paths)
+
     if problems:
-        is_wrong = bool(small) or len(no_tcp) == len(paths) or len(udp_lost) == others
-        return {"what": "others", "ok": False if is_wrong else None, "text": "; ".join(problems + notes)}
+        # A protocol that fails for only some of the members is just a warning.
+        is_isolated = len(tcp_lost) == len(paths) or len(udp_lost) == member_count
+        is_error = is_isolated or any(path.drops_large for path in paths)
+        return {"what": "others", "ok": False if is_error else None, "text": "; ".join(problems + notes)}
     if direct:
-        count = f"{len(direct)} of {others}" if others > len(paths) else str(len(direct))
+        count = f"{len(direct)} of {member_count}" if member_count > len(paths) else str(len(direct))
         notes.insert(0, f"{count} reached by UDP and TCP")
     return {"what": "others", "ok": True, "text": "; ".join(notes) or "no other nodes visible"}
 
 
-def _names(names: Sequence[str], tried: int = 0) -> str:
-    if len(names) == tried > 1:
-        return f"any of {tried} others"
+def _blocked_port_problems(
+    tcp_lost: Sequence[str], tcp_tested: int, udp_lost: Sequence[str], udp_tested: int
+) -> list[str]:
+    failures = []
+    if tcp_lost:
+        failures.append(f"TCP can't reach {_names(tcp_lost, tcp_tested)}")
+    if udp_lost:
+        failures.append(f"UDP can't reach {_names(udp_lost, udp_tested)}")
+    if not failures:
+        return []
+    return [f"{'; '.join(failures)}: open their TCP and UDP ports in every firewall on the path"]
+
+
+def _path_problems(own_name: str, paths: Sequence[Path]) -> list[str]:
+    """Returns messages about blocked inbound connections, lost large packets, and unreachable members behind NAT."""
+    problems = []
+    no_inbound = [path.name for path in paths if not path.tcp_back]
+    if no_inbound:
+        problems.append(
+            f"{_names(no_inbound)} can't connect to {own_name} by TCP: open its port in every firewall on the path"
+        )
+    low_mtu = [path.name for path in paths if path.drops_large]
+    if low_mtu:
+        problems.append(
+            f"large packets get lost between {own_name} and {_names(low_mtu)}, so copies and large responses hang: "
+            "lower the MTU there, or let ICMP through"
+        )
+    no_link = [path.name for path in paths if path.across_nat and not path.tcp]
+    if no_link:
+        problems.append(f"no node has a link to {_names(no_link)}, behind NAT")
+    return problems
+
+
+def _nat_notes(paths: Sequence[Path]) -> list[str]:
+    reached = [path.name for path in paths if path.across_nat and path.tcp]
+    return [f"{_names(reached)} behind NAT, reached over reverse connections"] if reached else []
+
+
+def _names(names: Sequence[str], tested_count: int = 0) -> str:
+    if len(names) == tested_count > 1:
+        return f"any of {tested_count} others"
     return some_names(sorted(names), NAMES_SHOWN)

@@ -1,15 +1,20 @@
-"""Relaying: copies bytes between a caller and a member that the caller can't dial but this node reaches.
+"""Relays connections to members that the caller can't dial, but that this node can reach.
 
-A caller names a member by its id, never a host or a port. The bytes go to an address that this member advertises, if an
-SSH server answers there, or over a link that the member keeps to this node. They are an SSH connection in which caller
-and member prove their keys to each other: this node can cut it, but not read it.
+The caller names a member by id, never by host or port. The relay connects to one of the member's advertised addresses,
+if an agent responds there, or uses a link that the member keeps open. The relayed bytes are an end-to-end SSH
+connection, which the relay can interrupt but not read.
 
-The publisher of another mesh is a valid target even if that mesh shares only its counts. An operator's request for it
-is forwarded once, to a gateway of this mesh, because only nodes on the backbone have links to other meshes.
+The publisher of another mesh is a valid target even if that mesh shares only its node counts. An operator's request for
+a publisher is forwarded once, to a gateway of this mesh, because only nodes on the backbone have links to other meshes.
 
-Refusals, each counted as `relay_CODE`: `login` this login may not · `unknown` no current member ·
-`full` too many tunnels · `share` too many tunnels of this login · `no_route` the member can't be reached from here.
-Also counted: `relay_idle`, closed without a byte for `idle_s`.
+Refusals and timeouts are counted as `relay_CODE`:
+
+- `login`: the login isn't allowed to relay.
+- `unknown`: the target isn't a current member.
+- `full`: the node has too many tunnels.
+- `share`: the login has too many tunnels.
+- `no_route`: this node can't reach the target.
+- `idle`: a tunnel was closed after `idle_s` without data.
 """
 
 from __future__ import annotations
@@ -38,32 +43,35 @@ from discovery.member import Addr, Member, addr_text
 from discovery.nat import is_behind_nat
 from discovery.rpc import Empty
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 CONNECT_TIMEOUT_S = 1.5
-"""For all addresses of a member together, up to the banner of its SSH server."""
+"""Total time allowed for connecting to any of a member's addresses and receiving its SSH banner."""
 HEAD_START_S = 0.1
 HELD_LINK_TIMEOUT_S = 3.0
 FORWARD_TIMEOUT_S = 4.0
-"""For all gateways together. It leaves time to dial within the 6 s that callers wait."""
+"""Total time allowed for forwarding a request through gateways. It leaves time to dial within the caller's 6 s."""
 FORWARD_HEAD_START_S = 0.4
 SSH_BANNER = b"SSH-2.0-AsyncSSH"
-"""Start of the banner of every version's agent. A member may announce any address, so a relay that accepted other SSH
-servers would lead to the sshd of a host that refuses `connect`."""
+"""The prefix of the SSH banner that agents of all versions send.
+
+A member can advertise any address. If a relay accepted other SSH servers, it could be used to reach the sshd of a host
+that refuses `connect`.
+"""
 
 _NODE_ID = re.compile(r"[0-9a-f]{16}")
 _NOT_A_NODE_ID = "not a node id: a relay connects only to members"
 
 
 class RelayLimits(msgspec.Struct, frozen=True):
-    """Limits on what a relay does for others."""
+    """Limits on the number, bandwidth and idle time of relayed connections."""
 
     max_tunnels: int = 256
     max_tunnels_per_login: int = 16
-    """A login is counted by its key."""
+    """Maximum number of tunnels for all logins with the same key."""
     bytes_per_s: float = 20e6
-    """For each direction of a tunnel."""
+    """Bandwidth limit for each direction of a tunnel."""
     idle_s: float = 120.0
 
 
@@ -78,11 +86,11 @@ class OtherMeshes(Protocol):
 
 
 class Relay:
-    """Serves the methods `relay` and `arrive` of one node.
+    """Serves the RPC methods `relay`, which opens a tunnel to a member, and `arrive`, which accepts a relayed
+    connection.
 
-    `find(id)` returns a member of any mesh in view.
-    `open_link(id)` returns an open link with that member of this node's own mesh. `accept_socket(sock, addr)` gives a
-    connection to this node's own listener.
+    `find(id)` returns a member of any visible mesh. `open_link(id)` returns an open link to a member of this mesh.
+    `accept_socket(sock, addr)` passes a connection to this node's SSH listener.
     """
 
     def __init__(
@@ -123,7 +131,7 @@ class Relay:
         # The link that serves a tunnel logs the errors of its task.
         await asyncio.gather(*self.tunnels, return_exceptions=True)
 
-    # --- calls from callers
+    # --- relaying for a caller
 
     async def _relay(self, link: Link, params: object, tunnel: Tunnel) -> None:
         # Decoded here, so that a request for a host or port is refused and counted like any other unknown target.
@@ -132,15 +140,17 @@ class Relay:
         except RemoteError as error:
             raise self._refusal("unknown", _NOT_A_NODE_ID) from error
         target = await self._authorize(link, request["target"])
-        ways = self._choose_ways(link.login, target, only_held=request.get("held", False))
+        routes = self._choose_routes(link.login, target, only_held=request.get("held", False))
         with self._tunnel_slot(link.login.fingerprint):
-            stream, way = await self._open_route(target, ways)
-            _log.debug("relaying a %s login to %s: %s", link.login.kind, target.record.name, way)
-            tunnel.accept(RelayResponse(way=way))
+            stream, route = await self._open_route(target, routes)
+            logger.debug("relaying a %s login to %s: %s", link.login.kind, target.record.name, route)
+            tunnel.accept(RelayResponse(way=route))
             await self._copy(tunnel, stream)
 
     async def _authorize(self, link: Link, target_id: str) -> Member:
-        """Returns the member that the caller asked for, if this login may reach it."""
+        """Returns the requested target member. Raises Refused `unknown` if it isn't running, or this login may not
+        reach it.
+        """
         if not _NODE_ID.fullmatch(target_id):
             raise self._refusal("unknown", _NOT_A_NODE_ID)
         node = int(target_id, 16)
@@ -156,8 +166,10 @@ class Relay:
             raise self._refusal("unknown", f"{member.record.name}: not a member of {self._mesh}")
         return member
 
-    def _choose_ways(self, login: Login, target: Member, *, only_held: bool) -> list[Way]:
-        """Returns the ways to the target in the order in which they are tried."""
+    def _choose_routes(self, login: Login, target: Member, *, only_held: bool) -> list[Way]:
+        """Returns the routes to try, in order: an open link (`held`), a new connection (`dialled`) or a gateway
+        (`forwarded`).
+        """
         if only_held:
             return ["held"]
         is_other_mesh = target.record.mesh != self._mesh
@@ -169,19 +181,19 @@ class Relay:
             return ["held", "dialled"]
         return ["dialled", "held"]
 
-    async def _open_route(self, target: Member, ways: list[Way]) -> tuple[Stream, Way]:
-        """Returns a stream to the target, and the first of `ways` that worked."""
+    async def _open_route(self, target: Member, routes: list[Way]) -> tuple[Stream, Way]:
+        """Tries the routes in order, and returns (stream, route) for the first that works. Raises Refused `no_route`."""
         openers: dict[Way, Callable[[Member], Awaitable[Stream]]] = {
             "dialled": self._connect,
             "held": self._over_held_link,
             "forwarded": self._forward,
         }
         failures = []
-        for way in ways:
+        for route in routes:
             try:
-                return await openers[way](target), way
+                return await openers[route](target), route
             except QuarterdeckError as error:
-                _log.debug("no %s route to %s: %s", way, target.record.name, error)
+                logger.debug("no %s route to %s: %s", route, target.record.name, type(error).__name__)
                 failures.append(str(error))
         raise self._refusal(
             "no_route", f"{self._name} can't reach {target.record.name}: {', and '.join(failures)}"
@@ -190,11 +202,11 @@ class Relay:
     async def _forward(self, target: Member) -> Tunnel:
         """Returns a tunnel to a node of another mesh through a host of this mesh that is on the backbone."""
 
-        async def through(hop: Member) -> Tunnel:
+        async def tunnel_through(hop: Member) -> Tunnel:
             link = await self._other_meshes.link_to(hop)
             return await link.tunnel(RELAY, RelayRequest(target=id_text(target.id)), FORWARD_TIMEOUT_S)
 
-        attempts = [partial(through, hop) for hop in self._other_meshes.next_hops()]
+        attempts = [partial(tunnel_through, hop) for hop in self._other_meshes.next_hops()]
         if not attempts:
             raise Unreachable(f"{self._mesh} has no other gateway")
         try:
@@ -226,7 +238,7 @@ class Relay:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 return await first_success(
-                    [lambda addr=addr: _connect_ssh(addr) for addr in addrs],  # type: ignore[misc]
+                    [partial(_connect_ssh, addr) for addr in addrs],
                     head_start_s=HEAD_START_S,
                     dispose=lambda stream: stream.close(),
                 )
@@ -235,11 +247,13 @@ class Relay:
         except TimeoutError as error:
             raise Unreachable(f"no response within {CONNECT_TIMEOUT_S:g} s") from error
 
-    # --- calls from relays
+    # --- accepting relayed connections
 
     async def _arrive(self, link: Link, request: Empty, tunnel: Tunnel) -> None:
-        """Takes a caller that a member of this mesh or of the backbone relays to this node. The listener sees a
-        connection from that member's address, and authenticates it like any other."""
+        """Accepts a connection that a member of this mesh or of the backbone relays to this node.
+
+        The listener sees a connection from the relay's address, and authenticates it like any other.
+        """
         login = link.login
         if not self._may_relay_here(login):
             raise self._refusal(
@@ -247,15 +261,15 @@ class Relay:
                 f"only a member of {self._mesh} or of the backbone may relay connections to {self._name}",
             )
         # A node of another mesh gets one login's share, so that it can't use up the tunnels of this mesh.
-        share = login.fingerprint if login.kind == "backbone" else None
-        with self._tunnel_slot(share):
-            ours, theirs = socket.socketpair()
-            code = self._accept_socket(theirs, link.addr)
+        quota_key = login.fingerprint if login.kind == "backbone" else None
+        with self._tunnel_slot(quota_key):
+            tunnel_end, listener_end = socket.socketpair()
+            code = self._accept_socket(listener_end, link.addr)
             if code is not None:
-                ours.close()
+                tunnel_end.close()
                 raise self._refusal("full", f"{self._name} is not accepting connections ({code})")
             tunnel.accept()
-            await self._copy(tunnel, SocketStream(ours))
+            await self._copy(tunnel, SocketStream(tunnel_end))
 
     def _may_relay_here(self, login: Login) -> bool:
         if login.node is None:
@@ -271,7 +285,7 @@ class Relay:
 
     @contextlib.contextmanager
     def _tunnel_slot(self, login: str | None) -> Iterator[None]:
-        """Counts one tunnel while it is open, within the limits of the node and of this login."""
+        """Reserves a tunnel slot during the block. Raises Refused if the node or this login has reached its limit."""
         task = asyncio.current_task()
         assert task is not None
         if self._closing or len(self.tunnels) >= self._limits.max_tunnels:
@@ -297,11 +311,13 @@ class Relay:
         try:
             await splice(tunnel, stream, idle_s=limits.idle_s, bytes_per_s=limits.bytes_per_s)
         except IdleTimeout:
+            logger.debug("closed an idle tunnel")
             self.counters["relay_idle"] += 1
 
-    def _refusal(self, code: str, sentence: str) -> Refused:
+    def _refusal(self, code: str, message: str) -> Refused:
+        logger.debug("relaying refused: %s", code)
         self.counters[f"relay_{code}"] += 1
-        return Refused(code, sentence)
+        return Refused(code, message)
 
 
 class _TcpStream(SocketStream):
@@ -317,8 +333,7 @@ class _TcpStream(SocketStream):
 
 
 async def _connect_ssh(addr: Addr) -> SocketStream:
-    """Returns a connection to this address on which an agent has sent its banner. Raises Unreachable for anything
-    else."""
+    """Connects to an address, and checks its SSH banner. Raises Unreachable unless an agent responds."""
     loop = asyncio.get_running_loop()
     family = socket.AF_INET6 if ":" in addr[0] else socket.AF_INET
     sock = socket.socket(family, socket.SOCK_STREAM)

@@ -1,4 +1,4 @@
-"""Chooses the nodes through which a target is tried, when it can't be dialled."""
+"""Chooses the relays to try for a node that can't be dialled directly."""
 
 from __future__ import annotations
 
@@ -15,21 +15,25 @@ OTHER_RELAYS = 3
 
 
 def relays_among(members: Iterable[Member], publisher: int | None = None) -> list[Member]:
-    """Returns the members that are asked to relay first: gateways by id, then consoles by id. The mesh's publisher comes
-    first of its kind."""
-    relays = [m for m in members if m.present and m.record.kind in RELAYING_KINDS]
-    return sorted(relays, key=lambda m: (m.record.kind != "gateway", m.id != publisher, m.id))
+    """Returns the preferred relays: gateways, and then consoles. Each group starts with the publisher, and is sorted by
+    id.
+    """
+    relays = [member for member in members if member.present and member.record.kind in RELAYING_KINDS]
+    return sorted(
+        relays, key=lambda member: (member.record.kind != "gateway", member.id != publisher, member.id)
+    )
 
 
 def further_relays(
     members: Iterable[Member], target: Member, has_link: Callable[[int], bool]
 ) -> list[Member]:
-    """Returns a few members of other kinds that may have a link to the target, best first.
+    """Returns a few ordinary members that may be able to relay to the target, best first.
 
-    Nodes behind NAT keep links to the first public hosts. Of the others, those behind the target's router can dial it, and
-    its neighbours by id are its sentinels. `has_link(id)` says that this node can ask a member without dialling.
+    Public hosts come first, because nodes behind NAT keep links to them. Members behind the target's NAT router can
+    dial the target, and its neighbours by id keep links to it. `has_link(id)` returns True if this node already has a
+    link to a member.
     """
-    able = [
+    eligible = [
         member
         for member in members
         if member.present
@@ -37,10 +41,10 @@ def further_relays(
         and member.record.kind not in RELAYING_KINDS
         and supports(member.record, RELAYING)
     ]
-    public = public_hosts(able)[:PUBLIC_RELAYS]
+    public = public_hosts(eligible)[:PUBLIC_RELAYS]
     chosen = {member.id for member in public}
     others = sorted(
-        (member for member in able if member.id not in chosen),
+        (member for member in eligible if member.id not in chosen),
         key=lambda member: (
             not has_link(member.id),
             member.addr is None,

@@ -58,8 +58,10 @@ async def routed_stream(
 
 
 async def _replace_when_silent(router: Router, target: Member, link: Link, is_final: asyncio.Event) -> Link:
-    """Returns another link once `link` is silent. Raises Unreachable if `link` stays silent, and either no other
-    route works or `is_final` is set."""
+    """Waits until `link` stops responding, and returns another link to the target.
+
+    Raises Unreachable if `link` doesn't recover, and either no other route works or `is_final` is set.
+    """
     while True:
         await wait_until_silent(link, router.stretched(PROBE_AFTER_S), router.stretched(PROBE_TIMEOUT_S))
         stays_silent = asyncio.create_task(is_silent(link, router.stretched(RECOVERY_TIMEOUT_S)))

@@ -1,6 +1,7 @@
-"""Sockets of a node whose `bind` is an interface or a network: one pair for each address that the host has there.
+"""Binds a UDP and a TCP socket to each of the host's addresses, when `bind` names an interface or a network.
 
-They come and go with these addresses. The pair on 127.0.0.1 is the node's first one, and always stays.
+Sockets are opened and closed as the addresses change. The pair on 127.0.0.1 is opened at start-up, and always stays
+open.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from discovery.udp_mux import UdpMux, bind_pair
 
 
 class ScopeSockets:
-    """Listens at the addresses of a scope, and tells `advertised` when they change."""
+    """Listens on the addresses of the `bind` interface or network, and notifies `advertised` when they change."""
 
     def __init__(
         self,
@@ -37,18 +38,18 @@ class ScopeSockets:
         self._tasks = Tasks("addresses")
         self._accepting: dict[str, asyncio.Task[None]] = {}
         self._failed: set[str] = set()
-        """Addresses that couldn't be bound, as reported."""
+        """Addresses whose bind failure has already been reported."""
 
     def begin(self) -> None:
-        """Listens at the present addresses, and follows them from now on."""
+        """Listens on the current addresses, and starts polling for address changes."""
         self._update()
-        self._tasks.keep_running(self._follow)
+        self._tasks.keep_running(self._poll_addresses)
 
     async def close(self) -> None:
-        """Closes the TCP sockets. Those for UDP belong to the port."""
+        """Closes the TCP sockets. The UDP sockets are owned and closed by the `UdpMux`."""
         await self._tasks.close()
 
-    async def _follow(self) -> None:
+    async def _poll_addresses(self) -> None:
         while True:
             await tick(BIND_CHECK_S)
             before = self._scope.addresses

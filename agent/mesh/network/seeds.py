@@ -1,6 +1,7 @@
-"""Finds the mesh of a node: by the run files of its home, by members it has saved, by `--join`, and by mDNS.
+"""Discovers the members of this node's mesh, from local run files, saved addresses, `--join` and mDNS.
 
-Each address is greeted once, and the node there proves itself: a source is trusted for no more than an address.
+Each address is sent one join message, called a greeting. These sources are trusted only for addresses: the node that
+responds must authenticate itself.
 """
 
 from __future__ import annotations
@@ -24,13 +25,14 @@ from discovery.member import Addr
 
 KNOWN_MAX = 64
 BROWSE_S = 15.0
-"""Least time for which a node browses by mDNS after its start, or a change of its addresses."""
+"""Minimum time for which a node browses mDNS after it starts, or after its addresses change."""
 ALONE_S = 2.0
-"""A node that gets no answer for this long becomes alive by itself."""
+"""Time without a response to its join messages after which a node starts as a mesh of one."""
+RESOLVE_RETRY_S = 5.0
 
 
 class Seeds:
-    """Greets possible members for a node, and saves the addresses of members for its next start."""
+    """Sends join messages to possible members, and saves the members' addresses for the next start."""
 
     def __init__(
         self,
@@ -39,29 +41,29 @@ class Seeds:
         tasks: Tasks,
         advertised: AdvertisedAddrs,
     ) -> None:
-        me = self._context = context
+        self._context = context
         self._pool = pool
         self._tasks = tasks
         self._advertised = advertised
         self._greeted: set[Addr] = set()
-        self._known: dict[Addr, None] = {}
-        """Every address that was greeted, the latest last."""
+        self._seed_addrs: dict[Addr, None] = {}
+        """The last KNOWN_MAX addresses that were sent a join message, oldest first."""
         self._run_files_stamp: tuple[int, ...] = ()
-        self.peer_cache = PeerCache(me.journal, "met", REMEMBERED)
+        self.peer_cache = PeerCache(context.journal, "met", REMEMBERED)
 
     def start(self) -> None:
-        """Greets all known addresses. Without any, the node is alive at once."""
+        """Sends join messages to all known addresses, and starts mDNS. With neither, the node starts alone immediately."""
         seeds = self.peer_cache.addrs()
-        if self._context.bind_scope is not None:  # it may have met the members outside of it
+        if self._context.bind_scope is not None:  # The primary addresses may be outside the scope.
             seeds += self.peer_cache.further_addrs()
-        local = self._home_nodes()
+        local = self._local_node_addrs()
         self._greet([*local, *seeds])
-        named = list(dict.fromkeys([*self._context.settings.join, *self._invitation_addrs()]))
-        if named:
-            self._tasks.keep_running(lambda: self._resolve(named))
+        configured = list(dict.fromkeys([*self._context.settings.join, *self._invitation_addrs()]))
+        if configured:
+            self._tasks.keep_running(lambda: self._resolve(configured))
         if not self._context.settings.no_mdns:
-            self._tasks.keep_running(self._mdns)
-        if not (seeds or local or named) and self._context.settings.no_mdns:
+            self._tasks.keep_running(self._run_mdns)
+        if not (seeds or local or configured) and self._context.settings.no_mdns:
             self._context.topics.alone.publish("no other node is known")
         else:
             asyncio.get_running_loop().call_later(
@@ -69,75 +71,84 @@ class Seeds:
             )
 
     def greet_new(self, *, again: bool) -> None:
-        """Greets nodes that this home has started since, or has invited into the mesh elsewhere. With `again` also
-        those that were greeted before."""
+        """Sends join messages to newly started local nodes, and to the addresses stored by `qd join`.
+
+        If `again` is set, includes the addresses that were contacted before.
+        """
         if again:
             self._greeted.clear()
         stamp = self._context.home.run_mtimes()
-        started = self._home_nodes() if again or stamp != self._run_files_stamp else []
+        started = self._local_node_addrs() if again or stamp != self._run_files_stamp else []
         self._run_files_stamp = stamp
         self._greet([*started, *filter(addresses.is_numeric, self._invitation_addrs())])
 
     def introduce(self, addrs: list[Addr]) -> None:
-        """Greets these addresses now, even if they were greeted before."""
+        """Sends a join message to each address now, even if it was contacted before."""
         self._greeted -= set(addrs)
         self._greet(addrs)
 
     def greet_all(self) -> None:
-        """Greets every known address again, because this node has moved to another network or has just got one."""
+        """Sends a join message to every known address again, after this node's network has changed or come up."""
         self._greeted.clear()
-        self._greet([*self._home_nodes(), *self._known])
+        self._greet([*self._local_node_addrs(), *self._seed_addrs])
 
     def unanswered_addrs(self) -> list[Addr]:
-        """Returns the greeted addresses at which no node of this mesh has answered."""
+        """Returns the addresses that were sent a join message, but at which no member of this mesh has responded."""
         swim = self._pool.swim
-        if not (unmatched := [addr for addr in self._known if not swim.is_member_addr(addr)]):
+        unmatched = [addr for addr in self._seed_addrs if not swim.is_member_addr(addr)]
+        if not unmatched:
             return unmatched
-        member_addrs = {(host, port) for m in swim.present.values() for host, port in m.record.addrs}
+        member_addrs = {
+            (host, port) for member in swim.present.values() for host, port in member.record.addrs
+        }
         return [addr for addr in unmatched if addr not in member_addrs]
 
     def _greet(self, addrs: list[Addr]) -> None:
         own_addrs = set(self._pool.swim.local.record.addrs) | {self._context.local_addr}
-        new = [a for a in dict.fromkeys(addrs) if a not in own_addrs and a not in self._greeted]
+        new = [addr for addr in dict.fromkeys(addrs) if addr not in own_addrs and addr not in self._greeted]
         self._greeted.update(new)
-        self._known = dict.fromkeys([*self._known, *new][-KNOWN_MAX:])
+        self._seed_addrs = dict.fromkeys([*self._seed_addrs, *new][-KNOWN_MAX:])
         if new:
             self._pool.swim.join(new, time.monotonic())
             self._pool.flush()
 
-    def _home_nodes(self) -> list[Addr]:
-        """Returns addresses of this home's other nodes of the mesh, from their run files, without those in view."""
-        known = {id_text(node) for node in (self._context.id, *self._pool.swim.present)}
-        written = [entry for _, entry in self._context.home.run_entries(self._context.mesh)]
+    def _local_node_addrs(self) -> list[Addr]:
+        """Returns the addresses of this mesh's nodes on this machine that are neither members nor contacted yet."""
+        member_ids = {id_text(node) for node in (self._context.id, *self._pool.swim.present)}
+        run_entries = [entry for _, entry in self._context.home.run_entries(self._context.mesh)]
         return [
             entry.host_port
-            for entry in written
+            for entry in run_entries
             if entry.mesh == self._context.mesh
-            and entry.id not in known
+            and entry.id not in member_ids
             and entry.host_port not in self._greeted
             and entry.alive()
         ]
 
     def _invitation_addrs(self) -> list[Addr]:
-        """Returns the addresses that the members had when this home joined, without this node's own."""
+        """Returns the member addresses that `qd join` stored on this machine, excluding this node's own."""
         own_addrs = set(self._pool.swim.local.record.addrs) | {self._context.local_addr}
-        return [a for a in read_seeds(self._context.home, self._context.mesh) if a not in own_addrs]
+        return [addr for addr in read_seeds(self._context.home, self._context.mesh) if addr not in own_addrs]
 
     async def _resolve(self, unresolved: list[Addr]) -> None:
-        """Looks up every name from --join and from the invitation. A name without an address is tried again until it
-        has one."""
+        """Resolves the host names from `--join` and the invitation, and contacts them. Retries each name until it
+        resolves.
+        """
         loop = asyncio.get_running_loop()
         while unresolved:
             for addr in list(unresolved):
-                if found := await loop.run_in_executor(None, addresses.resolve, addr):
-                    self._greet(found)
+                resolved = await loop.run_in_executor(None, addresses.resolve, addr)
+                if resolved:
+                    self._greet(resolved)
                     unresolved.remove(addr)
             if unresolved:
-                await asyncio.sleep(5.0)
+                await asyncio.sleep(RESOLVE_RETRY_S)
 
-    async def _mdns(self) -> None:
-        """Runs mDNS on the LAN, and starts it again when this node's addresses change. A console only looks for others: its
-        machine may be in any network."""
+    async def _run_mdns(self) -> None:
+        """Runs mDNS discovery, and restarts it when this node's addresses change.
+
+        A console browses but doesn't announce itself, because its machine may be on any network.
+        """
         from discovery.mdns import Mdns
 
         advertised = self._advertised
@@ -161,26 +172,32 @@ class Seeds:
                 while not await tick_or_event(BROWSE_S, advertised.changed):
                     advertised.changed.clear()
                     for mdns in running:
-                        await mdns.browse(self._looks_for_others())
+                        await mdns.browse(self._should_browse())
 
-    def _looks_for_others(self) -> bool:
-        """Returns False for a host that knows its mesh: a newcomer finds it. Gateways and consoles look for other meshes."""
-        swim = self._pool.swim
-        return self._context.settings.kind in TIERS or not any(
-            m.record.is_host for m in swim.present.values()
-        )
+    def _should_browse(self) -> bool:
+        """Returns True if this node should keep browsing mDNS.
+
+        Gateways and consoles always browse, to find other meshes. A host stops once it has found another host, because
+        new nodes will discover it.
+        """
+        if self._context.settings.kind in TIERS:
+            return True
+        return not any(member.record.is_host for member in self._pool.swim.present.values())
 
     def _mdns_interfaces(self) -> dict[str | None, list[Addr]]:
-        """Returns the addresses to announce, by the interface to which `bind` keeps them; None stands for any."""
-        if (scope := self._context.bind_scope) is None:
+        """Returns the addresses to announce by interface name. The key is None if `bind` doesn't restrict the
+        interfaces.
+        """
+        scope = self._context.bind_scope
+        if scope is None:
             return {None: self._advertised.addrs}
-        found: dict[str | None, list[Addr]] = {}
+        by_interface: dict[str | None, list[Addr]] = {}
         for host, interface in scope.addresses.items():
-            found.setdefault(interface, []).append((host, self._context.local_addr[1]))
-        return found
+            by_interface.setdefault(interface, []).append((host, self._context.local_addr[1]))
+        return by_interface
 
     def _on_mdns_found(self, mesh: str, node: int, addrs: list[Addr]) -> None:
-        """Greets a node on the LAN if it is of this mesh, else has the backbone do that."""
+        """Contacts a node that mDNS has discovered. A node of another mesh is passed on to the backbone."""
         if mesh == self._context.mesh:
             self._greet(addrs)
         else:

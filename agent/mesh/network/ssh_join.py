@@ -1,20 +1,21 @@
-"""Joining over SSH where datagrams get lost, so that a node behind a firewall without UDP finds its mesh too.
+"""Joins a mesh over SSH, for a node behind a firewall that blocks UDP.
 
-An SSH key is derived from the mesh's key. A login with that SSH key may do one thing only: introduce its node. A
-datagram sealed with the mesh's key could do the same.
+The SSH login key is derived from the mesh key. Such a login can only introduce its node, which a datagram encrypted
+with the mesh key could do too.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hmac
+import logging
 import time
 
 from agent.context.node_context import NodeContext
 from agent.core.api.gossip import KNOCK, KnockRequest
 from agent.mesh.admission.key_rotation import KeyRotation
 from agent.process.tasks import Tasks
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from discovery.gossip_pool import GossipPool
 from discovery.identity import Identity
@@ -22,6 +23,9 @@ from discovery.links import dial
 from discovery.links.ssh_channel import to_asyncssh_key as ssh_key
 from discovery.member import Addr
 from discovery.swim import SshHello
+
+logger = logging.getLogger(__name__)
+
 
 KEY_CONTEXT = b"quarterdeck/knock/1\0"
 TIMEOUT_S = 3.0
@@ -34,7 +38,7 @@ def derive_login_key(secret: bytes, mesh: str) -> Identity:
 
 
 class SshJoin:
-    """Introduces this node over SSH when `swim` asks for it, and checks the login of others that do."""
+    """Sends this node's join messages over SSH when UDP fails, and verifies the login keys of nodes that join that way."""
 
     def __init__(self, context: NodeContext, pool: GossipPool, keys: KeyRotation, tasks: Tasks) -> None:
         self._context = context
@@ -44,12 +48,12 @@ class SshJoin:
         self._in_progress: set[Addr] = set()
         pool.ssh_hellos.subscribe(tasks.guard(self._start))
 
-    def _keys(self) -> list[Identity]:
+    def _login_keys(self) -> list[Identity]:
         return [derive_login_key(secret, self._context.mesh) for secret in self._ring.secrets()]
 
     def accepts_key(self, pub: bytes) -> bool:
         """Returns True if this public key is derived from a mesh key that this node accepts."""
-        return any(key.pub == pub for key in self._keys())
+        return any(key.pub == pub for key in self._login_keys())
 
     def _start(self, effect: SshHello) -> None:
         if effect.addr not in self._in_progress and len(self._in_progress) < CONCURRENT_MAX:
@@ -59,11 +63,11 @@ class SshJoin:
 
     async def _introduce(self, effect: SshHello) -> None:
         request = KnockRequest(node=self._context.id.to_bytes(8, "big"), body=effect.body)
-        with contextlib.suppress(QuarterdeckError, TimeoutError):
+        with log_and_ignore(logger, "joining over SSH", QuarterdeckError, TimeoutError):
             async with asyncio.timeout(TIMEOUT_S):
                 link = await dial(
                     effect.addr,
-                    identity=[ssh_key(key) for key in self._keys()],
+                    identity=[ssh_key(key) for key in self._login_keys()],
                     username="knock",
                     expect_pub=None,
                 )

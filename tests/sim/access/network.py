@@ -26,7 +26,7 @@ OFFICE = ("198.51.100.7", 50000)
 MODULES_THAT_DIAL = (
     "agent.mesh.network.duplicate_identity",
     "agent.mesh.network.happy_eyeballs",
-    "agent.mesh.network.router",
+    "agent.mesh.network.relay_dialer",
     "agent.mesh.network.ssh_join",
     "tui.client.any_host",
     "tui.client.client",

@@ -9,7 +9,7 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from agent.mesh.network import connections
+from agent.mesh.network import connections, direct_dialer, relay_dialer
 from agent.mesh.network import open_links as openlinks
 from agent.mesh.network import router as reach
 from agent.mesh.network.open_links import OpenLinks
@@ -123,7 +123,7 @@ def test_member_that_once_answered_directly_is_called_through_another_host_in_th
 def test_member_that_was_too_slow_for_every_route_gets_no_more_connections_from_relays(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reach, "SLOW_FAILURE_S", 0.0)
+    monkeypatch.setattr(direct_dialer, "SLOW_FAILURE_S", 0.0)
 
     async def run() -> None:
         async with network("alpha-node", "alpha-between", "alpha-far") as (w, caller, between, target):
@@ -147,7 +147,7 @@ def test_member_that_was_too_slow_for_every_route_gets_no_more_connections_from_
 
 
 def test_overloaded_node_waits_for_its_logins_at_both_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reach, "DIRECT_TIMEOUT_S", LATE_S / 2)
+    monkeypatch.setattr(direct_dialer, "DIRECT_TIMEOUT_S", LATE_S / 2)
     monkeypatch.setattr(connections, "DIAL_TIMEOUT_S", LATE_S / 2)
 
     async def run() -> None:
@@ -269,8 +269,8 @@ def test_member_that_does_not_know_us_yet_is_tried_again(
 def test_relayed_link_is_replaced_once_direct_route_works(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reach, "SLOW_FAILURE_S", -1.0)
-    monkeypatch.setattr(reach, "DIRECT_RETRY_S", 0.2)
+    monkeypatch.setattr(direct_dialer, "SLOW_FAILURE_S", -1.0)
+    monkeypatch.setattr(direct_dialer, "DIRECT_RETRY_S", 0.2)
     monkeypatch.setattr(openlinks, "IDLE_CLOSE_S", 0.0)
 
     async def run() -> None:
@@ -292,7 +292,7 @@ def test_relayed_link_is_replaced_once_direct_route_works(
 
 
 def test_blackhole_address_delays_only_first_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reach, "DIRECT_TIMEOUT_S", 0.6)
+    monkeypatch.setattr(direct_dialer, "DIRECT_TIMEOUT_S", 0.6)
     monkeypatch.setattr(
         reach, "ROUTE_HEAD_START_S", 60.0
     )  # else a slow relay lets the direct route be tried, too
@@ -332,7 +332,7 @@ def test_blackhole_address_delays_only_first_call(monkeypatch: pytest.MonkeyPatc
 
 
 def test_idle_relayed_links_make_room_for_more_targets(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reach, "MAX_RELAYED_LINKS", 2)
+    monkeypatch.setattr(relay_dialer, "MAX_RELAYED_LINKS", 2)
 
     async def run() -> None:
         names = [f"alpha-far-{i}" for i in range(5)]
@@ -348,8 +348,8 @@ def test_idle_relayed_links_make_room_for_more_targets(monkeypatch: pytest.Monke
 def test_call_over_relayed_link_limit_is_refused_until_one_is_free(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reach, "MAX_RELAYED_LINKS", 1)
-    monkeypatch.setattr(reach, "SLOT_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(relay_dialer, "MAX_RELAYED_LINKS", 1)
+    monkeypatch.setattr(relay_dialer, "SLOT_TIMEOUT_S", 0.2)
 
     async def run() -> None:
         async with network("alpha-node", "alpha-gateway", "alpha-far-1", "alpha-far-2") as (
