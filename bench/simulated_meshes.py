@@ -26,7 +26,7 @@ from agent.core.lists import LISTS
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing
 from agent.core.lists.nodes import decode_node
-from agent.mesh.network.call_params import ROWS_A_FRAME
+from agent.mesh.network.call_params import ROWS_PER_FRAME
 from agent.process.event_log import wall_ms
 from agent.process.home import Home, make_identity
 from bench.meshes import booted
@@ -190,7 +190,7 @@ class SimulatedMesh:
     async def _streamed_list(
         self, spec: ListSpec[Any], link: Link, params: object
     ) -> AsyncIterator[ListResponse]:
-        for part in Listing(self._lists[spec.name]).parts(ROWS_A_FRAME):
+        for part in Listing(self._lists[spec.name]).parts(ROWS_PER_FRAME):
             yield part
 
     async def _watch(self, link: Link, params: object) -> AsyncIterator[Row]:

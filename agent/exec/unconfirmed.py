@@ -24,7 +24,7 @@ from agent.core.ops.exec_args import AccessAddress, Confirm, CopyArgs, RunArgs, 
 from agent.exec.change_store import Change, ChangeStore
 from agent.exec.undo_command import UNDO_WAIT_S, is_first_of_command, needs_reload, run_undo
 from agent.mesh.access.authorization import AuthorizedOp
-from agent.mesh.network.greeting import ways_text
+from agent.mesh.network.banner_check import endpoints_text
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text, stored_path
 from agent.process.system.deadline import Clocks, Deadline
@@ -321,7 +321,7 @@ class UnconfirmedChanges:
             if closed == [] or any(each.number > change.number for each in self._pending.values()):
                 return
         if closed:
-            addresses = ways_text(closed)
+            addresses = endpoints_text(closed)
             self._report_failure(
                 change,
                 f"not confirmed in time and undone, but {witness.name} still can't connect to {addresses}",

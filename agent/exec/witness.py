@@ -13,7 +13,13 @@ import msgspec
 from agent.core.api.commands import CONNECT_BACK, ConnectBackRequest, ConnectBackResponse
 from agent.core.ops.exec_args import AccessAddress, Witness
 from agent.mesh.federation.fanout import Fanout
-from agent.mesh.network.greeting import AGAIN_S, NOTE_S, lockout_text, open_ways, ways_to
+from agent.mesh.network.banner_check import (
+    BASELINE_TIMEOUT_S,
+    RECHECK_TIMEOUT_S,
+    access_endpoints,
+    lockout_text,
+    reachable_endpoints,
+)
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text
 from discovery.levels import NEW_CONNECTIONS, supports
@@ -43,8 +49,9 @@ class Witnesses:
         port = request["ssh_port"]
         if member is None or not 0 < port < 2**16:
             raise RemoteError(f"{CONNECT_BACK.name}: a member and its ssh_port expected")
-        addresses = await open_ways(
-            ways_to(member.record.addrs, port), AGAIN_S if request.get("again") else NOTE_S
+        addresses = await reachable_endpoints(
+            access_endpoints(member.record.addrs, port),
+            RECHECK_TIMEOUT_S if request.get("again") else BASELINE_TIMEOUT_S,
         )
         return {"open": msgspec.to_builtins(addresses)}
 
@@ -89,7 +96,7 @@ class Witnesses:
         return [address for address in witness.ways if address not in responses[0].ways]
 
     async def _request_tests(self, members: Iterable[Member], ssh_port: int, *, again: bool) -> list[Witness]:
-        timeout_s = (AGAIN_S if again else NOTE_S) + CALL_MARGIN_S
+        timeout_s = (RECHECK_TIMEOUT_S if again else BASELINE_TIMEOUT_S) + CALL_MARGIN_S
         responses = await self._fanout.ask(
             members, CONNECT_BACK, ConnectBackRequest(ssh_port=ssh_port, again=again), timeout_s, needs="open"
         )

@@ -495,7 +495,7 @@ class JobManager:
         """Raises Refused unless a current admin signed the job or, for a scheduled patch job, the spec."""
         if job.window is not None:
             return self._patch_windows().check_turn(job)
-        operator = self._chains.authority.judge_for_peer(job.signer, wall_ms())
+        operator = self._chains.authority.authorize_replicated(job.signer, wall_ms())
         if not role_suffices(operator.role, "admin"):
             raise Refused("role", f"the job needs role admin, {operator.comment} has {operator.role}")
 

@@ -195,7 +195,9 @@ class PatchWindows:
     def _why_view_is_incomplete(self, nodes: Sequence[KnownHost]) -> str | None:
         """Returns why this host may be unaware of other hosts' jobs (startup, or no quorum), or None."""
         is_new = wall_ms() - self._context.start_ms < GATHER_S * 1000
-        if not self._engine.loop.life.joined or (is_new and not self._inventory.is_everybody_here()):
+        if not self._engine.loop.life.joined or (
+            is_new and not self._inventory.are_all_hosts_accounted_for()
+        ):
             return "hosts are starting"
         return None if has_quorum(nodes) else "at most half of the hosts are reachable"
 
@@ -226,7 +228,7 @@ class PatchWindows:
 
     def _is_admin(self, key: bytes) -> bool:
         try:
-            return role_suffices(self._chains.authority.judge_for_peer(key, wall_ms()).role, ADMIN)
+            return role_suffices(self._chains.authority.authorize_replicated(key, wall_ms()).role, ADMIN)
         except Refused:
             return False
 

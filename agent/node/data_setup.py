@@ -142,7 +142,7 @@ class NodePutPolicy:
             raise
 
     def check_signer(self, signer: SignerKey, put: Put) -> None:
-        operator = self._authority.judge_for_peer(signer.blob, put.message.issued_at_ms)
+        operator = self._authority.authorize_replicated(signer.blob, put.message.issued_at_ms)
         if not role_suffices(operator.role, VERBS["put"].role):
             raise Refused("role", f"{operator.comment} may not put: has role {operator.role}")
 

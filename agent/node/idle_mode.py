@@ -103,7 +103,7 @@ class IdleMode:
         network = self._components.network
         swim = self._swim
         ticker.set_idle(is_idle)
-        network.federation.set_calm(is_idle and not self._needs_probes)
+        network.federation.set_idle(is_idle and not self._needs_probes)
         may_rely_on_links = is_idle and not (self._needs_probes or swim.udp_unreachable or swim.slowness > 1)
         links = network.connections.sentinel_links() if may_rely_on_links else None
         if (links or {}) != self._watched_links:

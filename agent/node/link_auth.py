@@ -137,7 +137,7 @@ class LinkAuth:
         self, key_line: str, pub: bytes | None, key_fingerprint: str, peer: Addr
     ) -> Login | None:
         try:
-            operator = self._authority.judge(key_line, peer[0], wall_ms())
+            operator = self._authority.authorize_key(key_line, peer[0], wall_ms())
         except Refused as error:
             if error.code == "unknown_key":
                 return None

@@ -21,7 +21,7 @@ from agent.context.node_topics import NodeTopics
 from agent.core.redaction import mask_fields
 from agent.core.settings.config import Settings
 from agent.exec.running_commands import spare_folder
-from agent.mesh.admission.keyring import KeptKeys, KeyFile
+from agent.mesh.admission.keyring import KeyFile, StoredRing
 from agent.node.agent_log import AgentLog
 from agent.node.component_failures import ComponentFailures
 from agent.node.component_stack import ComponentStack
@@ -124,7 +124,7 @@ class NodeResources(msgspec.Struct, frozen=True):
     failures: ComponentFailures
     times: StartTimes
     key_file: KeyFile
-    kept_keys: KeptKeys
+    kept_keys: StoredRing
     udp: socket.socket
     tcp: socket.socket
     log: LineWriter

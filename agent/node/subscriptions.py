@@ -44,7 +44,7 @@ def _subscribe_to_membership(components: Components, member_events: MemberEvents
 
     topics.gossip_effect.subscribe(
         tasks.of("members").guard(member_events.handle_effect),
-        tasks.of("links").guard(network.nat.take),
+        tasks.of("links").guard(network.nat.on_effect),
     )
     topics.incompatible_peer.subscribe(tasks.of("members").guard(member_events.report_incompatible))
     topics.members_changed.subscribe(
@@ -99,10 +99,12 @@ def _subscribe_to_network(components: Components) -> None:
 
     topics.addrs_changed.subscribe(
         tasks.of("federation").retrying(network.federation.backbone.update_addrs),
-        tasks.of("links").retrying(network.nat.moved),
+        tasks.of("links").retrying(network.nat.addrs_changed),
         tasks.of("seeds").retrying(lambda addrs: network.seeds.greet_all()),
     )
-    topics.lan_addrs_found.subscribe(tasks.of("federation").guard(network.federation.backbone.greet_found))
+    topics.lan_addrs_found.subscribe(
+        tasks.of("federation").guard(network.federation.backbone.greet_lan_addrs)
+    )
     network.keys.replaced.subscribe(
         tasks.of("keys").retrying(components.workload.access.lock_outs.expel_all),
         tasks.of("seeds").retrying(network.seeds.greet_all),

@@ -291,7 +291,7 @@ class NodeChains:
 
         Raises Refused unless the roster or this host's operators file gives the key the required role.
         """
-        operator = self.authority.judge_for_peer(signer.blob, op.message.issued_at_ms, made)
+        operator = self.authority.authorize_replicated(signer.blob, op.message.issued_at_ms, made)
         if not role_suffices(operator.role, op.role):
             logger.debug("append refused: it needs role %s", op.role)
             raise Refused("role", f"{op.verb} needs role {op.role}, {operator.comment} has {operator.role}")

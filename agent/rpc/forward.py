@@ -67,7 +67,9 @@ class Forwarder:
                     raise
                 if isinstance(error, Unreachable) and error.maybe_arrived:
                     may_have_arrived = True
-                if time.monotonic() >= deadline or not self._router.answered_since(target.id, started_at):
+                if time.monotonic() >= deadline or not self._router.has_responded_since(
+                    target.id, started_at
+                ):
                     raise Unreachable(str(error), maybe_arrived=may_have_arrived) from error
             logger.debug("retrying a call to node %016x", target.id)
             await asyncio.sleep(RETRY_INTERVAL_S)

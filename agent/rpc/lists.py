@@ -32,7 +32,7 @@ from agent.core.lists.listing import (
 from agent.core.restrictions import METHOD_EFFECTS, require_allowed
 from agent.core.rights import OPERATE, effective_role, require_max_role, require_role, role_of
 from agent.mesh.federation.fanout import Fanout, Responses, node_fields, rows_of
-from agent.mesh.network.call_params import ROWS_A_FRAME
+from agent.mesh.network.call_params import ROWS_PER_FRAME
 from agent.rpc.cached_responses import ResponseCache
 from discovery.errors import Refused
 from discovery.identity import id_text
@@ -271,7 +271,7 @@ class Lists:
         return listing
 
     async def _stream(self, spec: ListSpec, link: Link, query: Query) -> AsyncGenerator[ListResponse, None]:
-        for frame in (await self._for_caller(spec, link, query)).parts(ROWS_A_FRAME):
+        for frame in (await self._for_caller(spec, link, query)).parts(ROWS_PER_FRAME):
             yield frame
 
     async def _respond(self, spec: ListSpec, link: Link, query: Query) -> ListResponse:

@@ -63,7 +63,7 @@ class MemberMethods:
         return {}
 
     async def backbone_push_pull(self, link: Link, request: GossipMessage) -> GossipMessage:
-        return {"body": self._federation.backbone.answer_push_pull(link, request["body"])}
+        return {"body": self._federation.backbone.handle_push_pull(link, request["body"])}
 
     async def gossip(self, link: Link, request: GossipMessage) -> Empty:
         self._pool.swim.receive(request["body"], _sender(link), link.addr, time.monotonic())

@@ -21,7 +21,7 @@ from agent.host.log_query import LogQuery, messages
 from agent.mesh.federation.federation import Federation
 from agent.mesh.network.call_params import (
     LIMIT_MAX,
-    ROWS_A_FRAME,
+    ROWS_PER_FRAME,
     checked_count,
     chunked,
 )
@@ -91,7 +91,7 @@ class ReadMethods:
         }
 
     async def nodes(self, link: Link, request: NodesRequest) -> AsyncGenerator[NodesResponse, None]:
-        """Yields the rows of all visible nodes, ROWS_A_FRAME at a time. `all` includes offline nodes."""
+        """Yields the rows of all visible nodes, ROWS_PER_FRAME at a time. `all` includes offline nodes."""
         federation = self._federation
         mesh = request.get("mesh")
         with federation.directory_client.reading():
@@ -106,13 +106,13 @@ class ReadMethods:
         ]
 
         first: NodesResponse = {
-            "rows": list(islice(rows_of_mesh, ROWS_A_FRAME)),
+            "rows": list(islice(rows_of_mesh, ROWS_PER_FRAME)),
             "answered_by": self._context.name,
             "meshes": mesh_names,
             "away": {"count": len(missing), "named": names},
         }
         yield first
-        while rows := list(islice(rows_of_mesh, ROWS_A_FRAME)):
+        while rows := list(islice(rows_of_mesh, ROWS_PER_FRAME)):
             await asyncio.sleep(0)  # lets the node do other work
             yield {**first, "rows": rows}
 

@@ -32,7 +32,7 @@ from agent.core.unanswered import Unanswered
 from agent.host.changes.change import Change, text_of
 from agent.host.log_query import LogQuery
 from agent.mesh.federation.fanout import Fanout, checked_rows
-from agent.mesh.network.call_params import ROWS_A_FRAME, chunked
+from agent.mesh.network.call_params import ROWS_PER_FRAME, chunked
 from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
 from agent.rpc.change_methods import ChangeFilter
@@ -148,7 +148,7 @@ class SearchMethods:
             for done in asyncio.as_completed(tasks):
                 result = await done
                 waiting -= 1
-                for rows in chunked(merged.add(result), ROWS_A_FRAME):
+                for rows in chunked(merged.add(result), ROWS_PER_FRAME):
                     yield {
                         "rows": rows,
                         **result.missing.fields(old_is_silent=False),

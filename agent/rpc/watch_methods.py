@@ -18,7 +18,7 @@ from agent.core.api.watch import WatchFrame, WatchRequest
 from agent.mesh.federation.federation import Federation
 from agent.mesh.inventory.inventory import Inventory
 from agent.mesh.inventory.inventory_entry import Entry
-from agent.mesh.network.call_params import ROWS_A_FRAME, checked_count
+from agent.mesh.network.call_params import ROWS_PER_FRAME, checked_count
 from agent.process.event import Event
 from agent.process.event_log import wall_ms
 from agent.rpc.member_rows import MemberRows, row_version
@@ -117,7 +117,7 @@ class WatchMethods:
                     watcher.wake.clear()
                     sent_at = time.monotonic()
                     frame = self._frame(watcher, feed.take(), full=full)
-                    if watcher.changed or len(frame["rows"]) >= ROWS_A_FRAME:
+                    if watcher.changed or len(frame["rows"]) >= ROWS_PER_FRAME:
                         watcher.wake.set()  # more rows may be pending than fit into this frame
                     yield frame
                     full = False
@@ -227,7 +227,7 @@ class WatchMethods:
         others = len(swim.present)
         rows: list[Row] = []
         gone: set[int] = set()
-        for node in list(islice(changed, ROWS_A_FRAME)):
+        for node in list(islice(changed, ROWS_PER_FRAME)):
             del changed[node]
             member = self._visible_member(node)
             if member is None:
@@ -287,10 +287,10 @@ class WatchMethods:
         now = time.monotonic()
         now_ms = wall_ms()
         for node in (*entries, *remote):
-            if len(rows) >= ROWS_A_FRAME:
+            if len(rows) >= ROWS_PER_FRAME:
                 return False
             if node in entries:
-                version = (entries[node].row_stamp, self._member_rows.orders.get(node))
+                version = (entries[node].row_version, self._member_rows.orders.get(node))
                 if sent.get(node) != version:
                     sent[node] = version
                     rows.append(self._member_rows.missing_row(entries[node], now, now_ms))
@@ -303,7 +303,7 @@ class WatchMethods:
         """Adds changed rows of other meshes, as many as fit. Returns the ids of departed nodes."""
         gone: set[int] = set()
         for member_id in list(watcher.remotes):
-            if len(rows) >= ROWS_A_FRAME:
+            if len(rows) >= ROWS_PER_FRAME:
                 break
             watcher.remotes.discard(member_id)
             row = self._table.remote_row(member_id, now)

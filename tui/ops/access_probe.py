@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.core.settings.option_parsers import host_port
-from agent.mesh.network.greeting import NOTE_S, open_ways, ways_to
+from agent.mesh.network.banner_check import BASELINE_TIMEOUT_S, access_endpoints, reachable_endpoints
 from discovery.errors import QuarterdeckError
 from discovery.levels import NEW_CONNECTIONS, supports
 from tui.keys.known_hosts import KnownHosts
@@ -40,5 +40,7 @@ async def probe_access(home: Home, target: Target) -> Fields:
     with contextlib.suppress(ValueError):
         addrs.append(host_port(str(addr)))
     return {
-        "ways_in": msgspec.to_builtins(await open_ways(ways_to(addrs, challenge.get("ssh_port")), NOTE_S))
+        "ways_in": msgspec.to_builtins(
+            await reachable_endpoints(access_endpoints(addrs, challenge.get("ssh_port")), BASELINE_TIMEOUT_S)
+        )
     }

@@ -11,7 +11,7 @@ from agent.core.api.commands import ExecItem
 from agent.core.api.operations import Challenge, Outcome
 from agent.core.lists.list_spec import Row
 from agent.core.lists.unconfirmed import UNCONFIRMED, ListedUnconfirmed
-from agent.mesh.network.greeting import AGAIN_S, lockout_text, open_ways
+from agent.mesh.network.banner_check import RECHECK_TIMEOUT_S, lockout_text, reachable_endpoints
 from discovery.levels import NEW_CONNECTIONS, supports
 from tui.ops.exec_many import MAX_CONCURRENT_STARTS, RESPONSE_TIMEOUT_S, exec_on
 from tui.ops.op_result import SUCCESS_RESULTS
@@ -100,7 +100,7 @@ async def _confirm_on_node(
 
     if not force:
         endpoints = dict.fromkeys(way for change in changes for way in change.listed.ways_in or ())
-        still_open = await open_ways(endpoints, AGAIN_S)
+        still_open = await reachable_endpoints(endpoints, RECHECK_TIMEOUT_S)
         closed = [endpoint for endpoint in endpoints if endpoint not in still_open]
         if closed:
             logger.debug("not confirming on %s: %d endpoints are unreachable", target.name, len(closed))

@@ -112,11 +112,11 @@ class LocalRows:
         for node, entry in entries.items():
             if node in self._swim.members:
                 continue
-            if every_row or node in gone or self._away.get(node) != entry.row_stamp:
+            if every_row or node in gone or self._away.get(node) != entry.row_version:
                 rows[node] = self._member_rows.missing_row(entry, now, wall_ms())
                 self._note_planned(entry.record, State.DEAD, rows[node])
         gone.update(self._away.keys() - entries.keys() - self._swim.members.keys())
-        self._away = {node: entry.row_stamp for node, entry in entries.items()}
+        self._away = {node: entry.row_version for node, entry in entries.items()}
 
     def _note_planned(self, record: Record, state: State, row: Row) -> None:
         node_id = id_text(record.id)

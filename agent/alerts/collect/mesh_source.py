@@ -105,7 +105,9 @@ class MeshSource:
         entry = self._federation.watch.table.entries.get(name)
         if entry is None or not entry.hosts.by_host:
             return False
-        answered = await self._federation.directory_client.publisher_answers(entry.summary, PROBE_TIMEOUT_S)
+        answered = await self._federation.directory_client.is_publisher_reachable(
+            entry.summary, PROBE_TIMEOUT_S
+        )
         self._probes[name] = ProbeResult(answered, time.monotonic())
         return answered
 

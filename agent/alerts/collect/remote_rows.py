@@ -98,7 +98,7 @@ class RemoteRows:
         rows = VIEWS[view].items(spec.split_rows(found.rows), now)
         silent = set(found.missing.names)
         if spec is FAILURES:
-            everybody_here = not silent and self._federation.inventory.is_everybody_here()
+            everybody_here = not silent and self._federation.inventory.are_all_hosts_accounted_for()
             rows = failures_for_alerts(rows, now, everybody_here=everybody_here)
         return rows, silent
 

@@ -548,7 +548,7 @@ class Operators:
         self._refresh()
         return self._missing
 
-    def judge(self, key: str | bytes, peer_addr: Peer, now_ms: int) -> Operator:
+    def authorize_key(self, key: str | bytes, peer_addr: Peer, now_ms: int) -> Operator:
         """Returns the operator for a key or certificate, given as an OpenSSH line or a blob. Raises Refused otherwise."""
         try:
             blob = blob_of(key) if isinstance(key, str) else key
@@ -567,7 +567,7 @@ class Operators:
     def lookup(self, key: str | bytes, peer_addr: str | None, now_ms: int) -> Operator | None:
         """Returns the operator for a key, or None if the key isn't authorized."""
         try:
-            return self.judge(key, peer_addr, now_ms)
+            return self.authorize_key(key, peer_addr, now_ms)
         except Refused:
             return None
 

@@ -55,7 +55,7 @@ class Authority:
             self._accepted_inputs = inputs
         return self._accepted
 
-    def judge(self, key: str | bytes, peer_addr: Peer, now_ms: int) -> Operator:
+    def authorize_key(self, key: str | bytes, peer_addr: Peer, now_ms: int) -> Operator:
         """Returns the operator that a key or certificate belongs to.
 
         Raises Refused if the key is malformed or revoked, or if `match_operator` rejects it.
@@ -67,7 +67,9 @@ class Authority:
         _refuse_revoked(self._state(), blob)
         return self.accepted().authorize(blob, peer_addr, now_ms)
 
-    def judge_for_peer(self, key: bytes, issued_at_ms: int, position: Position | None = None) -> Operator:
+    def authorize_replicated(
+        self, key: bytes, issued_at_ms: int, position: Position | None = None
+    ) -> Operator:
         """Authorizes the signer of an op that another node has accepted. Raises Refused.
 
         The source address isn't checked, because the accepting node has checked it. `position` is the op's position in
@@ -79,9 +81,9 @@ class Authority:
                 return match_operator(
                     [self._parse_grant(revocation.held)], key, LoginSource.JUDGED, issued_at_ms
                 )
-        return self.judge(key, LoginSource.JUDGED, issued_at_ms)
+        return self.authorize_key(key, LoginSource.JUDGED, issued_at_ms)
 
-    def judge_by_roster(self, key: bytes, now_ms: int) -> Operator:
+    def authorize_by_roster(self, key: bytes, now_ms: int) -> Operator:
         """Authorizes a key against the mesh's roster only, ignoring this host's operators file.
 
         The returned operator has the role that is valid on every node. Raises Refused if the key is revoked, or if
@@ -96,7 +98,7 @@ class Authority:
         if operator is None:
             return {"role": None, "mesh": None}
         try:
-            mesh_role = self.judge_by_roster(blob_of(key), now_ms).role
+            mesh_role = self.authorize_by_roster(blob_of(key), now_ms).role
         except Refused:
             mesh_role = None
         return {"role": operator.role, "mesh": mesh_role}
@@ -107,7 +109,7 @@ class Authority:
         Use this for ops that are replicated, because the other nodes must accept the signer too.
         """
         try:
-            has_role = role_suffices(self.judge_by_roster(key, now_ms).role, required_role)
+            has_role = role_suffices(self.authorize_by_roster(key, now_ms).role, required_role)
         except Refused:
             has_role = False
         if not has_role:
@@ -121,7 +123,7 @@ class Authority:
     def lookup(self, key: str | bytes, peer_addr: str | None, now_ms: int) -> Operator | None:
         """Returns the operator that a key belongs to, or None if the key has no access to this host."""
         try:
-            return self.judge(key, peer_addr, now_ms)
+            return self.authorize_key(key, peer_addr, now_ms)
         except Refused:
             return None
 

@@ -56,7 +56,7 @@ class Signer(Protocol):
 class Authority(Protocol):
     """Maps keys to operators. Implemented by `operators_file.Operators` and `authority.Authority`."""
 
-    def judge(self, key: str | bytes, peer_addr: str | None, now_ms: int) -> Operator: ...
+    def authorize_key(self, key: str | bytes, peer_addr: str | None, now_ms: int) -> Operator: ...
     def name_of(self, blob: bytes) -> str | None: ...
 
 
@@ -82,7 +82,7 @@ class AuthorizationContext(msgspec.Struct, frozen=True):
     authority: Authority
     recorded: Callable[[str], OpEntry | None]
     """Returns the journal entry of an op id, or None if the id is new."""
-    nonce_known: Callable[[str], bool]
+    is_nonce_valid: Callable[[str], bool]
     """Returns True if this node issued the nonce, and the nonce is neither used nor expired."""
     state: State
     max_role: str = ADMIN
@@ -125,7 +125,7 @@ def authorize(
 
     Raises Refused at the first check that fails. The module docstring lists the checks.
     """
-    operator = context.authority.judge(signer.blob, peer_addr, now_ms)
+    operator = context.authority.authorize_key(signer.blob, peer_addr, now_ms)
     operator.check_presence(getattr(signer, "flags", None))
 
     op = msgspec.structs.replace(decode_op(message), signer_role=operator.role)
@@ -146,7 +146,7 @@ def authorize(
         return AuthorizedOp(op, operator, digest, signer.blob, peer_addr, recorded)
 
     _check_times(request.issued_at_ms, request.expires_at_ms, now_ms)
-    if not context.nonce_known(request.nonce):
+    if not context.is_nonce_valid(request.nonce):
         raise Refused(
             "unknown_nonce",
             "this node did not issue the nonce in the last 120 s, or it was already used; send the "
@@ -162,7 +162,7 @@ def authorize(
 def check_again(authorized: AuthorizedOp, authority: Authority, now_ms: int) -> None:
     """Raises Refused if an op has expired since `authorize` accepted it, or its key has lost the role for it."""
     op = authorized.op
-    _check_role(op, authority.judge(authorized.signer_key, authorized.peer_addr, now_ms))
+    _check_role(op, authority.authorize_key(authorized.signer_key, authorized.peer_addr, now_ms))
     _check_times(op.message.issued_at_ms, op.message.expires_at_ms, now_ms)
 
 

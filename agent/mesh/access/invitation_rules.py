@@ -39,7 +39,7 @@ class InvitationRules:
         """Returns the checksum of the mesh key under which a new invitation is issued."""
         return key_checksum(self._ring().primary)
 
-    def withdrawal(self, invitation: Invitation) -> str | None:
+    def withdrawal_reason(self, invitation: Invitation) -> str | None:
         """Returns the reason why an invitation no longer works, or None if it works."""
         if self._is_locking_out():
             return "the mesh admits no host while a stolen machine is being locked out"
@@ -61,7 +61,7 @@ class InvitationRules:
             revocations = self._state().cuts.values()
             return all(revocation.at.wall_ms < invitation.made_ms for revocation in revocations)
         try:
-            author = self._authority.judge_for_peer(invitation.author, wall_ms())
+            author = self._authority.authorize_replicated(invitation.author, wall_ms())
             return role_suffices(author.role, "admin")
         except Refused as error:
             logger.debug("the author of an invitation is refused: %s", error.code)

@@ -47,9 +47,7 @@ class AcceptedKeys(NamedTuple):
         return replace(best, without=matches[0].without)
 
     def highest_role(self, fingerprint: str, now_ms: int) -> str | None:
-        """Returns the highest unexpired role of a key or CA, ignoring address restrictions. Returns None if it has
-        none.
-        """
+        """Returns the highest unexpired role of a key or CA, ignoring address restrictions. Returns None if it has none."""
         role = None
         for line in (*self.local, *self.roster):
             if line.key.fingerprint == fingerprint and not line.has_expired(now_ms):

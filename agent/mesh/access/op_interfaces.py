@@ -26,7 +26,7 @@ class ApplyResult(NamedTuple):
     result: str
     state: str
     reason: str | None = None
-    after_answer: Callable[[], None] | None = None
+    after_response: Callable[[], None] | None = None
     """Called once the result is stored, and the caller has received the response or has disconnected."""
 
 

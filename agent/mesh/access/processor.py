@@ -102,8 +102,9 @@ class OpProcessor:
     ) -> None:
         """`check` is called for each new op after authorization, and can raise Refused to reject the op."""
         self.counters: Counter[str] = Counter()
-        """Number of ops by result (`done`) and by code (`refused.role`). `refused.unrecorded` counts rate-limited
-        refusals.
+        """Number of ops by result (`done`) and by code (`refused.role`).
+
+        `refused.unrecorded` counts rate-limited refusals.
         """
         self._target = id_text(context.id)
         self._mesh = context.mesh
@@ -400,7 +401,7 @@ class OpProcessor:
         await self._store_result(op, result)
         reason = "; ".join(filter(None, (op.reason, result["reason"]))) or None
         self._emit_result({**result, "reason": reason}, operator.comment, carrier, operator.fingerprint)
-        return result, applied.after_answer
+        return result, applied.after_response
 
     async def _store_result(self, op: Op, result: OpAnswer) -> None:
         """Writes an op's result to the journal, and to the admin chain if the op was committed there.

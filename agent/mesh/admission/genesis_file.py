@@ -70,8 +70,9 @@ def restore_genesis(home: Home, mesh: str, journal: Journal) -> tuple[str, str |
 
 
 def first_operators(home: Home, mesh: str) -> dict[str, Grant]:
-    """Returns the operators that a mesh was created with, by fingerprint. Empty if this machine has no valid genesis
-    file.
+    """Returns the operators that a mesh was created with, by fingerprint.
+
+    Empty if this machine has no valid genesis file.
     """
     return _first_state(home, mesh).roster
 

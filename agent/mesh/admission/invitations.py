@@ -202,7 +202,7 @@ class Rules(Protocol):
     """Decides whether an unused invitation has been withdrawn. Implemented by `InvitationRules`."""
 
     def current_key(self) -> bytes: ...
-    def withdrawal(self, invitation: Invitation) -> str | None: ...
+    def withdrawal_reason(self, invitation: Invitation) -> str | None: ...
 
 
 class Invitations:
@@ -364,7 +364,7 @@ class Invitations:
             bundle = self._bundles.bundle()
             await self._store(msgspec.structs.replace(invitation, used_ms=self._wall(), used_from=addr[0]))
         # The author's key may have been revoked during a slow write.
-        if self._rules.withdrawal(invitation) is not None:
+        if self._rules.withdrawal_reason(invitation) is not None:
             self._count_refusal("invitation_withdrawn", addr, pub)
             raise Refused("invitation_withdrawn", self._refusal_text(invitation, "withdrawn"))
         self._emit("admission.joined", by=invitation.by, addr=addr_text(addr), key=pub_fingerprint(pub))
@@ -388,14 +388,14 @@ class Invitations:
             return "used"
         if self._expires_at[invitation.pub] <= self._monotonic():
             return "expired"
-        return "open" if self._rules.withdrawal(invitation) is None else "withdrawn"
+        return "open" if self._rules.withdrawal_reason(invitation) is None else "withdrawn"
 
     def _refusal_text(self, invitation: Invitation | None, state: str) -> str:
         fix = "ask for a new one with `qd invite`"
         if invitation is None:
             return f"invitation: unknown to this node; {fix}"
         if state == "withdrawn":
-            return f"invitation: {self._rules.withdrawal(invitation)}; {fix}"
+            return f"invitation: {self._rules.withdrawal_reason(invitation)}; {fix}"
         if state == "expired":
             age_s = self._monotonic() - self._expires_at[invitation.pub]
             return f"invitation: expired {span_text(age_s * 1000)} ago by that host's clock; {fix}"

@@ -25,10 +25,10 @@ from agent.core.api.gossip import KEYRING, KeyringMessage
 from agent.core.ops.message import RETIRE_MIN_MS
 from agent.mesh.admission.keyring import (
     RETIRE_MAX_MS,
-    KeptKeys,
     KeyFile,
     Ring,
     RingOrder,
+    StoredRing,
     advance_keys,
     pack_ring,
     start_lock_out,
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-TAKE_OVER_S = 5.0
+FAILOVER_S = 5.0
 """Time after which the member with the lowest id continues a stalled rotation. The nth member waits n times as long."""
 RETRY_S = 1.0
 SWITCH_NOTICE_S = 30.0
@@ -91,7 +91,7 @@ class KeyRotation:
     def __init__(
         self,
         file: KeyFile,
-        keys: KeptKeys,
+        keys: StoredRing,
         *,
         me: int,
         identity: Callable[[], Identity],
@@ -166,13 +166,13 @@ class KeyRotation:
         except LocalError as error:
             raise Refused("no_identity", str(error)) from error
 
-    def _stored_form(self) -> KeptKeys:
+    def _stored_form(self) -> StoredRing:
         """Returns the current ring with its retirement times converted to the wall clock."""
         now = boottime_s()
         until = {raw: wall_ms() + round((at - now) * 1000) for raw, at in self._retires_at.items()}
-        return KeptKeys(self._ring, until)
+        return StoredRing(self._ring, until)
 
-    def _adopt(self, keys: KeptKeys) -> None:
+    def _adopt(self, keys: StoredRing) -> None:
         """Starts using a ring on this node, without writing it to disk."""
         now = boottime_s()
         remaining = zip(keys.ring.old, keys.remaining_ms(wall_ms()), strict=True)
@@ -259,7 +259,7 @@ class KeyRotation:
         if not self._ring.spreading:
             return now < self._drives_until and bool(self._outdated_members())
         ranked = sorted([self._own_id, *(member.id for member in self._present_members())])
-        failover_delay_s = TAKE_OVER_S * (1 + ranked.index(self._own_id))
+        failover_delay_s = FAILOVER_S * (1 + ranked.index(self._own_id))
         return now < self._drives_until or now - self._adopted_at >= failover_delay_s
 
     async def _drive(self) -> None:
@@ -330,9 +330,8 @@ class KeyRotation:
             if not shares_a_key:
                 self.replaced.publish()
 
-    async def _store_and_adopt(self, keys: KeptKeys) -> None:
-        """Writes a ring to the key file, and then starts using it. If the file has a newer ring, uses that ring
-        instead.
+    async def _store_and_adopt(self, keys: StoredRing) -> None:
+        """Writes a ring to the key file, and then starts using it. If the file has a newer ring, uses that ring instead.
 
         The caller must hold `_writing`. Raises Refused `not_kept` if the write fails.
         """
@@ -343,7 +342,7 @@ class KeyRotation:
         if keys.ring.order > self._ring.order:  # A key switch may have happened during the write.
             self._adopt(keys)
 
-    def _adopt_and_store(self, keys: KeptKeys, **fields: object) -> None:
+    def _adopt_and_store(self, keys: StoredRing, **fields: object) -> None:
         """Switches to a ring immediately, writes it in the background, and then emits `keys.rotated` with `fields`.
 
         Not waiting for the disk is safe, because the previous generation in the file decrypts the same packets.

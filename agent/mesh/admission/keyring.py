@@ -139,7 +139,7 @@ def switch_ring(ring: Ring) -> Ring:
     return Ring(mesh=ring.mesh, generation=ring.generation + 1, primary=ring.next, old=old)
 
 
-class KeptKeys(msgspec.Struct, frozen=True):
+class StoredRing(msgspec.Struct, frozen=True):
     """A key ring with local retirement times. `until_ms` maps each old key to a time on this host's wall clock."""
 
     ring: Ring
@@ -152,32 +152,32 @@ class KeptKeys(msgspec.Struct, frozen=True):
         """
         return [min(key.retire_ms, max(0, self.until_ms[key.raw] - now_ms)) for key in self.ring.old]
 
-    def without_retired(self, now_ms: int) -> KeptKeys:
+    def without_retired(self, now_ms: int) -> StoredRing:
         """Returns the ring without the old keys that have expired."""
         remaining = zip(self.ring.old, self.remaining_ms(now_ms), strict=True)
         old = tuple(key for key, ms in remaining if ms > 0)
         if len(old) == len(self.ring.old):
             return self
-        return KeptKeys(
+        return StoredRing(
             msgspec.structs.replace(self.ring, old=old), {key.raw: self.until_ms[key.raw] for key in old}
         )
 
 
-def received_keys(ring: Ring, left_ms: list[int], now_ms: int) -> KeptKeys:
+def received_keys(ring: Ring, left_ms: list[int], now_ms: int) -> StoredRing:
     """Converts the remaining lifetimes of a received ring's old keys to retirement times on this host's clock."""
     until = {
         key.raw: now_ms + min(key.retire_ms, max(0, ms)) for key, ms in zip(ring.old, left_ms, strict=True)
     }
-    return KeptKeys(ring, until)
+    return StoredRing(ring, until)
 
 
-def advance_keys(stored: KeptKeys, ring: Ring, now_ms: int) -> KeptKeys:
+def advance_keys(stored: StoredRing, ring: Ring, now_ms: int) -> StoredRing:
     """Returns `ring`, the generation after `stored`, with the retirement times of its old keys.
 
     A newly replaced key gets its full `retire_ms`. The existing retirement times are never extended.
     """
     latest_ms = {key.raw: now_ms + key.retire_ms for key in ring.old}
-    return KeptKeys(
+    return StoredRing(
         ring, {raw: min(until, stored.until_ms.get(raw, until)) for raw, until in latest_ms.items()}
     )
 
@@ -198,7 +198,7 @@ _signed_ring_decoder = msgspec.msgpack.Decoder(SignedRing)
 _ring_decoder = msgspec.msgpack.Decoder(Ring)
 
 
-def pack_ring(stored: KeptKeys, sign: Callable[[bytes], bytes], now_ms: int) -> bytes:
+def pack_ring(stored: StoredRing, sign: Callable[[bytes], bytes], now_ms: int) -> bytes:
     """Serializes and signs a ring. The result contains the secret keys, so send it only over SSH, never by gossip."""
     blob = _encode(stored.ring)
     return _encode(SignedRing(blob, sign(RING_CONTEXT + blob), stored.remaining_ms(now_ms)))
@@ -206,7 +206,7 @@ def pack_ring(stored: KeptKeys, sign: Callable[[bytes], bytes], now_ms: int) -> 
 
 def unpack_ring(
     data: bytes, mesh: str, mesh_pub: bytes, verify: Callable[[bytes, bytes, bytes], bool], now_ms: int
-) -> KeptKeys:
+) -> StoredRing:
     """Decodes and verifies the result of `pack_ring`.
 
     Raises RemoteError if the data is malformed, and Refused `wrong_mesh` or `other_identity` if it is from another
@@ -246,7 +246,7 @@ class KeyFile:
         self.path = path
         self.mesh = mesh
 
-    def read(self, now_ms: int) -> KeptKeys:
+    def read(self, now_ms: int) -> StoredRing:
         """Returns the stored ring without retired keys. Raises LocalError if the file can't be used."""
         description = f"key of mesh {self.mesh}"
         data = read_private(self.path, description)
@@ -260,7 +260,7 @@ class KeyFile:
         """Returns a value that differs after every change of the file, or None if there is no file."""
         return file_version(self.path)
 
-    def advance(self, stored: KeptKeys, now_ms: int) -> KeptKeys:
+    def advance(self, stored: StoredRing, now_ms: int) -> StoredRing:
         """Writes a ring, unless the file has one that is at least as new. Returns the ring that the file then holds.
 
         Raises LocalError if the file can't be read or written.
@@ -283,7 +283,7 @@ class KeyFile:
             if format_key_file(on_disk).encode() != data:
                 self._write(on_disk)
 
-    def _write(self, stored: KeptKeys) -> None:
+    def _write(self, stored: StoredRing) -> None:
         try:
             write_private(self.path, format_key_file(stored).encode())
         except OSError as error:
@@ -304,7 +304,7 @@ class KeyFile:
             yield
 
 
-def format_key_file(stored: KeptKeys) -> str:
+def format_key_file(stored: StoredRing) -> str:
     """Returns the text of `mesh.key` for a ring."""
     ring = stored.ring
     lines = [_b64(ring.primary)]
@@ -316,7 +316,7 @@ def format_key_file(stored: KeptKeys) -> str:
     return "\n".join(lines) + "\n"
 
 
-def parse_key_file(source: str, mesh: str) -> KeptKeys:
+def parse_key_file(source: str, mesh: str) -> StoredRing:
     """Parses the text of `mesh.key`. Raises ValueError or RemoteError if the text is malformed."""
     first, *rest = source.strip().split("\n")
     primary = _parse_key(first.strip())
@@ -353,7 +353,7 @@ def parse_key_file(source: str, mesh: str) -> KeptKeys:
     except msgspec.ValidationError as error:
         raise ValueError(str(error)) from error
     _check_ring(ring)
-    return KeptKeys(ring, until)
+    return StoredRing(ring, until)
 
 
 def _b64(raw: bytes) -> str:

@@ -63,8 +63,9 @@ class AuthorizedMeshes:
         return bool(other_founders) and other_founders <= first_operators(self._home, self._mesh).keys()
 
     def home_meshes(self, max_age_s: float = MAX_AGE_S) -> dict[bytes, str]:
-        """Returns the names of the meshes configured on this machine, by public key. The result is cached for
-        `max_age_s`.
+        """Returns the names of the meshes configured on this machine, by public key.
+
+        The result is cached for `max_age_s`.
         """
         now = self._monotonic()
         if now - self._read_at >= max_age_s:

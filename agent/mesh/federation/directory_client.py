@@ -256,7 +256,7 @@ class DirectoryClient:
             if link.closed:
                 self._federation.backbone.check_member(member.id)
 
-    async def publisher_answers(self, summary: Summary, timeout_s: float) -> bool:
+    async def is_publisher_reachable(self, summary: Summary, timeout_s: float) -> bool:
         """Returns True if the agent that published this summary is running and can be reached."""
         try:
             async with asyncio.timeout(timeout_s):
@@ -269,8 +269,9 @@ class DirectoryClient:
         return True
 
     def _local_member(self, mesh: str) -> Member | None:
-        """Returns a node of `mesh` that runs on this machine, or None. Such a node may accept a login that the
-        publisher refuses.
+        """Returns a node of `mesh` that runs on this machine, or None.
+
+        Such a node may accept a login that the publisher refuses.
         """
         running = self._context.home.running()
         return next((running_member(entry) for entry in running if entry.mesh == mesh), None)

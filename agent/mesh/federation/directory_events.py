@@ -167,7 +167,7 @@ class DirectoryEventHandler:
         if listing is None or self.drop_if_unmonitored(listing):
             return
         if federation.candidates.active:
-            federation.watch.note_expiry(listing, federation.missing_nodes)
+            federation.watch.detect_legacy_shutdown(listing, federation.missing_nodes)
         self._emit_expired(mesh)
         federation.directory_client.unfollow(mesh)
         federation.missing_nodes.wake(time.monotonic())

@@ -196,8 +196,9 @@ class DirectoryServer:
         return self._swim.members.get(node)
 
     def announce_leave(self) -> None:
-        """Notifies followers that this node is leaving. The streams stay open, to report members that leave at the same
-        time.
+        """Notifies followers that this node is leaving.
+
+        The streams stay open, to report members that leave at the same time.
         """
         self._update()  # sends the last record of this node, which says how long it may be gone
         self._sent_change_keys.pop(self._context.id, None)
@@ -376,7 +377,7 @@ class DirectoryServer:
         """Adds this mesh's absent nodes to a frame if that list differs from `sent_version`. Returns the list's version."""
         away = self._federation.inventory.away()
         missing = [entry for entry in away if entry.id not in self._swim.members][:MISSING_MAX]
-        version = [(entry.id, entry.row_stamp) for entry in missing]
+        version = [(entry.id, entry.row_version) for entry in missing]
         if version != sent_version:
             frame["away"] = encode_missing(map(from_inventory, missing))
         return version

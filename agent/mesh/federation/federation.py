@@ -224,7 +224,7 @@ class Federation:
         self.lease.mark_synced(time.monotonic())
         self.flush_soon()
 
-    def set_calm(self, is_idle: bool) -> None:
+    def set_idle(self, is_idle: bool) -> None:
         """Allows lease renewals to pause while the mesh is idle, unless another mesh has ever been seen or is expected."""
         may_rest = is_idle and not self._has_other_meshes()
         if may_rest != self._may_rest:
@@ -242,8 +242,9 @@ class Federation:
         self.flush_soon()
 
     def flush_soon(self) -> None:
-        """Schedules the pending lease and directory effects. They are deferred so that they can't re-enter the gossip
-        code.
+        """Schedules the pending lease and directory effects.
+
+        They are deferred so that they can't re-enter the gossip code.
         """
         if self._flush_handle is None and not self._closed:
             self._flush_handle = asyncio.get_running_loop().call_soon(self._flush)
@@ -329,7 +330,7 @@ class Federation:
             self.directory_client.unfollow_all()
 
     def own_summary(self) -> PackedSummary:
-        return self.summary_publisher.document()
+        return self.summary_publisher.packed_summary()
 
     def newest_summary(self) -> tuple[SignedSummary, float] | None:
         return self.summary_publisher.newest
@@ -372,9 +373,7 @@ class Federation:
             self.flush_soon()
 
     def update_listening(self) -> None:
-        """Enables outage detection for other meshes while this node receives their summaries, and disables it
-        otherwise.
-        """
+        """Enables outage detection for other meshes while this node receives their summaries, and disables it otherwise."""
         listening = self.candidate or self.directory_client.is_following
         self.watch.table.set_listening(listening, time.monotonic())
         self.flush_soon()
@@ -417,8 +416,9 @@ class Federation:
         self._flush()
 
     def update_last_seen(self, mesh: str, seen: list[tuple[int, int]], now: float) -> None:
-        """Updates when the nodes of another mesh were last seen. `seen` has (node id, age in ms) pairs from its
-        publisher.
+        """Updates when the nodes of another mesh were last seen.
+
+        `seen` has (node id, age in ms) pairs from its publisher.
         """
         listing = self.directory.meshes.get(mesh)
         if listing is None:
@@ -483,7 +483,7 @@ class Federation:
         if state is not MeshState.UNWATCHED:
             return state is MeshState.DOWN
         ended = listing.has_rows and self.missing_nodes.ended(listing)
-        return listing.expired and (not ended or self.missing_nodes.is_missed(listing.mesh))
+        return listing.expired and (not ended or self.missing_nodes.has_overdue_nodes(listing.mesh))
 
     def lost_meshes(self) -> list[str]:
         """Returns the meshes whose summaries stopped arriving while this node was listening."""

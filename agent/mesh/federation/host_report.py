@@ -11,7 +11,7 @@ from discovery.lifecycle import State
 from discovery.member import Member, Record
 from discovery.summary import GRACE_MAX_S, HostReport
 
-NO_KNOWLEDGE = HostReport(running=0, total=0, grace_s=0, by_host=False)
+EMPTY_REPORT = HostReport(running=0, total=0, grace_s=0, by_host=False)
 """The report of a console or workstation that hasn't contacted any host yet. Other meshes ignore it."""
 
 

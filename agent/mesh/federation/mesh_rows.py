@@ -146,9 +146,7 @@ class MeshRows:
         }
 
     def _remote_row(self, listing: MeshEntry, received: tuple[float, MeshInfo] | None) -> MeshInfo:
-        """Returns the row of another mesh. `received` is (arrival time, row) if a member has sent its row for that
-        mesh.
-        """
+        """Returns the row of another mesh. `received` is (arrival time, row) if a member has sent its row for that mesh."""
         now = time.monotonic()
         summary = listing.summary
         subscription = self._federation.directory_client.subscriptions.get(listing.mesh)
@@ -228,9 +226,7 @@ class MeshRows:
 
 
 def summary_load(members: Iterable[Member]) -> tuple[int | None, int | None]:
-    """Returns the mean (CPU, memory) usage of the running members, in permille. A value is None if no member reports
-    it.
-    """
+    """Returns the mean (CPU, memory) usage of the running members, in permille. A value is None if no member reports it."""
     loads = [member.vitals for member in members if member.present and member.vitals]
     cpu = [vitals.cpu for vitals in loads if vitals.cpu is not None]
     mem = [vitals.mem for vitals in loads if vitals.mem is not None]

@@ -77,7 +77,7 @@ class MeshWatch:
         )
         self.table.observe(sighting, listing.made_at)
 
-    def note_expiry(self, listing: MeshEntry, missing: MissingNodes) -> None:
+    def detect_legacy_shutdown(self, listing: MeshEntry, missing: MissingNodes) -> None:
         """Records an expired mesh as shut down on purpose, if its node list shows that its last hosts left cleanly.
 
         This is needed only for versions before 0.6.0, whose summaries can't announce a shutdown.
@@ -87,9 +87,9 @@ class MeshWatch:
             return
         ended_with_host = entry.hosts.by_host and entry.summary.publisher == listing.summary.publisher
         has_left_cleanly = listing.has_rows and missing.ended(listing)
-        if ended_with_host and has_left_cleanly and not missing.is_missed(listing.mesh):
+        if ended_with_host and has_left_cleanly and not missing.has_overdue_nodes(listing.mesh):
             periods = (host.record.back_within_s or None for host in missing.in_mesh(listing.mesh))
-            self.table.note_shutdown(listing.mesh, shortest_grace_s(periods))
+            self.table.record_shutdown(listing.mesh, shortest_grace_s(periods))
 
     def flush(self) -> bool:
         """Runs due timers, then stores and announces changes. Returns True if there were any."""

@@ -167,7 +167,7 @@ class MissingNodes:
         cutoff = (listing.rows_at or 0.0) - LEAVE_LINGER_S
         return any(member.since >= cutoff for member in self._recently_left.get(listing.mesh, {}).values())
 
-    def is_missed(self, mesh: str) -> bool:
+    def has_overdue_nodes(self, mesh: str) -> bool:
         """Returns True if one of a mesh's missing nodes is dead, or runs a version that can't announce its planned
         downtime.
         """

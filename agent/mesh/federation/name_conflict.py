@@ -91,14 +91,15 @@ class NameConflicts:
             self._probed_at = {
                 addr: at for addr, at in self._probed_at.items() if now - at < PROBE_INTERVAL_S
             }
-            unanswered = [addr for addr in self._seeds.unanswered_addrs() if addr not in self._probed_at]
+            unanswered = [addr for addr in self._seeds.unresponsive_addrs() if addr not in self._probed_at]
             for addr in unanswered[:PROBE_BATCH]:
                 self._probed_at[addr] = now
                 self._send(addr, asks=True)
 
     def checks(self) -> list[DoctorCheck]:
-        """Returns a `qd doctor` warning for each recent conflict. It isn't an error, because the other mesh may be
-        unrelated.
+        """Returns a `qd doctor` warning for each recent conflict.
+
+        It isn't an error, because the other mesh may be unrelated.
         """
         since = time.monotonic() - REPORT_MAX_AGE_S
         return [

@@ -77,7 +77,7 @@ class Owner(Protocol):
     def receive_summary(self, signed: SignedSummary, age_s: float, addr: Addr | None) -> bool: ...
     def remove_departed(self, node: int) -> None: ...
     def backbone_changed(self) -> None: ...
-    def set_calm(self, is_calm: bool) -> None: ...
+    def set_idle(self, is_idle: bool) -> None: ...
 
 
 class NodeBackbone:
@@ -251,7 +251,7 @@ class NodeBackbone:
                 self._tasks.spawn(self._push_pull(node))
             case Joined() if self._pool is not None:
                 self._peer_cache.schedule_write(self._pool.swim)
-                self._federation.set_calm(False)  # The new member needs a fresh summary.
+                self._federation.set_idle(False)  # The new member needs a fresh summary.
             case Evicted(id=node, evidence=Evidence.LEFT):
                 self._federation.remove_departed(node)
 
@@ -269,7 +269,7 @@ class NodeBackbone:
             logger.debug("backbone push/pull with %s failed: %s", member.record.name, type(error).__name__)
             self._counters["push_pull_failed"] += 1
 
-    def answer_push_pull(self, link: Link, body: bytes) -> bytes:
+    def handle_push_pull(self, link: Link, body: bytes) -> bytes:
         """Handles another backbone member's push/pull request, and returns the response body."""
         if self._pool is None or link.login.node is None:
             return EMPTY_MSGPACK_ARRAY
@@ -301,7 +301,7 @@ class NodeBackbone:
             if others:
                 self._pool.join(others)
 
-    def greet_found(self, addrs: list[Addr]) -> None:
+    def greet_lan_addrs(self, addrs: list[Addr]) -> None:
         """Contacts nodes of other meshes that mDNS has discovered, and keeps their addresses for later.
 
         A host browses mDNS only for a while, and may join the backbone after that.
@@ -367,8 +367,9 @@ class NodeBackbone:
         return [entry for entry in self._local_nodes() if entry.kind in TIERS and entry.id != own_id]
 
     def _local_stand_ins(self) -> list[RunEntry]:
-        """Returns this machine's nodes of other meshes that have no gateway or console here. Any of them may be a
-        publisher.
+        """Returns this machine's nodes of other meshes that have no gateway or console here.
+
+        Any of them may be a publisher.
         """
         covered_meshes = {entry.mesh for entry in self._local_candidates()} | {self._context.mesh}
         return [entry for entry in self._local_nodes() if entry.mesh not in covered_meshes]

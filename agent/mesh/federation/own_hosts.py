@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from agent.chain.admin.admin_state import AdminState
 from agent.mesh.federation.host_report import (
-    NO_KNOWLEDGE,
+    EMPTY_REPORT,
     running_host_grace_s,
     seconds_until,
     shortest_grace_s,
@@ -25,8 +25,8 @@ def report_hosts(swim: Swim, inventory: Inventory, admin: AdminState, *, leaving
     """
     own = swim.local.record
     running = [member.record for member in swim.present.values() if member.record.is_host]
-    if not own.is_host and not running and not inventory.has_met_any_host():
-        return NO_KNOWLEDGE  # The inventory dates from this machine's last session.
+    if not own.is_host and not running and not inventory.has_seen_any_host():
+        return EMPTY_REPORT  # The inventory dates from this machine's last session.
 
     now_ms = wall_ms()
     away = [entry for entry in inventory.away() if entry.record.is_host]

@@ -53,9 +53,7 @@ class PublisherCandidates:
 
     @property
     def active(self) -> bool:
-        """True if this node is a gateway, a console or the current publisher, and so subscribes to other meshes
-        directly.
-        """
+        """True if this node is a gateway, a console or the current publisher, and so subscribes to other meshes directly."""
         return self._is_regular or self._is_stand_in
 
     @property
@@ -118,8 +116,9 @@ class PublisherCandidates:
         return member.record.kind in TIERS or supports(member.record, STANDING_IN)
 
     def set_publishing(self, is_holder: bool) -> bool:
-        """Records whether this node holds the lease. Returns True if an ordinary host has thereby started or stopped
-        publishing.
+        """Records whether this node holds the lease.
+
+        Returns True if an ordinary host has thereby started or stopped publishing.
         """
         if self._is_regular or is_holder is self._is_stand_in:
             return False

@@ -79,7 +79,7 @@ class SummaryPublisher:
         """The summary that was published last, and its age in seconds; None while another node publishes."""
         return None if self._summary is None else (self._summary, time.monotonic() - self._sealed_at)
 
-    def document(self) -> PackedSummary:
+    def packed_summary(self) -> PackedSummary:
         """Returns the newest summary for the wire, `{summary, age_ms}`, or {} while another node publishes."""
         if self._summary is None:
             return {}
@@ -100,9 +100,7 @@ class SummaryPublisher:
         return lease.is_holder and was_member and epoch < lease.epoch
 
     def observe_published(self, order: tuple[int, int], now: float) -> None:
-        """Records the highest (epoch, renewal) that other meshes have for this mesh, which the next summary must
-        exceed.
-        """
+        """Records the highest (epoch, renewal) that other meshes have for this mesh, which the next summary must exceed."""
         lease = self._federation.lease
         if order != self._known_order:
             self._known_order = order

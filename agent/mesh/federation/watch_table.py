@@ -146,7 +146,7 @@ class WatchTable:
             self._silent_at[name] = max(self._silent_at[name], self._up_until[name])
         self._put(entry, announce=False)
 
-    def note_shutdown(self, name: str, grace_s: int | None) -> None:
+    def record_shutdown(self, name: str, grace_s: int | None) -> None:
         """Records the clean shutdown of a mesh whose version is too old to announce that in a summary."""
         entry = self.entries[name]
         # The higher generation outranks the copies of members that saw only silence.
@@ -154,8 +154,9 @@ class WatchTable:
         self._put(replace(entry, hosts=hosts, generation=entry.generation + 1), announce=True)
 
     def set_forgotten(self, serials: Mapping[str, int], now: float) -> None:
-        """Deletes the meshes that operators have forgotten. `serials` has the number of each mesh's last `forget_mesh`
-        op.
+        """Deletes the meshes that operators have forgotten.
+
+        `serials` has the number of each mesh's last `forget_mesh` op.
         """
         for name, serial in serials.items():
             if serial != self.forgotten.get(name):

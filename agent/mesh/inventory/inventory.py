@@ -1,5 +1,4 @@
-"""The inventory of all nodes that have been seen in this mesh. It is stored, so absent nodes stay listed after a
-restart.
+"""The inventory of all nodes that have been seen in this mesh. It is stored, so absent nodes stay listed after a restart.
 
 Members compare their inventories during every push/pull; see `inventory_sync`. The admin chain lists the nodes that
 operators have killed or forgotten. Only changes are written: one line per node and incarnation, and one for its
@@ -32,15 +31,15 @@ from agent.mesh.inventory.inventory_entry import (
     SignedHostCard,
     away_entries,
     dead_from_ms,
-    has_news,
     is_expected_away,
+    is_outdated,
     last_seen_ms,
     merge_entries,
     open_card,
     read_entry,
     replaced_nodes,
     sign_card,
-    with_death,
+    with_dead_flag,
 )
 from agent.process.event_log import wall_ms
 from agent.process.home.own_keys import key_fingerprint
@@ -333,7 +332,7 @@ class Inventory:
         if self._away is None:
             now_ms = wall_ms()
             self._away = [
-                with_death(entry, now_ms, self._host_start_ms)
+                with_dead_flag(entry, now_ms, self._host_start_ms)
                 for entry in away_entries(self._all_entries(), self._present_ids(), self._ended)
             ]
         return self._away
@@ -407,7 +406,7 @@ class Inventory:
                 uptimes.append(facts.up_ms)
         return uptimes
 
-    def is_everybody_here(self) -> bool:
+    def are_all_hosts_accounted_for(self) -> bool:
         """Returns True if every host is running or has left cleanly and isn't overdue, including hosts from before a
         restart.
         """
@@ -422,7 +421,7 @@ class Inventory:
         """Returns True if a host has been present at some time since this process started."""
         return node in self._seen_hosts
 
-    def has_met_any_host(self) -> bool:
+    def has_seen_any_host(self) -> bool:
         return bool(self._seen_hosts)
 
     def machine(self, node: int) -> HostFacts | None:
@@ -463,19 +462,19 @@ class Inventory:
         incarnation = self._swim.local.record.incarnation
         if self._checksum is None or self._checksum[0] != incarnation:
             checksum = 0
-            for node, stamp in self.stamps():
+            for node, stamp in self.entry_versions():
                 packed = msgspec.msgpack.encode([node, *stamp])
                 checksum ^= crc32(packed) << 32 | crc32(packed[::-1])
             self._checksum = incarnation, checksum.to_bytes(8, "big")
         return self._checksum[1]
 
-    def stamps(self) -> list[tuple[int, EntryVersion]]:
+    def entry_versions(self) -> list[tuple[int, EntryVersion]]:
         """Returns (node id, version) for each replicated entry, so that a member can compute the difference."""
         return [(entry.id, entry.stamp) for entry in self._shared_entries()]
 
     def entries_lacking_at(self, stamps: Mapping[int, EntryVersion]) -> list[Entry]:
         """Returns the entries that a member with these versions lacks."""
-        return [entry for entry in self._shared_entries() if has_news(stamps.get(entry.id), entry.stamp)]
+        return [entry for entry in self._shared_entries() if is_outdated(stamps.get(entry.id), entry.stamp)]
 
     def card_age_ms(self, node: int) -> int | None:
         """Returns the age of the facts about a present node's host."""
@@ -509,7 +508,7 @@ class Inventory:
         stored = self._entries.get(entry.id)
         if entry.id == self._context.id or (gone and is_expected_away(entry, self._ended.get(entry.id))):
             return
-        if stored is not None and not has_news(stored.stamp, entry.stamp):
+        if stored is not None and not is_outdated(stored.stamp, entry.stamp):
             return
         merged = merge_entries(stored, entry) if stored is not None else entry
         if merged.card is not None and card_age_ms is not None and merged.known.gone is None:

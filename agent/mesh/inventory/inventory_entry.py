@@ -35,9 +35,7 @@ Time = Annotated[int, Meta(ge=0, le=2**53)]
 
 
 class HostCard(msgspec.Struct, frozen=True, array_like=True):
-    """The facts that a node reports about its host. `start_ms` is the agent's start time, which grows with each
-    restart.
-    """
+    """The facts that a node reports about its host. `start_ms` is the agent's start time, which grows with each restart."""
 
     start_ms: Time
     machine: HostFacts
@@ -97,7 +95,7 @@ class Entry(msgspec.Struct, frozen=True):
         return self.record.incarnation, evidence_rank, self.card_start_ms
 
     @property
-    def row_stamp(self) -> tuple[EntryVersion, bool]:
+    def row_version(self) -> tuple[EntryVersion, bool]:
         """A comparison key that changes whenever an absent node's row must be sent to clients again."""
         return self.stamp, self.dead
 
@@ -119,8 +117,9 @@ def sign_card(card: HostCard, sign: Callable[[bytes], bytes]) -> SignedHostCard:
 
 
 def open_card(signed: SignedHostCard, pub: bytes, verify: Verify) -> HostCard:
-    """Decodes and verifies a node's signed host facts. Raises RemoteError if they are malformed or `pub` didn't sign
-    them.
+    """Decodes and verifies a node's signed host facts.
+
+    Raises RemoteError if they are malformed or `pub` didn't sign them.
     """
     try:
         card = _card_decoder.decode(signed.blob)
@@ -151,7 +150,7 @@ def merge_entries(local: Entry, remote: Entry) -> Entry:
     return Entry(known, newer.record, with_newer_card.card)
 
 
-def has_news(local: EntryVersion | None, remote: EntryVersion) -> bool:
+def is_outdated(local: EntryVersion | None, remote: EntryVersion) -> bool:
     """Returns True if the `remote` version of an entry has a newer record, departure or host facts than `local`."""
     return local is None or remote[:2] > local[:2] or remote[2] > local[2]
 
@@ -225,7 +224,7 @@ def dead_from_ms(entry: Entry, start_ms: int | None) -> int | None:
     return max(gone.at_ms, start_ms) + within_s * 1000
 
 
-def with_death(entry: Entry, now_ms: int, start_ms: int | None) -> Entry:
+def with_dead_flag(entry: Entry, now_ms: int, start_ms: int | None) -> Entry:
     """Returns a copy of an absent node's entry, with `dead` set if the node is overdue at `now_ms`."""
     at_ms = dead_from_ms(entry, start_ms)
     return msgspec.structs.replace(entry, dead=at_ms is not None and at_ms <= now_ms)
@@ -258,8 +257,9 @@ def evidence_text(entry: Entry) -> str:
 
 
 def departure_text(evidence: Evidence, by: Iterable[str], *, dead: bool) -> str:
-    """Describes how a node departed. `by` names the nodes that detected it, and `dead` is True if the node counts as
-    dead.
+    """Describes how a node departed.
+
+    `by` names the nodes that detected it, and `dead` is True if the node counts as dead.
     """
     if evidence is Evidence.LEFT and dead:
         return "stopped or shut down, and not back in time"

@@ -162,7 +162,7 @@ class InventorySync:
                 member = self._swim.members.get(node)
                 if member is None:
                     return
-                request = InventoryMessage(wall_ms(), [], inventory.stamps())
+                request = InventoryMessage(wall_ms(), [], inventory.entry_versions())
                 response = await self._call(member, INVENTORY, request, CALL_TIMEOUT_S)
                 if not isinstance(response, InventoryMessage):
                     return
@@ -184,7 +184,7 @@ class InventorySync:
             return {}
         inventory = self._inventory
         response = self._message(inventory.entries_lacking_at(dict(request.have))[:ENTRIES_PER_CALL])
-        response.have = inventory.stamps()
+        response.have = inventory.entry_versions()
         return response
 
     def _message(self, entries: list[Entry]) -> InventoryMessage:

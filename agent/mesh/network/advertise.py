@@ -50,9 +50,7 @@ class AdvertisedAddrs:
         self.changed = asyncio.Event()
         """Set when the addresses change; a reader clears it."""
         self.awaited: str | None = None
-        """The configured `bind` address, interface or network while the node is waiting for it to appear; otherwise
-        None.
-        """
+        """The configured `bind` address, interface or network while the node is waiting for it to appear; otherwise None."""
         self.restarts_to_bind = False
         """True once the agent has requested its own restart, because the host name in `bind` now resolves to a local
         address.

@@ -11,7 +11,7 @@ from discovery.errors import RemoteError
 Item = TypeVar("Item")
 
 LIMIT_MAX = 10_000
-ROWS_A_FRAME = 400
+ROWS_PER_FRAME = 400
 """Number of rows in one frame of a link. A frame may not exceed 1 MiB."""
 
 

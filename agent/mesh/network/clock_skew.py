@@ -22,7 +22,7 @@ SKEW_CHANGE_MIN_MS = 10_000
 """Minimum change in the skew that updates an existing report."""
 DIFFERENCE_MAX_MS = 100 * 366 * 86_400_000
 """Clock difference (100 years) above which a member's time is ignored as invalid."""
-JUDGED_S = 600.0
+FIRST_CHECK_S = 600.0
 """Time after its start by which a node is assumed to have compared its clock with the other members."""
 
 
@@ -41,8 +41,9 @@ class ClockSkew:
         self._present = present
         self._on_change = on_change
         self._clocks: dict[int, int] = {}
-        """Each member's wall clock minus this host's uptime, by node id. These offsets don't depend on the local wall
-        clock.
+        """Each member's wall clock minus this host's uptime, by node id.
+
+        These offsets don't depend on the local wall clock.
         """
         self._reported_ms = 0
 
@@ -95,7 +96,7 @@ def was_set_back(start_ms: int) -> bool:
 
 def has_wrong_clock(swim: Swim, start_ms: int, running_s: float) -> bool:
     """Returns True if this host's clock differs from the others', or was set back and may not have been compared yet."""
-    is_unchecked = running_s < JUDGED_S or not swim.present
+    is_unchecked = running_s < FIRST_CHECK_S or not swim.present
     return swim.local.record.has_wrong_clock or (is_unchecked and was_set_back(start_ms))
 
 

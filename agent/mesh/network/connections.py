@@ -205,8 +205,9 @@ class ConnectionPool:
         request: Request,
         timeout_s: float,
     ) -> Response:
-        """Calls a member over a specific link. After a timeout the link gets no new calls, but its running calls
-        continue.
+        """Calls a member over a specific link.
+
+        After a timeout the link gets no new calls, but its running calls continue.
         """
         try:
             response = await self.links.call(link, method, request, timeout_s)
@@ -444,8 +445,9 @@ class ConnectionPool:
         self._pool.flush()
 
     def _on_link_closed(self, node: int, link: Link) -> None:
-        """Reports a member's last link to SWIM as a possible crash if it broke. An orderly close is normal for idle
-        links.
+        """Reports a member's last link to SWIM as a possible crash if it broke.
+
+        An orderly close is normal for idle links.
         """
         if link.broken and not self.links.has_link(node) and not self._closing:
             self._pool.swim.link_closed(node, time.monotonic())

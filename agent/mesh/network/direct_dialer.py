@@ -13,10 +13,10 @@ import time
 from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.happy_eyeballs import (
     AllFailed,
-    describe_failure,
     dial_any,
     first_success,
     is_refusal,
+    most_useful_error,
     shared_task,
 )
 from agent.mesh.network.open_links import OpenLinks
@@ -66,9 +66,7 @@ class DirectDialer:
         return self.links.usable_link(target.id)
 
     async def link_to(self, target: Member) -> Link:
-        """Returns an open direct link, or dials one within DIRECT_TIMEOUT_S. After a slow failure, relays are
-        preferred.
-        """
+        """Returns an open direct link, or dials one within DIRECT_TIMEOUT_S. After a slow failure, relays are preferred."""
         link = self.open_link(target)
         if link is not None:
             return link
@@ -100,7 +98,7 @@ class DirectDialer:
                 is_fatal=is_refusal,
             )
         except AllFailed as failure:
-            raise describe_failure(failure.errors) from failure
+            raise most_useful_error(failure.errors) from failure
 
     def credentials(self, target: Member) -> tuple[Identity, str]:
         """Returns the (key, username) for logging in to the target. Raises Refused `login` if that key is missing."""

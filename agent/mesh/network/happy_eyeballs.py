@@ -115,7 +115,7 @@ async def dial_any(
             is_fatal=is_refusal,
         )
     except AllFailed as error:
-        raise describe_failure(error.errors) from error
+        raise most_useful_error(error.errors) from error
 
 
 def shared_task(
@@ -137,13 +137,14 @@ def shared_task(
 
 
 def is_refusal(error: QuarterdeckError) -> bool:
-    """Returns True if the intended node refused the connection. The code `host_key` means that a different node
-    responded.
+    """Returns True if the intended node refused the connection.
+
+    The code `host_key` means that a different node responded.
     """
     return isinstance(error, Refused) and error.code != "host_key"
 
 
-def describe_failure(errors: Sequence[QuarterdeckError]) -> QuarterdeckError:
+def most_useful_error(errors: Sequence[QuarterdeckError]) -> QuarterdeckError:
     """Returns the most useful error: a refusal if there is one, else the last error."""
     for error in errors:
         if isinstance(error, Refused):

@@ -45,9 +45,8 @@ class NatWatch:
         for node in set(self._linked_hosts) - set(previous):
             self._connections.push_pull(node)  # The response contains this node's external address.
 
-    def take(self, effect: Effect) -> None:
-        """Handles a gossip effect: if a public host has joined and more links are needed, reselects the hosts
-        immediately.
+    def on_effect(self, effect: Effect) -> None:
+        """Handles a gossip effect: if a public host has joined and more links are needed, reselects the hosts immediately.
 
         Other effects are ignored, because a selection scans all members.
         """
@@ -58,7 +57,7 @@ class NatWatch:
         ):
             self.keep_links()
 
-    def moved(self, addrs: list[Addr]) -> None:
+    def addrs_changed(self, addrs: list[Addr]) -> None:
         """Clears the external address, because this node's local addresses have changed."""
         self._linked_hosts = ()
         self._set_external_address(b"")

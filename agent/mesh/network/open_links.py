@@ -20,12 +20,14 @@ logger = logging.getLogger(__name__)
 
 
 IDLE_CLOSE_S = 90.0
-"""Time after which an unused link is closed. It exceeds a minute, so that replicating each minute's load needs no new
-link.
+"""Time after which an unused link is closed.
+
+It exceeds a minute, so that replicating each minute's load needs no new link.
 """
 UNRESPONSIVE_CLOSE_S = 20.0
-"""Time after which an unresponsive link is closed. On a lossy network, it may recover or be in use by the peer until
-then.
+"""Time after which an unresponsive link is closed.
+
+On a lossy network, it may recover or be in use by the peer until then.
 """
 QUICK_CALL_S = 10.0
 """Maximum timeout of the calls that `waiting_s` tracks. Calls with a longer timeout can be slow on a healthy link."""
@@ -53,7 +55,7 @@ class OpenLinks:
         self._used_at[link] = time.monotonic()
         link.on_close(lambda: self._remove(node, link))
 
-    def answered_since(self, node: int, since: float) -> bool:
+    def has_responded_since(self, node: int, since: float) -> bool:
         """Returns True if the node has responded after the monotonic time `since`, over a link that is still open."""
         return any(link.last_response_at > since for link in self._links.get(node, ()))
 

@@ -92,12 +92,10 @@ class PathChecks:
             for member in others
             if member.id in self._swim.udp_unreachable and not is_across_nat(member, local)
         ]
-        return verdict(local.name, paths, udp_lost, len(others))
+        return summarize_paths(local.name, paths, udp_lost, len(others))
 
     def _is_dialable(self, member: Member) -> bool:
-        """Returns True if the member should accept direct connections. Operators' machines and hosts behind NAT
-        needn't.
-        """
+        """Returns True if the member should accept direct connections. Operators' machines and hosts behind NAT needn't."""
         return member.record.is_host and not is_across_nat(member, self._swim.local.record)
 
     async def _test_path(self, member: Member) -> Path:
@@ -124,8 +122,9 @@ class PathChecks:
         return link
 
     async def _test_link(self, link: Link, path: Path) -> None:
-        """Sends a small and a large message, and stores the results in `path`. Raises Unreachable if a response is
-        missing.
+        """Sends a small and a large message, and stores the results in `path`.
+
+        Raises Unreachable if a response is missing.
         """
         path.drops_large = False
         response = await self._echo(link, {"dial_back": True}, CONNECT_TIMEOUT_S)
@@ -138,8 +137,9 @@ class PathChecks:
             raise
 
     async def _echo(self, link: Link, request: EchoRequest, extra_timeout_s: float = 0.0) -> EchoResponse:
-        """Calls `echo` on a member. An older version's refusal yields an empty response, since it proves that the path
-        works.
+        """Calls `echo` on a member.
+
+        An older version's refusal yields an empty response, since it proves that the path works.
         """
         try:
             return await link.call(ECHO, request, ECHO_TIMEOUT_S + extra_timeout_s)
@@ -170,7 +170,9 @@ async def accepts_tcp(addrs: Sequence[Addr]) -> bool:
     return True
 
 
-def verdict(own_name: str, paths: Sequence[Path], udp_lost: Sequence[str], member_count: int) -> DoctorCheck:
+def summarize_paths(
+    own_name: str, paths: Sequence[Path], udp_lost: Sequence[str], member_count: int
+) -> DoctorCheck:
     """Summarizes the results of the path tests as one `qd doctor` check.
 
     `paths` covers a sample of the `member_count` other members. `udp_lost` names all members from which no datagrams

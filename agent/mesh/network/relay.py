@@ -86,8 +86,7 @@ class OtherMeshes(Protocol):
 
 
 class Relay:
-    """Serves the RPC methods `relay`, which opens a tunnel to a member, and `arrive`, which accepts a relayed
-    connection.
+    """Serves the RPC methods `relay`, which opens a tunnel to a member, and `arrive`, which accepts a relayed connection.
 
     `find(id)` returns a member of any visible mesh. `open_link(id)` returns an open link to a member of this mesh.
     `accept_socket(sock, addr)` passes a connection to this node's SSH listener.
@@ -148,8 +147,9 @@ class Relay:
             await self._copy(tunnel, stream)
 
     async def _authorize(self, link: Link, target_id: str) -> Member:
-        """Returns the requested target member. Raises Refused `unknown` if it isn't running, or this login may not
-        reach it.
+        """Returns the requested target member.
+
+        Raises Refused `unknown` if it isn't running, or this login may not reach it.
         """
         if not _NODE_ID.fullmatch(target_id):
             raise self._refusal("unknown", _NOT_A_NODE_ID)

@@ -15,8 +15,9 @@ OTHER_RELAYS = 3
 
 
 def relays_among(members: Iterable[Member], publisher: int | None = None) -> list[Member]:
-    """Returns the preferred relays: gateways, and then consoles. Each group starts with the publisher, and is sorted by
-    id.
+    """Returns the preferred relays: gateways, and then consoles.
+
+    Each group starts with the publisher, and is sorted by id.
     """
     relays = [member for member in members if member.present and member.record.kind in RELAYING_KINDS]
     return sorted(

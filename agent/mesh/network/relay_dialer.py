@@ -14,9 +14,9 @@ from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.direct_dialer import DirectDialer
 from agent.mesh.network.happy_eyeballs import (
     AllFailed,
-    describe_failure,
     first_success,
     is_refusal,
+    most_useful_error,
 )
 from agent.mesh.network.open_links import OpenLinks
 from agent.process.tasks import Tasks
@@ -70,8 +70,9 @@ class RelayDialer:
         self._keepalive_at = time.monotonic()
 
     async def link_to(self, relays: list[Member], target: Member, failures: list[str]) -> Link:
-        """Returns a link through the first relay that reaches the target. Appends a message per failed relay to
-        `failures`.
+        """Returns a link through the first relay that reaches the target.
+
+        Appends a message per failed relay to `failures`.
         """
         relays = list({relay.id: relay for relay in relays}.values())
         # Relays that were recently slow to dial come last, unless a link to them is open.
@@ -91,7 +92,7 @@ class RelayDialer:
                 is_fatal=lambda error: isinstance(error, TargetRefused),
             )
         except AllFailed as error:
-            raise describe_failure(error.errors) from error
+            raise most_useful_error(error.errors) from error
         finally:
             self._dials_in_progress -= 1
         self.links.add(target.id, link)

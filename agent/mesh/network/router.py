@@ -20,9 +20,9 @@ from agent.mesh.network.connections import ConnectionPool
 from agent.mesh.network.direct_dialer import LATE_RESPONSE_S, DirectDialer
 from agent.mesh.network.happy_eyeballs import (
     AllFailed,
-    describe_failure,
     first_success,
     is_refusal,
+    most_useful_error,
     shared_task,
 )
 from agent.mesh.network.link_silence import is_silent
@@ -222,9 +222,9 @@ class Router:
     def _all_links(self) -> tuple[OpenLinks, ...]:
         return self._connections.links, self.direct_links, self.relayed_links
 
-    def answered_since(self, node: int, since: float) -> bool:
+    def has_responded_since(self, node: int, since: float) -> bool:
         """Returns True if the node has responded after the monotonic time `since`, over any open link."""
-        return any(links.answered_since(node, since) for links in self._all_links())
+        return any(links.has_responded_since(node, since) for links in self._all_links())
 
     def mark_unresponsive(self, link: Link, since: float = -inf) -> None:
         """Excludes a link from new calls until it responds again. See `OpenLinks.mark_unresponsive`."""
@@ -274,8 +274,9 @@ class Router:
             await self._direct.link_to(target)
 
     async def _connect(self, target: Member) -> tuple[Link, Via]:
-        """Connects by any route. Retries a login that a member of this mesh refuses, since gossip may not have reached
-        it yet.
+        """Connects by any route.
+
+        Retries a login that a member of this mesh refuses, since gossip may not have reached it yet.
         """
         for pause_s in LOGIN_RETRY_S:
             try:
@@ -327,7 +328,7 @@ class Router:
         logger.debug("%s: no route works", name)
         if plan.further_relays != "never" and not self._direct.is_preferred(target):
             self._relays_retry_at[incarnation] = time.monotonic() + RELAYS_RETRY_S
-        refusal = describe_failure(errors) if errors else None
+        refusal = most_useful_error(errors) if errors else None
         if isinstance(refusal, Refused):
             raise refusal
         nat = "is behind NAT, and " if is_behind_nat(target) else ""
@@ -376,7 +377,7 @@ class Router:
             # More relays can't help if the node itself is down or overloaded.
             is_hopeless = target.suspect_since is not None or self._is_slow_after_start(target)
             if plan.further_relays != "in the end" or is_hopeless:
-                raise describe_failure(errors) from failure
+                raise most_useful_error(errors) from failure
         return await self._relayed.link_to(self._further_relays(target), target, failures), "relay"
 
     def _gateways(self, target: Member) -> list[Member]:

@@ -92,7 +92,7 @@ class Seeds:
         self._greeted.clear()
         self._greet([*self._local_node_addrs(), *self._seed_addrs])
 
-    def unanswered_addrs(self) -> list[Addr]:
+    def unresponsive_addrs(self) -> list[Addr]:
         """Returns the addresses that were sent a join message, but at which no member of this mesh has responded."""
         swim = self._pool.swim
         unmatched = [addr for addr in self._seed_addrs if not swim.is_member_addr(addr)]
@@ -131,8 +131,9 @@ class Seeds:
         return [addr for addr in read_seeds(self._context.home, self._context.mesh) if addr not in own_addrs]
 
     async def _resolve(self, unresolved: list[Addr]) -> None:
-        """Resolves the host names from `--join` and the invitation, and contacts them. Retries each name until it
-        resolves.
+        """Resolves the host names from `--join` and the invitation, and contacts them.
+
+        Retries each name until it resolves.
         """
         loop = asyncio.get_running_loop()
         while unresolved:
@@ -185,9 +186,7 @@ class Seeds:
         return not any(member.record.is_host for member in self._pool.swim.present.values())
 
     def _mdns_interfaces(self) -> dict[str | None, list[Addr]]:
-        """Returns the addresses to announce by interface name. The key is None if `bind` doesn't restrict the
-        interfaces.
-        """
+        """Returns the addresses to announce by interface name. The key is None if `bind` doesn't restrict the interfaces."""
         scope = self._context.bind_scope
         if scope is None:
             return {None: self._advertised.addrs}

@@ -123,7 +123,7 @@ class OrderPickup:
             applied = ApplyResult(*await self._handlers.apply(op, order.by))
             result = "done"
             reason = applied.reason
-            after_response = applied.after_answer
+            after_response = applied.after_response
         except QuarterdeckError as error:
             result = "refused"
             reason = error.sentence if isinstance(error, Refused) else str(error)
@@ -141,7 +141,7 @@ class OrderPickup:
         require_max_role(
             self._context.name, self._context.settings.max_role, max_role_for(order.args.op), order.args.op
         )
-        operator = self._chains.authority.judge_by_roster(order.signer, wall_ms())
+        operator = self._chains.authority.authorize_by_roster(order.signer, wall_ms())
         required_role = VERBS[order.args.op].role
         if not role_suffices(operator.role, required_role):
             raise Refused(

@@ -254,7 +254,7 @@ class Host:
             version=1,
             away=list,
             is_forgotten=lambda record: False,
-            is_everybody_here=lambda: True,
+            are_all_hosts_accounted_for=lambda: True,
             has_met=lambda node: True,
             uptimes_ms=lambda: [10**12],
             entry=lambda node: SimpleNamespace(record=cluster.hosts[node - 1].record, card=None),

@@ -68,13 +68,13 @@ class FakeMesh:
             fields = {"kind": "compute", "state": State.ALIVE, "level": levels.LEVEL, "host": name.encode()}
             record = Record(pub=key, mesh="lab", name=name, incarnation=1, version=1, addrs=[], **fields)
             self.hosts.append(FakeHost(self, record, folder / name))
-        self.inventory = Fake(away=self._away, is_everybody_here=lambda: not self._away())
+        self.inventory = Fake(away=self._away, are_all_hosts_accounted_for=lambda: not self._away())
         state = Fake(jobs=self.jobs, desired=lambda host: self._host(int(host, 16)))
         self.chains = Fake(
             admin=Fake(state=lambda: state, commit_own_state=self._commit_window),
             store=Fake(feeds=self._heads, records=lambda chain, writer, after: self._feeds[writer][after:]),
             replicas=Fake(commit=self._commit_step, holders=lambda chain: ["holder"], sync=self._sync),
-            authority=Fake(judge_for_peer=self._operator),
+            authority=Fake(authorize_replicated=self._operator),
             spec=Fake(patch=[]),
             spec_record=None,
         )

@@ -588,6 +588,6 @@ def test_signer_is_judged_at_the_time_of_each_turn(mesh):
             raise Refused("expired", "the key has expired")
         return SimpleNamespace(role="admin")
 
-    mesh.chains.authority.judge_for_peer = judge
+    mesh.chains.authority.authorize_replicated = judge
     mesh.play(RUN, "a b")
     assert (mesh.order_of("work"), mesh.row["reason"]) == ("a", "b: the key has expired")

@@ -41,7 +41,7 @@ class Lossy:
             raise self.errors.pop(0)
         return "done", "direct"
 
-    def answered_since(self, node: int, since: float) -> bool:
+    def has_responded_since(self, node: int, since: float) -> bool:
         return self.lives
 
 
@@ -99,7 +99,7 @@ def test_repeated_call_ends_when_target_is_silent() -> None:
 def test_call_that_may_have_arrived_keeps_that_mark() -> None:
     """A client that gets `in_update` signs a second op, which must not happen here."""
     way = Lossy(Unreachable("no answer", maybe_arrived=True), Refused("in_update", "it updates"))
-    way.answered_since = lambda node, since: len(way.errors) > 0  # type: ignore[method-assign]
+    way.has_responded_since = lambda node, since: len(way.errors) > 0  # type: ignore[method-assign]
     with pytest.raises(Unreachable) as why:
         call_over(way)
     assert why.value.maybe_arrived

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from agent.mesh.network.call_params import ROWS_A_FRAME
+from agent.mesh.network.call_params import ROWS_PER_FRAME
 from discovery.identity import id_text
 from tests.agent.mesh.network.fake_members import FakeMesh, fake_mesh
 
-SIZE = ROWS_A_FRAME + 50
+SIZE = ROWS_PER_FRAME + 50
 
 
 async def until_quiet(frames: AsyncIterator[Any]) -> tuple[dict[str, Any], set[str]]:

@@ -22,7 +22,7 @@ from agent.core.lists.nodes import ListedNode, decode_node
 from agent.core.lists.operators import OPERATORS
 from agent.mesh.admission.bootstrap import make_join_bundle
 from agent.mesh.admission.genesis_file import first_operators
-from agent.mesh.admission.keyring import KeptKeys, Ring, format_key_file, pack_ring, parse_key_file
+from agent.mesh.admission.keyring import Ring, StoredRing, format_key_file, pack_ring, parse_key_file
 from agent.process.home import Home, read_identity
 from discovery.errors import Refused
 from discovery.levels import MESH_WATCH
@@ -296,7 +296,7 @@ class FakeFleet:
     def rotate_key(self, names: str, generation: int, signer: str | None = "SHA256:ops") -> str:
         """Gives only these hosts a new key, and returns the key file's text. Without `signer`, no admin has signed."""
         ring = Ring(mesh="lab", generation=generation, primary=hashlib.sha256(names.encode()).digest())
-        text = format_key_file(KeptKeys(ring, {}))
+        text = format_key_file(StoredRing(ring, {}))
         record = {
             "op": "rotate_key",
             "op_id": f"{names} {generation}",

@@ -36,7 +36,7 @@ def rows_of_a_mesh_that_misses(*away: int) -> tuple[LocalRows, Any]:
     inventory = SimpleNamespace(version=1, entries=list(away), forgotten=lambda member: False)
     inventory.away = lambda: [
         SimpleNamespace(
-            id=node, row_stamp=(1, 1, 1), record=SimpleNamespace(id=node, maintenance="", state=None)
+            id=node, row_version=(1, 1, 1), record=SimpleNamespace(id=node, maintenance="", state=None)
         )
         for node in inventory.entries
     ]

@@ -30,7 +30,9 @@ def federation():
         inventory=SimpleNamespace(away=list),
         backbone=Mock(),
         directory_client=SimpleNamespace(
-            reading=contextlib.nullcontext, ready=AsyncMock(), publisher_answers=AsyncMock(return_value=False)
+            reading=contextlib.nullcontext,
+            ready=AsyncMock(),
+            is_publisher_reachable=AsyncMock(return_value=False),
         ),
         rows=lambda: [{"mesh": "beta", "expired": True}],
     )
@@ -65,7 +67,7 @@ async def test_lost_gateway_explains_a_mesh_only_if_no_other_is_visible(
 async def test_mesh_that_responds_directly_is_a_local_fault_until_the_next_probe_fails(federation):
     source = MeshSource(federation)
     for responds, is_local in ((True, True), (False, True), (False, False)):
-        federation.directory_client.publisher_answers.return_value = responds
+        federation.directory_client.is_publisher_reachable.return_value = responds
         assert (await row_of(source)).is_local_fault == is_local
         await asyncio.sleep(16)
 
@@ -121,25 +123,27 @@ async def test_find_succeeds_if_any_mesh_shows_life_before_the_timeout(federatio
     if sign == "report":
         federation.states["beta"] = MeshState.UP
     elif sign == "response":
-        federation.directory_client.publisher_answers.side_effect = lambda name, timeout_s: name == "beta"
+        federation.directory_client.is_publisher_reachable.side_effect = lambda name, timeout_s: (
+            name == "beta"
+        )
     assert await finding == (sign is not None)
 
 
 @virtual_time
 async def test_probe_from_an_earlier_outage_is_not_reused(federation):
     source = MeshSource(federation)
-    federation.directory_client.publisher_answers.return_value = True
+    federation.directory_client.is_publisher_reachable.return_value = True
     await row_of(source)
     federation.states["beta"] = MeshState.UP
     assert not (await row_of(source, "gamma")).is_local_fault
     federation.states["beta"] = MeshState.DOWN
-    federation.directory_client.publisher_answers.return_value = False
+    federation.directory_client.is_publisher_reachable.return_value = False
     assert not (await row_of(source)).is_local_fault
 
 
 @virtual_time
 async def test_publisher_that_is_no_host_proves_nothing(federation):
-    federation.directory_client.publisher_answers.return_value = True
+    federation.directory_client.is_publisher_reachable.return_value = True
     federation.watch.table.entries["beta"].hosts.by_host = False
     assert not await MeshSource(federation).find(["beta", "unknown"], 0)
     federation.backbone.greet.assert_called_once_with([])

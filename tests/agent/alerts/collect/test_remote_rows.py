@@ -87,7 +87,7 @@ async def test_outage_is_listed_early_only_if_all_hosts_have_responded(silent, a
     boot = {"source": "boot", "age_ms": 50_000, "first_up": True, "down_ms": 1, **about(2)}
     gather = AsyncMock(return_value=Listing([boot], missing=Unanswered(silent=silent)))
     federation = Mock()
-    federation.inventory.is_everybody_here.return_value = all_present
+    federation.inventory.are_all_hosts_accounted_for.return_value = all_present
     source = RemoteRows("alpha", federation, DetailSources(gather, None, None, None), BUILTIN.values)
     rows, missing = await source.rows("failures", announced=True)
     assert (len(rows), missing) == (count, silent)

@@ -27,7 +27,7 @@ def test_file_changed_is_read_again_at_once(file: Path) -> None:
     assert operators.lookup(KEY, None, NOW_MS) is not None
     file.write_text(f'environment="QD_ROLE=admin" {OTHER} ops2\n')
     assert operators.lookup(KEY, None, NOW_MS) is None
-    assert operators.judge(OTHER, None, NOW_MS).role == "admin"
+    assert operators.authorize_key(OTHER, None, NOW_MS).role == "admin"
     file.unlink()
     assert operators.lookup(OTHER, None, NOW_MS) is None
     assert operators.missing
@@ -37,7 +37,7 @@ def test_file_saved_by_windows_lets_the_same_in(file: Path) -> None:
     text = f'environment="QD_ROLE=operate" {KEY} Büro\r\n'
     for encoding in ("utf-8-sig", "utf-16"):
         file.write_bytes(text.encode(encoding))
-        found = Operators(file).judge(blob_of(KEY), None, NOW_MS)
+        found = Operators(file).authorize_key(blob_of(KEY), None, NOW_MS)
         assert (found.role, found.comment) == ("operate", "Büro")
 
 

@@ -44,7 +44,7 @@ class World:
     def role(self, addr: str | None = "10.0.0.1") -> str:
         """What the key may do, or the code with which it is refused."""
         try:
-            return self.authority.judge(blob_of(self.key), addr, NOW_MS).role
+            return self.authority.authorize_key(blob_of(self.key), addr, NOW_MS).role
         except Refused as error:
             return error.code
 
@@ -112,7 +112,7 @@ def test_revoked_key_may_nothing_whatever_the_file_says(world: World) -> None:
     world.revoke()
     assert world.role() == "revoked"
     with pytest.raises(Refused, match="revoked by ops1"):
-        world.authority.judge_for_peer(blob_of(world.key), NOW_MS)
+        world.authority.authorize_replicated(blob_of(world.key), NOW_MS)
 
 
 def test_what_a_key_signed_before_the_end_of_its_right_counts_on(world: World) -> None:
@@ -122,15 +122,15 @@ def test_what_a_key_signed_before_the_end_of_its_right_counts_on(world: World) -
     world.state = AdminState(
         cuts={grant.fingerprint: Revocation(grant.fingerprint, end, "ops1", None, end, held=grant)}
     )
-    assert world.authority.judge_for_peer(key, NOW_MS, end).role == "operate"
+    assert world.authority.authorize_replicated(key, NOW_MS, end).role == "operate"
     for made in (later, None):
         with pytest.raises(Refused, match="revoked by ops1"):
-            world.authority.judge_for_peer(key, NOW_MS, made)
+            world.authority.authorize_replicated(key, NOW_MS, made)
 
 
 def test_address_of_what_another_node_took_is_not_asked_for_again(world: World) -> None:
     world.roster(f'{ADMIN},from="10.9.*"')
-    assert world.authority.judge_for_peer(blob_of(world.key), NOW_MS).role == "admin"
+    assert world.authority.authorize_replicated(blob_of(world.key), NOW_MS).role == "admin"
     assert world.role("10.9.0.1") == "admin" and world.role("10.8.0.1") == "from_address"
 
 
@@ -162,7 +162,7 @@ def test_key_of_the_roster_has_its_name_there(world: World) -> None:
 
 def test_bytes_that_are_no_key_are_unknown(world: World) -> None:
     with pytest.raises(Refused) as caught:
-        world.authority.judge(b"\xff" * 40, None, NOW_MS)
+        world.authority.authorize_key(b"\xff" * 40, None, NOW_MS)
     assert caught.value.code == "unknown_key"
 
 
@@ -172,11 +172,11 @@ def test_certificate_is_refused_once_its_key_or_its_authority_is_revoked(world: 
     grant, _ = parse_grant(f"cert-authority,{ADMIN} {OTHER}")
     roster = {grant.fingerprint: grant}
     world.state = AdminState(roster=roster)
-    assert world.authority.judge(certificate, None, NOW_MS).role == "admin"
+    assert world.authority.authorize_key(certificate, None, NOW_MS).role == "admin"
     key = fingerprint(blob_of(revoked))
     world.state = AdminState(roster=roster, cuts={key: Revocation(key, BEGINNING, "ops1", None, BEGINNING)})
-    assert refusal_code(world.authority.judge, certificate, None, NOW_MS) == "revoked"
-    assert refusal_code(world.authority.judge_by_roster, certificate, NOW_MS) == "revoked"
+    assert refusal_code(world.authority.authorize_key, certificate, None, NOW_MS) == "revoked"
+    assert refusal_code(world.authority.authorize_by_roster, certificate, NOW_MS) == "revoked"
 
 
 def test_rights_follow_each_change_of_the_file_the_roster_and_the_own_key(world: World) -> None:

@@ -34,7 +34,9 @@ def test_invitation_follows_the_current_role_of_its_author(tmp_path, options, wo
     ring = SimpleNamespace(primary=MESH_KEY, secrets=lambda: [MESH_KEY])
     rules = InvitationRules(authority, lambda: state, lambda: ring, is_locking_out=lambda: False)
     invitation = Invitation(bytes(32), 0, 1, "ops", author=blob_of(KEY), mesh_key=rules.current_key())
-    assert rules.withdrawal(invitation) == (None if works else "the key that issued it is no longer an admin")
+    assert rules.withdrawal_reason(invitation) == (
+        None if works else "the key that issued it is no longer an admin"
+    )
 
 
 FIRST_RING = Ring(mesh="lab", generation=0, primary=MESH_KEY)
@@ -64,4 +66,4 @@ def test_invitation_without_an_author_ends_with_a_lock_out_its_mesh_key_or_a_lat
     invitation = Invitation(
         bytes(32), 100, 200, "ops", mesh_key=key_checksum(MESH_KEY) if names_key else None
     )
-    assert reason in (rules.withdrawal(invitation) or "works")
+    assert reason in (rules.withdrawal_reason(invitation) or "works")

@@ -120,7 +120,7 @@ def test_result_of_a_kill_is_on_disk_before_the_node_ends(desk: Desk) -> None:
 
         async def act(op: Op) -> ApplyResult:
             return ApplyResult(
-                "done", "leaving", after_answer=lambda: ended.set_result(desk.journal.find_op(op.op_id))
+                "done", "leaving", after_response=lambda: ended.set_result(desk.journal.find_op(op.op_id))
             )
 
         desk.node.act = act
@@ -139,7 +139,7 @@ def test_kill_takes_effect_even_when_its_caller_went_away(desk: Desk) -> None:
 
         async def act(op: Op) -> ApplyResult:
             await go.wait()
-            return ApplyResult("done", "leaving", after_answer=ended.set)
+            return ApplyResult("done", "leaving", after_response=ended.set)
 
         desk.node.act = act
         caller = asyncio.create_task(desk.submit(desk.op("kill")))

@@ -47,7 +47,7 @@ GOOD: dict[str, Any] = {
 
 def context(**changes: Any) -> AuthorizationContext:
     class Authority:
-        def judge(self, key: Any, peer_addr: Any, now_ms: int) -> Any:
+        def authorize_key(self, key: Any, peer_addr: Any, now_ms: int) -> Any:
             return judge_key(parse_operators(FILE)[0], key, peer_addr, now_ms)
 
         def name_of(self, blob: bytes) -> None:
@@ -58,7 +58,7 @@ def context(**changes: Any) -> AuthorizationContext:
         "target": TARGET,
         "authority": Authority(),
         "recorded": lambda op_id: None,
-        "nonce_known": lambda nonce: nonce == GOOD["nonce"],
+        "is_nonce_valid": lambda nonce: nonce == GOOD["nonce"],
         "state": State.ALIVE,
     }
     return AuthorizationContext(**(fields | changes))
@@ -139,7 +139,7 @@ FITTING = hashlib.sha256(build_op("kill", **GOOD)).digest()
         ({"ctx": {"recorded": lambda _: entry(b"x" * 32)}}, "op_id_reused"),
         ({"ctx": {"recorded": lambda _: entry(FITTING)}}, "recorded"),
         ({"ctx": {"recorded": lambda _: entry(FITTING)}, "ctx_now": NOW + 10**9}, "recorded"),
-        ({"ctx": {"recorded": lambda _: entry(FITTING), "nonce_known": lambda _: False}}, "recorded"),
+        ({"ctx": {"recorded": lambda _: entry(FITTING), "is_nonce_valid": lambda _: False}}, "recorded"),
         ({"ctx": {"recorded": lambda _: entry(FITTING)}, "line": OBSERVER}, "role"),
         ({"ctx": {"state": State.UPDATING}, "verb": "drain"}, "in_update"),
         ({"ctx": {"state": State.UPDATING}, "verb": "update"}, "in_update"),
@@ -162,7 +162,7 @@ def test_hardware_key_without_a_touch_is_refused() -> None:
     assert SK_KEY.startswith(sk[:40])
 
     class Authority:
-        def judge(self, key: Any, peer_addr: Any, now_ms: int) -> Any:
+        def authorize_key(self, key: Any, peer_addr: Any, now_ms: int) -> Any:
             return judge_key(
                 parse_operators(f'environment="QD_ROLE=operate" {SK_KEY}')[0], key, peer_addr, now_ms
             )

@@ -36,8 +36,8 @@ from agent.mesh.admission.invitations import (
     pack_host,
 )
 from agent.mesh.admission.keyring import (
-    KeptKeys,
     KeyFile,
+    StoredRing,
     advance_keys,
     pack_ring,
     start_rotation,
@@ -145,7 +145,7 @@ class Rules:
     def current_key(self) -> bytes:
         return b"mesh key"
 
-    def withdrawal(self, invitation) -> str | None:
+    def withdrawal_reason(self, invitation) -> str | None:
         return "its author was revoked" if invitation.author == self.revoked else None
 
 
@@ -350,7 +350,7 @@ def homes(tmp_path: Path) -> tuple[Home, Home]:
     return one, other
 
 
-def ring_of(home: Home, mesh: str = "alpha") -> KeptKeys:
+def ring_of(home: Home, mesh: str = "alpha") -> StoredRing:
     return KeyFile(home.mesh_key_file(mesh), mesh).read(NOW_MS)
 
 
@@ -534,7 +534,7 @@ def test_claimed_invitation_is_stored_with_its_author_and_mesh_key(desk: Desk) -
     asyncio.run(desk.desk.claim_token("one", "this machine", AUTHOR))
     desk.restart()
     checked = []
-    desk.rules.withdrawal = checked.append
+    desk.rules.withdrawal_reason = checked.append
     assert desk.desk.open_count == 1
     assert (checked[0].author, checked[0].mesh_key) == (AUTHOR, b"mesh key")
     _, event = desk.events[0]

@@ -17,9 +17,9 @@ import agent.mesh.admission.key_rotation
 from agent.mesh.admission.key_rotation import FILE_CHECK_S, KeyRotation
 from agent.mesh.admission.keyring import (
     OLD_KEYS_MAX,
-    KeptKeys,
     KeyFile,
     Ring,
+    StoredRing,
     advance_keys,
     format_key_file,
     pack_ring,
@@ -40,14 +40,14 @@ from tests.waiting import async_wait_until
 A, B, C = (bytes([n]) * 32 for n in (1, 2, 3))
 MESH = Identity.from_seed(bytes(32))
 NOW_MS = 1_800_000_000_000
-SETTLED = KeptKeys(Ring(mesh="alpha", generation=0, primary=A), {})
+SETTLED = StoredRing(Ring(mesh="alpha", generation=0, primary=A), {})
 
 
-def spreading(retire_ms: int = 5000) -> KeptKeys:
+def spreading(retire_ms: int = 5000) -> StoredRing:
     return advance_keys(SETTLED, start_rotation(SETTLED.ring, B, retire_ms), NOW_MS)
 
 
-def switched(retire_ms: int = 5000) -> KeptKeys:
+def switched(retire_ms: int = 5000) -> StoredRing:
     return advance_keys(spreading(retire_ms), switch_ring(spreading(retire_ms).ring), NOW_MS)
 
 
@@ -138,7 +138,7 @@ def test_ring_of_somebody_else_is_refused(signer: Identity, mesh: str, code: str
 def test_ring_that_makes_no_sense_is_refused(change: dict[str, Any]) -> None:
     ring = msgspec.structs.replace(spreading().ring, **change)
     with pytest.raises(RemoteError):
-        unpack_ring(pack_ring(KeptKeys(ring, {}), MESH.sign, NOW_MS), "alpha", MESH.pub, verify, NOW_MS)
+        unpack_ring(pack_ring(StoredRing(ring, {}), MESH.sign, NOW_MS), "alpha", MESH.pub, verify, NOW_MS)
 
 
 @pytest.mark.parametrize("data", [b"", b"\x90", b"\xc1", bytes(range(64))])
@@ -164,7 +164,7 @@ def test_file_of_a_key_that_was_never_rotated_is_read_as_it_always_was(file: Key
 
 
 @pytest.mark.parametrize("kept", [SETTLED, spreading(), switched()])
-def test_file_says_the_whole_ring(kept: KeptKeys) -> None:
+def test_file_says_the_whole_ring(kept: StoredRing) -> None:
     assert parse_key_file(format_key_file(kept), "alpha") == kept
     assert base64.b64decode(format_key_file(kept).splitlines()[0]) == kept.ring.primary
 
@@ -366,7 +366,7 @@ def test_member_that_does_not_answer_holds_the_switch_until_it_is_gone(
 
 def test_rotation_whose_driver_died_is_taken_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(agent.mesh.admission.key_rotation, "RETRY_S", 0.02)
-    monkeypatch.setattr(agent.mesh.admission.key_rotation, "TAKE_OVER_S", 0.1)
+    monkeypatch.setattr(agent.mesh.admission.key_rotation, "FAILOVER_S", 0.1)
 
     async def test(mesh: Mesh) -> None:
         mesh.run(1, 2)
@@ -382,7 +382,7 @@ def test_rotation_whose_driver_died_is_taken_over(tmp_path: Path, monkeypatch: p
 
 def test_driver_that_restarts_in_the_middle_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(agent.mesh.admission.key_rotation, "RETRY_S", 0.02)
-    monkeypatch.setattr(agent.mesh.admission.key_rotation, "TAKE_OVER_S", 0.1)
+    monkeypatch.setattr(agent.mesh.admission.key_rotation, "FAILOVER_S", 0.1)
 
     async def test(mesh: Mesh) -> None:
         mesh.run(2, 3)
@@ -559,7 +559,7 @@ def test_newer_ring_in_the_file_is_announced_as_a_replacement_if_it_shares_no_ke
         replaced = asyncio.Event()
         mesh.nodes[1].replaced.subscribe(replaced.set)
         mesh.run()
-        mesh.files[1].advance(KeptKeys(Ring(mesh="alpha", generation=4, primary=primary), {}), NOW_MS)
+        mesh.files[1].advance(StoredRing(Ring(mesh="alpha", generation=4, primary=primary), {}), NOW_MS)
         await asyncio.sleep(10 * FILE_CHECK_S)
         assert (mesh.generations(), replaced.is_set()) == ([4], is_replaced)
         mesh.files[1].path.write_text(format_key_file(SETTLED))

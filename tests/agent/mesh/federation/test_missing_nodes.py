@@ -36,9 +36,9 @@ def test_last_nodes_of_a_mesh_are_missed_once_they_are_not_back_in_time() -> Non
     members.clear()
     missing.add_departed("beta", [db], now=101.0)
     assert states(missing) == {"web": "leaving", "db": "leaving"}
-    assert not missing.is_missed("beta") and missing.deadline == 161.0
+    assert not missing.has_overdue_nodes("beta") and missing.deadline == 161.0
     assert missing.wake(161.0) and missing.deadline == 280.0
-    assert states(missing) == {"web": "leaving", "db": "dead"} and missing.is_missed("beta")
+    assert states(missing) == {"web": "leaving", "db": "dead"} and missing.has_overdue_nodes("beta")
     members[db.id] = db
     assert states(missing) == {}
 
@@ -46,6 +46,6 @@ def test_last_nodes_of_a_mesh_are_missed_once_they_are_not_back_in_time() -> Non
 def test_mesh_that_ended_with_a_console_or_a_killed_node_is_not_missed() -> None:
     missing = MissingNodes(SimpleNamespace(meshes={"beta": SimpleNamespace(members={}, expired=False)}))  # type: ignore[arg-type]
     missing.add_departed("beta", [node("eye", 0, "console"), node("killed", 0)], now=100.0)
-    assert (states(missing), missing.deadline, missing.is_missed("beta")) == ({}, inf, False)
+    assert (states(missing), missing.deadline, missing.has_overdue_nodes("beta")) == ({}, inf, False)
     missing.add_departed("beta", [node("old", None)], now=101.0)
-    assert missing.is_missed("beta"), "0.2.0 doesn't say why it left"
+    assert missing.has_overdue_nodes("beta"), "0.2.0 doesn't say why it left"

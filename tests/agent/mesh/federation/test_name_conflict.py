@@ -42,7 +42,7 @@ class Site:
             events=SimpleNamespace(emit=lambda kind, addr, reason: self.reported.update([kind])),
         )
         ring: Any = SimpleNamespace(ring=SimpleNamespace(primary=key), secrets=lambda: [key])
-        seeds: Any = SimpleNamespace(unanswered_addrs=lambda: self.greeted)
+        seeds: Any = SimpleNamespace(unresponsive_addrs=lambda: self.greeted)
         self.admits_others = True
         self.asked_to_admit = 0
 

@@ -7,7 +7,7 @@ from itertools import permutations
 
 import pytest
 
-from agent.mesh.federation.host_report import NO_KNOWLEDGE
+from agent.mesh.federation.host_report import EMPTY_REPORT
 from agent.mesh.federation.watch_table import SETTLE_S, MeshState, WatchedMesh, WatchTable
 from discovery.summary import HostReport, Summary
 
@@ -52,7 +52,7 @@ def test_silent_mesh_is_down_until_it_is_seen_again() -> None:
 
 def test_console_only_mesh_is_not_watched() -> None:
     table = WatchTable()
-    table.observe(sighting(0, NO_KNOWLEDGE), 0)
+    table.observe(sighting(0, EMPTY_REPORT), 0)
     assert state(table, 100) is MeshState.UNWATCHED
 
 

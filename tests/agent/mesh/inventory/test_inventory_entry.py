@@ -16,13 +16,13 @@ from agent.mesh.inventory.inventory_entry import (
     HostCard,
     KnownNode,
     away_entries,
-    has_news,
     is_expected_away,
+    is_outdated,
     merge_entries,
     read_entry,
     replaced_nodes,
     sign_card,
-    with_death,
+    with_dead_flag,
 )
 from discovery.errors import RemoteError
 from discovery.host_facts import HostFacts
@@ -111,10 +111,10 @@ def test_any_number_of_nodes_come_to_the_same_in_any_order(rng: random.Random) -
         some = rng.sample(known, len(known))
         held = some[0]
         for heard in some[1:]:
-            if has_news(held.stamp, heard.stamp):
+            if is_outdated(held.stamp, heard.stamp):
                 held = merge_entries(held, heard)
         results.add(held.stamp)
-        assert all(not has_news(held.stamp, each.stamp) for each in known)
+        assert all(not is_outdated(held.stamp, each.stamp) for each in known)
     assert results == {(3, 3, NOW_MS + 3)}
 
 
@@ -162,11 +162,11 @@ def test_node_away_counts_as_dead_from_the_time_that_its_goodbye_allows(
     """The node that judges started 60 s after the other one had gone."""
     away, start_ms = entry(gone=gone, **changes), NOW_MS + 60_000
     if dead_after_s is None:
-        assert not with_death(away, NOW_MS + 10**10, start_ms).dead
+        assert not with_dead_flag(away, NOW_MS + 10**10, start_ms).dead
     else:
         due_ms = NOW_MS + dead_after_s * 1000
-        assert with_death(away, due_ms, start_ms).dead
-        assert not with_death(away, due_ms - 1, start_ms).dead
+        assert with_dead_flag(away, due_ms, start_ms).dead
+        assert not with_dead_flag(away, due_ms - 1, start_ms).dead
 
 
 def test_newest_node_of_a_name_and_hostname_replaces_all_others() -> None:

@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from agent.mesh.network.reachability import Path, accepts_tcp, verdict
+from agent.mesh.network.reachability import Path, accepts_tcp, summarize_paths
 
 WELL = [Path("web1"), Path("web2")]
 CLOSED = [Path(f"web{number}", tcp=False) for number in (1, 2, 3)]
@@ -36,7 +36,7 @@ CLOSED = [Path(f"web{number}", tcp=False) for number in (1, 2, 3)]
 def test_verdict_names_the_fault_and_the_members(
     paths: list[Path], lost: list[str], ok: bool | None, printed: str
 ) -> None:
-    check = verdict("db", paths, lost, len(paths))
+    check = summarize_paths("db", paths, lost, len(paths))
     assert check["ok"] is ok and printed in check["text"]
     assert "NAT" not in printed or "firewall" not in check["text"]
 

@@ -93,7 +93,7 @@ class OperatorList:
         self.role = "operate"
         self.pubs = [OPERATOR.pub]
 
-    def judge(self, key: str | bytes, peer_addr: str | None, now_ms: int) -> Operator:
+    def authorize_key(self, key: str | bytes, peer_addr: str | None, now_ms: int) -> Operator:
         if not isinstance(key, bytes) or key[-32:] not in self.pubs:
             raise Refused("unknown_key", "not an operator here")
         return Operator(self.role, "ops1", "SHA256:ops1", 1)

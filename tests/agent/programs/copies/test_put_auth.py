@@ -29,7 +29,7 @@ def test_put_from_an_allowed_address_needs_the_consent_of_its_host(change, code)
     authorize = PutAuthorizer(
         mesh=MESH,
         target=id_text(NODES[0].id),
-        authority=SimpleNamespace(judge=keys.authorize),
+        authority=SimpleNamespace(authorize_key=keys.authorize),
         take_nonce=lambda nonce: True,
         wall_ms=lambda: NOW_MS,
         **host,

@@ -72,7 +72,7 @@ class ChainNode(DataNode):
         await super().close()
 
     def signed(self, signer: Any, op: Any, made: Any) -> str:
-        return self.roll.judge(signer.blob, None, 0).comment
+        return self.roll.authorize_key(signer.blob, None, 0).comment
 
     def members(self) -> dict[int, HolderCandidate]:
         seen = super().members()

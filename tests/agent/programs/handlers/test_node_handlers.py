@@ -164,9 +164,9 @@ def test_kill_between_the_answer_and_the_restart_of_an_update_wins(
     async def meet(bench: Bench) -> None:
         updated = await bench.acts.apply(op("update", "1"), "by")
         killed = await bench.acts.apply(op("kill", "2"), "by")
-        assert updated.after_answer is not None and killed.after_answer is not None
-        updated.after_answer()
-        killed.after_answer()
+        assert updated.after_response is not None and killed.after_response is not None
+        updated.after_response()
+        killed.after_response()
         await asyncio.sleep(0.05)
         assert (await bench.life.wait()).reason == "control_op"
         assert not bench.life.replacing
@@ -180,8 +180,8 @@ def test_kill_is_accepted_while_daemons_stop_and_done_once_nothing_runs() -> Non
         for op_id in ("1", "2"):  # the second one comes while they stop
             killed = await bench.acts.apply(op("kill", op_id), "by")
             assert killed[:3] == ("accepted", "draining", "still to stop: db, web")
-            assert killed.after_answer is not None
-            killed.after_answer()
+            assert killed.after_response is not None
+            killed.after_response()
         assert bench.acts.state is not State.LEAVING
         with pytest.raises(Refused, match="leaving"):
             bench.acts.check(op("resume", "3"))
@@ -199,8 +199,8 @@ def test_kill_while_the_process_replaces_itself_is_refused_for_a_retry(
 
     async def meet(bench: Bench) -> None:
         updated = await bench.acts.apply(op("update", "1"), "by")
-        assert updated.after_answer is not None
-        updated.after_answer()
+        assert updated.after_response is not None
+        updated.after_response()
         await bench.life.wait()
         assert bench.acts.state is State.UPDATING
         with pytest.raises(Refused) as refused:
@@ -223,8 +223,8 @@ def test_kill_during_the_self_check_leaves_no_handover(monkeypatch: pytest.Monke
         update = asyncio.create_task(bench.acts.apply(op("update", "1"), "by"))
         await begun.wait()
         killed = await bench.acts.apply(op("kill", "2"), "by")
-        assert killed.after_answer is not None
-        killed.after_answer()
+        assert killed.after_response is not None
+        killed.after_response()
         passed.set()
         with pytest.raises(Refused, match="leaving"):
             await update
@@ -239,8 +239,8 @@ def test_update_without_other_ops_replaces_the_process(monkeypatch: pytest.Monke
 
     async def alone(bench: Bench) -> None:
         updated = await bench.acts.apply(op("update", "1"), "by")
-        assert updated.after_answer is not None
-        updated.after_answer()
+        assert updated.after_response is not None
+        updated.after_response()
         assert (await bench.life.wait()).reason == "update"
         assert bench.life.replacing
 

@@ -69,7 +69,7 @@ class Host:
     async def apply(self, op, by):
         await asyncio.sleep(0.1)
         self.steps.append(f"{op.verb} {op.deadline_ms} by {by}")
-        return ApplyResult("done", "draining", after_answer=lambda: self.steps.append("after the answer"))
+        return ApplyResult("done", "draining", after_response=lambda: self.steps.append("after the answer"))
 
 
 @pytest.mark.parametrize(

@@ -12,13 +12,13 @@ from discovery.member import Addr
 logger = logging.getLogger(__name__)
 
 
-NOTE_S = 2.0
+BASELINE_TIMEOUT_S = 2.0
 """Timeout of the connection check before a change that could lock operators out of a host."""
-AGAIN_S = 5.0
+RECHECK_TIMEOUT_S = 5.0
 """Timeout of the connection check after such a change. It is longer, so that a slow host isn't taken for a lock-out."""
 
 
-def ways_to(addrs: Iterable[Addr], ssh_port: int | None) -> list[AccessAddress]:
+def access_endpoints(addrs: Iterable[Addr], ssh_port: int | None) -> list[AccessAddress]:
     """Returns the endpoints to check: the agent at each address, and the host's sshd if `ssh_port` is set."""
     endpoints = []
     for host, port in addrs:
@@ -28,7 +28,7 @@ def ways_to(addrs: Iterable[Addr], ssh_port: int | None) -> list[AccessAddress]:
     return list(dict.fromkeys(endpoints))[:WAYS_MAX]
 
 
-async def open_ways(endpoints: Iterable[AccessAddress], timeout_s: float) -> list[AccessAddress]:
+async def reachable_endpoints(endpoints: Iterable[AccessAddress], timeout_s: float) -> list[AccessAddress]:
     """Returns the endpoints that accept a new connection and send an SSH banner within `timeout_s`."""
     candidates = list(endpoints)
     results = await asyncio.gather(*(_sends_banner(endpoint, timeout_s) for endpoint in candidates))
@@ -50,14 +50,14 @@ async def _sends_banner(endpoint: AccessAddress, timeout_s: float) -> bool:
         return False
 
 
-def ways_text(endpoints: Iterable[AccessAddress]) -> str:
+def endpoints_text(endpoints: Iterable[AccessAddress]) -> str:
     """Formats endpoints for a message, with one address per service."""
     return " and ".join({endpoint.service: str(endpoint) for endpoint in endpoints}.values())
 
 
 def lockout_text(closed: Iterable[AccessAddress], source: str) -> str:
     """Returns the error message for a change after which `source` can no longer connect to the `closed` endpoints."""
-    endpoints = ways_text(closed)
+    endpoints = endpoints_text(closed)
     return (
         f"{source} could connect to {endpoints} before the change, and can't now; wait for the rollback, "
         "or keep the change with `qd confirm --force`"
