@@ -15,6 +15,7 @@ from agent.host.services.process_table import user_of
 from agent.host.services.systemd.systemd_dbus import USER_FOLDERS, runtime_folder
 from agent.process.host_text import host_text
 from agent.process.machine import machine
+from agent.process.masking import Source, mask
 from agent.process.system.os_info import user_home
 from discovery.error_log import log_and_ignore
 from discovery.wording import some_names
@@ -139,9 +140,10 @@ def _configured_socket(docker_host: str) -> EngineSockets:
     path = Path(docker_host.removeprefix("unix://"))
     if not path.is_absolute():
         reason = "the agent reads containers only through a Unix socket of its own host"
+        address = _mask_address(docker_host)
         return EngineSockets(
             [],
-            [f"DOCKER_HOST is {docker_host}: {reason}; start it without DOCKER_HOST, or with unix:///PATH"],
+            [f"DOCKER_HOST is {address}: {reason}; start it without DOCKER_HOST, or with unix:///PATH"],
         )
     try:
         if path.resolve(strict=True).is_socket():
@@ -153,6 +155,13 @@ def _configured_socket(docker_host: str) -> EngineSockets:
         [],
         [f"DOCKER_HOST is {docker_host}: {reason}, so no containers are shown; start the agent without it"],
     )
+
+
+def _mask_address(docker_host: str) -> str:
+    """Returns the address of a remote engine without its password, because every role can read the notes."""
+    # Docker accepts an address without a scheme, but the masker recognises a login only in a URL.
+    added_scheme = "" if "://" in docker_host else "tcp://"
+    return mask(Source.CONTAINER_STATE, added_scheme + docker_host).removeprefix(added_scheme)
 
 
 def _podman_note(uid: int, has_other_engine: bool) -> str | None:

@@ -22,6 +22,18 @@ def test_engine_of_another_host_is_not_used_and_said(
     assert found == [] and note.startswith(f"DOCKER_HOST is {configured}: ") and "unix:///PATH" in note
 
 
+@pytest.mark.parametrize("scheme", ["tcp://", "ssh://", "https://", ""])
+@pytest.mark.parametrize("password", ["hunter2", "hun/ter@2"])
+def test_password_in_docker_host_is_masked(
+    monkeypatch: pytest.MonkeyPatch, scheme: str, password: str
+) -> None:
+    monkeypatch.setenv("DOCKER_HOST", f"{scheme}ci:{password}@build.invalid:2376")
+    found, (note,) = find_engines()
+    assert found == []
+    assert note.startswith(f"DOCKER_HOST is {scheme}ci:•••@build.invalid:2376: ")
+    assert password not in note
+
+
 def test_configured_socket_is_the_only_one(socket_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = socket_folder / "engine.sock"
     monkeypatch.setenv("DOCKER_HOST", f"unix://{path}")
