@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from agent.host.services.process_table import parse_cgroup
+from agent.host.services.service import parse_cgroup
 from agent.process.host_text import host_text
 from agent.process.machine import machine
 
