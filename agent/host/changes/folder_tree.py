@@ -190,6 +190,10 @@ class FolderTree:
             baseline_ms = seen_ms if since_ms is None and is_newly_linked else since_ms
             yield from self._update_snapshot(snapshots, folder, listing, baseline_ms)
 
+        self._finish_scan(snapshots)
+
+    def _finish_scan(self, snapshots: Folders) -> None:
+        """Drops the warnings about folders that are no longer tracked, and records which roots don't exist."""
         self._skip_reasons = {
             folder: reason
             for folder, reason in self._skip_reasons.items()

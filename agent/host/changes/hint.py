@@ -127,7 +127,7 @@ def likely_cause(
     Prefers changes related to the service, and then the latest change. A command is chosen only if nothing else
     changed, because a restart usually just exposes what an earlier change broke.
     """
-    if error == PAUSED_REASON:  # somebody did that on purpose
+    if error == PAUSED_REASON:  # A pause is deliberate, so no change caused it.
         return None
     candidates = []
     for row in rows:

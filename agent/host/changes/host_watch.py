@@ -326,7 +326,7 @@ class HostWatch:
         last = self._file.load()
         now_ms = wall_ms()
         is_first = not last.seen_ms
-        time.tzset()  # somebody may have set another time zone
+        time.tzset()  # The host's time zone may have changed.
 
         changes: list[Change] = []
         if scope.packages:

@@ -77,7 +77,7 @@ def evaluate_disk(
     is_image = file_system.is_image_if_read_only or not file_system.is_local
     if is_image and is_read_only and not became_read_only:
         return None
-    if space is not None and space.used is None:
+    if space is not None and space.used is None:  # The file system has no usable blocks.
         return None
 
     full_in_s = None
@@ -97,10 +97,13 @@ def evaluate_disk(
     if state == OK and sample.block.errors:
         reason = f"it has had {counted(sample.block.errors, 'error')}; see `dmesg`, and check it while it is unmounted"
 
+    # The start time is also reset if it is unset, or in the future because the clock was set back.
     if state != history.state or not 0 < history.since_ms <= now_ms:
         logger.debug("%s: state %s -> %s", host_text(file_system.path), history.state, state)
         history.state = state
         history.since_ms = now_ms
+
+    # Network shares and deliberately read-only mounts never count as the host's fullest disk.
     can_fill_up = file_system.is_local and (became_read_only or not is_read_only)
     level = space.level if space and can_fill_up else None
     return Disk(_build_row(sample, state, reason, full_in_s), history.since_ms, level)

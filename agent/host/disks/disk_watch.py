@@ -185,17 +185,21 @@ class DiskWatch:
         read_only = _find_read_only([each for each, _ in results], self._root)
         unplugged_paths = {mount.path for each in unplugged for mount in each.mounts}
         present = set(map(host_text, self._mount_points - unplugged_paths))
-        # fstab only matters for file systems that are read-only or gone. A failed read is retried.
-        if read_only or self._missing.has_absent_mount(present) or self._fstab.reason:
-            with self._fstab.attempt():  # After a failure, the previous contents apply.
-                read = partial(read_fstab, self._root, self._mount_points)
-                self._fstab.succeed(await call_on_path(self._root / FSTAB, read))
+        await self._refresh_fstab(read_only, present)
 
         histories, evaluated = self._evaluate(results, read_only)
         required = None if self._fstab.value is None else set(map(host_text, self._fstab.value.always))
         problem_flags = [(each, disk is not None and disk.row.state != OK) for each, disk in evaluated]
         await self._missing.update(problem_flags, present, pools, required)
         self._publish(histories, evaluated)
+
+    async def _refresh_fstab(self, read_only: set[str], present: set[str]) -> None:
+        """Rereads fstab if a mount point is in `read_only`, or a remembered one is not in `present`."""
+        # fstab only matters for file systems that are read-only or gone. A failed read is retried.
+        if read_only or self._missing.has_absent_mount(present) or self._fstab.reason:
+            with self._fstab.attempt():  # After a failure, the previous contents apply.
+                read = partial(read_fstab, self._root, self._mount_points)
+                self._fstab.succeed(await call_on_path(self._root / FSTAB, read))
 
     def _publish(
         self, histories: dict[str, DiskHistory], evaluated: Sequence[tuple[FileSystem, Disk | None]]

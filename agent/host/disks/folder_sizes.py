@@ -212,7 +212,7 @@ def _scan_boundaries(top: str, mounts: list[Mount]) -> tuple[set[str], set[str]]
         is_in_pool = (
             own.kind in ("zfs", "btrfs")
             and storage_key(mount) == storage_key(own)
-            and "@" not in mount.source
+            and "@" not in mount.source  # excludes ZFS snapshots
         )
         if not is_in_pool:
             continue

@@ -127,13 +127,8 @@ class SpaceProbes:
 
     async def _probe_with_stat(self, servers: dict[str, str]) -> dict[str, ProbeResult]:
         """Queries mount points with `stat` processes. `servers` maps each mount point to its file server."""
-        results: dict[str, ProbeResult] = {}
         healthy = [path for path in servers if path not in self._failed]
-        if len(healthy) > 1:
-            with log_and_ignore(logger, "querying several mounts at once", *START_ERRORS):
-                spaces = _parse_stat(await _output((*STAT, *healthy), BATCH_TIMEOUT_S))
-                if len(spaces) == len(healthy):
-                    results = dict(zip(healthy, spaces, strict=True))
+        results = await _stat_batch(healthy) if len(healthy) > 1 else {}
 
         # Each remaining mount gets its own process, unless an earlier one is still hanging.
         self._server_semaphores = {
@@ -202,11 +197,11 @@ class SpaceProbes:
             listed = self._limits.get(file_system.device)
             if problem:
                 yield file_system, problem
-            elif listed is None and first is not None:
+            elif listed is None and first is not None:  # Fall back to the space at the mount point.
                 yield file_system, first
             elif listed is None:
                 yield file_system, Unknown("`zfs list` doesn't name it", is_absent=True)
-            elif is_late:
+            elif is_late:  # The previous listing is too old to use.
                 yield file_system, unanswered
             else:
                 yield file_system, listed._replace(id=first.id if isinstance(first, Space) else 0)
@@ -249,6 +244,16 @@ def _has_io_error(folder: int) -> bool:
     except OSError as error:
         return error.errno == errno.EIO
     return False
+
+
+async def _stat_batch(paths: Sequence[str]) -> dict[str, ProbeResult]:
+    """Queries several mount points with one `stat` process. Returns no results unless all of them respond."""
+    with log_and_ignore(logger, "querying several mounts at once", *START_ERRORS):
+        spaces = _parse_stat(await _output((*STAT, *paths), BATCH_TIMEOUT_S))
+        # The output has no paths, so incomplete output can't be matched to the mount points.
+        if len(spaces) == len(paths):
+            return dict(zip(paths, spaces, strict=True))
+    return {}
 
 
 async def _stat_one(path: str, semaphore: asyncio.Semaphore) -> ProbeResult:

@@ -32,21 +32,21 @@ def read_arrays(root: Path, known: dict[str, KnownArray], counts: MemberCounts) 
     """Yields the health of each array, and updates the arrays' history in `known`. A check or resync counts as healthy."""
     for name, head, details in _HEAD.findall(read_sysfs(root / MDSTAT)):
         folder = root / "sys/block" / name / "md"
-        level = _LEVEL.search(head)
+        level_match = _LEVEL.search(head)
+        level = level_match[1] if level_match else None
         slots = _SLOTS.search(details)
         sync = _SYNC.search(details)
         uuid = read_sysfs(folder / "uuid")
-        if not uuid.strip("0-"):
+        if not uuid.strip("0-"):  # A UUID of zeros identifies no array.
             uuid = ""
-        expected = int(slots[1]) if slots else 0
+        slot_count = int(slots[1]) if slots else 0
         working = int(slots[2]) if slots else 0
         failed_count = head.count("(F)")
 
-        history = _update_history(known, uuid or name, name, expected, working)
-        if sync and 0 < history.whole_with <= working and not failed_count:
-            expected = working  # The array is growing by a new member, and has lost none.
-        if level and level[1] == "raid1" and _has_spare_slots(expected, history.most_members):
-            expected = min(expected, max(history.most_members, working + failed_count))
+        history = _update_history(known, uuid or name, name, slot_count, working)
+        expected = _expected_members(
+            history, level, slot_count, working, failed_count, is_syncing=sync is not None
+        )
 
         state, reasons = _evaluate_array(head, details, (expected, working) if slots else None)
         if sync is not None:
@@ -58,7 +58,7 @@ def read_arrays(root: Path, known: dict[str, KnownArray], counts: MemberCounts) 
             name,
             state,
             "; ".join(reasons) or None,
-            model=level[1] if level else None,
+            model=level,
             serial=uuid or None,
             faults=(STOPPED,) if is_stopped else (),
             first_name=None if history.first_name == name else history.first_name,
@@ -80,6 +80,18 @@ def _update_history(
         whole_with=working if working == slots else previous.whole_with,
     )
     return known[key]
+
+
+def _expected_members(
+    history: KnownArray, level: str | None, slots: int, working: int, failed: int, *, is_syncing: bool
+) -> int:
+    """Returns the number of working members below which an array is degraded. That can be fewer than its `slots`."""
+    expected = slots
+    if is_syncing and 0 < history.whole_with <= working and not failed:
+        expected = working  # The array is growing by a new member, and has lost none.
+    if level == "raid1" and _has_spare_slots(expected, history.most_members):
+        expected = min(expected, max(history.most_members, working + failed))
+    return expected
 
 
 def _has_spare_slots(slots: int, max_members: int) -> bool:
@@ -108,6 +120,7 @@ def _evaluate_array(head: str, details: str, slots: tuple[int, int] | None) -> t
         return "warning" if failed else "ok", ["container of a firmware RAID", *failures]
     if activity in ("inactive", "broken"):
         return "failing", [activity, *failures]
+    # Every redundant RAID level lists its slots, so an entry without them has an unknown format.
     if activity != "active" or (slots is None and re.search(r"\braid(1|4|5|6|10)\b", head)):
         return "unknown", ["its lines in /proc/mdstat can't be read"]
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from agent.host.disks.fstab import read_fstab
 from agent.host.hardware import logged_errors
 from agent.host.hardware.block_disks import BlockDisk, DiskUses, block_disks, disk_name
-from agent.host.hardware.readings import Device, Drive, Hardware, HardwareRequest
+from agent.host.hardware.readings import Device, Drive, Hardware, HardwareRequest, LoggedErrors
 from agent.process.host_text import host_text
 from discovery.wording import some_names
 
@@ -43,17 +43,26 @@ def apply_disk_use(hardware: Hardware, request: HardwareRequest, now_ms: int) ->
         if errors is None:
             continue
         logged[key] = errors
-
-        device = next((each for each in devices if (each.kind, each.name) == ("drive", name)), None)
-        if device is None:
-            device = Device("drive", name, "unknown", model=disk.model or None, at_ms=now_ms)
-            devices.append(device)
-        updated = logged_errors.apply_errors(device, errors, now_ms)
-        if contents[name]:
-            names = host_text(some_names(sorted(contents[name]), 3))
-            updated = replace(updated, reason=f"{updated.reason}; it holds {names}")
-        devices[devices.index(device)] = updated
+        _report_errors(devices, disk, errors, contents[name], now_ms)
     return replace(hardware, devices=devices, past=replace(hardware.past, logged=logged, in_use=in_use))
+
+
+def _report_errors(
+    devices: list[Device], disk: BlockDisk, errors: LoggedErrors, contents: set[str], now_ms: int
+) -> None:
+    """Applies a disk's I/O errors to its entry in `devices`, and adds the entry if there is none.
+
+    `contents` names the mount points and pools on the disk.
+    """
+    device = next((each for each in devices if (each.kind, each.name) == ("drive", disk.name)), None)
+    if device is None:
+        device = Device("drive", disk.name, "unknown", model=disk.model or None, at_ms=now_ms)
+        devices.append(device)
+    updated = logged_errors.apply_errors(device, errors, now_ms)
+    if contents:
+        names = host_text(some_names(sorted(contents), 3))
+        updated = replace(updated, reason=f"{updated.reason}; it holds {names}")
+    devices[devices.index(device)] = updated
 
 
 def _mark_needed_drives(

@@ -74,6 +74,15 @@ def read_drives(request: HardwareRequest, now_ms: int, deadline: float) -> Hardw
     present_names = {*undetected, *(each.label for each in scanned)}
     retained = list(_retain_unread(request.known, fresh, present_names, now_ms))
     renamed = {drive.name for drive in request.known} - {drive.name for drive in retained}
+    return Hardware(
+        devices=[*_present_devices(results, renamed, now_ms), *_vanished_devices(retained, now_ms)],
+        known=sorted([*fresh, *retained], key=lambda drive: drive.name),
+        waiting=[result.waits_for for result in results if result.waits_for],
+    )
+
+
+def _present_devices(results: Iterable[_DriveResult], renamed: set[str], now_ms: int) -> list[Device]:
+    """Returns the health of each physical drive. `renamed` has the names whose previous record no longer applies."""
     devices = []
     for device, drive, _ in results:
         if device is None:
@@ -82,11 +91,7 @@ def read_drives(request: HardwareRequest, now_ms: int, deadline: float) -> Hardw
             # A skipped drive must not inherit the health of the drive that had its name before the boot.
             device = Device("drive", device.name, "unknown", NOT_QUERIED, at_ms=now_ms)
         devices.append(device)
-    return Hardware(
-        devices=[*devices, *_vanished_devices(retained, now_ms)],
-        known=sorted([*fresh, *retained], key=lambda drive: drive.name),
-        waiting=[result.waits_for for result in results if result.waits_for],
-    )
+    return devices
 
 
 def _report_failed_scan(disk_names: Iterable[str], known: list[Drive], reason: str, now_ms: int) -> Hardware:
@@ -241,16 +246,24 @@ def _read_drive(scanned: ScannedDrive, request: HardwareRequest, now_ms: int) ->
         return _DriveResult(Device("drive", name, "unknown", str(error), model=model or None, at_ms=now_ms))
     if report.is_asleep:
         return _DriveResult(last_known_state(ASLEEP))
+    return _evaluate_report(report, name, model, traffic, request.known, now_ms)
+
+
+def _evaluate_report(
+    report: reports.SmartReport, name: str, model: str, traffic: str, known: Sequence[Drive], now_ms: int
+) -> _DriveResult:
+    """Evaluates smartctl's report on a drive that is awake. `model` and `traffic` are the values from sysfs."""
     if VIRTUAL.search(report.model or ""):
         return _DriveResult(None)
 
     drive = replace(reports.drive_from_report(name, report, now_ms), traffic=traffic)
+    # An error message matters only if the report has no usable data.
     if drive.passed is None and not drive.counts and report.error:
         reason = NO_RIGHTS if _DENIED.search(report.error) else report.error
         return _DriveResult(
             Device("drive", name, "unknown", reason, model=drive.model or model or None, at_ms=now_ms)
         )
-    drive = reports.with_history(drive, reports.find_previous(drive, request.known))
+    drive = reports.with_history(drive, reports.find_previous(drive, known))
     return _DriveResult(reports.evaluate_drive(drive, now_ms), drive)
 
 

@@ -53,13 +53,16 @@ class MemberCounts:
             )
             if new_errors or new_checksums:
                 recent.append(f"{_describe_errors(new_errors, new_checksums)} on {member.name}")
+                # Any new I/O error counts, but a few wrong checksums can come from a power cut.
                 if new_errors or new_checksums >= CHECKSUMS_FAILING:
                     failing.append(member.name)
             elif member.errors or member.checksums:
                 old.append(f"{_describe_errors(member.errors, member.checksums)} on {member.name}")
 
+        # The lapse explains a recovery that is due only to the age of the errors.
         lapse = NO_NEW_ERRORS if has_ever_grown and not recent else None
         reasons = [device.reason, *_summarize_errors(recent, old, clear_command), lapse]
+        # Old errors warn only if the operator can clear them. Otherwise the warning would never resolve.
         needs_attention = recent or (old and clear_command)
         state = "warning" if device.state == "ok" and needs_attention else device.state
         return replace(

@@ -165,11 +165,10 @@ class HardwareMonitor:
                 is_watched = has_disks_or_tools or bool(files) or has_problem
 
                 previous = last
-                last = (
-                    await call_on_path(PATH_DESCRIPTION, partial(self._read_indicators, files))
-                    if is_watched
-                    else _Indicators()
-                )
+                if is_watched:
+                    last = await call_on_path(PATH_DESCRIPTION, partial(self._read_indicators, files))
+                else:
+                    last = _Indicators()
                 self._indicators.succeed(None)
                 await self._read_if_needed(previous, last, is_watched=is_watched)
             await tick(POLL_INTERVAL_S)

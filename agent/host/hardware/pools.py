@@ -145,16 +145,23 @@ def read_btrfs_pools(root: Path, counts: MemberCounts) -> Iterator[Device]:
         pool = Device("pool", name, "failing" if lost else "ok", reason, model="btrfs")
         present = [_btrfs_member(each) for each in members if each not in missing]
         evaluated = counts.evaluate(pool, present, len(missing), "btrfs device stats -z")
-        mounts = btrfs_mounts(root, folder) if evaluated.state != "ok" else []
-        if mounts:
-            mount_point = host_text(mounts[0].path)
-            evaluated = replace(
-                evaluated,
-                reason=f"{evaluated.reason}; mounted at {mount_point}",
-                read_only_at=mount_point if mounts[0].is_all_read_only else None,
-            )
+        if evaluated.state != "ok":
+            evaluated = _with_mount_point(evaluated, root, folder)
         if len(members) > 1 or evaluated.reason or counts.had_errors(pool):
             yield replace(evaluated, faults=max(evaluated.faults, lost_members(len(lost)), key=len))
+
+
+def _with_mount_point(pool: Device, root: Path, folder: Path) -> Device:
+    """Returns an unhealthy btrfs pool with its mount point, if any, added to the reason."""
+    mounts = btrfs_mounts(root, folder)
+    if not mounts:
+        return pool
+    mount_point = host_text(mounts[0].path)
+    return replace(
+        pool,
+        reason=f"{pool.reason}; mounted at {mount_point}",
+        read_only_at=mount_point if mounts[0].is_all_read_only else None,
+    )
 
 
 def _btrfs_member(folder: Path) -> Member:

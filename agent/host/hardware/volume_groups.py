@@ -25,17 +25,11 @@ _VIRTUAL = re.compile(r"^(?!\S*-missing_\d)(\S+): \d+ \d+ (?:zero|error)\b", re.
 
 def read_volume_groups(root: Path) -> Iterator[Device]:
     """Yields the health of each volume group with an active volume. Yields nothing in a container."""
-    groups: dict[str, dict[str, Path]] = {}
-    for folder in sorted_glob(root / "sys/block", "dm-*"):
-        if read_sysfs(folder / "dm/uuid").startswith("LVM-") and (root / "dev" / folder.name).exists():
-            name = read_sysfs(folder / "dm/name")
-            groups.setdefault(group_and_volume(name)[0], {})[name] = folder
-
-    # A volume on a lost disk has no device below it. Neither has the empty origin of a sparse one.
+    groups = _active_volumes(root)
     all_volumes = {name: path for volumes in groups.values() for name, path in volumes.items()}
-    diskless = {
-        name for name, path in all_volumes.items() if not _slaves(path) and not name.endswith("_vorigin")
-    }
+    diskless = {name for name, path in all_volumes.items() if _is_diskless(name, path)}
+
+    # `dmsetup` is needed only for the health of mirrors, and to recognise volumes that have no disk by design.
     status = _status() if diskless or any(map(_MIRRORED.search, all_volumes)) else ""
     diskless -= set(_VIRTUAL.findall(status or ""))
     dead_members = {
@@ -51,6 +45,22 @@ def read_volume_groups(root: Path) -> Iterator[Device]:
         else:
             degraded = {name: dead_members[name] for name in volumes if dead_members.get(name)}
             yield _evaluate_group(group, unplugged, degraded, lacks_disk=lacks_disk)
+
+
+def _active_volumes(root: Path) -> dict[str, dict[str, Path]]:
+    """Returns the sysfs folder of each active LVM volume, by volume group and device mapper name."""
+    groups: dict[str, dict[str, Path]] = {}
+    for folder in sorted_glob(root / "sys/block", "dm-*"):
+        if read_sysfs(folder / "dm/uuid").startswith("LVM-") and (root / "dev" / folder.name).exists():
+            name = read_sysfs(folder / "dm/name")
+            groups.setdefault(group_and_volume(name)[0], {})[name] = folder
+    return groups
+
+
+def _is_diskless(name: str, folder: Path) -> bool:
+    """Returns True if a volume has no underlying device, as after the loss of its disk."""
+    # The empty origin of a sparse volume never has a device.
+    return not _slaves(folder) and not name.endswith("_vorigin")
 
 
 def _evaluate_group(group: str, unplugged: set[str], degraded: dict[str, int], *, lacks_disk: bool) -> Device:
