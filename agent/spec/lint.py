@@ -14,7 +14,7 @@ from agent.spec.alert_rules import printable, with_view
 from agent.spec.schedule import has_seconds, times_a_day
 from agent.spec.spec_file import AlertSpec, ChainSpec, CheckSpec, FleetSpec, PatchSpec
 from agent.views.host_terms import comma_warning
-from agent.views.locator import FIGURE_KINDS, Schema, Term
+from agent.views.locator import NUMERIC_KINDS, Schema, Term
 from agent.views.registry import VIEWS, LocatorError, parse_locator
 
 Entry = AlertSpec | ChainSpec | CheckSpec | PatchSpec
@@ -118,7 +118,7 @@ def _fix_for_word(word: str, previous: Term, schema: Schema) -> str:
     """Returns advice if a search word is really an operator such as `and`, or a detached unit as in `10 GB`."""
     if word in JOINING_WORDS:
         return JOINING_WORDS[word]
-    follows_metric = previous.column in schema and schema[previous.column].kind in FIGURE_KINDS
+    follows_metric = previous.column in schema and schema[previous.column].kind in NUMERIC_KINDS
     if _UNIT.fullmatch(word) and (follows_metric or _NUMBER.fullmatch(previous.value)):
         return "write the unit without a space, as in 10G, 30d or 5m"
     return ""

@@ -112,19 +112,26 @@ class AuditRow:
 
     def paragraph(self, now: float) -> str:
         """Returns the whole entry as one paragraph."""
-        key = self.text("fingerprint")
-        by = f"{self.operator} ({key})" if key and key != self.operator else self.operator or key
+        command = self.op or "a command"
         outcome = self.outcome or "no outcome on record"
         parts = [
-            f"{self.op or 'a command'} on {self.target}" if self.target else self.op or "a command",
-            f"by {by}" if by else "by an unknown operator",
+            f"{command} on {self.target}" if self.target else command,
+            f"by {self._signer_text()}",
             f"{outcome}: {self.reason}" if self.reason else outcome,
             "no signature is stored" if self.verified is None else f"signature {self.signature}",
             formatting.date(self.at_ms),
-            f"id {self.text('op_id')}" if self.text("op_id") else "",
-            f"recorded by {self.by_node}" if self.by_node else "",
         ]
-        return "; ".join(part for part in parts if part)
+        if self.text("op_id"):
+            parts.append(f"id {self.text('op_id')}")
+        if self.by_node:
+            parts.append(f"recorded by {self.by_node}")
+        return "; ".join(filter(None, parts))
+
+    def _signer_text(self) -> str:
+        fingerprint = self.text("fingerprint")
+        if fingerprint and fingerprint != self.operator:
+            return f"{self.operator} ({fingerprint})"
+        return self.operator or "an unknown operator"
 
 
 def row_identity(data: AuditRecord) -> str:

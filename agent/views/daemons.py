@@ -106,7 +106,7 @@ class DaemonRow(ReportedRow):
         return tuple(self.fields.barred_nodes or ())
 
     @property
-    def has_trouble(self) -> bool:
+    def has_problem(self) -> bool:
         return self.rank <= _LAST_PROBLEM_RANK
 
     @property

@@ -55,7 +55,7 @@ def disk_key(row: DiskRow) -> tuple[int, float, str, str]:
 def _share(name: str, title: str, priority: int) -> Column[DiskRow]:
     return field(
         name, title, priority=priority,
-        cell=lambda row, context, cells: [(formatting.fill(row.figure(name)), load_role(row.figure(name)))],
+        cell=lambda row, context, cells: [(formatting.fill(row.number(name)), load_role(row.number(name)))],
     )  # fmt: skip
 
 

@@ -115,10 +115,10 @@ class Failures(PolledRows[FailureRow]):
     def fold_stepwise(self, response: PollResponse, now: float) -> Iterator[FailureRow]:
         """Applies a poll response, and then marks each daemon's older failures as superseded."""
         yield from super().fold_stepwise(response, now)
-        drop_old_rests(sorted(self.rows.values(), key=lambda row: row.at_ms or 0.0))
+        mark_superseded(sorted(self.rows.values(), key=lambda row: row.at_ms or 0.0))
 
 
-def drop_old_rests(failures: Iterable[FailureRow]) -> None:
+def mark_superseded(failures: Iterable[FailureRow]) -> None:
     """Marks all but each daemon's newest failure as superseded, so that only one shows a countdown.
 
     `failures` must be sorted oldest first.

@@ -33,7 +33,7 @@ class FleetChange(msgspec.Struct):
     full: bool = False
     meshes: bool = False
     """True if the frame listed the meshes."""
-    has_news: bool = False
+    has_state_changes: bool = False
     """True if a node or mesh was added, was removed or changed its state. False if only metrics changed."""
 
     def merge(self, other: FleetChange) -> None:
@@ -42,7 +42,7 @@ class FleetChange(msgspec.Struct):
         self.events += other.events
         self.full |= other.full
         self.meshes |= other.meshes
-        self.has_news |= other.has_news
+        self.has_state_changes |= other.has_state_changes
 
 
 class PendingRollback(NamedTuple):
@@ -133,7 +133,7 @@ class Fleet:
         """Ids of the nodes that publish a mesh; none while there is no other mesh to publish to."""
         return self.directory.holders if len(self.directory.rows) > 1 else ()
 
-    def learn_state_times(self, events: Iterable[EventRow], wall_ms: float, now: float) -> set[str]:
+    def backfill_state_times(self, events: Iterable[EventRow], wall_ms: float, now: float) -> set[str]:
         """Uses past events to set the time at which each node entered its state. Returns the ids of the updated rows.
 
         An agent that has just joined can't report these times. `events` must be sorted oldest first, and `wall_ms`
@@ -217,7 +217,7 @@ class Fleet:
 
         change.gone |= removed_ids
         change.rows.update(rows)
-        change.has_news |= bool(removed_ids or rows)
+        change.has_state_changes |= bool(removed_ids or rows)
 
     def _apply_members(
         self, rows: list[Row], departed_ids: set[str], change: FleetChange, now: float
@@ -234,14 +234,14 @@ class Fleet:
             change.rows.add(node_id)
             self.away.pop(node_id, None)
         # The counts change whenever a member is added, is removed or changes its state.
-        change.has_news |= self._counts_version != counts_version
+        change.has_state_changes |= self._counts_version != counts_version
 
     def _apply_meshes(self, frame: WatchFrame, change: FleetChange, now: float) -> None:
         if change.full and not isinstance(frame.get("meshes"), list):
             self.directory.clear()
         elif "meshes" in frame:
             change.meshes = True
-            change.has_news |= self.directory.fold(frame["meshes"], now)
+            change.has_state_changes |= self.directory.fold(frame["meshes"], now)
 
     def _apply_counters(self, frame: WatchFrame, is_full: bool, now: float) -> None:
         counters = frame.get("counters")
@@ -318,7 +318,7 @@ class Fleet:
             "last_seen_ms": None,
             "evidence": None,
         }
-        return FleetChange({self._upsert(row, now)}, has_news=True)
+        return FleetChange({self._upsert(row, now)}, has_state_changes=True)
 
     def remove_spawned(self, node: str) -> FleetChange:
         """Removes a node that this console started and that ended before its mesh reported it."""
@@ -326,7 +326,7 @@ class Fleet:
         if row is None or row.fields.source != "spawned":
             return FleetChange()
         self._count(self.rows.pop(node), -1)
-        return FleetChange(gone={node}, has_news=True)
+        return FleetChange(gone={node}, has_state_changes=True)
 
     def _upsert(self, data: Row, now: float) -> str:
         """Inserts or updates a member's row, and returns the node's id."""

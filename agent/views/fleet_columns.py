@@ -12,12 +12,10 @@ from typing import TYPE_CHECKING, Literal, TypedDict
 from agent.core import formatting
 from agent.core.host_metrics import HOST_METRICS, HostMetric, Unit
 from agent.core.safe_text import elide, pad, width
-from agent.views.cells import HOT_LOAD, count_line, reboot_line
-from agent.views.cells import load_role as load_role
+from agent.views.cells import HOT_LOAD, count_line, load_role, reboot_line
 from agent.views.glyphs import STATES
 from agent.views.locator import Kind
 from agent.views.node_detail import detail_for_scripts
-from agent.views.node_detail import node_detail as node_detail
 from agent.views.node_row import FlagKey, NodeRow, NumberKey, TextKey, node_marks, node_rows
 from agent.views.spans import Line
 from agent.views.table import HIDDEN_FACT, CellContext, Column, hidden_column
@@ -77,7 +75,7 @@ def _text_cell(get_text: Callable[[NodeRow], str]) -> NodeCell:
 
 def _load_cell(key: NumberKey) -> NodeCell:
     def cell(row: NodeRow, context: CellContext, cells: int) -> Line:
-        value = row.figure(key) if row.state != "dead" else None
+        value = row.number(key) if row.state != "dead" else None
         return [(formatting.load_share(key, value), load_role(value))]
 
     return cell
@@ -231,13 +229,13 @@ FLEET = (
         graphic="cpu_history", dashboard={"widths": (12, 20), "grows": (6,), "right": False},
     ),
     FleetColumn(
-        "mem", "MEM", "share", (4,), 3, _load_cell("mem"), lambda row, now: row.figure("mem"),
+        "mem", "MEM", "share", (4,), 3, _load_cell("mem"), lambda row, now: row.number("mem"),
         "memory in use on its host", right=True,
         graphic="meter",
         dashboard={"title": "MEMORY", "widths": (6, 9, 15), "priority": 2, "grows": (3, 6), "right": False},
     ),
     FleetColumn(
-        "disk", "DISK", "share", (4,), 3, _load_cell("disk"), lambda row, now: row.figure("disk"),
+        "disk", "DISK", "share", (4,), 3, _load_cell("disk"), lambda row, now: row.number("disk"),
         "use of the fullest local file system of its host", right=True, urgent="full",
         graphic="meter",
         dashboard={"widths": (4, 9, 15), "priority": 2, "grows": (3, 6), "right": False},
@@ -267,16 +265,16 @@ FLEET = (
         graphic="failure_timeline", dashboard={"title": "FAILURES", "widths": (8, 12, 16), "grows": (4, 5)},
     ),
     FleetColumn(
-        "patches", "PATCHES", "number", (7,), 5, lambda row, context, cells: count_line(row.figure("patches")),
-        lambda row, now: row.figure("patches"), "pending upgrades of its host", right=True,
-        needs="patches", shown_if=lambda row: row.figure("patches"),
+        "patches", "PATCHES", "number", (7,), 5, lambda row, context, cells: count_line(row.number("patches")),
+        lambda row, now: row.number("patches"), "pending upgrades of its host", right=True,
+        needs="patches", shown_if=lambda row: row.number("patches"),
         graphic="patches", dashboard={"widths": (7, 17), "grows": (6,), "right": False},
     ),
     FleetColumn(
         "security_patches", "SEC", "number", (3,), 6,
-        lambda row, context, cells: count_line(row.figure("security_patches"), "degraded"),
-        lambda row, now: row.figure("security_patches"), "pending upgrades with security fixes", right=True,
-        needs="security_patches", shown_if=lambda row: row.figure("security_patches"),
+        lambda row, context, cells: count_line(row.number("security_patches"), "degraded"),
+        lambda row, now: row.number("security_patches"), "pending upgrades with security fixes", right=True,
+        needs="security_patches", shown_if=lambda row: row.number("security_patches"),
         dashboard={"needs": HIDDEN_FACT},  # the graphic of PATCHES includes this count
     ),
     FleetColumn(
@@ -337,7 +335,7 @@ def _hidden_flag(key: FlagKey, about: str) -> Column[NodeRow]:
 
 
 def _hidden_number(key: NumberKey, about: str) -> Column[NodeRow]:
-    return hidden_column(key, "number", about, lambda row, now: row.figure(key))
+    return hidden_column(key, "number", about, lambda row, now: row.number(key))
 
 
 def _hidden_text(key: TextKey, kind: Kind, about: str) -> Column[NodeRow]:

@@ -28,7 +28,7 @@ CELLS_MIN = LABEL_CELLS + 8
 LINES_MIN = 3
 """No graph is drawn in an area smaller than `CELLS_MIN` by `LINES_MIN`."""
 AXIS_LINES = 2
-FIGURE_LINES = 5
+MINOR_GRAPH_LINES = 5
 FLAT_SHARE = 0.01
 """If swap or pressure stays below this fraction, only its caption is shown, without a graph."""
 _DOTS = ((0x40, 0x04, 0x02, 0x01), (0x80, 0x20, 0x10, 0x08))
@@ -133,7 +133,7 @@ def each_graph(
         yield [_heading(name, caption), *draw(values, lines=lines - 1, peaks=peaks)]
 
     for metric in HOST_METRICS:
-        values = _divide(read_figure(series, metric), metric.scale)
+        values = _divide(read_metric(series, metric), metric.scale)
         recorded = _without_gaps(values)
         if not recorded:
             continue
@@ -141,8 +141,10 @@ def each_graph(
         caption = f"{metric_text(recorded[-1], metric.unit)} last, {metric_text(highest, metric.unit)} peak"
         graph = [_heading(metric.name, caption)]
         if metric.unit != "share" or highest >= FLAT_SHARE:
-            top, label = figure_top(metric, highest)
-            graph += draw(_divide(values, top), lines=min(lines - 1, FIGURE_LINES), scale=(label, "", "0"))
+            top, label = metric_axis_top(metric, highest)
+            graph += draw(
+                _divide(values, top), lines=min(lines - 1, MINOR_GRAPH_LINES), scale=(label, "", "0")
+            )
         yield graph
 
 
@@ -158,7 +160,7 @@ def _divide(values: Sequence[float | None], divisor: float) -> list[float | None
     return [None if value is None else value / divisor for value in values]
 
 
-def figure_top(metric: HostMetric, highest: float) -> tuple[float, str]:
+def metric_axis_top(metric: HostMetric, highest: float) -> tuple[float, str]:
     """Returns (maximum, label) for the y-axis of a metric's graph. The label is at most four cells wide."""
     if metric.unit == "share":
         return next((top, share(top)) for top in (0.1, 0.2, 0.5, 1.0) if highest <= top or top == 1)
@@ -175,7 +177,7 @@ def round_top(highest: float, base: int = 1024) -> tuple[float, str]:
     return highest, ""
 
 
-def read_figure(series: LoadSeries, metric: HostMetric) -> list[float | None]:
+def read_metric(series: LoadSeries, metric: HostMetric) -> list[float | None]:
     """Returns a metric's values, still multiplied by `metric.scale`. Empty if the metric wasn't recorded."""
     by_key = series.get("figures")
     values = list_of(by_key.get(metric.key)) if isinstance(by_key, Mapping) else []

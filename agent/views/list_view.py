@@ -19,7 +19,7 @@ from agent.views.spans import Line
 from agent.views.table import CellContext, Column, ColumnOptions, hidden_column, text_column
 from agent.views.view_spec import PolledView
 
-FIGURES: dict[FieldKind, tuple[Kind, int, Callable[[float | None], str]]] = {
+NUMBER_FORMATS: dict[FieldKind, tuple[Kind, int, Callable[[float | None], str]]] = {
     "number": ("number", 7, lambda value: formatting.UNKNOWN if value is None else f"{value:.15g}"),
     "share": ("share", 4, formatting.share),
     "size": ("number", 10, formatting.size),
@@ -46,7 +46,7 @@ class ListRow(ReportedRow, Generic[R]):
         self.spec = spec
         self.id = clean(spec.id_of(data))
         self.name = next(filter(None, map(self.text, (*NAMES, *spec.identity[-1:]))), "")
-        self.at_ms = self.figure("at_ms")
+        self.at_ms = self.number("at_ms")
         self._fields: R | None = None
 
     @property
@@ -58,9 +58,9 @@ class ListRow(ReportedRow, Generic[R]):
 
     def paragraph(self, now: float) -> str:
         """Returns all fields that have a value as one paragraph."""
-        return "; ".join(f"{label} {text}" for label, text in self.known_fields(now))
+        return "; ".join(f"{label} {text}" for label, text in self.labelled_values(now))
 
-    def known_fields(self, now: float) -> list[tuple[str, str]]:
+    def labelled_values(self, now: float) -> list[tuple[str, str]]:
         """Returns (label, text) for each field that has a value."""
         pairs = []
         for field in self.spec.fields.values():
@@ -85,9 +85,9 @@ def value_of(field: ListField, row: ReportedRow, now: float) -> Value:
     """Returns the value of a row's field for filtering and sorting."""
     if field.kind == "flag":
         return row.data.get(field.key) is True
-    if field.kind not in FIGURES:
+    if field.kind not in NUMBER_FORMATS:
         return row.text(field.key) or None
-    value = row.figure(field.key)
+    value = row.number(field.key)
     if value is not None and field.key in AGES:
         return value + (now - row.received) * 1000
     return value
@@ -101,8 +101,8 @@ def text_of(field: ListField, row: ReportedRow, now: float) -> str:
     value = value_of(field, row, now)
     if isinstance(value, bool):
         return "yes" if value else "no"
-    if field.kind in FIGURES and not isinstance(value, str):
-        _, _, format_number = FIGURES[field.kind]
+    if field.kind in NUMBER_FORMATS and not isinstance(value, str):
+        _, _, format_number = NUMBER_FORMATS[field.kind]
         return format_number(value)
     return str(value or "")
 
@@ -144,7 +144,7 @@ class Fields(Generic[T]):
         def cell(row: ReportedRow, context: CellContext, cells: int) -> Line:
             return [(text_of(field, row, context.now), "soft" if value(row, context.now) is None else role)]
 
-        kind, cells = FIGURES[field.kind][:2] if field.kind in FIGURES else ("flag", 3)
+        kind, cells = NUMBER_FORMATS[field.kind][:2] if field.kind in NUMBER_FORMATS else ("flag", 3)
         widths = widths or (max(len(title), cells),)
         column = Column(key, title, kind, widths, priority, cell, value, about, right=field.kind != "time")
         return replace(column, **options)

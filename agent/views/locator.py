@@ -25,7 +25,7 @@ Kind = Literal["text", "word", "number", "share", "duration", "flag", "nested"]
 Users enter a `share` in percent, and a `duration` as `30s`, `5m` or `2d`. A `number` may have a suffix such as K,
 MB or GiB.
 """
-FIGURE_KINDS = ("number", "share", "duration")
+NUMERIC_KINDS = ("number", "share", "duration")
 Value = str | float | bool | None
 Op = Literal[">", ">=", "<", "<=", "="]
 T = TypeVar("T")
@@ -376,7 +376,7 @@ def _parse_spaced_operator(scan: _Scanner, column: str, schema: Schema) -> str:
     if operator == "=":
         is_supported = definition is not None or column.startswith("tag.")
     else:
-        is_supported = definition is not None and definition.kind in FIGURE_KINDS
+        is_supported = definition is not None and definition.kind in NUMERIC_KINDS
     if not is_supported:
         return ""
     scan.pos = match.end()

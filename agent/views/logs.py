@@ -143,13 +143,13 @@ def item_text(source: LogSource, item: SentLine | Event, limit: int = LINE_LIMIT
 class LogBuffer:
     """Holds the latest lines of all sources, sorted by time."""
 
-    def __init__(self, kept: int = LINES_MAX) -> None:
-        self.kept = kept
+    def __init__(self, capacity: int = LINES_MAX) -> None:
+        self.capacity = capacity
         self.lines: list[LogLine] = []
-        self.taken = 0
+        self.added_count = 0
         """Number of lines added so far, excluding duplicates."""
         self._repeated: dict[str, Counter[tuple[float | None, str]]] = {}
-        self.cut: set[str] = set()
+        self.truncated_sources: set[str] = set()
         """Keys of the sources whose older lines are only available on their host's disk."""
 
     def start_stream(self, source: LogSource) -> None:
@@ -157,7 +157,7 @@ class LogBuffer:
         counts = Counter((line.at_ms, line.text) for line in self.lines if line.source.key == source.key)
         self._repeated[source.key] = counts
 
-    def joins(self, source: LogSource, item: SentLine | Event) -> bool:
+    def is_contiguous(self, source: LogSource, item: SentLine | Event) -> bool:
         """Returns True if a new stream that begins with this item continues the buffered lines without a gap."""
         if not any(line.source.key == source.key and not line.is_event for line in self.lines):
             return True
@@ -178,22 +178,22 @@ class LogBuffer:
             return False
         newest_ms = self.lines[-1].key[0] if self.lines else 0.0
         kind = run_event(item) if source.daemon else ""
-        new_line = LogLine(source, at_ms, newest_ms if at_ms is None else at_ms, text, self.taken, kind)
-        self.taken += 1
+        new_line = LogLine(source, at_ms, newest_ms if at_ms is None else at_ms, text, self.added_count, kind)
+        self.added_count += 1
         if not self.lines or new_line.key >= self.lines[-1].key:
             self.lines.append(new_line)
         else:
             insort(self.lines, new_line, key=lambda line: line.key)
 
         # Evict in batches, because deleting from the front of a list is slow.
-        if len(self.lines) > self.kept + self.kept // 8:
-            self.cut.update(line.source.key for line in self.lines[: -self.kept])
-            del self.lines[: -self.kept]
+        if len(self.lines) > self.capacity + self.capacity // 8:
+            self.truncated_sources.update(line.source.key for line in self.lines[: -self.capacity])
+            del self.lines[: -self.capacity]
         return True
 
     def newest(self) -> list[LogLine]:
         """Returns the newest lines, up to the buffer's capacity."""
-        return self.lines[-self.kept :]
+        return self.lines[-self.capacity :]
 
     def gaps(self) -> list[tuple[LogLine, LogLine, int]]:
         """Returns (marker line, first buffered line, number of buffered lines) for each source with older lines on
@@ -204,7 +204,7 @@ class LogBuffer:
         first: dict[str, LogLine] = {}
         count: Counter[str] = Counter()
         for line in self.newest():
-            if line.source.key in self.cut and not line.is_event:
+            if line.source.key in self.truncated_sources and not line.is_event:
                 first.setdefault(line.source.key, line)
                 count[line.source.key] += 1
         gaps = []
@@ -220,7 +220,7 @@ class LogBuffer:
         wanted = set(keys)
         self.lines = [line for line in self.lines if line.source.key in wanted]
         self._repeated = {key: counts for key, counts in self._repeated.items() if key in wanted}
-        self.cut &= wanted
+        self.truncated_sources &= wanted
 
 
 def log_lines(documents: Iterable[SourcedLine], now: float = 0.0) -> list[LogLine]:

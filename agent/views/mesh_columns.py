@@ -63,19 +63,19 @@ def _lease(row: MeshRow, context: CellContext, cells: int) -> Line:
 
 
 def _takeovers(row: MeshRow, context: CellContext, cells: int) -> Line:
-    return count_line(row.figure("epoch"))
+    return count_line(row.number("epoch"))
 
 
 def _load(key: NumberKey) -> MeshCell:
     def cell(row: MeshRow, context: CellContext, cells: int) -> Line:
-        value = None if row.expired else row.figure(key)
+        value = None if row.expired else row.number(key)
         return [(formatting.share(value), load_role(value))]
 
     return cell
 
 
 def _rtt(row: MeshRow, context: CellContext, cells: int) -> Line:
-    value = row.figure("rtt_ms")
+    value = row.number("rtt_ms")
     return [(formatting.rtt(value), "soft" if value is None else "text")]
 
 
@@ -129,20 +129,20 @@ MESHES: tuple[Column[MeshRow], ...] = (
         "lease", "LEASE", "duration", (11,), 0, _lease, lambda row, now: row.expires_ms(now),
         "time until the publisher must renew, or how long it is overdue",
     ),
-    Column("epoch", "TAKEOVERS", "number", (9,), 4, _takeovers, lambda row, now: row.figure("epoch"),
+    Column("epoch", "TAKEOVERS", "number", (9,), 4, _takeovers, lambda row, now: row.number("epoch"),
         "how often a node became its publisher, including the first", right=True,
     ),
-    Column("cpu", "CPU", "share", (4,), 2, _load("cpu"), lambda row, now: row.figure("cpu"),
+    Column("cpu", "CPU", "share", (4,), 2, _load("cpu"), lambda row, now: row.number("cpu"),
         "CPU load, average of its nodes", right=True,
     ),
-    Column("mem", "MEM", "share", (4,), 3, _load("mem"), lambda row, now: row.figure("mem"),
+    Column("mem", "MEM", "share", (4,), 3, _load("mem"), lambda row, now: row.number("mem"),
         "memory in use, average of its nodes", right=True,
     ),
     Column("route", "ROUTE", "word", (6,), 6, text_cell(lambda row: "" if row.expired else row.route),
         lambda row, now: row.route or None,
         "how the mesh is reached: direct or by relay", needs="route",
     ),
-    Column("rtt", "RTT", "number", (5,), 5, _rtt, lambda row, now: row.figure("rtt_ms"),
+    Column("rtt", "RTT", "number", (5,), 5, _rtt, lambda row, now: row.number("rtt_ms"),
         "round-trip time to its publisher, in milliseconds", right=True, needs="rtt",
     ),
     Column(
@@ -197,7 +197,7 @@ MESHES_HIDDEN: tuple[Column[MeshRow], ...] = (
         "version",
         "number",
         "the version of its published list of nodes",
-        lambda row, now: row.figure("version"),
+        lambda row, now: row.number("version"),
     ),
     hidden_column("reason", "text", "a note from the agent", lambda row, now: row.text("reason") or None),
     *(_count(state) for state in STATES),
@@ -208,7 +208,7 @@ def mesh_facts(rows: list[MeshRow], own_mesh: str = "") -> frozenset[str]:
     """Returns the `Column.needs` names of the optional columns that have content in these rows."""
     tests: dict[str, Callable[[MeshRow], object]] = {
         "route": lambda row: row.route,
-        "rtt": lambda row: row.figure("rtt_ms") is not None,
+        "rtt": lambda row: row.number("rtt_ms") is not None,
         "backbone": lambda row: row.backbone,
         "notes": lambda row: (
             row.impostors or row.counts_only or row.backbone_problem or (own_mesh and row.name == own_mesh)

@@ -98,7 +98,7 @@ class MeshRow:
             self.counts = {UNSEEN: int(unseen)} if unseen > 0 else {}
         self._search: str | None = None
 
-    def figure(self, key: NumberKey) -> float | None:
+    def number(self, key: NumberKey) -> float | None:
         """Returns a numeric field, or None if it is missing or invalid."""
         return finite_number(self.data.get(key))
 
@@ -154,17 +154,17 @@ class MeshRow:
 
     def expires_ms(self, now: float) -> float | None:
         """Returns the milliseconds until the publisher's lease expires, negative afterwards, or None without a lease."""
-        left = self.figure("expires_in_ms")
+        left = self.number("expires_in_ms")
         return None if left is None else left - (now - self.received) * 1000
 
     def age_ms(self, now: float) -> float | None:
         """Returns the milliseconds since the queried node last received a report from the mesh."""
-        age = self.figure("age_ms")
+        age = self.number("age_ms")
         return None if age is None else age + (now - self.received) * 1000
 
     def expired_ms(self, now: float) -> float | None:
         """Returns the milliseconds since the mesh expired, or None if the agent doesn't report that time and sends 0."""
-        left_ms = self.figure("expires_in_ms")
+        left_ms = self.number("expires_in_ms")
         return None if left_ms is None or left_ms >= 0 else (now - self.received) * 1000 - left_ms
 
     def lease_text(self, now: float) -> str:
@@ -192,7 +192,7 @@ class MeshRow:
         if self.expired:
             return ""
         route = {"relay": "by relay"}.get(self.route, self.route)
-        rtt = self.figure("rtt_ms")
+        rtt = self.number("rtt_ms")
         return ", ".join(part for part in (route, "" if rtt is None else formatting.rtt(rtt)) if part)
 
     def marks(self, now: float, is_connected: bool = False) -> list[MeshMark]:

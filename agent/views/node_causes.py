@@ -73,7 +73,7 @@ def plain_reason(reason: str) -> str:
     return reason
 
 
-def ailments(causes: Collection[Cause]) -> list[Cause]:
+def degrading_causes(causes: Collection[Cause]) -> list[Cause]:
     """Returns the causes that make a node degraded."""
     return [cause for cause in causes if cause.code not in MARK_CODES]
 

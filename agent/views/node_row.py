@@ -13,7 +13,7 @@ from agent.core.formatting import age, countdown, finite_number, minute
 from agent.core.lists.nodes import DeathEvidence, ListedNode, decode_node, is_host_row
 from agent.core.safe_text import clean
 from agent.views.glyphs import PROBLEM, RANK, UNICODE, UNSEEN
-from agent.views.node_causes import ailments, causes_of, only_busy
+from agent.views.node_causes import causes_of, degrading_causes, only_busy
 from discovery.lifecycle import CauseCode
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ NumberKey = Literal[
     "cpu", "mem", "disk", "patches", "security_patches", "failures", "wire", "incarnation", "level",
     "net_in_bytes_s", "net_out_bytes_s",
 ]  # fmt: skip
-"""Keys of a node's row that `NodeRow.figure` accepts."""
+"""Keys of a node's row that `NodeRow.number` accepts."""
 TextKey = Literal[
     "mesh", "kind", "state", "build", "addr", "host", "os", "source", "max_role", "disk_mount", "access"
 ]
@@ -34,7 +34,7 @@ FlagKey = Literal["suspect", "cordoned", "overdue", "workstation", "behind_nat"]
 HISTORY_SAMPLES = 60
 STALE_PERIODS = 3
 DEFAULT_PERIOD_MS = 5_000.0
-COUNTED_DOWN_MS = 10 * 3_600_000
+COUNTDOWN_MAX_MS = 10 * 3_600_000
 """A remaining time below this limit is shown as a countdown with seconds."""
 PRESENT_STATES = frozenset({"joining", "alive", "degraded", "updating", "draining"})
 _STABLE_KEYS = (
@@ -61,7 +61,7 @@ class NodeRow:
     """A node in a table, with its CPU history and the time at which its row arrived.
 
     `data` is the row as received, and `fields` decodes it on first use, because most rows of a large fleet are never drawn.
-    Code that visits every row, to sort, filter or count, uses the attributes or `figure`, `metric`, `text` and `flag`, which
+    Code that visits every row, to sort, filter or count, uses the attributes or `number`, `metric`, `text` and `flag`, which
     validate only one value.
     """
 
@@ -187,7 +187,7 @@ class NodeRow:
             self._fields = decode_node(self.data)
         return self._fields
 
-    def figure(self, key: NumberKey) -> float | None:
+    def number(self, key: NumberKey) -> float | None:
         """Returns a numeric field, or None if it is missing or invalid."""
         return finite_number(self.data.get(key))
 
@@ -264,7 +264,7 @@ class NodeRow:
         """True if high load is the only reason for `degraded`. Unlike `is_busy`, this allows other problems, such as a
         failed unit.
         """
-        return self.state == "degraded" and only_busy(ailments(self.causes))
+        return self.state == "degraded" and only_busy(degrading_causes(self.causes))
 
     def has_cause(self, code: CauseCode) -> bool:
         return any(cause.code == code for cause in self.causes)
@@ -290,7 +290,7 @@ class NodeRow:
         end = ""
         if planned.ends_in_ms is not None:
             left_ms = planned.ends_in_ms - passed_ms
-            left = countdown(left_ms) if left_ms < COUNTED_DOWN_MS else age(left_ms)
+            left = countdown(left_ms) if left_ms < COUNTDOWN_MAX_MS else age(left_ms)
             end = f", {left} left" if left_ms > 0 else f", {age(-left_ms)} past its planned end"
         text = f"by {planned.by}, {age(planned.age_ms + passed_ms)} ago{end}"
         if planned.reason:
@@ -317,7 +317,7 @@ class NodeRow:
         return f"cordoned {self.planned_text(now)}"
 
     @property
-    def clock_trouble(self) -> str:
+    def clock_skew_text(self) -> str:
         """The node's clock skew, such as `clock 1h ahead of the others`. Empty if the clock is correct."""
         if not self.causes or not self.present:
             return ""
@@ -430,7 +430,7 @@ def _status_marks(row: NodeRow) -> list[tuple[str, str, str]]:
     marks = []
     if node.incompatible:
         marks.append(("INCOMPATIBLE", "hot", f"uses protocol {node.wire or '?'}: update the older one"))
-    if row.clock_trouble:
+    if row.clock_skew_text:
         marks.append(("CLOCK", "hot", "check time synchronisation there"))
     if row.runs_old_code:
         marks.append(

@@ -19,7 +19,7 @@ from agent.views.daemons import DaemonRow
 from agent.views.events import EventRow
 from agent.views.glyphs import RANK, UNSEEN
 from agent.views.meshes import MeshRow
-from agent.views.node_causes import DAEMON_CODES, ailments, only_busy
+from agent.views.node_causes import DAEMON_CODES, degrading_causes, only_busy
 from agent.views.node_detail import detail_for_scripts, node_detail
 from agent.views.node_row import NodeRow
 from agent.views.polled_rows import ReportedRow
@@ -261,7 +261,7 @@ def _classify_node(row: NodeRow, now: float, has_daemon_lines: bool) -> tuple[in
 
 
 def _classify_degraded(row: NodeRow, has_daemon_lines: bool) -> tuple[int, str, str] | None:
-    causes = ailments(row.causes)
+    causes = degrading_causes(row.causes)
     if has_daemon_lines:
         causes = [cause for cause in causes if cause.code not in DAEMON_CODES]
     if row.causes and not causes:
@@ -423,7 +423,7 @@ def _broken_mesh_links(meshes: Mapping[str, MeshRow]) -> list[ProblemLine]:
     return notes
 
 
-def recovered(
+def recovered_hosts_line(
     events: Iterable[EventRow], rows: Mapping[str, NodeRow], wall_ms: float, last_visit_ms: float
 ) -> ProblemLine | None:
     """Returns a line naming the healthy hosts that were dead or degraded in the past `last_visit_ms`, or None."""

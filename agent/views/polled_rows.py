@@ -28,7 +28,7 @@ SILENT_MAX = 1_000
 PERIOD_S = 2.0
 """Expected time between responses: a poll interval of one second, plus one second for nodes to respond."""
 STALE_S = 3 * PERIOD_S
-SILENT_KEPT_S = 60.0
+SILENT_RETENTION_S = 60.0
 """Time for which the rows of an unresponsive node are retained."""
 
 
@@ -64,7 +64,7 @@ class ReportedRow:
         """Ids of the hosts that the row belongs to, whose tags filters use."""
         return (self.node_id,) if self.node_id else ()
 
-    def figure(self, key: str) -> float | None:
+    def number(self, key: str) -> float | None:
         """Returns a numeric field, or None if it is missing or invalid."""
         return formatting.finite_number(self.data.get(key))
 
@@ -79,7 +79,7 @@ class ReportedRow:
 
     def age_ms(self, now: float) -> float | None:
         """Returns the row's `age_ms` field plus the time since the row was received, or None if it has no age."""
-        age = self.figure("age_ms")
+        age = self.number("age_ms")
         return None if age is None else age + (now - self.received) * 1000
 
     def paragraph(self, now: float) -> str:
@@ -192,7 +192,7 @@ class PolledRows(Generic[T]):
         for row in self.rows.values():
             mesh = mesh_source(row.mesh)
             is_unresponsive = row.node in unresponsive or mesh in unresponsive
-            is_recent = now - row.received <= SILENT_KEPT_S
+            is_recent = now - row.received <= SILENT_RETENTION_S
             if mesh in pending_meshes or (is_unresponsive and is_recent):
                 new_rows.setdefault(row.id, row)
 

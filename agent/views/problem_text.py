@@ -11,7 +11,7 @@ REASON_CELLS_MIN = 8
 """Width below which no reason is shown."""
 
 
-def trouble_sentence(problem: ProblemLine, cells: int, ellipsis: str = "…") -> Line:
+def problem_sentence(problem: ProblemLine, cells: int, ellipsis: str = "…") -> Line:
     """Formats a problem for a width of `cells`, as `web-3 dead 12s: REASON` or `3 nodes dead: web-3, db-1, +1 more`."""
     role = problem.role or "text"
     if not problem.names:
@@ -23,7 +23,7 @@ def trouble_sentence(problem: ProblemLine, cells: int, ellipsis: str = "…") ->
         name = elide(problem.names[0], max(12, cells // 2), ellipsis)
         line: Line = [(name, "name"), (f" {problem.what}".rstrip() + age, role)]
     else:
-        line = [(trouble_words(problem), role)]
+        line = [(problem_summary(problem), role)]
 
     room = cells - line_width(line) - len(": ")
     names = name_list(problem.names, NAMES_MAX, room) if len(problem.names) > 1 else ""
@@ -35,7 +35,7 @@ def trouble_sentence(problem: ProblemLine, cells: int, ellipsis: str = "…") ->
     return line
 
 
-def trouble_words(problem: ProblemLine) -> str:
+def problem_summary(problem: ProblemLine) -> str:
     """Summarises a problem without its reason, as in `web-3 dead` or `3 nodes dead`."""
     if not problem.names:
         return problem.brief or problem.what

@@ -11,7 +11,7 @@ from agent.core.quantities import SUFFIXES, duration_ms, with_short_unit
 from agent.core.wildcards import matches_pattern
 from agent.views.host_terms import HOST_KIND, UNIT_COLUMNS, has_wildcard, host_ids, is_host_kind, split_joined
 from agent.views.locator import (
-    FIGURE_KINDS,
+    NUMERIC_KINDS,
     Field,
     Host,
     Kind,
@@ -179,11 +179,11 @@ def _match(term: Term, column: Field) -> Predicate[Any]:
     get_value = column.value
     kind = column.kind
     if kind == "flag":
-        if any(value not in _FLAGS for value in wanted):
+        if not set(wanted) <= _FLAGS.keys():
             raise LocatorError(term.value_pos, f"{term.column} is yes or no")
         flags = {_FLAGS[value] for value in wanted}
         return lambda item, now: get_value(item, now) in flags
-    if kind in FIGURE_KINDS:
+    if kind in NUMERIC_KINDS:
         numbers = [None if value in _EMPTY_VALUES else _parse_number(value, kind, term) for value in wanted]
         return lambda item, now: any(
             _equals_as_displayed(get_value(item, now), expected, kind) for expected in numbers
@@ -224,7 +224,7 @@ def _check_unparsed_comparison(left: Term, schema: Schema) -> None:
     if column not in schema:
         raise LocatorError(pos, _unknown_column_message(column, schema))
     # A numeric column only gets here if the user quoted the comparison on purpose.
-    if schema[column].kind not in FIGURE_KINDS:
+    if schema[column].kind not in NUMERIC_KINDS:
         raise LocatorError(pos, f"{column} is not numeric; use {column}:value")
 
 
@@ -247,7 +247,7 @@ _FLAGS: dict[str, bool | None] = {"yes": True, "true": True, "no": False, "false
 _FLAGS |= dict.fromkeys(_EMPTY_VALUES)
 
 
-def figure_of(term: Term, kind: Kind) -> float:
+def comparison_value(term: Term, kind: Kind) -> float:
     """Returns a comparison's number in the column's unit, such as 0.8 for `cpu>80`. Raises LocatorError if it is invalid."""
     return _parse_number(term.value, kind, term)
 

@@ -15,10 +15,10 @@ from agent.views.alerts import Alerts
 from agent.views.fleet import Fleet
 from agent.views.overview import NOTED, WAITING, ProblemLine, all_healthy_text, notice, overview
 from agent.views.plain_text import without_signs
-from agent.views.problem_text import trouble_sentence
+from agent.views.problem_text import problem_sentence
 from agent.views.registry import LIST_VIEWS
 from agent.views.spans import line_text
-from agent.views.status_lines import out_of_reach, ranked_notices
+from agent.views.status_lines import no_host_reachable_notice, ranked_notices
 from discovery.errors import QuarterdeckError, Refused
 from discovery.wording import counted
 
@@ -89,7 +89,7 @@ def gap_notes(fleet: Fleet, *, name_meshes: bool = False) -> list[str]:
 
     The sentences name the affected meshes if the fleet has several, or if `name_meshes` is set.
     """
-    if out_of_reach(fleet):
+    if no_host_reachable_notice(fleet):
         return []
     meshes_by_gap: dict[AlertGap, list[str]] = {}
     # The console calls this after each key, so the counts spare it a scan of all rows for each mesh.
@@ -118,4 +118,4 @@ def _is_operators_mesh(fleet: Fleet, mesh: str) -> bool:
 
 
 def plain_sentence(problem: ProblemLine, cells: int = SENTENCE_CELLS) -> str:
-    return without_signs(line_text(trouble_sentence(problem, cells)).replace("…", "..."))
+    return without_signs(line_text(problem_sentence(problem, cells)).replace("…", "..."))

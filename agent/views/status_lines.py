@@ -25,14 +25,14 @@ from agent.views.overview import (
     node_names_or_count,
     notice,
 )
-from agent.views.problem_text import trouble_words
+from agent.views.problem_text import problem_summary
 from agent.views.table import Table
 from discovery.wording import counted, some_names
 
 NOTICE_MS = 600_000
 """Time for which a notice about an incompatible peer or a rising error counter stays visible."""
 
-REJECT_TEXTS = {
+COUNTER_TEXTS = {
     (
         "forged",
         "unknown_key",
@@ -91,7 +91,7 @@ def lease_text(mesh: MeshRow | None, now: float, glyphs: Glyphs = UNICODE, cells
 def notices(fleet: Fleet, wall_ms: float, update_key: str = "u", now: float = 0.0) -> list[str]:
     """Returns the fleet-wide problems of `ranked_notices` as plain sentences."""
     return [
-        trouble_words(line) if line.names else line.what
+        problem_summary(line) if line.names else line.what
         for line in ranked_notices(fleet, wall_ms, update_key, now)
     ]
 
@@ -232,7 +232,7 @@ def _node_warnings(
 
     names_by_skew: dict[str, list[str]] = {}
     for row in rows:
-        skew = row.clock_trouble
+        skew = row.clock_skew_text
         if skew:
             names_by_skew.setdefault(skew, []).append(row.name)
     for skew, names in names_by_skew.items():
@@ -240,17 +240,20 @@ def _node_warnings(
 
     stale = sum(row.runs_old_code for row in rows)
     if stale:
-        subject = "1 node runs" if stale == 1 else f"{stale} nodes run"
-        pronoun = "it" if stale == 1 else "them"
-        advice = f":fleet stale shows {pronoun}, {update_key} updates"
-        warnings.append((f"{subject} an older version than installed", advice))
+        warnings.append(_outdated_warning(stale, update_key))
 
     if fleet.counted_at is None or (now - fleet.counted_at) * 1000 <= NOTICE_MS:
-        warnings += reject_text(fleet.counters, fleet.counted_by)
+        warnings += counter_warnings(fleet.counters, fleet.counted_by)
     return warnings
 
 
-def out_of_reach(fleet: Fleet) -> ProblemLine | None:
+def _outdated_warning(count: int, update_key: str) -> tuple[str, str]:
+    subject = "1 node runs" if count == 1 else f"{count} nodes run"
+    pronoun = "it" if count == 1 else "them"
+    return f"{subject} an older version than installed", f":fleet stale shows {pronoun}, {update_key} updates"
+
+
+def no_host_reachable_notice(fleet: Fleet) -> ProblemLine | None:
     """Returns a notice if the fleet has several hosts and this machine can't reach any of them. Otherwise returns None."""
     if fleet.unheard_ms is None:
         return None
@@ -263,18 +266,18 @@ def out_of_reach(fleet: Fleet) -> ProblemLine | None:
     return notice(DEAD, "", sentence, "no host reachable")
 
 
-def silence_text(fleet: Fleet, now: float) -> str:
+def data_age_text(fleet: Fleet, now: float) -> str:
     """Returns the age of the data, for a banner."""
     age_ms = fleet.silence_ms(now)
     return "no data yet" if age_ms is None else f"data shown is {formatting.age(age_ms)} old"
 
 
-def reject_text(
+def counter_warnings(
     counters: Mapping[str, int], counted_by: Mapping[str, list[str]] = {}
 ) -> list[tuple[str, str]]:
     """Returns (summary, advice) for the highest error counters. A summary reads like `9 logins refused on web-1`."""
     warnings = []
-    for codes, (description, advice) in REJECT_TEXTS.items():
+    for codes, (description, advice) in COUNTER_TEXTS.items():
         count = sum(counters.get(code, 0) for code in codes)
         if count < (LOGINS_MIN if "login" in codes else 1):
             continue

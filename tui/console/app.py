@@ -217,7 +217,7 @@ class QuarterdeckApp(ThemedApp, inherit_bindings=False):
         else:
             self._pending_change.merge(change)
         # New metrics alone wait for the next tick, which redraws all ages anyway.
-        if change.full or change.has_news or change.events:
+        if change.full or change.has_state_changes or change.events:
             self._schedule_paint()
 
     def _schedule_paint(self) -> None:

@@ -8,7 +8,7 @@ from agent.core import formatting
 from agent.core.safe_text import clean, elide, shorten, wrap
 from agent.views.spans import Line, line_width
 from agent.views.status import gap_notes
-from agent.views.status_lines import notices, silence_text
+from agent.views.status_lines import data_age_text, notices
 from tui.client.session import JOINING, SILENT_AFTER_S
 from tui.console.alert_count import AlertCount
 from tui.console.console_ops import ConsoleOps
@@ -100,20 +100,20 @@ class FrameLines:
             if silence_ms is None or silence_ms < SILENT_AFTER_S * 1000:
                 return []
             who = session.agent if ctx.fleet.unheard_ms is None else "any host"
-            text = f"no data from {who} for {formatting.age(silence_ms)}: {silence_text(ctx.fleet, now)}"
+            text = f"no data from {who} for {formatting.age(silence_ms)}: {data_age_text(ctx.fleet, now)}"
         elif session.phase == "joining":
             text = f"{JOINING}, {formatting.age((now - session.started) * 1000)}"
         elif session.phase == "waiting":
             text = f"connected to {session.agent}, waiting for its first data"
             if silence_ms is not None:
-                text += f"; {silence_text(ctx.fleet, now)}"
+                text += f"; {data_age_text(ctx.fleet, now)}"
         else:
             lost = "no agent" if not session.hello else f"connection to {session.agent} lost"
             if session.next_try is None:
                 retry = "trying now"
             else:
                 retry = f"next try in {max(0, round(session.next_try - now))} s ({ctx.key_of('retry')} now)"
-            known = silence_text(ctx.fleet, now)
+            known = data_age_text(ctx.fleet, now)
             text = f"{lost}: {session.reason}; {retry}; {known}"
         return [[(" ! ", "warn+bold"), (part, "text")] for part in wrap(text, cells - 4)[:3]]
 

@@ -169,7 +169,7 @@ class LogPoll:
                 is_first = True
                 async for item in stream:
                     backlog.received += 1
-                    if is_first and not self._buffer.joins(source, item):
+                    if is_first and not self._buffer.is_contiguous(source, item):
                         # More was written meanwhile than a new stream repeats.
                         self._buffer.drop_source(source)
                     is_first = False
@@ -204,7 +204,7 @@ class LogPoll:
         expected = 1
         with contextlib.suppress(QuarterdeckError):
             if await read_lines(client, source, LogQuery(1, from_line=BACKLOG, oldest=True)):
-                self._buffer.cut.add(source.key)
+                self._buffer.truncated_sources.add(source.key)
                 expected = BACKLOG
             else:
                 last = await read_lines(client, source, LogQuery(1, from_line=0))

@@ -28,12 +28,12 @@ from agent.views.overview import (
     affects_overview,
     name_list,
     overview,
-    recovered,
+    recovered_hosts_line,
     without_lasting_notes,
 )
-from agent.views.polled_rows import SILENT_KEPT_S, ReportedRow
+from agent.views.polled_rows import SILENT_RETENTION_S, ReportedRow
 from agent.views.registry import LIST_VIEWS
-from agent.views.status_lines import out_of_reach, ranked_notices
+from agent.views.status_lines import no_host_reachable_notice, ranked_notices
 from discovery.error_log import log_and_continue, log_error
 from discovery.errors import Refused
 from tui.console.context import ConsoleContext
@@ -155,7 +155,7 @@ class ServicePoll(Poll):
         kept = [
             (at, row)
             for at, row in self._rows or ()
-            if (is_partial or now - at <= SILENT_KEPT_S) and is_unanswered(row)
+            if (is_partial or now - at <= SILENT_RETENTION_S) and is_unanswered(row)
         ]
         self._rows = [*((now, row) for row in rows), *kept]
         if not self.has_answer:
@@ -269,7 +269,7 @@ class ProblemPoll:
         """Returns the problems of one mesh or of all, the worst first, and then the recent recoveries."""
         ctx = self.ctx
         fleet = ctx.fleet
-        isolation = out_of_reach(fleet)
+        isolation = no_host_reachable_notice(fleet)
         if isolation is not None:
             return [isolation]
         alerts = self.alerts.rows.values() if self.may_have_alerts else ()
@@ -284,7 +284,7 @@ class ProblemPoll:
         problems = without_lasting_notes(problems)
         last_used_ms = ctx.last_used.ago_ms
         if last_used_ms is not None:
-            recovery = recovered(fleet.events.items, fleet.rows, ctx.wall_ms(), last_used_ms)
+            recovery = recovered_hosts_line(fleet.events.items, fleet.rows, ctx.wall_ms(), last_used_ms)
             if recovery is not None:
                 problems.append(recovery)
         return problems
@@ -382,6 +382,6 @@ class ProblemPoll:
                 if events:
                     fleet.events.backfill(events)
                     fleet.events.replace([])  # later events of the live stream aren't duplicates of these
-                    fleet.learn_state_times(fleet.events.items, self.ctx.wall_ms(), self.ctx.now())
+                    fleet.backfill_state_times(fleet.events.items, self.ctx.wall_ms(), self.ctx.now())
                     break
         self._on_update()

@@ -97,7 +97,7 @@ def _with_outages(boots: Sequence[FailureRow], now: float, everybody_here: bool)
 def _outage_rows(boots: list[FailureRow], now: float, everybody_here: bool) -> list[FailureRow]:
     """Marks reboots, oldest first, as one outage. Returns nothing while more hosts or the downtime may still be reported."""
     age_ms = _age_ms(boots[0], now)
-    downtimes_ms = [row.figure("down_ms") for row in boots]
+    downtimes_ms = [row.number("down_ms") for row in boots]
     down_ms = min((each for each in downtimes_ms if each is not None), default=None)
     have_all_reported = everybody_here and min(_age_ms(row, now) for row in boots) >= 2 * REPORTED_MS
     awaits_clock = down_ms is None and age_ms < CLOCK_WAIT_MS

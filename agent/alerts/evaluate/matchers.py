@@ -26,7 +26,7 @@ from agent.views.locator import Field, FindHost, Locator, Predicate, Schema, Ter
 from agent.views.meshes import MeshRow
 from agent.views.node_row import NodeRow
 from agent.views.registry import VIEWS, LocatorError, check_first_word, check_values, parse_locator
-from agent.views.row_filter import compile_filter, figure_of
+from agent.views.row_filter import comparison_value, compile_filter
 from discovery.lifecycle import CauseCode
 from discovery.wording import some_names
 
@@ -104,7 +104,7 @@ def _with_margin(term: Term, schema: Schema) -> Term:
     is_share = schema[term.column].kind == "share"
     if not is_share and term.column not in LOAD_COLUMNS:
         return term
-    threshold = figure_of(term, schema[term.column].kind) * (100 if is_share else 1)
+    threshold = comparison_value(term, schema[term.column].kind) * (100 if is_share else 1)
     is_upper = term.op.startswith(">") != term.negated
     room = threshold if is_upper else 100 - threshold
     margin = min(SHARE_MARGIN, room / 2) if is_share else abs(threshold) * LOAD_MARGIN

@@ -12,7 +12,7 @@ from agent.core.lists import LISTS
 from agent.core.lists.checks import CHECKS, DISABLED
 from agent.core.lists.problem import CUT_OFF, DAEMON, Problem, failing_daemon_text, subject_on_node
 from agent.views.meshes import MeshRow
-from agent.views.node_causes import DAEMON_CODES, ailments, plain_reason
+from agent.views.node_causes import DAEMON_CODES, degrading_causes, plain_reason
 from agent.views.node_row import NodeRow
 from discovery.lifecycle import CauseCode
 from discovery.wording import span_text
@@ -52,7 +52,7 @@ def _of_node(row: NodeRow) -> Problem:
         missing=(row.id,) if row.state == "dead" else (),
         is_current=row.present,
     )
-    causes = ailments(row.causes) if row.state == "degraded" else []
+    causes = degrading_causes(row.causes) if row.state == "degraded" else []
     if causes and all(cause.code in DAEMON_CODES for cause in causes):
         daemons = (failing_daemon_text(name, code == CauseCode.DAEMON_UNHEALTHY) for code, name in causes)
         return found._replace(cause=DAEMON, daemons=tuple(daemons))

@@ -127,13 +127,13 @@ class ViewRows(Generic[RowType]):
         if isinstance(row, NodeRow | MeshRow) or not sink.is_firing(key):
             return False
         is_running = self.view == DAEMONS.name and row.text("state") == "running"
-        run_ms = row.figure("age_ms") if is_running else None
+        run_ms = row.number("age_ms") if is_running else None
         if run_ms is not None and run_ms < RECOVERED_AFTER_MS:
             return True
-        age_ms = row.figure("agent_age_ms") if name in self._asking_health else None
+        age_ms = row.number("agent_age_ms") if name in self._asking_health else None
         if age_ms is None:
             return False
-        has_crashed = row.figure("restarts") and (row.figure("age_ms") or 0) < CRASH_SHOWN_MS
+        has_crashed = row.number("restarts") and (row.number("age_ms") or 0) < CRASH_SHOWN_MS
         if age_ms / 1000 >= (NEXT_CRASHES_S if has_crashed else FIRST_CHECKS_S):
             return False
         return self._matched_s.get(key, float("-inf")) < now.s - age_ms / 1000

@@ -12,7 +12,8 @@ from agent.alerts.wiring.alert_methods import alert_row, with_operator
 from agent.chain.admin.admin_state import Acked, AdminState, Silence
 from agent.chain.admin.secrets import Contact
 from agent.views.alerts import VIEW, AlertRow
-from agent.views.table import CellContext, layout
+from agent.views.column_layout import layout
+from agent.views.table import CellContext
 
 OWN = alert_locator("k3f9a2", "host down", "web-1")
 RACK = "fleet tag.rack=3"

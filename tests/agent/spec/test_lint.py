@@ -8,7 +8,7 @@ from agent.core.quantities import parse_size
 from agent.spec.lint import lint_spec
 from agent.spec.parser import read_spec
 from agent.views.registry import parse_locator
-from agent.views.row_filter import figure_of
+from agent.views.row_filter import comparison_value
 
 WINDOW = '[[patch]]\nname = "w"\ntimezone = "UTC"\non = "node=*"\n'
 
@@ -69,4 +69,4 @@ def test_quoted_words_and_plain_entries_are_no_slips(text: str) -> None:
 @pytest.mark.parametrize("size", ["10G", "10GB", "10GiB", "10240MB"])
 def test_size_means_the_same_with_each_spelling_of_its_unit(size: str) -> None:
     (term,) = parse_locator(f"disks free<{size.lower()}").terms
-    assert figure_of(term, "number") == parse_size(size) == 10 << 30
+    assert comparison_value(term, "number") == parse_size(size) == 10 << 30

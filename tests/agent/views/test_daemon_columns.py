@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from agent.views.column_layout import layout
 from agent.views.daemon_columns import VIEW
 from agent.views.daemons import DaemonRow
-from agent.views.table import CellContext, layout
+from agent.views.table import CellContext
 
 
 def test_names_of_service_and_node_are_whole_at_80_columns() -> None:

@@ -18,8 +18,8 @@ from agent.views.daemons import Daemons
 from agent.views.fleet import Fleet
 from agent.views.meshes import MeshRow
 from agent.views.node_row import NodeRow
-from agent.views.overview import NOTED, ProblemLine, notice, recovered
-from agent.views.problem_text import trouble_sentence, trouble_words
+from agent.views.overview import NOTED, ProblemLine, notice, recovered_hosts_line
+from agent.views.problem_text import problem_sentence, problem_summary
 from agent.views.spans import line_text
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import WALL_MS, chain, daemon, delta, event, first_frame, row
@@ -38,7 +38,7 @@ def overview(nodes: Any, now: float, daemons: Any = (), chains: Any = (), **more
 
 
 def overview_lines(*given: dict[str, Any], cells: int = 100, **more: Any) -> list[str]:
-    return [line_text(trouble_sentence(each, cells)) for each in overview(rows(*given), 0.0, **more)]
+    return [line_text(problem_sentence(each, cells)) for each in overview(rows(*given), 0.0, **more)]
 
 
 def panel_lines(troubles: list[ProblemLine], cells: int, height: int) -> list[str]:
@@ -217,9 +217,9 @@ def test_node_that_has_just_joined_learns_since_when_others_are_as_they_are() ->
         first_frame([row("web-1", 1, state="degraded", since_ms=2_000), row("web-2", 2)], events=[]), 10.0
     )
     moved = event("node.changed", "web-1", -7200, id=f"{1:016x}", to="degraded")
-    assert fleet.learn_state_times([], WALL_MS, 10.0) == set()
+    assert fleet.backfill_state_times([], WALL_MS, 10.0) == set()
     fleet.events.extend([moved])
-    assert fleet.learn_state_times(fleet.events.items, WALL_MS, 10.0) == {f"{1:016x}"}
+    assert fleet.backfill_state_times(fleet.events.items, WALL_MS, 10.0) == {f"{1:016x}"}
     assert fleet.rows[f"{1:016x}"].since_ms(11.0) == 7_201_000
     fleet.fold(delta([row("web-1", 1, since_ms=0)]), 12.0)
     assert fleet.rows[f"{1:016x}"].since_ms(13.0) == 1_000, "another state began"
@@ -232,12 +232,12 @@ def test_recovered_nodes_are_listed_last() -> None:
     fleet.events.extend(
         event("node.changed", f"web-{n}", at, id=f"{n:016x}", to=to) for n, to, at in reported
     )
-    over = recovered(fleet.events.items, fleet.rows, WALL_MS, 3_600_000)
+    over = recovered_hosts_line(fleet.events.items, fleet.rows, WALL_MS, 3_600_000)
     assert over is not None and over.names == ("web-1 (was dead)", "web-2 (was degraded)")
     assert "2 hosts healthy again: web-1 (was dead), web-2 (was degraded)" in line_text(
-        trouble_sentence(over, 100)
+        problem_sentence(over, 100)
     )
-    assert recovered(fleet.events.items, fleet.rows, WALL_MS, 1_000) is None
+    assert recovered_hosts_line(fleet.events.items, fleet.rows, WALL_MS, 1_000) is None
 
 
 def test_last_look_ends_with_the_console_or_with_a_pause(tmp_path: Path) -> None:
@@ -291,12 +291,14 @@ def test_overview_leaves_room_for_nodes_at_80_columns() -> None:
 
 def test_short_words_of_a_note_keep_its_countdown() -> None:
     sentence = "run echo a: b on web-1 is undone in 0:42 unless confirmed"
-    assert [trouble_words(each) for each in overview([], 0.0, notes=[notice(0, "", sentence)])] == [sentence]
+    assert [problem_summary(each) for each in overview([], 0.0, notes=[notice(0, "", sentence)])] == [
+        sentence
+    ]
 
 
 def test_nodes_that_have_left_are_not_worded_as_remaining() -> None:
     trouble = ProblemLine(0, "leaving", ("web-1", "web-2"), "left", "nodes")
-    assert trouble_words(trouble) == "2 nodes have left"
+    assert problem_summary(trouble) == "2 nodes have left"
 
 
 def test_few_services_with_different_errors_each_show_theirs() -> None:

@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 from agent.core.safe_text import shorten_reason
+from agent.views.column_layout import layout
 from agent.views.locator import sort_key
 from agent.views.registry import VIEWS
-from agent.views.table import CellContext, layout
+from agent.views.table import CellContext
 from tests.tui.console import fake_client as fake
 
 ALERT = {

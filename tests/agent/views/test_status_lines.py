@@ -5,15 +5,15 @@ from __future__ import annotations
 from agent.core.lists.unconfirmed import ListedUnconfirmed
 from agent.views.fleet import Fleet, PendingRollback
 from agent.views.node_row import node_marks
-from agent.views.status_lines import notices, out_of_reach, reject_text, unconfirmed_texts
+from agent.views.status_lines import counter_warnings, no_host_reachable_notice, notices, unconfirmed_texts
 from tests.tui.console.fake_client import first_frame, row
 
 CLOCK = "clock 1h ahead of the others"
 
 
 def test_counters_become_sentences_only_if_somebody_can_act() -> None:
-    assert reject_text({"backbone_push_pull_failed": 19, "relay_no_route": 2, "paused": 4}) == []
-    printed = reject_text({"login": 2, "flood": 1, "forged": 9, "second_key": 1, "relay_no_route": 40})
+    assert counter_warnings({"backbone_push_pull_failed": 19, "relay_no_route": 2, "paused": 4}) == []
+    printed = counter_warnings({"login": 2, "flood": 1, "forged": 9, "second_key": 1, "relay_no_route": 40})
     assert [text.split()[:2] for text, _ in printed] == [["9", "packets"], ["3", "logins"]]
     assert all("_" not in what + why for what, why in printed)
 
@@ -58,6 +58,6 @@ def test_machine_that_reaches_no_host_does_not_blame_the_hosts_alone() -> None:
     fleet = Fleet()
     dead = [row(f"web-{at}", at, state="dead") for at in (1, 2)]
     fleet.fold({"full": True, "rows": dead}, 0.0)
-    assert out_of_reach(fleet) is None  # a host has told it
+    assert no_host_reachable_notice(fleet) is None  # a host has told it
     fleet.fold({"unheard_ms": 60_000}, 0.0)
-    assert out_of_reach(fleet).what.startswith("this machine reaches none of the 2 hosts")
+    assert no_host_reachable_notice(fleet).what.startswith("this machine reaches none of the 2 hosts")

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from agent.core import formatting, safe_text
 from agent.views import glyphs
+from agent.views.column_layout import layout
 from agent.views.events import RecentEvents
 from agent.views.fleet import Fleet, FleetChange
 from agent.views.fleet_columns import FLEET, fleet_facts, node_key
@@ -21,7 +22,7 @@ from agent.views.node_row import NodeRow, node_rows
 from agent.views.registry import VIEWS
 from agent.views.spans import fit, fit_pieces, justify, line_text, line_width
 from agent.views.status_lines import notices
-from agent.views.table import CellContext, layout
+from agent.views.table import CellContext
 from tests.tui.console.fake_client import delta, event, events, first_frame, fleet, row
 from tests.tui.model.map_text import map_text
 from tui.cli.text_table import nodes_table
@@ -315,7 +316,7 @@ def test_changes_of_one_paint_are_taken_together() -> None:
     first = FleetChange({"a"}, {"b"}, 1)
     first.merge(FleetChange({"b"}, {"a"}, 2, True, True, True))
     assert first.rows == {"a", "b"} and first.gone == {"a"} and first.events == 3 and first.full
-    assert first.meshes and first.has_news
+    assert first.meshes and first.has_state_changes
 
 
 def test_event_log_is_bounded_and_numbers_go_on() -> None:

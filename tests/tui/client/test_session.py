@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 from agent.views.fleet import Fleet
 from agent.views.node_row import node_marks
-from agent.views.status_lines import silence_text
+from agent.views.status_lines import data_age_text
 from tui.client.session import mark_connected_host
 
 HOST = {"id": "01", "name": "web-1", "mesh": "lab", "kind": "compute", "state": "alive"}
@@ -24,6 +24,6 @@ def test_host_is_marked_as_connected_and_not_as_you() -> None:
 def test_data_is_as_old_as_the_last_answer_of_a_host() -> None:
     fleet = Fleet()
     fleet.fold({"full": True, "me": OWN, "rows": [HOST, OWN], "unheard_ms": 4_000}, 10.0)
-    assert silence_text(fleet, 11.0) == "data shown is 5s old"
+    assert data_age_text(fleet, 11.0) == "data shown is 5s old"
     fleet.fold({"rows": [HOST], "unheard_ms": None}, 12.0)
     assert fleet.silence_ms(12.0) == 0

@@ -169,7 +169,7 @@ def test_one_key_sorts_by_cpu_and_one_by_memory() -> None:
             table = here.app.navigator.views["fleet"].table  # type: ignore[attr-defined]
             for key, column in (("P", "cpu"), ("U", "mem")):
                 await here.press(key)
-                loads = [table.items[row].figure(column) for row in table.order]
+                loads = [table.items[row].number(column) for row in table.order]
                 known = [load for load in loads if load is not None]
                 assert known == sorted(known, reverse=True) and len(set(known)) > 3
                 await here.press(key)

@@ -14,7 +14,7 @@ from tests.tui.console.sample_fleet import SampleClient, on_host
 from tui.console.problem_poll import (
     PENDING,
     RETRY_INTERVAL_S,
-    SILENT_KEPT_S,
+    SILENT_RETENTION_S,
     ProblemPoll,
     ServicePoll,
     mesh_source,
@@ -66,7 +66,7 @@ async def test_services_without_a_response_age_and_then_disappear(response):
     assert kept["ago_ms"] == pytest.approx(2000, abs=200)
     assert not poll.is_known(ctx.host("web-1"))
     assert poll.unread()
-    await asyncio.sleep(SILENT_KEPT_S)
+    await asyncio.sleep(SILENT_RETENTION_S)
     assert await load_services(poll, response) == []
 
 

@@ -26,7 +26,7 @@ from agent.views.logs import (
 )
 from agent.views.node_detail import node_detail
 from agent.views.node_row import NodeRow
-from agent.views.polled_rows import SILENT_KEPT_S, STALE_S
+from agent.views.polled_rows import SILENT_RETENTION_S, STALE_S
 from agent.views.registry import VIEWS, parse_locator
 from agent.views.spans import line_text
 from tests.tui.console.fake_client import daemon, daemons, failure, failures, log_of, row
@@ -117,9 +117,9 @@ def test_rows_of_a_silent_node_age_and_are_dropped_after_a_minute() -> None:
         line_text(model.status_line(20.0, 60)) == f"1 silent: {quiet}, 3s old"
         and quiet in model.missing_text()
     )
-    model.fold({"rows": rest, "silent": [quiet]}, 11.0 + SILENT_KEPT_S)
+    model.fold({"rows": rest, "silent": [quiet]}, 11.0 + SILENT_RETENTION_S)
     assert quiet not in {d.node for d in model.rows.values()}
-    model.fold({"rows": rest, "silent": []}, 12.0 + SILENT_KEPT_S)
+    model.fold({"rows": rest, "silent": []}, 12.0 + SILENT_RETENTION_S)
     assert model.missing_text() == ""
 
 
@@ -239,7 +239,7 @@ def test_lines_of_several_logs_stand_in_order_of_time() -> None:
 
 
 def test_log_keeps_its_bound_and_the_newest_lines() -> None:
-    model = LogBuffer(kept=100)
+    model = LogBuffer(capacity=100)
     for at in range(1_000):
         model.add(WEB, {"at_ms": at, "line": str(at)})
     assert len(model.lines) <= 113 and [line.text for line in model.newest()] == [

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from agent.views.column_layout import layout
 from agent.views.fleet import Fleet
 from agent.views.glyphs import ASCII
 from agent.views.mesh_columns import MESHES, mesh_facts
@@ -15,7 +16,7 @@ from agent.views.meshes import MeshRow, mesh_rows
 from agent.views.registry import VIEWS, parse_locator
 from agent.views.spans import line_text, line_width
 from agent.views.status_lines import lease_text, notices
-from agent.views.table import CellContext, layout
+from agent.views.table import CellContext
 from tests.tui.console.fake_client import (
     delta,
     first_frame,
@@ -57,7 +58,7 @@ def test_list_of_a_frame_replaces_the_meshes_and_a_frame_without_one_leaves_them
     view.fold(delta(), 1.0)
     assert len(view.directory.rows) == 5
     change = view.fold(delta(meshes=meshes()[:2]), 2.0)
-    assert list(view.directory.rows) == ["alpha", "beta"] and change.meshes and change.has_news
+    assert list(view.directory.rows) == ["alpha", "beta"] and change.meshes and change.has_state_changes
 
 
 def test_full_frame_of_an_agent_that_tells_no_meshes_leaves_none() -> None:
@@ -69,9 +70,9 @@ def test_full_frame_of_an_agent_that_tells_no_meshes_leaves_none() -> None:
 def test_newer_figures_of_a_mesh_are_no_news_and_another_holder_is() -> None:
     view = fleet_with_meshes()
     figures = [m | {"cpu": 0.9, "expires_in_ms": 5_900} for m in meshes()]
-    assert not view.fold(delta(meshes=figures), 1.0).has_news
+    assert not view.fold(delta(meshes=figures), 1.0).has_state_changes
     moved = [mesh("beta", 4, 0x77AA01), *(m for m in meshes() if m["mesh"] != "beta")]
-    assert view.fold(delta(meshes=moved), 2.0).has_news
+    assert view.fold(delta(meshes=moved), 2.0).has_state_changes
     assert f"{0x77AA01:016x}" in view.directory.holders and f"{0xB03C21:016x}" not in view.directory.holders
 
 

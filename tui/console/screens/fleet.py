@@ -125,8 +125,8 @@ class FleetView(TableBased[NodeRow]):
 
     def folded(self, change: FleetChange) -> None:
         now = self.ctx.now()
-        has_news = change.full or change.has_news
-        if has_news:
+        has_state_changes = change.full or change.has_state_changes
+        if has_state_changes:
             self.table.items = self._all_nodes()
             self._has_uncounted_news = True
         if change.full:
@@ -138,7 +138,7 @@ class FleetView(TableBased[NodeRow]):
             and not change.full
             and now - self._problems_updated_at < LARGE_FLEET_UPDATE_S
         )
-        if has_news:  # new metrics wait for the tick
+        if has_state_changes:  # new metrics wait for the tick
             self.grid.repaint()
             if not is_throttled:
                 self._poll_and_update()

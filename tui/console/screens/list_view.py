@@ -273,7 +273,7 @@ class ListView(TableBased[T]):
             return []
         return [
             (FIELD_LABELS.get(label, label.capitalize()), text)
-            for label, text in row.known_fields(self.ctx.now())
+            for label, text in row.labelled_values(self.ctx.now())
         ]
 
     def detail_lines(self, item: T, width: int) -> list[Line]:

@@ -267,8 +267,8 @@ class LogTable(JumpingTable[LogLine]):
 
     def _update_lines(self) -> None:
         self._timer = None
-        fresh = self.buffer.taken - self._lines_seen
-        self._lines_seen = self.buffer.taken
+        fresh = self.buffer.added_count - self._lines_seen
+        self._lines_seen = self.buffer.added_count
         if self.history is None:
             self._gaps = self.buffer.gaps()
             lines = [*self.buffer.newest(), *(gap for gap, _, _ in self._gaps)]
@@ -283,7 +283,7 @@ class LogTable(JumpingTable[LogLine]):
         self.ctx.request_repaint()
 
     def folded(self, change: FleetChange) -> None:
-        if change.full or change.has_news or change.gone:
+        if change.full or change.has_state_changes or change.gone:
             self.follow_logs()
         if self.grid.is_mounted:
             self.grid.repaint()

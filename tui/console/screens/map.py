@@ -123,7 +123,7 @@ class MapView(ConsoleView):
         self._redraw()
 
     def folded(self, change: FleetChange) -> None:
-        is_structural = change.full or change.has_news
+        is_structural = change.full or change.has_state_changes
         if is_structural:
             self.table.items = self.ctx.fleet.rows | self.ctx.fleet.away
         if change.full:

@@ -139,7 +139,7 @@ class MeshesView(TableBased[MeshRow]):
         meshes = _mesh_rows(self.ctx.fleet)
         has_new_names = meshes.keys() != self.table.items.keys()
         self.table.items = meshes
-        if change.full or change.has_news or has_new_names:
+        if change.full or change.has_state_changes or has_new_names:
             self.table.rebuild(now)
             self.grid.relayout()
             self._fit_panels()

@@ -13,9 +13,10 @@ from textual.scrollbar import ScrollTo
 from textual.strip import Strip
 
 from agent.core.safe_text import pad, shorten_reason
+from agent.views.column_layout import PlacedColumn, spaced_layout
 from agent.views.glyphs import UNICODE, Glyphs
 from agent.views.spans import Line, line_width
-from agent.views.table import CellContext, Column, PlacedColumn, Table, spaced_layout
+from agent.views.table import CellContext, Column, Table
 from tui.console.widgets.lines import Sheet, paint
 from tui.model.line_layout import centre
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from agent.core import formatting
 from agent.core.host_metrics import HOST_METRICS
-from agent.views.graph import figure_top, read_figure, read_shares
+from agent.views.graph import metric_axis_top, read_metric, read_shares
 from tui.model.charts.area_chart import Chart
 from tui.model.charts.host_charts import MetricChart
 
@@ -40,7 +40,7 @@ def _values(history: LoadSeries, key: str) -> list[float | None]:
         return read_shares(history.get("disk"))
     host_metric = METRIC_BY_KEY[key]
     return [
-        None if value is None else value / host_metric.scale for value in read_figure(history, host_metric)
+        None if value is None else value / host_metric.scale for value in read_metric(history, host_metric)
     ]
 
 
@@ -66,7 +66,9 @@ def history_chart(
     # The short history of a new host fills the chart.
     from_ms += (to_ms - from_ms) * first / len(values)
     peak = max(value for value in values if value is not None)
-    top, top_label = (1.0, "100%") if metric == FULLEST_DISK else figure_top(METRIC_BY_KEY[metric.key], peak)
+    top, top_label = (
+        (1.0, "100%") if metric == FULLEST_DISK else metric_axis_top(METRIC_BY_KEY[metric.key], peak)
+    )
     labels = (formatting.minute(from_ms), formatting.minute(to_ms))
     chart = Chart(values[first:], metric.role, top, top_label, labels)
     return MetricChart(subject, f"peak {value_text(metric, peak)}", chart)

@@ -51,22 +51,22 @@ def current_values(row: NodeRow, *, is_live: bool) -> HostCharts:
     """Returns chart panels with the host's current values but no plots. They are empty unless `is_live` is set."""
     if not is_live:
         return HostCharts()
-    received = row.figure("net_in_bytes_s")
-    sent = row.figure("net_out_bytes_s")
+    received = row.number("net_in_bytes_s")
+    sent = row.number("net_out_bytes_s")
     network = MetricChart()
     if received is not None and sent is not None:
         note = f"↓ {formatting.rate(received)}  ↑ {formatting.rate(sent)}"
         network = MetricChart([(formatting.rate(received + sent), "net+bold")], note)
     return HostCharts(
-        cpu=MetricChart([(formatting.share(row.figure("cpu")), "cpu+bold")]),
-        memory=MetricChart([(formatting.share(row.figure("mem")), "mem+bold")], _memory_note(row)),
+        cpu=MetricChart([(formatting.share(row.number("cpu")), "cpu+bold")]),
+        memory=MetricChart([(formatting.share(row.number("mem")), "mem+bold")], _memory_note(row)),
         network=network,
     )
 
 
 def _memory_note(row: NodeRow) -> str:
     total = row.fields.capacity.memory if row.fields.capacity else None
-    used = row.figure("mem")
+    used = row.number("mem")
     if not total or used is None:
         return ""
     if total < 2**30:

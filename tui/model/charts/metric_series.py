@@ -71,7 +71,7 @@ class LiveSamples:
         if len(self._hosts) > LIVE_HOSTS_MAX:
             del self._hosts[next(iter(self._hosts))]
         for metric, samples in series.items():
-            value = row.figure(metric)
+            value = row.number(metric)
             if value is not None:
                 _append(samples, Sample(at_ms, value, max_gap_ms))
 

@@ -142,7 +142,7 @@ def _services(failing_services: FailingServices, row: NodeRow, context: CellCont
 
 
 def _build(row: NodeRow, context: CellContext, cells: int) -> Line:
-    version = older_version(row.figure("level"))
+    version = older_version(row.number("level"))
     if version:
         return [(f"{version}, older", "warn")]
     return [(elide(row.fields.build or formatting.UNKNOWN, cells, context.glyphs.ellipsis), "soft")]

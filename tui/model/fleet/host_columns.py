@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
+from agent.views.column_layout import PlacedColumn, layout
 from agent.views.fleet_columns import FLEET, FLEET_HIDDEN, fleet_facts
 from agent.views.glyphs import PROBLEM, RANK
 from agent.views.node_row import NodeRow, node_marks
-from agent.views.table import CellContext, Column, PlacedColumn, layout
+from agent.views.table import CellContext, Column
 from tui.model.agent_version import older_version
 from tui.model.fleet.graphic_cells import FailingServices, FailureLookup, with_graphic_cell
 
@@ -58,7 +59,7 @@ def host_search_text(row: NodeRow) -> str:
 def host_facts(rows: list[NodeRow], me: str, publishers: Collection[str]) -> frozenset[str]:
     """Returns the optional columns that have content. Marks such as STALE displace the meters; `publisher` doesn't."""
     facts = fleet_facts(rows, me, publishers)
-    if any(row.is_host and older_version(row.figure("level")) for row in rows):
+    if any(row.is_host and older_version(row.number("level")) for row in rows):
         facts |= {"builds", "older"}
     return facts if any(map(node_marks, rows)) else facts - {"marks"}
 

@@ -10,7 +10,7 @@ from agent.core.safe_text import elide, pad, shorten, shorten_reason, width, wra
 from agent.views.glyphs import RANK, UNICODE, Glyphs
 from agent.views.node_causes import plain_reason
 from agent.views.overview import BUSY, NAMES_MAX, ProblemLine, name_list
-from agent.views.problem_text import trouble_words
+from agent.views.problem_text import problem_summary
 from agent.views.spans import Line, fit, line_width
 from discovery.wording import counted
 from tui.model.charts.failure_ring import shorten_cause, without_exit_status
@@ -85,7 +85,7 @@ def _item(problem: ProblemLine, idle_ms: float | None) -> ProblemItem:
         detail=problem.reason,
         retry=problem.wait,
         badge=_badge(problem, idle_ms),
-        brief=trouble_words(problem),
+        brief=problem_summary(problem),
         count=0 if problem.is_note else max(1, len(problem.cases)),
         view=problem.view,
         row_id=next(iter(problem.ids), ""),

@@ -64,7 +64,7 @@ def vitals(host: HostState, cells: int) -> PanelContent:
     row = host.row
     lines: list[Line] = []
     for key, label in LOAD_LABELS.items():
-        meter = labelled_meter(row.figure(key), cells - LABEL_CELLS, key, host.glyphs)
+        meter = labelled_meter(row.number(key), cells - LABEL_CELLS, key, host.glyphs)
         lines.append([(pad(label, LABEL_CELLS), "soft"), *meter])
     lines += metric_facts(row, cells + MARGIN_CELLS)
     return with_load_state(

@@ -9,9 +9,9 @@ from agent.core.lists.disks import OK
 from agent.core.lists.patches import PATCHES
 from agent.core.safe_text import clean, pad, shorten, wrap
 from agent.host.changes.hint import hint_text, is_bookkeeping
+from agent.views.cells import load_role
 from agent.views.checks import STATES, CheckRow
 from agent.views.disks import SIGNS
-from agent.views.fleet_columns import load_role
 from agent.views.glyphs import Glyphs, bar
 from agent.views.hardware import VERDICTS, HardwareRow
 from agent.views.patches import PatchRow

@@ -14,10 +14,11 @@ from agent.core.formatting import finite_number
 from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.problem import Problem, Rank
 from agent.core.safe_text import clean, pad, shorten, wrap
+from agent.views.cells import load_role
 from agent.views.fleet import Fleet
-from agent.views.fleet_columns import load_role, node_detail
 from agent.views.glyphs import UNICODE, UNSEEN, Glyphs, bar
 from agent.views.graph import load_graph, load_graphs, read_shares
+from agent.views.node_detail import node_detail
 from agent.views.node_row import NodeRow
 from agent.views.spans import Line
 from tui.model.host_page import (
@@ -76,7 +77,7 @@ def gauges(row: NodeRow, now: float, cells: int, glyphs: Glyphs) -> list[Line]:
     if row.state in ("dead", UNSEEN) or row.away:
         return []
     bar_cells = max(6, min(30, cells - LABEL_CELLS - 9))
-    lines = [gauge(label, row.figure(key), bar_cells, glyphs) for key, label in facts.LOAD_LABELS.items()]
+    lines = [gauge(label, row.number(key), bar_cells, glyphs) for key, label in facts.LOAD_LABELS.items()]
     lines += facts.metric_facts(row, cells)
     return [[(text, "dim") for text, _ in line] for line in lines] if row.is_stale(now) else lines
 

@@ -11,12 +11,12 @@ from agent.core.lists.problem import worst
 from agent.core.lists.processes import PROCESSES
 from agent.core.quantities import size_text
 from agent.core.safe_text import elide, pad, width, wrap
+from agent.views.cells import load_role
 from agent.views.checks import STATES, CheckRow, took_text, uptime_text
 from agent.views.daemon_columns import daemon_lead
 from agent.views.daemons import DaemonRow
 from agent.views.disks import DiskRow
 from agent.views.failures import FailureRow
-from agent.views.fleet_columns import load_role
 from agent.views.hardware import VERDICTS
 from agent.views.logs import LogLine
 from agent.views.patches import PatchRow

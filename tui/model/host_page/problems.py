@@ -15,8 +15,8 @@ from agent.core.lists.unwatched import UNWATCHED
 from agent.core.safe_text import clean, wrap
 from agent.host.changes.hint import likely_cause
 from agent.views.daemons import capacity_text
-from agent.views.fleet_columns import node_detail
 from agent.views.node_causes import DAEMON_CODES
+from agent.views.node_detail import node_detail
 from agent.views.node_row import node_marks
 from agent.views.spans import Line, fit_pieces, justify, line_width
 from discovery.lifecycle import CauseCode

@@ -21,7 +21,7 @@ from agent.views.checks import CheckRow
 from agent.views.daemons import DaemonRow
 from agent.views.disks import DiskRow, disk_key
 from agent.views.events import EventRow
-from agent.views.failures import FailureRow, drop_old_rests
+from agent.views.failures import FailureRow, mark_superseded
 from agent.views.fleet import Fleet
 from agent.views.hardware import HardwareRow, hardware_key
 from agent.views.node_row import NodeRow
@@ -120,7 +120,7 @@ def failures(
         rows = sorted(listed, key=lambda failure: failure.key)
     else:
         rows = _page_failures(page, received, received_wall_ms)
-    drop_old_rests(reversed(rows))
+    mark_superseded(reversed(rows))
     return rows
 
 

@@ -12,8 +12,8 @@ from agent.core.lists.typed_row import typed_row
 from agent.core.quantities import size_text
 from agent.core.safe_text import pad, shorten
 from agent.views import daemon_columns
+from agent.views.cells import load_role
 from agent.views.daemons import DaemonRow, Daemons, daemon_key
-from agent.views.fleet_columns import load_role
 from agent.views.glyphs import Glyphs
 from agent.views.spans import Line, line_width
 from tui.model.host_page import selection

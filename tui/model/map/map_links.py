@@ -45,7 +45,7 @@ def link_to(mesh: MeshRow, hub: MeshRow | None) -> MeshLink | None:
     """Returns the link from the hub to a mesh, which is down if either end has lost the other. None for an expired mesh."""
     if hub is not None and (hub.name in mesh.cut_from or mesh.name in hub.cut_from):
         return MeshLink("", None, is_down=True)
-    link = MeshLink(mesh.route, mesh.figure("rtt_ms"))
+    link = MeshLink(mesh.route, mesh.number("rtt_ms"))
     if mesh.expired or not link.label:
         return None
     return link

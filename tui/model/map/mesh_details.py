@@ -26,7 +26,7 @@ def detail_lines(mesh: MeshRow, now: float, width: int, glyphs: Glyphs) -> list[
             age_ms += (now - mesh.received) * 1000
         publisher = impostor.publisher or formatting.UNKNOWN
         fields.append(("Other key", f"{impostor.pub} on {publisher}, last seen {_ago(age_ms)}"))
-    takeovers = mesh.figure("epoch")
+    takeovers = mesh.number("epoch")
     fields += [
         ("Note", mesh.text("reason")),
         ("Publisher", mesh.publisher or formatting.UNKNOWN),
@@ -39,8 +39,8 @@ def detail_lines(mesh: MeshRow, now: float, width: int, glyphs: Glyphs) -> list[
         ("Last report", _ago(mesh.age_ms(now))),
     ]
     if not mesh.expired:
-        fields.append(("CPU", labelled_meter(mesh.figure("cpu"), METER_WIDTH, "cpu", glyphs)))
-        fields.append(("Memory", labelled_meter(mesh.figure("mem"), METER_WIDTH, "mem", glyphs)))
+        fields.append(("CPU", labelled_meter(mesh.number("cpu"), METER_WIDTH, "cpu", glyphs)))
+        fields.append(("Memory", labelled_meter(mesh.number("mem"), METER_WIDTH, "mem", glyphs)))
     return labelled_lines(fields, width)
 
 

@@ -80,7 +80,7 @@ class MapMesh:
         fresh = reports.count(True)
         if stale:
             return [(counted(stale, "STALE build"), "warn")]
-        older = [row for row in self.all_rows if row.present and older_version(row.figure("level"))]
+        older = [row for row in self.all_rows if row.present and older_version(row.number("level"))]
         if older:
             return [(f"{counted(len(older), 'node')} with an older version", "warn")]
         if not fresh:

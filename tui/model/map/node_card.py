@@ -193,7 +193,7 @@ class NodeCard:
                 [("cpu  ", "soft"), *self._cpu_history(graph_width), SPACE, *percent(row.fields.cpu)],
                 [
                     ("mem  ", "soft"),
-                    *labelled_meter(row.figure("mem"), width - LABEL_WIDTH, "mem", self.glyphs),
+                    *labelled_meter(row.number("mem"), width - LABEL_WIDTH, "mem", self.glyphs),
                 ],
             ]
             reason_role = PROBLEM if row.role == PROBLEM else "soft"

@@ -107,7 +107,7 @@ class ServiceTable(Table[DaemonRow]):
 
     def _status_cell(self, service: DaemonRow, context: CellContext, cells: int) -> Line:
         text = shorten_reason(self._status_text(service, context.now), cells, context.glyphs.ellipsis)
-        return [(text, "text" if service.has_trouble else "soft")]
+        return [(text, "text" if service.has_problem else "soft")]
 
     def _build_columns(self) -> list[Column[DaemonRow]]:
         """Returns the columns of `qd view services` in the console's order, with kind, ports and image shown."""

@@ -57,7 +57,7 @@ def test_events_wait_for_related_reports_and_only_the_latest_outage_counts(rows,
 
 def test_outage_has_the_shortest_downtime_and_the_age_of_the_first_boot():
     found = failures_for_alerts([first_boot(1, 50), event(2, 20, down_ms=9)], 0, everybody_here=True)
-    assert {(row.figure("down_ms"), row.age_ms(0)) for row in found} == {(1, 50_000)}
+    assert {(row.number("down_ms"), row.age_ms(0)) for row in found} == {(1, 50_000)}
 
 
 @pytest.mark.parametrize(

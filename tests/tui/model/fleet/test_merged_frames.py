@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from agent.views.fleet import Fleet
 from agent.views.status import fleet_problems, gap_notes, verdict
-from agent.views.status_lines import reject_text
+from agent.views.status_lines import counter_warnings
 from tui.model.fleet.merged_frames import FrameMerger
 from tui.model.fleet.merged_rows import MeshFailure
 
@@ -183,5 +183,5 @@ def test_notice_about_a_counter_names_the_agent_that_counted():
     screen = Screen()
     screen.merger.add("shop", full("shop", me=host("shop", 3), counters={"commit_failed": 10}), 0.0)
     screen.states()
-    [(text, _)] = reject_text(screen.fleet.counters, screen.fleet.counted_by)
+    [(text, _)] = counter_warnings(screen.fleet.counters, screen.fleet.counted_by)
     assert text == "10 writes to disk failed on web-3"

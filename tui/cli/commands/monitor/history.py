@@ -142,7 +142,7 @@ def service_document(target: Target, response: ServiceHistory) -> dict[str, obje
 def host_document(target: Target, response: History) -> dict[str, object]:
     """Returns the `--json` output for a host: one sample per interval, with the interval's end as its time."""
     from agent.core.host_metrics import HOST_METRICS, metric_fields
-    from agent.views.graph import read_figure, read_shares
+    from agent.views.graph import read_metric, read_shares
 
     series = response["course"]
     columns = {
@@ -153,7 +153,7 @@ def host_document(target: Target, response: History) -> dict[str, object]:
         "disk": read_shares(series.get("disk")),
     }
     count = min(map(len, columns.values()))
-    metrics = [read_figure(series, metric) for metric in HOST_METRICS]
+    metrics = [read_metric(series, metric) for metric in HOST_METRICS]
     step_ms = (series["to_ms"] - series["from_ms"]) / max(1, count)
 
     samples = []

@@ -31,7 +31,7 @@ from agent.views.status import (
     plain_sentence,
     verdict,
 )
-from agent.views.status_lines import out_of_reach
+from agent.views.status_lines import no_host_reachable_notice
 from discovery.errors import LinkClosed, QuarterdeckError, Unreachable
 from discovery.levels import level_of
 from tui.cli.common import is_terminal, print_json, print_text, run_async, scoped
@@ -111,7 +111,7 @@ async def read_status(scope: Scope) -> Status:
 
     for_scripts = scope.json or not is_terminal(sys.stdout)
     problems = fleet_problems(fleet, meshes, time.time() * 1000, for_scripts=for_scripts)
-    isolation = out_of_reach(fleet)
+    isolation = no_host_reachable_notice(fleet)
     if isolation:
         # This machine is cut off from the hosts, so that one line replaces the others. JSON still lists each host.
         host_problems = [problem for problem in problems if problem.view == "fleet"] if scope.json else []
