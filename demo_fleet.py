@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Starts a real fleet on this host and opens the console on it, or runs headless, or checks the fleet's promises.
+"""Starts a real fleet on this host and opens the console on it, or runs headless, or tests the fleet end to end.
 
 python demo_fleet.py [--fleet "alpha=gateway:1,broker:2 beta=…"] [--showcase] [--home DIR] [--headless] [--json]
 [--check] [--for SECONDS]

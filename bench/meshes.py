@@ -39,7 +39,7 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
 
 @asynccontextmanager
 async def booted(plan: str) -> AsyncIterator[Fleet]:
-    fleet = Fleet.under(parse_plan(plan), None, lambda line: None)
+    fleet = Fleet.in_home(parse_plan(plan), None, lambda line: None)
     try:
         await fleet.boot()
         yield fleet

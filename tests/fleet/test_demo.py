@@ -160,7 +160,7 @@ def test_stale_node_ends_the_boot_with_status_six_and_its_name(tmp_path: Path, m
     import agent.process.build_id
 
     async def booted() -> None:
-        fleet = Fleet.under(parse_plan("alpha=broker:1"), str(tmp_path / "home"), lambda line: None)
+        fleet = Fleet.in_home(parse_plan("alpha=broker:1"), str(tmp_path / "home"), lambda line: None)
         try:
             await fleet.boot()
         finally:

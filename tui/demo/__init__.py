@@ -1,2 +1,5 @@
-"""The demo: a fleet of real agents on this host, and checks of its promises. Imports nothing, because `venv_bootstrap` runs
-under a Python without the packages."""
+"""The demo: a fleet of real agents on this host, and end-to-end tests that run on that fleet.
+
+The *showcase* is the demo's default fleet of sample hosts, with services and a scripted incident. This module imports
+nothing, because `venv_bootstrap` must run before the dependencies are installed.
+"""

@@ -1,4 +1,4 @@
-"""The showcase's workload and incident, set up by ordinary signed operations.
+"""Sets up the demo's sample services with ordinary signed operations, and causes a recurring incident.
 
 A typo in its configuration crashes `payments` on web-1. The check `checkout` then fails, and the mesh notifies a webhook
 that this process serves. The typo is fixed after a while, and comes back later.
@@ -30,13 +30,15 @@ from tui.ops.store_value import store_value
 logger = logging.getLogger(__name__)
 
 CONTACT = "phone"
-COPIES = 3
+ARTIFACT_COPIES = 3
 TIMEOUT_S = 60.0
 FIRST_INCIDENT_S = 8.0
 BROKEN_S = 290.0
-"""Ends just before the supervisor retries the crash-looping service."""
+"""Duration of the incident. The typo is fixed just before the supervisor retries the crash-looping service."""
 HEALTHY_S = 180.0
+MISSPELLED_SETTING = "curency"
 SERVERS = ("proxy", "shop", "payments", "database", "files", "cache")
+"""The sample services that listen on a port."""
 SPEC_HEADER = f"""# Demo hosts run only these sample programs:
 # {", ".join(WORKLOADS)}.
 # Try another `count` or `on`.
@@ -131,7 +133,7 @@ every = "10s"
 
 
 class WebhookBody(msgspec.Struct):
-    """The used fields of a notification to a `json://` contact."""
+    """The fields that the demo reads from the JSON body of a webhook notification."""
 
     title: str
     message: str
@@ -143,7 +145,10 @@ def _require_success(outcome: OpResult) -> None:
 
 
 class DemoActivity:
-    """Plays the showcase on its booted fleet. Notifications and setup errors go to the tour and to stderr."""
+    """Runs the sample services and the scripted incident on a booted fleet.
+
+    Notifications and setup errors are shown in the console's tour panel and on stderr.
+    """
 
     def __init__(self, fleet: Fleet, signer: Signer, tour: Tour) -> None:
         self._fleet = fleet
@@ -154,16 +159,18 @@ class DemoActivity:
     async def run(self) -> None:
         """Sets up the meshes, then repeats the incident until cancelled."""
         self._configure_payments(VALID_SETTING)
-        webhook = await asyncio.start_server(self._receive, LOOPBACK, 0)
+        webhook = await asyncio.start_server(self._handle_webhook, LOOPBACK, 0)
         try:
-            url = f"json://{LOOPBACK}:{webhook.sockets[0].getsockname()[1]}/"
+            _, port = webhook.sockets[0].getsockname()
+            url = f"json://{LOOPBACK}:{port}/"
             steps = [self._apply_spec(mesh) for mesh in SPECS]
             steps += [self._add_contact(mesh, url) for mesh in SPECS]
             await asyncio.gather(*map(self._report_errors, steps))
             await self._report_errors(self._store_prices())
+
             await asyncio.sleep(FIRST_INCIDENT_S)
             while True:
-                self._configure_payments("curency")
+                self._configure_payments(MISSPELLED_SETTING)
                 await asyncio.sleep(BROKEN_S)
                 self._configure_payments(VALID_SETTING)
                 await asyncio.sleep(HEALTHY_S)
@@ -174,8 +181,8 @@ class DemoActivity:
         folder = HostState(self._fleet.home.node_dir("prod", "web-1")).folder
         (folder / "payments.conf").write_text(f"{setting} = EUR\n")
 
-    async def _receive(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Accepts one notification, as a webhook does."""
+    async def _handle_webhook(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Handles one HTTP request to the demo's webhook, and shows the notification in its body."""
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 head = await reader.readuntil(b"\r\n\r\n")
@@ -192,17 +199,18 @@ class DemoActivity:
 
     def _show(self, notice: Notice) -> None:
         self._tour.add_notice(notice)
-        self._fleet.tell(f"{notice.source}: {notice.title}")
+        self._fleet.print_line(f"{notice.source}: {notice.title}")
 
     async def _report_errors(self, work: Awaitable[None]) -> None:
         try:
             await work
         except (QuarterdeckError, OSError) as error:
+            logger.debug("a setup step failed: %s", type(error).__name__)
             self._show(Notice("Demo setup failed", str(error), "Quit and start the demo again."))
 
     def _client(self, mesh: str) -> Client:
         for node in self._fleet.nodes:
-            if node.mesh == mesh and node.running() and node.client is not None:
+            if node.mesh == mesh and node.is_running() and node.client is not None:
                 return node.client
         raise Unreachable(f"mesh {mesh}: no node is running")
 
@@ -221,12 +229,12 @@ class DemoActivity:
         )
 
     async def _store_prices(self) -> None:
-        """Stores a replicated file, so that the Chains view and the operations on copies have a subject."""
+        """Uploads a replicated sample file, so that the user can try the Chains view and the operations on replicas."""
         path = self._fleet.home.state / "prices.csv"
         path.write_text("".join(f"{article},{article * 7 % 90}.50\n" for article in range(2000)))
         source = UploadSource(path)
         try:
             source.compute_hash()
-            await put_artifact(self._client("prod"), self._signer, source, path.name, COPIES)
+            await put_artifact(self._client("prod"), self._signer, source, path.name, ARTIFACT_COPIES)
         finally:
             source.close()

@@ -1,7 +1,6 @@
-"""A fleet of real agents on loopback: started together, watched until all nodes see each other, and ended without
-leftovers.
+"""Starts a fleet of real agents on loopback, waits until they have joined their meshes, and stops them again.
 
-Every node has a pipe to this process and leaves when the pipe closes, so no node outlives the demo.
+Each agent exits when its pipe to this process closes, so no agent outlives the demo.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -36,24 +35,26 @@ from agent.process.home.spawn import (
     start_node,
 )
 from agent.programs.supervisor.orphans import end_daemons, end_orphans
-from discovery.error_log import log_and_continue
+from discovery.error_log import log_and_continue, log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError
 from discovery.identity import check_kind, check_mesh
 from discovery.wording import counted
+from tui.demo.janitor import Janitor
 from tui.demo.network_cuts import cuts_file
 from tui.demo.sample_hosts import HOSTS, OPERATOR
 
 if TYPE_CHECKING:
     from agent.process.nursery import ForkedProcess, Nursery
-    from tui.client.client import Client
+    from tui.client.client import Client, PrintLine
 
 logger = logging.getLogger(__name__)
 
 DEFAULT_FLEET = "alpha=gateway:1,broker:2,compute:2 beta=gateway:1,broker:3 gamma=console:1"
 ISOLATED = "tui.demo.machines:isolate"
 SIMULATED = "tui.demo.machines:simulate"
+"""Value of the agent's option `--machine` that replaces the real host with a simulated one."""
 AGENT_MODULES = ("pkgutil", "concurrent.futures.thread", "encodings.idna", "tui.demo.machines")
-"""Modules that load once before the fork, instead of later in each agent."""
+"""Modules that are imported once before the agents are forked, instead of separately in each agent."""
 SHOWCASE_MODULES = (
     *AGENT_MODULES,
     "agent.alerts.wiring.alert_loop",
@@ -64,87 +65,80 @@ SHOWCASE_MODULES = (
 MAX_NODES = 200
 LOOPBACK = "127.0.0.1"
 PORTS = range(20_000, 32_000)
-"""Below the range from which the system assigns ports."""
+"""Ports for the demo's agents and services. They are below the kernel's range of ephemeral ports."""
+ATTEMPTS_PER_PORT = 50
 MAX_JOINS = 8
-BOOT_LIMIT_S = 30.0
-BOOT_LIMIT_PER_NODE_S = 1.0
-LOOK_EVERY_S = 0.05
-REAP_EVERY_S = 0.2
-GOODBYE_LIMIT_S = 3.0
-SETTLED = frozenset({"alive", "degraded"})
+"""Maximum number of `--join` addresses that an agent is started with."""
+BOOT_TIMEOUT_S = 30.0
+BOOT_TIMEOUT_PER_NODE_S = 1.0
+POLL_INTERVAL_S = 0.05
+REAP_INTERVAL_S = 0.2
+EXTERNAL_EXIT_TIMEOUT_S = 0.5
+READY_STATES = frozenset({"alive", "degraded"})
+"""States of a node that has joined its mesh and is in normal operation."""
 
 Plan = list[tuple[str, list[tuple[str, int]]]]
-"""Meshes in order, each with its (kind, count) in order."""
-Tell = Callable[[str], None]
-
-JANITOR = """trap '' INT TERM HUP
-while read -r pid; do pids="$pids $pid"; done
-for p in $pids; do kill -CONT "$p"; done 2>/dev/null
-sleep 3
-for p in $pids; do kill -KILL "$p"; done 2>/dev/null
-for f in "$1"/state/*/*/daemons/*/run.json; do
-  run=$(sed -n 's/.*"id":"\\([^"]*\\)".*/\\1/p' "$f")
-  [ -n "$run" ] || continue
-  for e in $(grep -lF "QD_DAEMON_RUN=$run" /proc/[0-9]*/environ); do
-    p=${e#/proc/}
-    kill -KILL "${p%/environ}"
-  done
-done 2>/dev/null
-rm -rf -- "$1"
-"""
-"""Waits until its stdin closes. If the demo was killed, it cleans up."""
+"""The nodes to start, as a list of (mesh name, [(node kind, count), …])."""
 
 
 class StaleFleet(QuarterdeckError):
-    """Raised when nodes don't run the code on disk: a check of them would prove nothing."""
+    """Raised if an agent's build differs from the code on disk, which would make test results meaningless."""
 
 
 def parse_plan(text: str) -> Plan:
-    """Parses a plan such as `alpha=gateway:1,broker:2 beta=…`. LocalError says what is wrong with it."""
+    """Parses a value of `--fleet`, such as `alpha=gateway:1,broker:2 beta=…`. Raises LocalError if it is invalid."""
     plan: Plan = []
-    for part in text.split():
-        mesh, equals, kinds = part.partition("=")
+    for mesh_text in text.split():
+        mesh, equals, kinds = mesh_text.partition("=")
         if not equals or not kinds:
-            raise LocalError(f"fleet {part!r}: invalid mesh; use the form alpha=gateway:1,broker:2")
+            raise LocalError(f"fleet {mesh_text!r}: invalid mesh; use the form alpha=gateway:1,broker:2")
         check_mesh(mesh)
         if mesh in (name for name, _ in plan):
             raise LocalError(f"fleet: mesh {mesh} is listed twice; remove one")
-        counted = []
-        for item in kinds.split(","):
-            found = re.fullmatch(r"([^:]+):([0-9]{1,3})", item, re.ASCII)
-            if found is None or not int(found[2]):
-                raise LocalError(f"fleet {item!r}: not a kind and count; use the form broker:2")
-            counted.append((check_kind(found[1]), int(found[2])))
-        plan.append((mesh, counted))
-    total = sum(count for _, kinds in plan for _, count in kinds)
+        plan.append((mesh, [_parse_kind_and_count(item) for item in kinds.split(",")]))
+
+    total = _count_nodes(plan)
     if not 1 <= total <= MAX_NODES:
         raise LocalError(f"fleet of {total} nodes; 1 to {MAX_NODES} can be booted")
     return plan
 
 
+def _parse_kind_and_count(text: str) -> tuple[str, int]:
+    match = re.fullmatch(r"(?P<kind>[^:]+):(?P<count>[0-9]{1,3})", text, re.ASCII)
+    if match is None or int(match["count"]) == 0:
+        raise LocalError(f"fleet {text!r}: not a kind and count; use the form broker:2")
+    return check_kind(match["kind"]), int(match["count"])
+
+
+def _count_nodes(plan: Plan) -> int:
+    return sum(count for _, kinds in plan for _, count in kinds)
+
+
 @dataclass(eq=False)
 class FleetNode:
-    """One node of the fleet: its slot, port, process, and what it reports."""
+    """One agent of the demo fleet, with its process and the demo's connection to it."""
 
-    seat: NodeSlot
+    slot: NodeSlot
     port: int
     process: subprocess.Popen[bytes] | ForkedProcess | None = None
     entry: RunEntry | None = None
+    """The contents of the agent's run file (name, id and address). None until the agent has written that file."""
     client: Client | None = None
-    fresh: bool | None = None
-    ended: bool = False
+    is_fresh: bool | None = None
+    """True if the agent's build matches the code on disk. None until that has been checked."""
+    is_exit_reported: bool = False
 
     @property
     def mesh(self) -> str:
-        return self.seat.mesh
+        return self.slot.mesh
 
     @property
     def kind(self) -> str:
-        return self.seat.kind
+        return self.slot.kind
 
     @property
     def name(self) -> str:
-        return self.entry.name if self.entry else self.seat.node
+        return self.entry.name if self.entry else self.slot.node
 
     @property
     def id(self) -> str:
@@ -156,155 +150,182 @@ class FleetNode:
 
     @property
     def build(self) -> str:
-        """Returns the build that the node reported."""
+        """The build id that the agent reported. Empty if the demo has no connection to the agent."""
         return str(self.client.hello.get("build") or "") if self.client else ""
 
-    def running(self) -> bool:
+    @property
+    def exit_status(self) -> int | None:
+        return self.process.returncode if self.process else None
+
+    def is_running(self) -> bool:
         return self.process is not None and self.process.poll() is None
 
 
 @dataclass
 class Fleet:
-    """A fleet for a block of code: `boot`, use `nodes`, `stop`. `stop` may be called at any time."""
+    """A set of local agents that start and stop together. `stop` is safe at any time, even during `boot`."""
 
     plan: Plan
     home: Home
-    made_home: bool
-    tell: Tell
+    has_temporary_home: bool
+    print_line: PrintLine
     nodes: list[FleetNode] = field(default_factory=list)
     machine: str | None = None
-    """The agents' option `--machine`. None starts ordinary agents, which scripts that use `--headless` rely on."""
+    """Value of the agents' option `--machine`. None starts ordinary agents, as scripts that use `--headless` expect."""
     slots: Sequence[NodeSlot] = ()
-    """Named nodes. Without them, the nodes of the plan get generated names."""
+    """The mesh, kind and name of each node. If empty, the nodes of `plan` get generated names."""
     ready_ms: int | None = None
+    """Time that `boot` needed until all nodes had joined their meshes."""
     build: str = ""
-    _janitor: subprocess.Popen[bytes] | None = None
+    _janitor: Janitor | None = None
     _reaper: asyncio.Task[None] | None = None
     _nursery: Nursery | None = None
 
     @classmethod
-    def under(cls, plan: Plan, home: str | None, tell: Tell) -> Fleet:
-        """Returns a fleet in `home`, or in a temporary one that is removed at the end."""
+    def in_home(cls, plan: Plan, home: str | None, print_line: PrintLine) -> Fleet:
+        """Returns a fleet that stores its files in the folder `home`, or in a temporary folder if `home` is None."""
         root = home or tempfile.mkdtemp(prefix="qd-demo-")
-        return cls(plan, Home.open(root), home is None, tell)
+        return cls(plan, Home.open(root), home is None, print_line)
 
     @classmethod
-    def showcase(cls, home: str | None, tell: Tell) -> Fleet:
+    def showcase(cls, home: str | None, print_line: PrintLine) -> Fleet:
         """Returns the fleet of sample hosts."""
         plan: dict[str, list[tuple[str, int]]] = {}
         for host in HOSTS:
             plan.setdefault(host.mesh, []).append((host.kind, 1))
-        fleet = cls.under(list(plan.items()), home, tell)
+        fleet = cls.in_home(list(plan.items()), home, print_line)
         fleet.machine = SIMULATED
         fleet.slots = [NodeSlot(host.mesh, host.kind, host.name, host.name) for host in HOSTS]
         return fleet
 
     @property
     def console_mesh(self) -> str:
-        """Returns the mesh that the console joins: that of the first console node, or else the first one."""
-        return next((node.mesh for node in self.nodes if node.kind == "console"), self.plan[0][0])
+        """The mesh that the console joins: the mesh of the first console node, or else the plan's first mesh."""
+        return next((node.mesh for node in self.nodes if node.kind == "console"), self.meshes[0])
+
+    @property
+    def meshes(self) -> list[str]:
+        return [mesh for mesh, _ in self.plan]
+
+    def nodes_in(self, mesh: str) -> list[FleetNode]:
+        return [node for node in self.nodes if node.mesh == mesh]
+
+    async def connect(self, node: FleetNode) -> Client:
+        """Returns the client of a started node, and opens a new connection if necessary."""
+        from tui.client.connect import BUSY_TIMEOUT_S, attach_entry
+
+        if node.client is None or node.client.closed:
+            assert node.entry is not None
+            node.client = await attach_entry(self.home, node.entry, timeout_s=BUSY_TIMEOUT_S)
+        return node.client
 
     async def boot(self, preload: Sequence[str] = ()) -> None:
-        """Starts every node and returns when all nodes of each mesh see each other. StaleFleet if one runs old code.
+        """Starts all nodes, and waits until each node lists all members of its mesh.
 
-        The modules in `preload` are imported while the agents' code loads in another process.
-        LocalError when a mesh or a node can't be made; QuarterdeckError names a node that failed or is late.
+        The modules in `preload` are imported while another process loads the agents' code.
+
+        Raises LocalError if a mesh or node can't be created, StaleFleet if a node runs outdated code, and
+        QuarterdeckError if a node exits or doesn't join in time.
         """
-        began = time.monotonic()
-        self._watch_over()
-        with contextlib.suppress(OSError):
+        started_at = time.monotonic()
+        if self.has_temporary_home:
+            self._janitor = Janitor(str(self.home.root))
+        with log_and_ignore(logger, "starting the fork server", OSError):
             self._nursery = nursery(self.home, SHOWCASE_MODULES if self.slots else AGENT_MODULES)
-        for mesh, _ in self.plan:
+
+        for mesh in self.meshes:
             create_mesh(self.home, mesh, OPERATOR if self.slots else "")
         cuts_file(self.home).unlink(missing_ok=True)  # a demo that was killed may have left cuts
-        self._seat()
+        self._create_nodes()
         meshes = "1 mesh" if len(self.plan) == 1 else f"{len(self.plan)} meshes"
-        self.tell(f"booting {counted(len(self.nodes), 'node')} in {meshes} under {self.home.root}")
+        self.print_line(f"booting {counted(len(self.nodes), 'node')} in {meshes} under {self.home.root}")
         for module in ("tui.client.client", *preload):
             importlib.import_module(module)
 
         for node in self.nodes:
-            self._start(node, among=self._nursery)
+            self._start(node, fork_server=self._nursery)
         await asyncio.sleep(0)
-        timeout_s = BOOT_LIMIT_S + BOOT_LIMIT_PER_NODE_S * len(self.nodes)
+        timeout_s = BOOT_TIMEOUT_S + BOOT_TIMEOUT_PER_NODE_S * len(self.nodes)
         try:
             async with asyncio.timeout(timeout_s):
-                await self._until_seen()
+                await self._wait_until_converged()
         except TimeoutError:
             raise QuarterdeckError(
-                f"demo: {await self._who_is_missing()} after {timeout_s:g} s; {self._logs()}"
+                f"demo: {await self._describe_boot_problem()} after {timeout_s:g} s; {self._log_advice()}"
             ) from None
-        self.ready_ms = round((time.monotonic() - began) * 1000)
+
+        self.ready_ms = round((time.monotonic() - started_at) * 1000)
         self._reaper = asyncio.create_task(self._reap())
-        self.gate()
-        self.tell(
+        self._verify_builds()
+        self.print_line(
             f"{counted(len(self.nodes), 'node')} see each other after {self.ready_ms / 1000:.1f} s, build {self.build} fresh"
         )
 
     async def add(self, mesh: str, kind: str) -> FleetNode:
-        """Starts one more node and returns when every node of its mesh, the new one too, shows it as settled.
+        """Starts one more node, and waits until all running nodes of its mesh list it as ready.
 
-        QuarterdeckError names the node if it ends before that or takes too long.
+        Raises QuarterdeckError if the node exits or doesn't join in time.
         """
         node = FleetNode(numbered_slot(self.home, mesh, kind), next(free_ports(1)))
-        first = next((k for k, n in enumerate(self.nodes) if n.mesh == mesh), len(self.nodes))
-        self.nodes.insert(first, node)
+        peers = self.nodes_in(mesh)
+        position = self.nodes.index(peers[0]) if peers else len(self.nodes)
+        self.nodes.insert(position, node)
         self._start(node)
+
         try:
-            async with asyncio.timeout(BOOT_LIMIT_S):
-                while node.entry is None:
-                    if not node.running():
-                        why = last_log_line(node.seat.log_file(self.home)) or "nothing was logged"
-                        raise QuarterdeckError(
-                            f"demo: {node.name} exited while booting: {why}; {self._logs()}"
-                        )
-                    node.entry = next((e for e in self.home.running() if e.pid == node.pid), None)
-                    await asyncio.sleep(LOOK_EVERY_S)
-                for other in self.nodes:
-                    if other.mesh == mesh and other.running():
-                        await self._shows(other, node)
+            async with asyncio.timeout(BOOT_TIMEOUT_S):
+                await self._wait_for_run_file(node)
+                for observer in self.nodes:
+                    if observer.mesh == mesh and observer.is_running():
+                        await self._wait_until_listed(observer, [node])
         except TimeoutError:
-            raise QuarterdeckError(f"demo: {node.name} has not appeared after {BOOT_LIMIT_S:g} s") from None
-        node.fresh = node.build == self.build
+            raise QuarterdeckError(f"demo: {node.name} has not appeared after {BOOT_TIMEOUT_S:g} s") from None
+        node.is_fresh = node.build == self.build
         return node
 
-    def lose(self, node: FleetNode) -> None:
-        """Kills a node, like a power cut."""
-        if node.running():
+    async def _wait_for_run_file(self, node: FleetNode) -> None:
+        while node.entry is None:
+            if not node.is_running():
+                raise self._boot_error(node, "nothing was logged")
+            node.entry = next((entry for entry in self.home.running() if entry.pid == node.pid), None)
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    def _boot_error(self, node: FleetNode, default_reason: str) -> QuarterdeckError:
+        """Returns the error for a node that exited while booting, with the node's last log line as the reason."""
+        reason = last_log_line(node.slot.log_file(self.home)) or default_reason
+        return QuarterdeckError(f"demo: {node.name} exited while booting: {reason}; {self._log_advice()}")
+
+    def kill(self, node: FleetNode) -> None:
+        """Kills a node with SIGKILL, to simulate a power failure."""
+        if node.is_running():
             assert node.process is not None
             node.process.kill()
 
-    def bring_back(self, node: FleetNode) -> None:
-        """Restarts a node that has ended, with the same identity. Does nothing if somebody else has restarted it."""
-        if node.running() or node.name in {entry.name for entry in self.home.running()}:
+    def restart(self, node: FleetNode) -> None:
+        """Starts an exited node again with the same identity, unless another process has already done so."""
+        if node.is_running() or node.name in {entry.name for entry in self.home.running()}:
+            logger.debug("node %s: not restarted, because it is running", node.name)
             return
-        node.client, node.ended = None, False
+        node.client = None
+        node.is_exit_reported = False
         self._start(node)
 
-    async def _shows(self, viewer: FleetNode, node: FleetNode) -> None:
-        while True:
-            if not await self._missing_from(viewer, [node]):
-                return
-            await asyncio.sleep(LOOK_EVERY_S)
-
-    def gate(self) -> None:
-        """Checks that every running node has the build on disk; else StaleFleet."""
+    def _verify_builds(self) -> None:
+        """Raises StaleFleet if the build of any running node differs from the code on disk."""
         from agent.process.build_id import fingerprint
 
         self.build = fingerprint()
+        stale = []
         for node in self.nodes:
-            node.fresh = node.build == self.build
-        stale = [
-            f"{n.name} runs {n.build or 'an unknown build'}"
-            for n in self.nodes
-            if n.running() and not n.fresh
-        ]
+            node.is_fresh = node.build == self.build
+            if node.is_running() and not node.is_fresh:
+                stale.append(f"{node.name} runs {node.build or 'an unknown build'}")
         if stale:
             raise StaleFleet(
                 f"demo: stale code: {', '.join(stale)}, the disk holds {self.build}; start it again"
             )
 
-    def document(self) -> dict[str, object]:
+    def to_json(self) -> dict[str, object]:
         """Returns the JSON document of `--headless --json`."""
         meshes: dict[str, dict[str, list[object]]] = {mesh: {"nodes": []} for mesh, _ in self.plan}
         for node in self.nodes:
@@ -316,207 +337,204 @@ class Fleet:
                     "pid": node.pid,
                     "addr": node.entry.addr if node.entry else None,
                     "build": node.build,
-                    "fresh": node.fresh,
+                    "fresh": node.is_fresh,
                 }
             )
         return {
             "home": str(self.home.root),
             "meshes": meshes,
             "build": self.build,
-            "fresh": all(node.fresh for node in self.nodes),
+            "fresh": all(node.is_fresh for node in self.nodes),
             "ready_ms": self.ready_ms,
         }
 
     async def stop(self) -> None:
-        """Ends every process of this home (SIGTERM, after GOODBYE_LIMIT_S SIGKILL) and removes a temporary home."""
+        """Stops all agents gracefully, kills any that don't exit in time, and deletes the fleet's folder if it is
+        temporary.
+        """
         if self._reaper is not None:
             self._reaper.cancel()
         try:
-            await asyncio.gather(*(_close(n.client) for n in self.nodes if n.client), return_exceptions=True)
-            await end_all([n.process for n in self.nodes if n.process is not None], self._strangers())
+            clients = [node.client for node in self.nodes if node.client]
+            await asyncio.gather(*map(_close, clients), return_exceptions=True)
+            children = [node.process for node in self.nodes if node.process is not None]
+            await _stop_agents(children, self._external_agents())
         finally:
-            self.sweep()
+            self._clean_up()
 
-    def sweep(self) -> None:
-        """Removes what may be left, without waiting: used when the event loop has ended."""
+    def _clean_up(self) -> None:
+        """Kills the remaining agents, daemons and helper processes, and deletes the fleet's folder if it is temporary."""
         for node in self.nodes:
             if node.process is not None and node.process.poll() is None:
                 node.process.kill()
                 node.process.wait()
-        if self.made_home:
+
+        if self.has_temporary_home:
             end_orphans(self.home.state)
         else:
-            end_daemons(self.home.node_dir(node.mesh, node.seat.node) / "daemons" for node in self.nodes)
-        if self.made_home and self.home.root is not None:
+            end_daemons(self.home.node_dir(node.mesh, node.slot.node) / "daemons" for node in self.nodes)
+        if self.has_temporary_home and self.home.root is not None:
             shutil.rmtree(self.home.root, ignore_errors=True)
+
         if self._janitor is not None:
-            self._janitor.kill()
-            self._janitor.wait()
-            if self._janitor.stdin is not None:
-                with contextlib.suppress(OSError):
-                    self._janitor.stdin.close()
+            self._janitor.cancel()
             self._janitor = None
         if self._nursery is not None:
             self._nursery.close()
             self._nursery = None
 
-    def _watch_over(self) -> None:
-        """Starts the process that cleans up a temporary home if the demo is killed."""
-        if self.made_home:
-            self._janitor = subprocess.Popen(
-                ["/bin/sh", "-c", JANITOR, "qd-demo-janitor", str(self.home.root)],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-                start_new_session=True,
-                cwd="/",
-            )
-
-    def _seat(self) -> None:
-        """Gives every node its slot and its port, in the order of the plan."""
-        ports = free_ports(sum(count for _, kinds in self.plan for _, count in kinds))
+    def _create_nodes(self) -> None:
+        """Fills `nodes` from the plan, and assigns a state folder and a port to each node."""
+        ports = free_ports(_count_nodes(self.plan))
         if self.slots:
             self.nodes = [FleetNode(slot, next(ports)) for slot in self.slots]
             return
-        busy = {entry.name for entry in self.home.running()}
+
+        used_names = {entry.name for entry in self.home.running()}
         for mesh, kinds in self.plan:
             for kind, count in kinds:
-                old = [seat for seat in numbered_slots(self.home, mesh, kind) if seat.node not in busy]
+                # With `--home`, the nodes of an earlier run are started again.
+                reusable = [
+                    slot for slot in numbered_slots(self.home, mesh, kind) if slot.node not in used_names
+                ]
                 for _ in range(count):
-                    seat = old.pop(0) if old else numbered_slot(self.home, mesh, kind)
-                    busy.add(seat.node)
-                    self.nodes.append(FleetNode(seat, next(ports)))
+                    slot = reusable.pop(0) if reusable else numbered_slot(self.home, mesh, kind)
+                    used_names.add(slot.node)
+                    self.nodes.append(FleetNode(slot, next(ports)))
 
-    def _start(self, node: FleetNode, *, among: Nursery | None = None) -> None:
-        """Starts one node. It greets the others of its mesh, so the last one finds all."""
-        joins = [f"{LOOPBACK}:{n.port}" for n in self.nodes if n.mesh == node.mesh and n is not node][
-            :MAX_JOINS
-        ]
-        args = [*node.seat.argv(), "--bind", LOOPBACK, "--port", str(node.port), "--no-mdns"]
+    def _start(self, node: FleetNode, *, fork_server: Nursery | None = None) -> None:
+        """Starts a node's agent, by forking it from `fork_server` if possible."""
+        args = [*node.slot.argv(), "--bind", LOOPBACK, "--port", str(node.port), "--no-mdns"]
         if self.machine is not None:
             args += ["--machine", self.machine]
-        for join in joins:
-            args += ["--join", join]
-        log = node.seat.log_file(self.home)
+        # Each node contacts its peers at start-up, so the last node to start connects them all.
+        peers = [peer for peer in self.nodes_in(node.mesh) if peer is not node]
+        for peer in peers[:MAX_JOINS]:
+            args += ["--join", f"{LOOPBACK}:{peer.port}"]
+
+        log = node.slot.log_file(self.home)
         node.process = None
-        if among is not None:
-            with contextlib.suppress(OSError):
-                node.process = start_forked(among, self.home, args, log)
+        if fork_server is not None:
+            with log_and_ignore(logger, "forking an agent", OSError):
+                node.process = start_forked(fork_server, self.home, args, log)
         if node.process is None:
             node.process = start_node(self.home, args, log, goodbye_pipe=True)
-        if self._janitor is not None and self._janitor.stdin is not None:
-            with contextlib.suppress(OSError):
-                self._janitor.stdin.write(f"{node.process.pid}\n".encode())
-                self._janitor.stdin.flush()
+        if self._janitor is not None:
+            self._janitor.add_process(node.process.pid)
 
-    async def _until_seen(self) -> None:
-        """Waits until every node is up and sees all of its mesh."""
-        reported = 0
-        waiting = set(self.nodes)
-        watching: dict[FleetNode, asyncio.Task[None]] = {}
+    async def _wait_until_converged(self) -> None:
+        """Waits until every node has started and lists all members of its mesh. Prints the progress."""
+        reported_count = 0
+        starting = set(self.nodes)
+        watchers: list[asyncio.Task[None]] = []
         try:
-            while waiting or not all(task.done() for task in watching.values()):
-                entries = {entry.pid: entry for entry in self.home.running()} if waiting else {}
-                for node in list(waiting):
-                    node.entry = entries.get(node.pid)
-                    if node.entry is not None:
-                        waiting.discard(node)
-                        watching[node] = asyncio.create_task(self._sees_all(node, waiting))
-                for node in self.nodes:
-                    if not node.running():
-                        code = node.process.returncode if node.process else None
-                        why = last_log_line(node.seat.log_file(self.home)) or f"exit {code}"
-                        raise QuarterdeckError(
-                            f"demo: {node.name} exited while booting: {why}; {self._logs()}"
-                        )
-                up = len(self.nodes) - len(waiting)
-                if up != reported:
-                    reported = up
-                    self.tell(f"{up} of {len(self.nodes)} up")
-                await asyncio.sleep(LOOK_EVERY_S)
-            for task in watching.values():
-                await task
+            while starting or not all(watcher.done() for watcher in watchers):
+                for node in self._read_run_files(starting):
+                    starting.discard(node)
+                    watchers.append(
+                        asyncio.create_task(self._wait_until_listed(node, self.nodes_in(node.mesh)))
+                    )
+                self._require_all_running()
+
+                started_count = len(self.nodes) - len(starting)
+                if started_count != reported_count:
+                    reported_count = started_count
+                    self.print_line(f"{started_count} of {len(self.nodes)} up")
+                await asyncio.sleep(POLL_INTERVAL_S)
+            for watcher in watchers:
+                await watcher
         finally:
-            for task in watching.values():
-                task.cancel()
+            for watcher in watchers:
+                watcher.cancel()
 
-    async def _sees_all(self, node: FleetNode, waiting: set[FleetNode]) -> None:
-        """Returns when `node` shows every node of its mesh, itself included, as settled."""
-        others = [n for n in self.nodes if n.mesh == node.mesh]
+    def _read_run_files(self, nodes: set[FleetNode]) -> list[FleetNode]:
+        """Sets each node's `entry` from its agent's run file, and returns the nodes that have such a file."""
+        if not nodes:
+            return []
+        entries = {entry.pid: entry for entry in self.home.running()}
+        for node in nodes:
+            node.entry = entries.get(node.pid)
+        return [node for node in nodes if node.entry is not None]
+
+    def _require_all_running(self) -> None:
+        for node in self.nodes:
+            if not node.is_running():
+                raise self._boot_error(node, f"exit {node.exit_status}")
+
+    async def _wait_until_listed(self, observer: FleetNode, expected: list[FleetNode]) -> None:
+        """Waits until `observer` lists all `expected` nodes as ready."""
         while True:
-            if not any(n in waiting for n in others) and not await self._missing_from(node, others):
+            have_started = all(node.entry is not None for node in expected)
+            if have_started and not await self._missing_from(observer, expected):
                 return
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _missing_from(self, node: FleetNode, others: list[FleetNode]) -> list[FleetNode]:
-        """Returns those of `others` that `node` doesn't show as settled; all of them while it doesn't answer."""
-        from tui.client.connect import BUSY_TIMEOUT_S, attach_entry
-
+    async def _missing_from(self, observer: FleetNode, expected: list[FleetNode]) -> list[FleetNode]:
+        """Returns the `expected` nodes that `observer` doesn't list as ready, or all of them if the request fails."""
         try:
-            if node.client is None or node.client.closed:
-                assert node.entry is not None
-                node.client = await attach_entry(self.home, node.entry, timeout_s=BUSY_TIMEOUT_S)
-            states = {row.id: row.state for row in await node.client.nodes(node.mesh)}
-        except QuarterdeckError:
-            return others
-        return [n for n in others if states.get(n.id) not in SETTLED]
+            client = await self.connect(observer)
+            states = {row.id: row.state for row in await client.nodes(observer.mesh)}
+        except QuarterdeckError as error:
+            logger.debug("node %s: no member list yet (%s)", observer.name, type(error).__name__)
+            return expected
+        return [node for node in expected if states.get(node.id) not in READY_STATES]
 
-    async def _who_is_missing(self) -> str:
-        """Describes which node isn't seen by which others."""
+    async def _describe_boot_problem(self) -> str:
+        """Returns a message that names a node that hasn't started, or that is missing from a peer's member list."""
         for node in self.nodes:
             if node.entry is None:
                 return f"{node.name} is not up"
         for node in self.nodes:
-            others = [n for n in self.nodes if n.mesh == node.mesh]
-            if missing := await self._missing_from(node, others):
+            missing = await self._missing_from(node, self.nodes_in(node.mesh))
+            if missing:
                 return f"{node.name} does not see {missing[0].name}"
         return "the fleet is not ready"
 
-    def _logs(self) -> str:
-        """Returns where the logs are; nothing for a temporary home, which is removed."""
-        return "use --home to keep the logs" if self.made_home else f"see {self.home.state}"
+    def _log_advice(self) -> str:
+        """Returns advice for an error message: where the agents' logs are, or how to keep them after the demo."""
+        return "use --home to keep the logs" if self.has_temporary_home else f"see {self.home.state}"
 
     async def _reap(self) -> None:
-        """Reaps and reports nodes that end. A node isn't restarted, and the others go on."""
+        """Reaps exited agents and prints a line for each, until cancelled. Doesn't restart them."""
         while True:
             for node in self.nodes:
-                if not node.ended and not node.running():
-                    node.ended = True
-                    code = node.process.returncode if node.process else None
-                    self.tell(f"{node.name} exited ({_ending(code)})")
-            await asyncio.sleep(REAP_EVERY_S)
+                if not node.is_exit_reported and not node.is_running():
+                    node.is_exit_reported = True
+                    self.print_line(f"{node.name} exited ({_describe_exit(node.exit_status)})")
+            await asyncio.sleep(REAP_INTERVAL_S)
 
-    def _strangers(self) -> list[psutil.Process]:
-        """Returns nodes in a temporary home that somebody else started: their home is about to be removed."""
-        if not self.made_home:
+    def _external_agents(self) -> list[psutil.Process]:
+        """Returns the agents that run in the fleet's temporary folder, but weren't started by this class.
+
+        They must be stopped too, because the folder is about to be deleted.
+        """
+        if not self.has_temporary_home:
             return []
-        ours = {node.pid for node in self.nodes}
-        found = []
+        own_pids = {node.pid for node in self.nodes}
+        processes = []
         for entry in self.home.running():
-            if entry.pid not in ours:
+            if entry.pid not in own_pids:
                 with contextlib.suppress(psutil.Error):
-                    found.append(psutil.Process(entry.pid))
-        return found
+                    processes.append(psutil.Process(entry.pid))
+        return processes
 
 
-async def end_all(
-    processes: Sequence[subprocess.Popen[bytes] | ForkedProcess],
-    strangers: list[psutil.Process],
-    timeout_s: float = GOODBYE_LIMIT_S,
+async def _stop_agents(
+    children: Sequence[subprocess.Popen[bytes] | ForkedProcess], external: list[psutil.Process]
 ) -> None:
-    """Ends our children and `strangers` at the same time."""
+    """Stops the fleet's child processes and the `external` agents concurrently: by SIGTERM, then by SIGKILL."""
     from tui.client.console_node import end_processes
 
-    for stranger in strangers:
+    for process in external:
         for number in (signal.SIGTERM, signal.SIGCONT):
-            with contextlib.suppress(psutil.Error):
-                stranger.send_signal(number)
-    await end_processes(processes, timeout_s)
-    for stranger in strangers:
+            with log_and_ignore(logger, "signalling an agent", psutil.Error):
+                process.send_signal(number)
+    await end_processes(children)
+    for process in external:
+        with log_and_ignore(logger, "waiting for an agent to exit", psutil.Error):
+            process.wait(EXTERNAL_EXIT_TIMEOUT_S)
         with contextlib.suppress(psutil.Error):
-            stranger.wait(0.5)
-        with contextlib.suppress(psutil.Error):
-            stranger.kill()
+            process.kill()
 
 
 async def _close(client: Client) -> None:
@@ -524,7 +542,8 @@ async def _close(client: Client) -> None:
         await client.close()
 
 
-def _ending(code: int | None) -> str:
+def _describe_exit(code: int | None) -> str:
+    """Returns the name of the signal that killed a process, or else `exit CODE`."""
     if code is not None and code < 0:
         with contextlib.suppress(ValueError):
             return signal.Signals(-code).name
@@ -533,9 +552,9 @@ def _ending(code: int | None) -> str:
 
 def free_ports(count: int) -> Iterator[int]:
     """Yields `count` ports that are free for both UDP and TCP on loopback."""
-    taken: set[int] = set()
-    for _ in range(count * 50):
-        if len(taken) == count:
+    ports: set[int] = set()
+    for _ in range(count * ATTEMPTS_PER_PORT):
+        if len(ports) == count:
             break
         port = random.choice(PORTS)
         with (
@@ -545,9 +564,9 @@ def free_ports(count: int) -> Iterator[int]:
         ):
             tcp.bind((LOOPBACK, port))
             udp.bind((LOOPBACK, port))
-            taken.add(port)
-    if len(taken) < count:
+            ports.add(port)
+    if len(ports) < count:
         raise LocalError(
             f"demo: no {count} free ports between {PORTS.start} and {PORTS.stop}; stop the programs that use them"
         )
-    return iter(sorted(taken))
+    return iter(sorted(ports))

@@ -1,8 +1,7 @@
-"""The faults that a visitor can cause in the demo: frozen agents, and nodes or meshes that are cut off."""
+"""Fault injection for the demo: freezes agents, and disconnects nodes or meshes from the network."""
 
 from __future__ import annotations
 
-import contextlib
 import logging
 from collections.abc import Sequence
 
@@ -10,6 +9,7 @@ import psutil
 
 from agent.process.home import Home
 from agent.views.node_row import NodeRow
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError
 from tui.console.guide import GuideAction, Selection
 from tui.console.keymap import CARDS, Action
@@ -26,15 +26,18 @@ HEAL = Action("heal", ("+",), "heal", "Demo: continue all frozen agents, and und
 
 
 class Faults:
-    """Causes and heals faults. `console_filter` applies the cuts to the console's own connections."""
+    """Injects and removes faults. Each action returns a message for the user.
+
+    `console_filter` applies the simulated network partitions to the console's own connections.
+    """
 
     def __init__(self, home: Home, console_filter: CutFilter) -> None:
         self._home = home
         self._console_filter = console_filter
         self._frozen: dict[psutil.Process, str] = {}
-        """Node names by process. psutil never signals a process that has only reused the pid."""
+        """The node name of each suspended process. Unlike a plain pid, a `psutil.Process` is safe against pid reuse."""
         self._cut_nodes: dict[str, str] = {}
-        """Node names by id."""
+        """The name of each disconnected node, by node id."""
         self._cut_meshes: set[str] = set()
 
     def actions(self) -> list[GuideAction]:
@@ -55,7 +58,7 @@ class Faults:
     def freeze(self, selection: Selection) -> str:
         for process, node in self._agents(selection).items():
             logger.debug("freezing %s, process %d", node.name, process.pid)
-            with contextlib.suppress(psutil.NoSuchProcess):
+            with log_and_ignore(logger, "freezing an agent", psutil.NoSuchProcess):
                 process.suspend()
                 self._frozen[process] = node.name
         return f"froze {_names(selection.nodes)}: other nodes now get no answer"
@@ -84,7 +87,7 @@ class Faults:
     def clear(self) -> None:
         """Undoes all faults."""
         for process in self._frozen:
-            with contextlib.suppress(psutil.NoSuchProcess):
+            with log_and_ignore(logger, "resuming an agent", psutil.NoSuchProcess):
                 process.resume()
         self._frozen.clear()
         self._cut_nodes.clear()

@@ -1,4 +1,4 @@
-"""The machines that demo agents see in place of the visitor's. This module runs inside those agents.
+"""`Machine` implementations that hide the real host from demo agents. This module runs inside those agents.
 
 Agents of `--check` are isolated from systemd, container engines and the package manager. Agents of the showcase, and all
 agents behind the demo's console, are also simulated: whatever a command or spec names, they start only the sample
@@ -52,11 +52,11 @@ REBOOT = ["reboot-demo-host"]
 SHUTDOWN_DELAY_S = 0.5
 REBOOT_S = 3.0
 PASSED_VARIABLES = ("QD_DAEMON_RUN", "QD_NODE", "QD_NODE_NAME", "NOTIFY_SOCKET")
-"""The only variables that a request may set. Others, such as LD_PRELOAD or PYTHONPATH, could load code."""
+"""The only environment variables that a daemon or command may set. Others, such as LD_PRELOAD, could load code."""
 
 
 class IsolatedMachine(Machine):
-    """The visitor's machine without its services and containers, and with sample packages."""
+    """The real host, with its services and containers hidden and its packages replaced by sample data."""
 
     is_isolated = True
 
@@ -75,12 +75,13 @@ class IsolatedMachine(Machine):
         return f"sample {len(self._state.pending())}"
 
     def read(self, function: str, request: object) -> object | None:
-        match function.partition(":")[2]:
+        _, _, function_name = function.partition(":")
+        match function_name:
             case "read_state":
                 return PackageState(
                     stamp=self.package_stamp(),
                     manager="sample",
-                    packages=[Package(*each) for each in self._state.pending()],
+                    packages=[Package(*upgrade) for upgrade in self._state.pending()],
                     fetched_ms=wall_ms(),
                     reboot_needed=False,
                     marks_security=True,
@@ -95,7 +96,7 @@ class IsolatedMachine(Machine):
 
 
 class SimulatedMachine(IsolatedMachine):
-    """A small host of its own, which consists of the agent and its daemons."""
+    """A simulated host with sample disks, whose only processes are the agent and its daemons."""
 
     is_simulated = True
     sample_interval_s = 3.0  # so that charts have a shape within the first half minute
@@ -106,6 +107,7 @@ class SimulatedMachine(IsolatedMachine):
         self._usage = NodeUsage(state.node_folder)
         self.root = state.folder
         state.boot()
+
         mounts = self.root / MOUNTS
         mounts.parent.mkdir(parents=True, exist_ok=True)
         with mounts.open("w") as file:
@@ -113,6 +115,10 @@ class SimulatedMachine(IsolatedMachine):
                 file.write(f"{number} {number - 1} 0:{number} / {disk.mount} rw - ext4 {disk.device} rw\n")
 
     def program(self, requested: Program) -> Program:
+        """Returns the harmless program to run instead of `requested`: a sample service or the sample shell.
+
+        Only the agent's notification helper and its self-check run unchanged.
+        """
         argv = list(requested.words)
         is_own_helper = requested == Program(requested.words)  # daemons and commands have an environment
         self_check = [sys.executable, *sys.orig_argv[1:], "--self-check"]
@@ -121,6 +127,7 @@ class SimulatedMachine(IsolatedMachine):
         if is_own_helper and argv == REBOOT:
             self._reboot()
             argv = ["true"]
+
         if argv[0] in sample_service.WORKLOADS:
             argv = [sys.executable, "-I", "-S", sample_service.__file__, *argv]
         elif argv[: len(PATCH_PROGRAM)] == PATCH_PROGRAM:
@@ -128,6 +135,7 @@ class SimulatedMachine(IsolatedMachine):
         else:
             logger.debug("%s goes to the sample shell", argv[0])
             argv = shell_argv(self._state.node_folder, argv)
+
         passed = {name: value for name, value in (requested.env or {}).items() if name in PASSED_VARIABLES}
         return Program(argv, {**os.environ, **passed}, str(self._state.folder))
 
@@ -182,7 +190,7 @@ class SimulatedMachine(IsolatedMachine):
         return Vitals(
             cpu=permille(100 * usage.cores / CPU_ALLOWANCE),
             mem=permille(100 * usage.memory_bytes / (self._host.memory_mib << 20)),
-            disk=permille(100 * self._host.disks[0].used),
+            disk=permille(100 * self._host.disks[0].used_fraction),
             disk_budget=measured.disk_budget,
             fullest_disk=measured.fullest_disk,
             fullest_mount=measured.fullest_mount,
@@ -192,12 +200,14 @@ class SimulatedMachine(IsolatedMachine):
 
 
 def refuse_host_access(event: str, args: tuple[Any, ...]) -> None:
-    """Audit hook that stops agent code which bypasses the `Machine`: no other program than Python starts, and no
-    socket file, such as that of D-Bus or Docker, is opened."""
+    """Audit hook that raises PermissionError if a demo agent bypasses `Machine` to access the real host.
+
+    The agent may not start any program except Python, or connect to a socket file such as that of D-Bus or Docker.
+    """
     if event == "subprocess.Popen" and args[0] != sys.executable:
         raise PermissionError(errno.EPERM, "a demo agent can't start programs on this machine")
     if event == "socket.connect" and isinstance(args[1], str | bytes):
-        is_abstract = os.fsencode(args[1]).startswith(b"\0")  # as the sockets of daemons are
+        is_abstract = os.fsencode(args[1]).startswith(b"\0")  # the agent's daemons use abstract sockets
         if not is_abstract:
             raise PermissionError(errno.EPERM, "a demo agent can't contact services on this machine")
 
@@ -222,7 +232,7 @@ def simulate(settings: Settings, home: Home) -> Settings:
     CutFilter(home, settings.mesh).install()
     # If the demo is killed, the kernel continues a frozen agent, which then finds its pipe closed and leaves.
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGCONT)
-    # The allowances are only scales. A slow machine that exceeds them must not degrade the nodes.
+    # The simulated CPU and memory sizes only scale the charts. Exceeding them must not degrade the nodes.
     return replace(
         settings, reboot_command=tuple(REBOOT), update_command=(), cpu_budget=100.0, mem_budget=100.0
     )

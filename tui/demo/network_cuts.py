@@ -1,12 +1,11 @@
-"""Network partitions between the demo's processes, without root or a firewall.
+"""Simulates network partitions (cuts) between the demo's processes, without root or a firewall.
 
-The demo writes the cuts to a file. Each of its agents, and its console, has an audit hook that fails its own traffic
-across a cut, as a missing route would. No other process reads that file.
+The demo writes the cuts to a file, which only its agents and its console read. In each of these processes, an audit
+hook makes traffic across a cut fail with EHOSTUNREACH.
 """
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import logging
 import math
@@ -22,6 +21,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from agent.process.home import Home, write_private
+from discovery.error_log import log_and_ignore
 from discovery.member import Addr
 
 logger = logging.getLogger(__name__)
@@ -30,7 +30,7 @@ REFRESH_S = 0.5
 
 
 class Cuts(msgspec.Struct, frozen=True):
-    """The nodes, by id, and the meshes that are cut off."""
+    """The ids of the nodes, and the names of the meshes, that are disconnected from the rest of the demo."""
 
     nodes: frozenset[str] = frozenset()
     meshes: frozenset[str] = frozenset()
@@ -40,13 +40,13 @@ class Cuts(msgspec.Struct, frozen=True):
         try:
             return msgspec.json.decode(cuts_file(home).read_bytes(), type=cls)
         except (OSError, msgspec.MsgspecError):
-            return cls()
+            return cls()  # the file exists only while there are cuts
 
     def write(self, home: Home) -> None:
         write_private(cuts_file(home), msgspec.json.encode(self))
 
     def partition_of(self, mesh: str, node_id: str) -> str:
-        """Returns a name that is equal for all nodes that can reach each other."""
+        """Returns the name of a node's network partition. Only nodes in the same partition can reach each other."""
         if node_id in self.nodes:
             return f"node {node_id}"
         if mesh in self.meshes:
@@ -66,21 +66,25 @@ class CutFilter:
         self._mesh = mesh
         self._blocked: set[Addr] = set()
         self._refreshed_at = -math.inf
-        self._dialled: WeakKeyDictionary[socket.socket, Addr] = WeakKeyDictionary()
+        self._connections: WeakKeyDictionary[socket.socket, Addr] = WeakKeyDictionary()
 
     def install(self) -> None:
         """Filters the sockets of this process until it exits."""
         sys.addaudithook(self._audit)
 
     def refresh(self) -> None:
-        """Reads the cuts, and breaks the connections that this process has opened across them."""
+        """Reloads the simulated partitions, and shuts down this process's connections to agents that are now
+        unreachable.
+        """
         self._refreshed_at = time.monotonic()
         self._blocked = self._read_blocked()
-        for connection, address in list(self._dialled.items()):
+        for connection, address in list(self._connections.items()):
             if address in self._blocked:
                 logger.debug("breaking the connection to port %d, which is cut off", address[1])
-                del self._dialled[connection]
-                with contextlib.suppress(OSError):  # it may be closed already
+                del self._connections[connection]
+                with log_and_ignore(
+                    logger, "shutting down a connection", OSError
+                ):  # it may be closed already
                     connection.shutdown(socket.SHUT_RDWR)
 
     def _read_blocked(self) -> set[Addr]:
@@ -89,8 +93,10 @@ class CutFilter:
             return set()
         agents = self._home.running()
         own_id = next((agent.id for agent in agents if agent.pid == os.getpid()), "")
-        own = cuts.partition_of(self._mesh, own_id)
-        return {agent.host_port for agent in agents if cuts.partition_of(agent.mesh, agent.id) != own}
+        own_partition = cuts.partition_of(self._mesh, own_id)
+        return {
+            agent.host_port for agent in agents if cuts.partition_of(agent.mesh, agent.id) != own_partition
+        }
 
     def _audit(self, event: str, args: tuple[Any, ...]) -> None:
         if event not in ("socket.connect", "socket.sendto"):
@@ -106,4 +112,4 @@ class CutFilter:
         if address in self._blocked:
             raise OSError(errno.EHOSTUNREACH, os.strerror(errno.EHOSTUNREACH))
         if event == "socket.connect":
-            self._dialled[sock] = address
+            self._connections[sock] = address

@@ -23,6 +23,8 @@ class Usage(NamedTuple):
 
 
 class Counters(NamedTuple):
+    """The cumulative CPU time and I/O of one process, and its current resident memory."""
+
     cpu_s: float
     memory_bytes: int
     received_bytes: int
@@ -30,12 +32,14 @@ class Counters(NamedTuple):
 
 
 STARTUP_S = 3.0
-"""CPU time of the agent's start is left out. It would begin every chart at 100 %."""
+"""Time after the agent's start in which its CPU use is ignored. Otherwise every chart would begin at 100 %."""
+CPUCLOCK_SCHED = 2
+"""Linux's type code for the clock that counts a process's CPU time in nanoseconds."""
 HAS_IO_COUNTERS = hasattr(psutil.Process, "io_counters")
 
 
 class NodeUsage:
-    """Samples the node whose agent is this process."""
+    """Measures the combined resource use of the current agent process and its daemons."""
 
     def __init__(self, node_folder: Path) -> None:
         self._folder = node_folder
@@ -53,7 +57,7 @@ class NodeUsage:
         return pids
 
     def sample(self) -> Usage:
-        """Returns the use since the previous call."""
+        """Returns the node's current memory use, and its average CPU use and traffic since the previous call."""
         now = time.monotonic()
         elapsed_s = max(0.001, now - self._sampled_at)
         current = {}
@@ -62,12 +66,14 @@ class NodeUsage:
                 current[pid] = _read_counters(pid)
             except (OSError, psutil.Error):
                 continue  # the daemon has just exited
+
         if self._sampled_at - self._started_at < STARTUP_S:
             self._counters[os.getpid()] = current[os.getpid()]
         # A new daemon's CPU time counts from its start. Its I/O doesn't, because that begins with loading Python.
         pairs = [(self._counters.get(pid, new._replace(cpu_s=0.0)), new) for pid, new in current.items()]
         self._counters = current
         self._sampled_at = now
+
         cores = sum(new.cpu_s - old.cpu_s for old, new in pairs) / elapsed_s
         memory_bytes = sum(each.memory_bytes for each in current.values())
         if not HAS_IO_COUNTERS:
@@ -80,9 +86,10 @@ class NodeUsage:
 def _read_counters(pid: int) -> Counters:
     process = psutil.Process(pid)
     # The clock of clock_getcpuclockid(3). The 10 ms ticks of /proc are too coarse for such light work.
-    cpu_s = time.clock_gettime(~pid << 3 | 2)
+    clock_id = ~pid << 3 | CPUCLOCK_SCHED
+    cpu_s = time.clock_gettime(clock_id)
     memory_bytes = process.memory_info().rss
-    # The agent's I/O is mostly files. That of a sample service is its sockets, apart from a few log lines.
+    # A sample service's I/O is almost all network traffic. The agent's is mostly files, so it isn't counted.
     if pid == os.getpid() or not HAS_IO_COUNTERS:
         return Counters(cpu_s, memory_bytes, 0, 0)
     io = process.io_counters()

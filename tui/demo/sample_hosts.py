@@ -1,4 +1,4 @@
-"""The hosts of the showcase, and their sample disks and packages."""
+"""Sample data for the demo's simulated hosts: their names, disks, folders and package upgrades."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class SampleDisk(NamedTuple):
     mount: str
     device: str
     size_gib: int
-    used: float
+    used_fraction: float
 
     @property
     def size_bytes(self) -> int:
@@ -24,7 +24,7 @@ class SampleDisk(NamedTuple):
 
     @property
     def used_bytes(self) -> int:
-        return round(self.size_bytes * self.used)
+        return round(self.size_bytes * self.used_fraction)
 
 
 class SampleUpgrade(NamedTuple):
@@ -48,16 +48,16 @@ FOLDERS = {
     "/var": {"lib": 0.62, "log": 0.27, "cache": 0.11},
     "/srv": {"data": 0.68, "snapshots": 0.24, "uploads": 0.08},
 }
-"""Share of each entry in its folder. All other folders hold `FILES`."""
+"""Maps a sample folder to its subfolders, each with its fraction of the folder's size. Other folders contain `FILES`."""
 FILES = {"sample-1.dat": 0.6, "sample-2.dat": 0.3, "sample-3.dat": 0.1}
 
 
-def _system(used: float) -> SampleDisk:
-    return SampleDisk("/", "/dev/sample-a", 48, used)
+def _system_disk(used_fraction: float) -> SampleDisk:
+    return SampleDisk("/", "/dev/sample-a", 48, used_fraction)
 
 
-def _data(size_gib: int, used: float) -> SampleDisk:
-    return SampleDisk("/srv", "/dev/sample-b", size_gib, used)
+def _data_disk(size_gib: int, used_fraction: float) -> SampleDisk:
+    return SampleDisk("/srv", "/dev/sample-b", size_gib, used_fraction)
 
 
 class SampleHost(NamedTuple):
@@ -65,55 +65,59 @@ class SampleHost(NamedTuple):
     mesh: str = ""
     kind: str = "compute"
     memory_mib: int = 256
-    """Resident memory that counts as 100 %."""
-    disks: tuple[SampleDisk, ...] = (_system(0.12),)
+    """Simulated RAM size: the resident memory at which the host shows 100 % memory use."""
+    disks: tuple[SampleDisk, ...] = (_system_disk(0.12),)
     upgrades: int = 0
     """Number of `UPGRADES` that are pending at first."""
 
 
 HOSTS = (
-    SampleHost("gateway", "prod", "gateway", 384, (_system(0.12),), 3),
-    SampleHost("web-1", "prod", "compute", 256, (_system(0.38),), 7),
-    SampleHost("web-2", "prod", "compute", 256, (_system(0.36),), 7),
-    SampleHost("web-3", "prod", "compute", 320, (_system(0.29),)),
-    SampleHost("db-1", "prod", "compute", 192, (_system(0.22), _data(500, 0.54)), 5),
-    SampleHost("nas", "prod", "compute", 512, (_system(0.18), _data(4000, 0.84)), 3),
-    SampleHost("edge-1", "edge", "gateway", 192, (_system(0.27),)),
-    SampleHost("edge-2", "edge", "gateway", 256, (_system(0.31),), 5),
-    SampleHost("backup", "edge", "compute", 640, (_system(0.15), _data(2000, 0.71)), 2),
+    SampleHost("gateway", "prod", "gateway", 384, (_system_disk(0.12),), 3),
+    SampleHost("web-1", "prod", "compute", 256, (_system_disk(0.38),), 7),
+    SampleHost("web-2", "prod", "compute", 256, (_system_disk(0.36),), 7),
+    SampleHost("web-3", "prod", "compute", 320, (_system_disk(0.29),)),
+    SampleHost("db-1", "prod", "compute", 192, (_system_disk(0.22), _data_disk(500, 0.54)), 5),
+    SampleHost("nas", "prod", "compute", 512, (_system_disk(0.18), _data_disk(4000, 0.84)), 3),
+    SampleHost("edge-1", "edge", "gateway", 192, (_system_disk(0.27),)),
+    SampleHost("edge-2", "edge", "gateway", 256, (_system_disk(0.31),), 5),
+    SampleHost("backup", "edge", "compute", 640, (_system_disk(0.15), _data_disk(2000, 0.71)), 2),
     SampleHost("laptop", "ops", "console"),
 )
 
 
 class HostState:
-    """The sample state of one node, which its agent and its shell share through files in the node's folder."""
+    """The boot time and installed packages of a simulated host.
+
+    They are stored as files in the node's folder, so that the agent and the sample shell share them.
+    """
 
     def __init__(self, node_folder: Path) -> None:
         name = node_folder.name
         self.host = next((host for host in HOSTS if host.name == name), SampleHost(name))
         self.node_folder = node_folder
         self.folder = node_folder / "sample"
+        self._boot_marker = self.folder / "booted"
 
     def boot(self) -> None:
-        """Starts the uptime, unless the host is up: an update of the agent is no reboot."""
+        """Records the boot time, unless the host is already up: restarting the agent must not reset the uptime."""
         self.folder.mkdir(parents=True, exist_ok=True)
-        if not (self.folder / "booted").exists():
-            (self.folder / "booted").touch()
+        if not self._boot_marker.exists():
+            self._boot_marker.touch()
 
     def shut_down(self) -> None:
-        (self.folder / "booted").unlink(missing_ok=True)
+        self._boot_marker.unlink(missing_ok=True)
 
     def uptime_s(self) -> float:
         try:
-            return max(0.0, time.time() - (self.folder / "booted").stat().st_mtime)
+            return max(0.0, time.time() - self._boot_marker.stat().st_mtime)
         except FileNotFoundError:
             return 0.0
 
     def pending(self) -> list[SampleUpgrade]:
         """Returns the upgrades that aren't installed yet, security fixes first."""
         offered = UPGRADES[: self.host.upgrades]
-        pending = [each for each in offered if not (self.folder / f"{each.name}.installed").exists()]
-        return sorted(pending, key=lambda each: not each.security)
+        pending = [upgrade for upgrade in offered if not (self.folder / f"{upgrade.name}.installed").exists()]
+        return sorted(pending, key=lambda upgrade: not upgrade.security)
 
     def install(self, upgrade: SampleUpgrade) -> None:
         (self.folder / f"{upgrade.name}.installed").touch()

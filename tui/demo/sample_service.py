@@ -1,4 +1,4 @@
-"""The services of the showcase: `sample_service.py NAME [--port PORT] [--upstream PORT]`.
+"""The demo's sample services: `sample_service.py NAME [--port PORT] [--upstream PORT]`.
 
 Each does light, varied work: it hashes, keeps a cache, and fetches from its upstream over loopback. The log reports that
 work. Only the standard library is used, so that a service starts fast and stays small.
@@ -22,6 +22,7 @@ ROUND_S = 1.0
 SLICES = 2
 SURGE_CHANGE_CHANCE = 0.5
 TIMEOUT_S = 2.0
+SIZE_DIGITS_MAX = 4
 MIB = 1 << 20
 BLOCK = bytes(1 << 16)
 VALID_SETTING = "currency"
@@ -36,7 +37,7 @@ class Workload(NamedTuple):
     fetch_kib: int
     period_s: float
     burstiness: int = 1
-    """Exponent of the wave: a higher one gives short bursts."""
+    """Exponent applied to the sine wave that drives the load. A higher value gives shorter bursts."""
 
 
 WORKLOADS = {
@@ -74,17 +75,19 @@ def config_error(name: str) -> str | None:
 
 
 def compute(cpu_ms: float) -> int:
-    """Hashes blocks for this much CPU time, and returns their number."""
-    until = time.process_time() + cpu_ms / 1000
+    """Hashes data for `cpu_ms` of CPU time, and returns the number of blocks hashed."""
+    deadline = time.process_time() + cpu_ms / 1000
     blocks = 0
-    while time.process_time() < until:
+    while time.process_time() < deadline:
         zlib.crc32(BLOCK)
         blocks += 1
     return blocks
 
 
 def resize(cache: list[mmap.mmap], mib: int) -> None:
-    """Grows or shrinks the cache. Unlike the heap, mappings go back to the kernel at once."""
+    """Grows or shrinks the cache to `mib` MiB. Uses mmap, because freed heap memory isn't returned to the kernel at
+    once.
+    """
     del cache[mib:]
     while len(cache) < mib:
         cache.append(mmap.mmap(-1, MIB, flags=mmap.MAP_PRIVATE | mmap.MAP_POPULATE))
@@ -94,7 +97,7 @@ def resize(cache: list[mmap.mmap], mib: int) -> None:
 
 
 def fetch(port: int, kib: int) -> int:
-    """Downloads from the upstream, and returns the number of bytes."""
+    """Downloads `kib` KiB from the service at a loopback port, and returns the number of bytes received."""
     received = 0
     with socket.socket() as connection:
         connection.settimeout(TIMEOUT_S)
@@ -114,7 +117,8 @@ def respond(connection: socket.socket) -> None:
     request = connection.recv(4096)
     if not request:
         return  # a TCP check
-    kib = request.partition(b"kib=")[2].partition(b" ")[0][:4]
+    _, _, query_value = request.partition(b"kib=")
+    kib = query_value.partition(b" ")[0][:SIZE_DIGITS_MAX]
     remaining = 1024 * int(kib) if kib.isdigit() else 0
     connection.sendall(
         f"HTTP/1.1 200 OK\r\nContent-Length: {remaining}\r\nConnection: close\r\n\r\n".encode()
@@ -124,12 +128,14 @@ def respond(connection: socket.socket) -> None:
 
 
 def serve(listeners: list[socket.socket], duration_s: float) -> None:
-    """Responds to requests for this long."""
-    until = time.monotonic() + duration_s
-    while (remaining_s := until - time.monotonic()) > 0:
-        for listener in select.select(listeners, [], [], remaining_s)[0]:
+    """Handles HTTP requests on `listeners` for `duration_s`."""
+    deadline = time.monotonic() + duration_s
+    while (remaining_s := deadline - time.monotonic()) > 0:
+        readable, _, _ = select.select(listeners, [], [], remaining_s)
+        for listener in readable:
             try:
-                with listener.accept()[0] as connection:
+                connection, _ = listener.accept()
+                with connection:
                     respond(connection)
             except OSError as error:
                 print(f"WARN request aborted: {error}", flush=True)
@@ -144,7 +150,8 @@ def work(workload: Workload, load: float, listeners: list[socket.socket], upstre
     summary = f"{blocks} {workload.task}"
     if upstream is not None:
         try:
-            summary += f", {fetch(upstream, round(workload.fetch_kib * load)) // 1024} KiB fetched"
+            received_bytes = fetch(upstream, round(workload.fetch_kib * load))
+            summary += f", {received_bytes // 1024} KiB fetched"
         except OSError as error:
             return f"WARN upstream {LOOPBACK}:{upstream}: {error.strerror or error}"
     return f"INFO {summary}"
@@ -157,6 +164,7 @@ def main() -> int:
     parser.add_argument("--port", type=int)
     parser.add_argument("--upstream", type=int)
     args = parser.parse_args()
+
     workload = WORKLOADS[args.name]
     print(f"INFO starting {args.name}", flush=True)
     listeners = []
@@ -164,6 +172,7 @@ def main() -> int:
         # Replicas share the port, so the kernel balances their load.
         listeners.append(socket.create_server((LOOPBACK, args.port), reuse_port=True))
         notify(f"STATUS=listening on {LOOPBACK}:{args.port}")
+
     cache: list[mmap.mmap] = []
     phase = random.uniform(0, math.tau)
     surge = 1.0

@@ -18,7 +18,7 @@ from tui.demo.sample_hosts import FILES, FOLDERS, GIB, HostState
 PATCH_STEP = "patch-step"
 SYNTAX_ERROR = 2
 NOT_FOUND = 127
-OPERATORS = set("();<>|&")
+SHELL_OPERATORS = set("();<>|&")
 
 
 def shell_argv(node_folder: Path, argv: Sequence[str]) -> list[str]:
@@ -58,7 +58,7 @@ class SampleShell:
         except ValueError as error:
             print(f"sh: {error}", file=sys.stderr)
             return SYNTAX_ERROR
-        if any(word and set(word) <= OPERATORS for word in argv):
+        if any(token and set(token) <= SHELL_OPERATORS for token in argv):
             print("sh: a demo host has no pipes, lists or redirections; run one command", file=sys.stderr)
             return SYNTAX_ERROR
         return self.run(argv)
@@ -91,7 +91,9 @@ class SampleShell:
         lines = ["Filesystem      Size   Used  Use%  Mounted on"]
         for disk in self._state.host.disks:
             used_gib = disk.used_bytes // GIB
-            lines.append(f"{disk.device} {disk.size_gib:5}G {used_gib:5}G {disk.used:5.0%}  {disk.mount}")
+            lines.append(
+                f"{disk.device} {disk.size_gib:5}G {used_gib:5}G {disk.used_fraction:5.0%}  {disk.mount}"
+            )
         return "\n".join(lines)
 
     def _entries(self, args: Sequence[str]) -> list[str]:
@@ -105,7 +107,9 @@ class SampleShell:
         from agent.core.lists.patches import Package
         from agent.patches.package_state import Plan, store
 
-        upgrades = [each for each in self._state.pending() if each.security or "--security" not in options]
+        upgrades = [
+            upgrade for upgrade in self._state.pending() if upgrade.security or "--security" not in options
+        ]
         for option in options:
             if not option.startswith("--plan="):
                 continue
@@ -113,7 +117,7 @@ class SampleShell:
             if not plan_file.parent.is_relative_to(self._state.node_folder.resolve()):
                 print(f"{plan_file}: outside the demo host", file=sys.stderr)
                 return 1
-            store(plan_file, Plan(packages=[Package(*each) for each in upgrades]))
+            store(plan_file, Plan(packages=[Package(*upgrade) for upgrade in upgrades]))
         if step == "upgrade":
             for upgrade in upgrades:
                 print(f"Setting up sample package {upgrade.name} ({upgrade.to})")

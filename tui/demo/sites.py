@@ -1,6 +1,6 @@
-"""Meshes in separate homes, and an operator's home that knows their hosts: the state after `qd deploy`, on loopback.
+"""Runs meshes on loopback as `qd deploy` would set them up: each mesh, and the operator, has its own home folder.
 
-Meshes that share a home also share its keys, and so have rights in each other that deployed meshes lack.
+Meshes in a shared home also share its keys, which gives them access to each other that deployed meshes don't have.
 """
 
 from __future__ import annotations
@@ -28,19 +28,21 @@ LOOPBACK_ONLY = f'bind = "{LOOPBACK}"\nno_mdns = true\n'
 
 @dataclass(frozen=True)
 class Sites:
+    """Running meshes in separate home folders, and the home folder of their operator."""
+
     operator: Home
-    """Has the keys of all meshes, and runs no agent."""
+    """The operator's configuration folder, which has the keys of all meshes. No agent runs in it."""
     fleets: dict[str, Fleet]
-    """The agents of each mesh, by its name."""
+    """The agents of each mesh, by mesh name."""
 
 
 @contextlib.asynccontextmanager
 async def running_sites(plan: Plan) -> AsyncIterator[Sites]:
-    """Boots each mesh in a temporary home, and yields once all have found each other on the backbone."""
+    """Boots each mesh in its own temporary folder, and yields when all meshes have discovered each other."""
     async with contextlib.AsyncExitStack() as cleanup:
         fleets: dict[str, Fleet] = {}
         for mesh, kinds in plan:
-            fleets[mesh] = Fleet.under([(mesh, kinds)], None, lambda line: None)
+            fleets[mesh] = Fleet.in_home([(mesh, kinds)], None, lambda line: None)
             cleanup.push_async_callback(fleets[mesh].stop)
         # A fleet's home is removed even if this process is killed, so the operator's home lies inside one.
         first = next(iter(fleets.values()))
@@ -55,7 +57,7 @@ async def running_sites(plan: Plan) -> AsyncIterator[Sites]:
 
 
 def create_operator_home(root: Path, meshes: Iterable[str]) -> Home:
-    """Returns a new home with the keys of these meshes."""
+    """Creates a configuration folder at `root`, with new keys for each of `meshes`."""
     home = Home.open(root)
     for mesh in meshes:
         create_mesh(home, mesh)
@@ -64,7 +66,7 @@ def create_operator_home(root: Path, meshes: Iterable[str]) -> Home:
 
 
 def copy_mesh_keys(source: Home, target: Home, mesh: str) -> None:
-    """Copies the files that a host of `mesh` gets. The operator's private key and the client key stay behind."""
+    """Copies the key files that a host of `mesh` needs. Doesn't copy the operator's private key or the client key."""
     shutil.copytree(source.mesh_dir(mesh), target.mesh_dir(mesh))
     shutil.copy(source.backbone_key_file, target.backbone_key_file)
     target.operators_file.touch(mode=0o600)
@@ -80,7 +82,7 @@ def add_known_hosts(home: Home, fleet: Fleet) -> None:
 
 
 async def _connect_backbone(sites: Sites) -> None:
-    """Gives every mesh the address of the first one, and waits until each directory is complete."""
+    """Sends the first mesh's address to the other meshes, and waits until each mesh lists all meshes."""
     first, *others = sites.fleets
     seed = (LOOPBACK, sites.fleets[first].nodes[0].port)
     for mesh in others:

@@ -1,4 +1,4 @@
-"""The demo's tour: one hint at a time, the result of the freshness check, and the notifications that arrive."""
+"""The demo's guided tour: a console panel with the next hint, the agents' build, and the latest notification."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ NOTES = (
 
 
 class Step(NamedTuple):
+    """One hint of the tour. Its `text` is shown until the user performs the action that `achievement` names."""
+
     achievement: str
     text: str
 
@@ -38,7 +40,10 @@ LAST_HINT = Hint(
 
 
 class Tour:
-    """The `Guide` of the demo. `build` is the build that all `nodes` had at the freshness check."""
+    """Supplies the contents of the console's guide panel in the demo.
+
+    `nodes` is the number of agents, and `build` is the build id that they were verified to run.
+    """
 
     def __init__(
         self,
@@ -48,7 +53,7 @@ class Tour:
         faults: Faults,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._verified = f"{nodes}/{nodes} agents started fresh ({build[:7]})"
+        self._build_summary = f"{nodes}/{nodes} agents started fresh ({build[:7]})"
         self._steps = steps
         self._faults = faults
         self._clock = clock
@@ -58,7 +63,7 @@ class Tour:
 
     def state(self) -> GuideState:
         notice = self._notice if self._clock() < self._notice_until else None
-        return GuideState(self._hint(), self._verified, NOTES, notice, self._warning())
+        return GuideState(self._hint(), self._build_summary, NOTES, notice, self._warning())
 
     def actions(self) -> Sequence[GuideAction]:
         return self._faults.actions()

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tui.console.options import ConsoleOptions
     from tui.demo.demo_fleet import Fleet
     from tui.demo.faults import Faults
-    from tui.demo.proof import Finding
+    from tui.demo.scenarios import Finding
     from tui.demo.tour import Tour
 
 logger = logging.getLogger(__name__)
@@ -106,7 +106,7 @@ def command(
         fleet = (
             Fleet.showcase(home, _print_progress)
             if is_showcase
-            else Fleet.under(parsed, home, _print_progress)
+            else Fleet.in_home(parsed, home, _print_progress)
         )
         if has_console:
             fleet.machine = SIMULATED
@@ -220,7 +220,7 @@ class ShutdownSignal:
 
 async def _run_headless(fleet: Fleet, shutdown: ShutdownSignal, as_json: bool, for_s: float | None) -> int:
     if as_json:
-        print_json_line(fleet.document())
+        print_json_line(fleet.to_json())
     else:
         print_text(f"qd nodes --home {fleet.home.root}")
         print_notice("Ctrl+C stops the fleet")
@@ -231,19 +231,19 @@ async def _run_headless(fleet: Fleet, shutdown: ShutdownSignal, as_json: bool, f
 
 
 async def _run_self_test(fleet: Fleet, shutdown: ShutdownSignal, as_json: bool) -> int:
-    from tui.demo.proof import play
+    from tui.demo.scenarios import run_scenarios
 
     findings: list[Finding] = []
 
     async def collect_findings() -> None:
-        findings.extend(await play(fleet, print_notice))
+        findings.extend(await run_scenarios(fleet, print_notice))
 
     if not await shutdown.run_until_signal(collect_findings()):
         return shutdown.status
     if as_json:
         rows = [
             {
-                "what": finding.what,
+                "what": finding.title,
                 "verdict": finding.verdict,
                 "text": finding.text,
                 "took_ms": finding.took_ms,
@@ -261,7 +261,7 @@ def findings_table(findings: Sequence[Finding]) -> str:
     from agent.core.formatting import elapsed
     from tui.cli.text_table import table
 
-    rows = [[finding.what, finding.verdict, elapsed(finding.took_ms), finding.text] for finding in findings]
+    rows = [[finding.title, finding.verdict, elapsed(finding.took_ms), finding.text] for finding in findings]
     return table(
         ["PROMISE", "VERDICT", "TOOK>", "SEEN"],
         rows,
@@ -291,7 +291,7 @@ async def _run_console(fleet: Fleet, shutdown: ShutdownSignal, for_s: float | No
         if own_node is not None:
             return await own_node.connect()
         assert node is not None and node.entry is not None
-        if node.running():
+        if node.is_running():
             return await attach_entry(fleet.home, node.entry)
         logger.debug("the demo's console node has exited; attaching to another node")
         return await attach(fleet.home)

@@ -1,4 +1,4 @@
-"""Steps that the checks of `--check` share: running `qd`, and waiting for a condition."""
+"""Helpers for the test scenarios of `qd demo --check`: running `qd`, and waiting for a condition."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from discovery.errors import QuarterdeckError
 POLL_INTERVAL_S = 0.05
 
 
-class Broken(QuarterdeckError):
-    """Raised when a promise didn't hold, with what was seen instead."""
+class ScenarioFailed(QuarterdeckError):
+    """Raised if the fleet doesn't behave as a test scenario expects. The message describes the actual behaviour."""
 
 
 class CommandResult(NamedTuple):
@@ -26,7 +26,7 @@ class CommandResult(NamedTuple):
 
 
 async def run_qd(home: Home, *args: str) -> CommandResult:
-    """Runs `qd` in this home, as a process of its own."""
+    """Runs `qd` as a subprocess with `home` as its configuration folder, and returns its exit status and output."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-m", "tui.cli", *args, "--home", str(home.root)),
         env=agent_environment(home),
@@ -38,18 +38,18 @@ async def run_qd(home: Home, *args: str) -> CommandResult:
     return CommandResult(process.returncode or 0, stdout, stderr)
 
 
-async def wait_until(condition: Callable[[], Awaitable[bool]], timeout_s: float, what: str) -> None:
-    """Polls a condition until it holds, and raises Broken after the timeout. Failed requests are retried."""
+async def wait_until(condition: Callable[[], Awaitable[bool]], timeout_s: float, description: str) -> None:
+    """Polls `condition` until it returns True, and retries failed requests. Raises ScenarioFailed after `timeout_s`."""
     deadline = time.monotonic() + timeout_s
     while True:
         cause = ""
         try:
             if await condition():
                 return
-        except Broken:
+        except ScenarioFailed:
             raise
         except QuarterdeckError as error:
             cause = f": {error}"
         if time.monotonic() > deadline:
-            raise Broken(f"timed out after {timeout_s:g} s waiting for {what}{cause}")
+            raise ScenarioFailed(f"timed out after {timeout_s:g} s waiting for {description}{cause}")
         await asyncio.sleep(POLL_INTERVAL_S)

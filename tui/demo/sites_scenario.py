@@ -1,4 +1,4 @@
-"""Checks the console's client and the CLI against two meshes that have no rights in each other."""
+"""Tests the console's client and the CLI with two meshes that don't share keys, as after `qd deploy`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from agent.process.home import Home
 from tui.client.client import Client
 from tui.client.console_source import ConsoleSource
 from tui.demo.demo_fleet import Fleet, FleetNode, parse_plan
-from tui.demo.proof_steps import Broken, run_qd, wait_until
+from tui.demo.scenario_steps import ScenarioFailed, run_qd, wait_until
 from tui.demo.sites import running_sites
 from tui.exit_codes import FAILED
 
@@ -21,21 +21,26 @@ TIMEOUT_S = 30.0
 
 
 async def check_separate_homes() -> str:
-    """Reads a log in the second mesh, then kills its only host. Returns what was seen, or raises Broken."""
+    """Checks that an operator can read a log in a second mesh, and that `qd status` reports an outage of that mesh.
+
+    Returns a summary for the user, or raises ScenarioFailed.
+    """
     async with running_sites(parse_plan(PLAN)) as sites:
         home = sites.operator
         shop = sites.fleets["shop"]
         host = shop.nodes[0]
         await _start_daemon(home, host)
+
         console = ConsoleSource(home, None, [], list(sites.fleets))
         try:
             async with await console.connect() as client:
                 await _read_log_in_console(client, host)
-                await _read_log_beside_console(home, host)
+                await _read_log_with_cli(home, host)
         finally:
             await console.stop()
-        shop.lose(host)
-        # The outage must outlast the first mesh's directory entry, which a restart drops at once.
+
+        shop.kill(host)
+        # A restart clears the first mesh's directory. The outage must be reported even without an entry there.
         await _restart(sites.fleets["lab"])
         await _expect_outage(home, host.mesh)
     return f"both read {host.name}/{DAEMON}; without that host, qd status exits {FAILED} and names its mesh"
@@ -44,9 +49,9 @@ async def check_separate_homes() -> str:
 async def _start_daemon(home: Home, host: FleetNode) -> None:
     spec = home.config / "spec.toml"
     spec.write_text(f'{SPEC}on = "node={host.name}"\n')
-    done = await run_qd(home, "apply", str(spec), "--mesh", host.mesh, "--json")
-    if done.status:
-        raise Broken(f"qd apply: exit {done.status}: {done.stderr}")
+    result = await run_qd(home, "apply", str(spec), "--mesh", host.mesh, "--json")
+    if result.status:
+        raise ScenarioFailed(f"qd apply: exit {result.status}: {result.stderr}")
 
 
 async def _read_log_in_console(client: Client, host: FleetNode) -> None:
@@ -59,31 +64,31 @@ async def _read_log_in_console(client: Client, host: FleetNode) -> None:
     await wait_until(has_log_line, TIMEOUT_S, f"the console to read {host.name}/{DAEMON}")
 
 
-async def _read_log_beside_console(home: Home, host: FleetNode) -> None:
-    done = await run_qd(home, "logs", f"{host.name}/{DAEMON}")
-    if LOG_LINE not in done.stdout:
-        raise Broken(f"qd logs beside the console: exit {done.status}: {done.stderr}")
+async def _read_log_with_cli(home: Home, host: FleetNode) -> None:
+    result = await run_qd(home, "logs", f"{host.name}/{DAEMON}")
+    if LOG_LINE not in result.stdout:
+        raise ScenarioFailed(f"qd logs beside the console: exit {result.status}: {result.stderr}")
 
 
 async def _restart(fleet: Fleet) -> None:
     node = fleet.nodes[0]
 
-    async def has_ended() -> bool:
-        return not node.running()
+    async def has_exited() -> bool:
+        return not node.is_running()
 
-    async def is_back() -> bool:
+    async def has_restarted() -> bool:
         return bool(fleet.home.running())
 
-    fleet.lose(node)
-    await wait_until(has_ended, TIMEOUT_S, f"{node.name} to exit")
-    fleet.bring_back(node)
-    await wait_until(is_back, TIMEOUT_S, f"{node.name} to start again")
+    fleet.kill(node)
+    await wait_until(has_exited, TIMEOUT_S, f"{node.name} to exit")
+    fleet.restart(node)
+    await wait_until(has_restarted, TIMEOUT_S, f"{node.name} to start again")
 
 
 async def _expect_outage(home: Home, mesh: str) -> None:
-    done = await run_qd(home, "status", "--json")
-    if done.status != FAILED or not done.stdout:
-        raise Broken(f"mesh {mesh} is down, but qd status reports no problem: exit {done.status}")
-    subjects = [problem["subject"] for problem in json.loads(done.stdout)["trouble"]]
+    result = await run_qd(home, "status", "--json")
+    if result.status != FAILED or not result.stdout:
+        raise ScenarioFailed(f"mesh {mesh} is down, but qd status reports no problem: exit {result.status}")
+    subjects = [problem["subject"] for problem in json.loads(result.stdout)["trouble"]]
     if not any(subject.startswith(f"mesh {mesh}") for subject in subjects):
-        raise Broken(f"mesh {mesh} is down, but qd status names only {', '.join(subjects)}")
+        raise ScenarioFailed(f"mesh {mesh} is down, but qd status names only {', '.join(subjects)}")
