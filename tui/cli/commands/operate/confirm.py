@@ -61,7 +61,7 @@ def confirm_option(help_text: str) -> Callable[[F], F]:
     )
 
 
-def command_words(ctx: click.Context, param: click.Parameter, value: str | None) -> list[str] | None:
+def parse_command_option(ctx: click.Context, param: click.Parameter, value: str | None) -> list[str] | None:
     """Splits an option's command line into argv. Warns of shell operators, because the command runs without a shell."""
     if value is None:
         return None
@@ -91,7 +91,7 @@ def warn_of_old_hosts(condition: Condition | None, targets: Sequence[Target]) ->
         print_notice(f"{some_names(old)}: older version, so test a new login manually before you confirm")
 
 
-def say_unconfirmed(condition: Condition | None, is_pending: bool) -> None:
+def remind_to_confirm(condition: Condition | None, is_pending: bool) -> None:
     """Prints the `qd confirm` command that prevents the rollback, if a change with --confirm is pending."""
     if condition is not None and is_pending:
         within = duration_text(condition["within_ms"])

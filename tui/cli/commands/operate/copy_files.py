@@ -20,7 +20,12 @@ from agent.process.host_text import host_text, is_text
 from discovery.errors import Refused
 from discovery.identity import NODE_NAME
 from discovery.levels import COPY_THEN, KEEPING_COPIES, supports, too_old
-from tui.cli.commands.operate.confirm import command_words, confirm_option, say_unconfirmed, warn_of_old_hosts
+from tui.cli.commands.operate.confirm import (
+    confirm_option,
+    parse_command_option,
+    remind_to_confirm,
+    warn_of_old_hosts,
+)
 from tui.cli.common import print_json, print_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
 from tui.cli.preview import confirm_command
@@ -141,7 +146,7 @@ def _parse_owner(ctx: click.Context, param: click.Parameter, value: str | None) 
 )
 @click.option(
     "--then",
-    callback=command_words,
+    callback=parse_command_option,
     metavar="COMMAND",
     help="Run this command, in quotes, when the files are in place, and again after a rollback by --confirm. It "
     "runs without a shell.",
@@ -225,7 +230,7 @@ async def _copy(
             await confirm_command(scope, resolver, "copy", summary, selection)
             warn_of_old_hosts(condition, targets)
             # Print the reminder in advance if there is a --then command, which may be slow or cut the connection.
-            say_unconfirmed(condition, bool(destination.then))
+            remind_to_confirm(condition, bool(destination.then))
             results = await _copy_files(scope, uploads, destination, targets, signer, condition)
     finally:
         for upload in uploads:
@@ -241,7 +246,7 @@ async def _copy(
         _print_results(results)
         _print_then_results(results, destination.then)
     warn_of_permissions(results, destination)
-    say_unconfirmed(condition, not destination.then and any(row["confirm_id"] for row in results))
+    remind_to_confirm(condition, not destination.then and any(row["confirm_id"] for row in results))
     statuses = [FAILED if row["status"] else exit_status(row) for row in results]
     statuses += [status for _, status, _ in missed]
     return max(statuses, default=OK)

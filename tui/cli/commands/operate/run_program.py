@@ -12,7 +12,12 @@ import click
 
 from agent.core.quantities import duration_ms
 from agent.core.restrictions import Effect
-from tui.cli.commands.operate.confirm import command_words, confirm_option, say_unconfirmed, warn_of_old_hosts
+from tui.cli.commands.operate.confirm import (
+    confirm_option,
+    parse_command_option,
+    remind_to_confirm,
+    warn_of_old_hosts,
+)
 from tui.cli.commands.operate.rolling_run import batch_options, run_rolling, settle_option
 from tui.cli.common import cancel_tasks, complete_node_names, json_out, run_async, scoped, use_colours
 from tui.cli.help_layout import QdCommand
@@ -110,7 +115,7 @@ def _rollback_condition(confirm: int | None, undo: list[str] | None) -> Conditio
 )
 @click.option(
     "--undo",
-    callback=command_words,
+    callback=parse_command_option,
     metavar="COMMAND",
     help="With --confirm: the command that undoes the change, in quotes. It runs without a shell.",
 )
@@ -209,7 +214,7 @@ async def _run(
         await confirm_command(scope, resolver, "run", shlex.join(argv), selection)
         running: set[str] = set()
         warn_of_old_hosts(condition, targets)
-        say_unconfirmed(condition, True)
+        remind_to_confirm(condition, True)
 
         async def run_one(target: Target, on_item: OnItem, start_slots: asyncio.Semaphore) -> ExecResult:
             ways_in = await probe_access(scope.home, target) if condition else {}
@@ -234,7 +239,7 @@ async def _run(
                     print_notice(f"interrupted: stopped on {names}; the outcome there is unknown")
                 else:
                     print_notice(f"interrupted: the command continues on {names}")
-                    say_unconfirmed(condition, True)
+                    remind_to_confirm(condition, True)
             raise
 
         state = scope.options["wait"]

@@ -10,7 +10,7 @@ import click
 
 from discovery.errors import LocalError
 from discovery.wording import counted
-from tui.cli.commands.operate.confirm import confirm_option, say_unconfirmed
+from tui.cli.commands.operate.confirm import confirm_option, remind_to_confirm
 from tui.cli.commands.spec.specs import print_spec
 from tui.cli.common import print_json, print_text, read_text, run_async, scoped
 from tui.cli.help_layout import QdCommand
@@ -177,7 +177,7 @@ async def _apply(scope: Scope, proposal: Proposal) -> int:
     if result is None:
         return OK
     status = print_result(scope, "apply", result)
-    say_unconfirmed(proposal.condition, result["confirm_id"] is not None)
+    remind_to_confirm(proposal.condition, result["confirm_id"] is not None)
     return status
 
 
