@@ -29,7 +29,10 @@ async def all_nodes(client: Client, mesh: str | None = None, *, away: bool = Tru
     Raises Refused `unknown_mesh` if the agent doesn't know `mesh`.
     """
     parts = await client.parts(NODES, NodesRequest(mesh=mesh, all=away))
-    return {**parts[-1], "rows": [complete_row(row) for part in parts for row in part.get("rows") or []]}
+    rows: list[Row] = []
+    for part in parts:
+        rows += map(complete_row, part.get("rows") or [])
+    return {**parts[-1], "rows": rows}
 
 
 async def list_all_nodes(client: Client, mesh: str | None = None) -> list[ListedNode]:
@@ -40,9 +43,8 @@ async def list_all_nodes(client: Client, mesh: str | None = None) -> list[Listed
 
 async def watch(client: Client, mesh: str | None, events: int = EVENTS) -> AsyncGenerator[WatchFrame, None]:
     """Yields live updates of the node table, like `Client.watch`, but including missing (offline) nodes."""
-    async with contextlib.aclosing(
-        client.stream(WATCH, WatchRequest(mesh=mesh, events=events, all=True))
-    ) as frames:
+    request = WatchRequest(mesh=mesh, events=events, all=True)
+    async with contextlib.aclosing(client.stream(WATCH, request)) as frames:
         async for frame in frames:
             yield frame
 
@@ -58,11 +60,14 @@ async def first_frame(client: Client) -> WatchFrame:
 
 async def resolve_missing(client: Client, text: str) -> ResolvedNode:
     """Looks up a missing (offline) node by name or id.
-    Raises Refused with the code `unknown`, `ambiguous` or `alive`."""
-    found = await client.ask(RESOLVE, ResolveRequest(name=text, missing=True))
-    if "incarnation" not in found:
+
+    Raises Refused with the code `unknown`, `ambiguous` or `alive`.
+    """
+    node = await client.ask(RESOLVE, ResolveRequest(name=text, missing=True))
+    if "incarnation" not in node:
+        # An agent without support for `missing` omits this key.
         raise Refused("unknown_method", too_old(client.name))
-    return found
+    return node
 
 
 def complete_row(row: Row) -> Row:

@@ -19,12 +19,10 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
-from agent.core.api.nodes import (
-    HELLO,
-    Hello,
-)
+from agent.core.api.nodes import HELLO, Hello
 from agent.mesh.network.happy_eyeballs import AllFailed, first_success
 from agent.process.home import Home
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.identity import Identity, id_text, node_id
 from discovery.links import Link, dial
@@ -41,30 +39,31 @@ from tui.keys.signers import login_keys, prompt_for_touch
 logger = logging.getLogger(__name__)
 
 FIRST_HEAD_START_S = 0.15
-"""Head start of the most recently used host over the other hosts, so that consecutive commands get consistent
-data."""
+"""Time for which only the most recently used host is tried, so that consecutive commands get consistent data."""
 ADDR_HEAD_START_S = 0.01
 """Delay between the connection attempts to two addresses."""
 DIRECT_HEAD_START_S = 0.4
-"""Head start of direct connections over ssh logins."""
+"""Time for which only direct connections are tried, before ssh logins start too."""
 LOGIN_HEAD_START_S = 0.7
 """Delay between the ssh logins at two hosts."""
 RELAY_DELAY_S = 1.5
-"""Head start of direct connections and ssh logins over a relay."""
+"""Time for which only direct connections and ssh logins are tried, before a relay is tried too."""
 RELAY_KEEPALIVE_S = 45.0
 """Interval of keepalive requests on a relayed connection. A relay closes a tunnel after 120 s without traffic."""
 GREETING_TIMEOUT_S = 4.0
 LOGIN_TIMEOUT_S = 10.0
-ADDRS_TRIED = 128
+DIRECT_ROUTES_MAX = 128
 LOGINS_TRIED = 16
 NODE_LIST_TIMEOUT_S = 2.0
 
 
 class NoHostAnswers(Unreachable):
-    """Raised when none of the known hosts of a mesh answers."""
+    """Raised when none of the known hosts of a mesh responds."""
 
 
 class Relay(Protocol):
+    """Opens a connection to one of `hosts` through an intermediate host. `MeshRelay` implements this."""
+
     async def open(self, hosts: Sequence[KnownHost]) -> OpenRoute: ...
 
 
@@ -120,8 +119,10 @@ class OpenRoute:
         self.release()
 
     async def log_in(self, keys: Identity | Sequence[Any], username: str) -> Link:
-        """Logs in, and returns a link that takes ownership of the socket. Raises Refused `host_key` if the peer isn't
-        the expected node."""
+        """Logs in, and returns a link that takes ownership of the socket.
+
+        Raises Refused `host_key` if the peer isn't the expected node.
+        """
         host = self.route.host
         try:
             link = await dial(
@@ -159,14 +160,16 @@ class HostClient(Client):
     async def _keep_relay_open(self) -> None:
         while True:
             await asyncio.sleep(RELAY_KEEPALIVE_S)
-            with contextlib.suppress(QuarterdeckError):  # the user of the link notices its loss
+            # The next real request reports a lost connection.
+            with log_and_ignore(logger, "sending a keepalive", QuarterdeckError):
                 await self.call(HELLO, Empty())
 
     def _stop_keepalive(self) -> None:
         self._keepalive.cancel()
 
     async def log_in_again(self, keys: Identity, username: str) -> Link:
-        return await (await self.route.open()).log_in(keys, username)
+        opened = await self.route.open()
+        return await opened.log_in(keys, username)
 
 
 async def attach_any(
@@ -197,7 +200,9 @@ async def attach_any(
         try:
             opened = await _open_route_or_relay(remaining, relay, hosts, failures)
         except Unreachable:
+            logger.debug("no route is left to try; %d have failed", len(failures))
             break
+
         on_greeting()
         route = opened.route
         if route.relay is not None:
@@ -205,7 +210,7 @@ async def attach_any(
         logger.debug("host %s: logging in via %s", route.host.name, route.text)
         try:
             link = await opened.log_in(keys, "op")
-            client = await _hello(link, route)
+            client = await _create_client(link, route)
             is_wanted_mesh = not meshes or client.mesh in meshes
             if is_wanted_mesh and not has_partial_view:
                 await _store_known_hosts(home, client)
@@ -214,6 +219,7 @@ async def attach_any(
                 raise  # the operator's key can't sign, so no other route would work
             _record_failed_login(route, error, remaining, failures)
             continue
+
         if is_wanted_mesh:
             return client
         logger.debug("host %s: skipped, because it belongs to mesh %s", route.host.name, client.mesh)
@@ -226,7 +232,7 @@ def _routes_to(hosts: Sequence[KnownHost]) -> list[Route]:
     """Returns a limited number of direct routes to the hosts, followed by their ssh routes."""
     direct = [Route(host, addr) for host in hosts for addr in host.addrs]
     over_ssh = [Route(host, None) for host in hosts if host.login and host.addr]
-    return direct[:ADDRS_TRIED] + over_ssh[:LOGINS_TRIED]
+    return direct[:DIRECT_ROUTES_MAX] + over_ssh[:LOGINS_TRIED]
 
 
 async def _open_route_or_relay(
@@ -241,7 +247,7 @@ async def _open_route_or_relay(
     """
     attempts: list[Attempt] = []
     if routes:
-        attempts.append(partial(_first_open, routes, failures))
+        attempts.append(partial(_open_fastest_route, routes, failures))
     # A mesh that has refused the key would refuse it through a relay, too.
     was_refused = any(map(_is_refusal, failures.values()))
     if relay is not None and not was_refused:
@@ -264,15 +270,19 @@ def _record_failed_login(
 async def agent_runs(host: KnownHost) -> bool:
     """Returns True if the host's agent can be reached through the host's ssh login."""
     try:
-        (await Route(host, None).open()).close()
-    except QuarterdeckError:
+        opened = await Route(host, None).open()
+        opened.close()
+    except QuarterdeckError as error:
+        logger.debug("host %s: no agent through ssh (%s)", host.name, type(error).__name__)
         return False
     return True
 
 
-async def _first_open(routes: Sequence[Route], failures: dict[Route, QuarterdeckError]) -> OpenRoute:
-    """Races `routes`, and returns the first on which an agent sends its greeting. Records failed routes in
-    `failures`."""
+async def _open_fastest_route(routes: Sequence[Route], failures: dict[Route, QuarterdeckError]) -> OpenRoute:
+    """Races `routes`, and returns the first on which an agent sends its greeting.
+
+    Records failed routes in `failures`.
+    """
     preferred_host = routes[0].host
 
     async def attempt(route: Route) -> OpenRoute:
@@ -308,8 +318,10 @@ Attempt = Callable[[], Coroutine[Any, Any, OpenRoute]]
 
 
 async def race_routes(attempts: Sequence[Attempt], head_start_s: float) -> OpenRoute:
-    """Starts the attempts `head_start_s` apart, and returns the first route that opens. Raises Unreachable if all
-    fail."""
+    """Starts the attempts `head_start_s` apart, and returns the first route that opens.
+
+    Raises Unreachable if all fail.
+    """
     try:
         return await first_success(attempts, head_start_s=head_start_s, dispose=OpenRoute.close)
     except AllFailed as error:
@@ -317,8 +329,10 @@ async def race_routes(attempts: Sequence[Attempt], head_start_s: float) -> OpenR
 
 
 async def _connect_and_await_greeting(addr: Addr) -> socket.socket:
-    """Opens a TCP connection and waits until the peer has sent data, which stays unread. Connecting alone proves
-    nothing, because the kernel also accepts connections for a frozen agent."""
+    """Opens a TCP connection and waits until the peer has sent data, which stays unread.
+
+    Connecting alone proves nothing, because the kernel also accepts connections for a frozen agent.
+    """
     loop = asyncio.get_running_loop()
     greeted = asyncio.Event()
     try:
@@ -334,13 +348,11 @@ async def _connect_and_await_greeting(addr: Addr) -> socket.socket:
                 on_failure.pop_all()
                 return sock
     except (OSError, UnicodeError) as error:
-        refused = isinstance(error, ConnectionRefusedError)
-        raise Unreachable(
-            f"{addr_text(addr)}: {'connection refused' if refused else 'no response'}"
-        ) from error
+        reason = "connection refused" if isinstance(error, ConnectionRefusedError) else "no response"
+        raise Unreachable(f"{addr_text(addr)}: {reason}") from error
 
 
-async def _hello(link: Link, route: Route) -> HostClient:
+async def _create_client(link: Link, route: Route) -> HostClient:
     try:
         return HostClient(link, await link.call(HELLO, Empty(), LOGIN_TIMEOUT_S), route)
     except BaseException:
@@ -349,16 +361,22 @@ async def _hello(link: Link, route: Route) -> HostClient:
 
 
 async def _store_known_hosts(home: Home, client: HostClient) -> None:
-    """Updates this machine's known hosts from the connected agent's node list. Skipped if the list is slow or
-    refused."""
-    known = {"mesh": client.mesh, "name": client.name, "pub": client.link.login.pub}
-    answering = replace(client.route.host, **known, through_ssh=client.route.is_ssh)
-    if not client.route.host.mesh and client.route.addr is not None:
-        answering = replace(answering, hostname=client.route.addr[0])
+    """Updates this machine's known hosts from the connected agent's node list.
+
+    Skipped if the list is slow or refused.
+    """
+    route = client.route
+    host = replace(
+        route.host, mesh=client.mesh, name=client.name, pub=client.link.login.pub, through_ssh=route.is_ssh
+    )
+    # A host without a mesh was known only by its pinned key. Keep the address that worked.
+    if not route.host.mesh and route.addr is not None:
+        host = replace(host, hostname=route.addr[0])
+
     try:
-        with optional_request(), contextlib.suppress(TimeoutError):
+        with optional_request(), log_and_ignore(logger, "updating the known hosts", TimeoutError):
             async with asyncio.timeout(NODE_LIST_TIMEOUT_S):
-                KnownHosts(home).update(answering, await list_all_nodes(client, client.mesh))
+                KnownHosts(home).update(host, await list_all_nodes(client, client.mesh))
     except BaseException:
         client.link.abort()
         raise
@@ -377,13 +395,16 @@ def _connection_error(
     for error in failures.values():
         if _is_refusal(error):
             return error
+
     names = sorted({host.name for host in hosts})
-    summary = (
-        f"none of {some_names(names)} responds" if len(names) > 1 else f"{''.join(names)} doesn't respond"
-    )
+    if len(names) > 1:
+        summary = f"none of {some_names(names)} responds"
+    else:
+        summary = f"{''.join(names)} doesn't respond"
     failed_routes = [route for route in routes if route in failures]
     if not failed_routes:
         return NoHostAnswers(summary)
+
     # A response, such as a wrong host key, explains most. Next comes ssh, whose errors say more than a TCP timeout.
     route = min(
         failed_routes, key=lambda route: (not isinstance(failures[route], Refused), route.addr is not None)

@@ -1,4 +1,4 @@
-"""Selects the agent that a command or a console talks to, and connects to it."""
+"""Selects the agent that a command or a console uses, and connects to it."""
 
 from __future__ import annotations
 
@@ -30,8 +30,10 @@ logger = logging.getLogger(__name__)
 BEHIND_NAT = "it is behind NAT; from outside its network, omit --via so that another host relays the command"
 HEX_ID = re.compile(r"[0-9a-f]{1,16}")
 given_client: Callable[[], Awaitable[Client]] | None = None
-"""If set, `attach` uses this function instead of selecting an agent. `tui.cli.ssh_session` sets it, because a session
-that an agent serves over ssh may only talk to that agent."""
+"""If set, `attach` uses this function instead of selecting an agent.
+
+`tui.cli.ssh_session` sets it, because a session that an agent serves over ssh may only talk to that agent.
+"""
 
 
 async def attach(
@@ -97,10 +99,13 @@ async def _attach(
 
 
 async def _attach_via(home: Home, via: str, operator_key: Path | None, print_line: PrintLine) -> Client:
-    """Connects to the agent that `--via` names. Looks for a local agent, an address, a known host, and then any other
-    node."""
+    """Connects to the agent that `--via` names.
+
+    Looks for a local agent, an address, a known host, and then any other node.
+    """
     # The node of an open console is used only if it is named exactly.
-    entries = [entry for entry in home.running() if via in (entry.name, entry.id)] or local_agents(home, via)
+    exact = [entry for entry in home.running() if via in (entry.name, entry.id)]
+    entries = exact or local_agents(home, via)
     chosen = select_agents(entries, via)
     if chosen is not None:
         logger.debug("--via matches %d local agents", len(chosen))
@@ -109,12 +114,13 @@ async def _attach_via(home: Home, via: str, operator_key: Path | None, print_lin
         )
     if looks_like_address(via):
         return await attach_outside(home, parse_address(home, via), operator_key, print_line)
-    client = await _via_known(home, via, operator_key, print_line)
+    client = await _attach_known_host(home, via, operator_key, print_line)
     if client is not None:
         return client
+
     logger.debug("--via matches no local agent or reachable known host; resolving it at the default agent")
     try:
-        return await _via_elsewhere(home, via, operator_key, print_line)
+        return await _attach_resolved_node(home, via, operator_key, print_line)
     except Refused as error:
         if error.code != "unknown" or via not in home.meshes():
             raise
@@ -135,6 +141,7 @@ async def _attach_meshes(
         client = await attach_configured(dialer, config)
     else:
         client = across_meshes(await attach_agent(home, None, operator_key, print_line), dialer, config)
+
     async with contextlib.AsyncExitStack() as on_failure:
         on_failure.push_async_callback(client.close)
         if mesh is None:
@@ -149,7 +156,7 @@ async def _switch_if_possible(client: MultiMeshClient, mesh: str, config: MeshCo
     """Tries to switch `client` to a node of `mesh`.
 
     Most failures are ignored, because the current agent can still show what `mesh` publishes. The exception: raises
-    Unreachable if this machine has joined `mesh`, but the current agent is remote and has never heard of `mesh`.
+    Unreachable if this machine has joined `mesh`, but the current agent is remote and has no record of `mesh`.
     """
     try:
         await switch_to_mesh(client, mesh)
@@ -161,7 +168,9 @@ async def _switch_if_possible(client: MultiMeshClient, mesh: str, config: MeshCo
             raise Unreachable(f"mesh {mesh}: no running host is known; {advice}") from error
 
 
-async def _via_known(home: Home, via: str, operator_key: Path | None, print_line: PrintLine) -> Client | None:
+async def _attach_known_host(
+    home: Home, via: str, operator_key: Path | None, print_line: PrintLine
+) -> Client | None:
     """Connects to the known host whose exact name or id is `via`, or to a host of the mesh named `via`.
 
     Returns None if nothing matches, or if the host doesn't respond and a local agent may know a newer address for it.
@@ -169,17 +178,19 @@ async def _via_known(home: Home, via: str, operator_key: Path | None, print_line
     from tui.client.any_host import NoHostAnswers, attach_any
     from tui.client.mesh_relay import MeshRelay
 
-    named = [host for host in KnownHosts(home).all() if host.listed and via in (host.name, host.id)]
-    if len(named) != 1:
+    matches = [host for host in KnownHosts(home).all() if host.listed and via in (host.name, host.id)]
+    if len(matches) != 1:
         if via in meshes_with_hosts(home):
             return await attach_agent(home, via, operator_key, print_line)
         return None
-    relay = MeshRelay(home, operator_key, named[0].mesh)
-    advice = BEHIND_NAT if named[0].behind_nat else ""
+
+    relay = MeshRelay(home, operator_key, matches[0].mesh)
+    advice = BEHIND_NAT if matches[0].behind_nat else ""
     try:
-        return await attach_any(home, named, operator_key, advice=advice, relay=relay)
+        return await attach_any(home, matches, operator_key, advice=advice, relay=relay)
     except NoHostAnswers:
         if local_agents(home):
+            logger.debug("host %s: unreachable at its stored addresses", matches[0].name)
             return None
         raise
 
@@ -195,32 +206,43 @@ def select_agents(entries: Sequence[RunEntry], via: str) -> list[RunEntry] | Non
         raise _ambiguous(via, exact)
     if exact:
         return exact
+
     of_mesh = [entry for entry in entries if entry.mesh == via]
     if of_mesh:
         return of_mesh
-    may_be_id = HEX_ID.fullmatch(via) is not None
-    by_prefix = [
-        entry for entry in entries if entry.name.startswith(via) or (may_be_id and entry.id.startswith(via))
+    return _select_by_prefix(entries, via)
+
+
+def _select_by_prefix(entries: Sequence[RunEntry], prefix: str) -> list[RunEntry] | None:
+    may_be_id = HEX_ID.fullmatch(prefix) is not None
+    matches = [
+        entry
+        for entry in entries
+        if entry.name.startswith(prefix) or (may_be_id and entry.id.startswith(prefix))
     ]
-    if len(by_prefix) > 1:
-        raise _ambiguous(via, by_prefix)
-    return by_prefix or None
+    if len(matches) > 1:
+        raise _ambiguous(prefix, matches)
+    return matches or None
 
 
 def parse_address(home: Home, text: str) -> Addr:
-    """Parses HOST[:PORT]. The default port comes from earlier connections to that host. Raises LocalError if the text
-    is invalid, or if no port or several are known."""
+    """Parses HOST[:PORT].
+
+    The default port comes from earlier connections to that host. Raises LocalError if the text is invalid, or if no
+    port or several are known.
+    """
     try:
         host, port = host_port(text, 0)
     except ValueError as error:
         raise LocalError(f"{text}: {error}") from error
     if port:
         return host, port
-    known = KnownAgents(home).ports(host)
-    if len(known) == 1:
-        return host, known[0]
-    ports = f"several are known, {', '.join(map(str, known))}" if known else "none is known"
-    raise LocalError(f"{text}: which port? {ports}; write {text}:PORT")
+
+    known_ports = KnownAgents(home).ports(host)
+    if len(known_ports) == 1:
+        return host, known_ports[0]
+    detail = f"several are known, {', '.join(map(str, known_ports))}" if known_ports else "none is known"
+    raise LocalError(f"{text}: which port? {detail}; write {text}:PORT")
 
 
 def looks_like_address(text: str) -> bool:
@@ -228,20 +250,24 @@ def looks_like_address(text: str) -> bool:
     return ":" in text
 
 
-async def _via_elsewhere(home: Home, via: str, operator_key: Path | None, print_line: PrintLine) -> Client:
-    """Asks the default agent for the address of the node named `via`, and connects to that node."""
+async def _attach_resolved_node(
+    home: Home, via: str, operator_key: Path | None, print_line: PrintLine
+) -> Client:
+    """Looks up the address of the node named `via` at the default agent, and connects to that node."""
     async with await _attach(home, None, None, operator_key, None, print_line) as default_client:
-        found = await default_client.resolve(via)
+        node = await default_client.resolve(via)
         rows = await default_client.nodes()
-    row = next((r for r in rows if r.id == found.get("id")), None)
+    row = next((row for row in rows if row.id == node.get("id")), None)
     if row is None or not row.addr:
         raise Unreachable(f"{via}: its address is not known")
-    known = KnownHosts(home).with_id(row.id)
-    if known is not None and not local_agents(home):
+
+    known_host = KnownHosts(home).with_id(row.id)
+    if known_host is not None and not local_agents(home):
         from tui.client.any_host import attach_any
 
-        advice = BEHIND_NAT if known.behind_nat else ""
-        return await attach_any(home, [known], operator_key, advice=advice)
+        advice = BEHIND_NAT if known_host.behind_nat else ""
+        return await attach_any(home, [known_host], operator_key, advice=advice)
+
     client = await attach_outside(home, parse_address(home, row.addr), operator_key, print_line)
     host_key = client.link.login.pub
     if host_key is None or id_text(node_id(host_key)) != row.id:

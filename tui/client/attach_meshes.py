@@ -7,6 +7,7 @@ import contextlib
 import logging
 from collections.abc import Mapping, Sequence
 
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Unreachable
 from tui.client.client import Client
 from tui.client.mesh_config import MeshConfig
@@ -20,8 +21,10 @@ logger = logging.getLogger(__name__)
 GRACE_S = 0.5
 """Minimum time to wait for each remaining mesh after the first mesh has connected."""
 SLOW_TIMEOUT_S = 12.0
-"""Extra time to wait for a mesh that is presumably up. Long, because a slow ssh login must not be reported as an
-outage."""
+"""Extra time to wait for a mesh that is presumably up.
+
+Long, because a slow ssh login must not be reported as an outage.
+"""
 
 
 class NoMeshAnswers(Unreachable):
@@ -46,7 +49,10 @@ async def attach_configured(
     dialer: MeshDialer, config: MeshConfig, extra: Sequence[str] = ()
 ) -> MultiMeshClient:
     """Connects to the configured meshes and to the `extra` meshes concurrently, and returns as soon as any is
-    connected. The remaining attempts continue in the background."""
+    connected.
+
+    The remaining attempts continue in the background.
+    """
     # Meshes that run in one home usually list each other's nodes, so following the first is enough.
     followed = list(dict.fromkeys([*config.local[:1], *config.deployed, *extra]))
     meshes = [*followed, *config.forgotten]
@@ -58,14 +64,15 @@ async def attach_configured(
             done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
             for attempt in done:
                 attempt.result()  # raises only for a bug
+
         if not connections.open_clients():
             closed = Unreachable("the connection was closed")
-            raise _error_of_all({mesh: connections.errors.get(mesh, closed) for mesh in followed or meshes})
+            raise _combine_errors({mesh: connections.errors.get(mesh, closed) for mesh in followed or meshes})
         on_failure.pop_all()
     return MultiMeshClient(connections, followed, config)
 
 
-def _error_of_all(errors: Mapping[str, QuarterdeckError]) -> QuarterdeckError:
+def _combine_errors(errors: Mapping[str, QuarterdeckError]) -> QuarterdeckError:
     if len(errors) > 1 and any(isinstance(error, Unreachable) for error in errors.values()):
         return NoMeshAnswers(errors)
     return next(iter(errors.values()))
@@ -87,7 +94,7 @@ async def _wait_for_mesh(client: MultiMeshClient, mesh: str) -> None:
     if connections.get(mesh) is not None or mesh in connections.errors:
         return
     attempt = connections.start(mesh)
-    with contextlib.suppress(Unreachable):
+    with log_and_ignore(logger, "waiting for a mesh", Unreachable):
         await unless_silent(connections, mesh, _wait_for_attempt(client, mesh, attempt))
     if not attempt.done():
         attempt.cancel()
@@ -109,6 +116,7 @@ async def _follow_unlisted(client: MultiMeshClient) -> None:
     others = [mesh for mesh in client.config.joined if mesh not in client.followed]
     if not others:
         return
+
     directory = await client.read_directory()
     unlisted = []
     for mesh in others:

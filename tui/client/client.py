@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from typing import TYPE_CHECKING, Self, TypeVar, cast
 
@@ -41,6 +42,8 @@ from discovery.levels import LOCK_OUTS, SKIPPED_CHANGES, supports, too_old, with
 from discovery.links import Link, dial
 from discovery.rpc import Empty, Method, Request, Response, StreamMethod
 
+logger = logging.getLogger(__name__)
+
 if TYPE_CHECKING:
     from agent.core.api.artifacts import Artifact
     from agent.core.api.audit import AuditLog, AuditRecord
@@ -66,8 +69,10 @@ AUDIT_ROWS_MAX = 1_000_000
 
 
 class Client:
-    """An open connection to an agent. Calls raise Refused, RemoteError or Unreachable, with a message for the
-    user."""
+    """An open connection to an agent.
+
+    Calls raise Refused, RemoteError or Unreachable, with a message for the user.
+    """
 
     def __init__(self, link: Link, hello: Hello, entry: RunEntry | None = None) -> None:
         self.link = link
@@ -77,19 +82,21 @@ class Client:
         self.through = ""
         """Describes an indirect route, as `ssh DESTINATION` or `a relay`. Empty for a direct connection."""
         self.own_id: str | None = self.id
-        """Id of the node that tables label `you`. None if the agent is just the remote host that responded first."""
+        """Id of the node that tables label as `you`. None if the agent runs on an arbitrarily chosen remote host."""
         self.read_only_reason = ""
         """Explains why mesh-wide changes must not be sent through this client. Empty if they are allowed."""
 
-    # One agent answers for one mesh. `MultiMeshClient` overrides the following methods.
+    # A plain client serves one mesh. `MultiMeshClient` overrides the following methods.
 
     def for_mesh(self, mesh: str | None) -> Client:
         """Returns the already connected client that supplies the node list of `mesh`."""
         return self
 
     async def in_mesh(self, mesh: str) -> Client:
-        """Returns a client that is logged in to a node of `mesh`, or raises. Closing `self` also closes the returned
-        client."""
+        """Returns a client that is logged in to a node of `mesh`, or raises.
+
+        Closing `self` also closes the returned client.
+        """
         self._check_mesh(mesh)
         return self
 
@@ -117,14 +124,18 @@ class Client:
         """Retries all failed mesh connections immediately."""
 
     def check_name(self, name: str) -> None:
-        """Raises if `name` is a host of an unreachable mesh, so that the name can't match a similar host in another
-        mesh."""
+        """Raises if `name` is a host of an unreachable mesh.
+
+        Otherwise a command could act on a similarly named host in another mesh.
+        """
 
     async def fetch_progressively(
         self, spec: ListSpec[R], query: Query, on_partial: Callable[[Listing[R]], None] | None
     ) -> Listing[R]:
-        """Fetches a list like `fetch`. While slow meshes are pending, calls `on_partial` with the rows received so
-        far."""
+        """Fetches a list like `fetch`.
+
+        While slow meshes are pending, calls `on_partial` with the rows received so far.
+        """
         return await self.fetch(spec, query)
 
     async def log_in_again(self, keys: Identity, username: str) -> Link:
@@ -182,7 +193,10 @@ class Client:
 
     async def last(self, name: str, mesh: str | None = None) -> NodePage:
         """Returns the last recorded details of a dead node that is no longer in the member list, from other nodes'
-        copies of its log. Raises Refused `gone` or `unknown`."""
+        copies of its log.
+
+        Raises Refused `gone` or `unknown`.
+        """
         from agent.core.api.node_page import LAST, LastRequest
 
         return await self.ask(LAST, LastRequest(name=name, mesh=mesh))
@@ -205,10 +219,12 @@ class Client:
             row_defaults["mesh"] = self.mesh
         if query.skip and not supports(self.hello, SKIPPED_CHANGES):
             raise Refused("old_build", too_old(self.name, to="skip rows"))
+
         parts = await self._request_list(spec, query)
         listing = _join_parts([*parts, {"rows": [], "answered_by": self.name}])
         if spec.name == "operators" and query.all and not supports(self.hello, LOCK_OUTS):
             listing.notes.append(Note(self.name, too_old(to="ask the hosts for their keys")))
+
         rows = listing.rows
         if query.nodes is not None and "node_id" in spec.fields:
             # Agents of 0.3.0 ignore the node filter in some lists.
@@ -230,13 +246,16 @@ class Client:
         return await self.parts(spec.stream_method, query, timeout_s)
 
     async def service_named(self, node: str, name: str) -> str:
-        """Expands a short service name to the full name that the service has on `node`. Returns `name` unchanged if
-        the lookup fails."""
+        """Expands a short service name to the full name that the service has on `node`.
+
+        Returns `name` unchanged if the lookup fails.
+        """
         from agent.core.api.logs import SERVICE_NAMED, ServiceNamedRequest
 
         try:
             response = await self.ask(SERVICE_NAMED, ServiceNamedRequest(node=node, name=name))
-        except QuarterdeckError:
+        except QuarterdeckError as error:
+            logger.debug("node %s: service lookup failed (%s)", node, type(error).__name__)
             return name  # the operation that uses the name will report the error
         return str(response.get("name") or name)
 
@@ -273,15 +292,17 @@ class Client:
                 yield row
 
     async def past(self, from_ms: int, to_ms: int, now_ms: int, mesh: str | None = None) -> PastFrame:
-        """Returns the load metrics of all nodes between `from_ms` and `to_ms`. All three times are on the agent's
-        clock. The metrics of dead nodes come from copies on other nodes."""
+        """Returns the load metrics of all nodes between `from_ms` and `to_ms`.
+
+        All three times are on the agent's clock. The metrics of dead nodes come from copies on other nodes.
+        """
         from agent.core.api.past import PAST, PastRequest
 
         request = PastRequest(from_ms=from_ms, to_ms=to_ms, now_ms=now_ms, mesh=mesh)
         return self._join_past(await self.parts(PAST, request), Unanswered())
 
     def _join_past(self, frames: Sequence[PastFrame], missing: Unanswered) -> PastFrame:
-        """Joins responses to `past`. `missing` has further nodes or meshes that didn't respond."""
+        """Merges responses with historical load metrics into one. `missing` adds nodes or meshes that didn't respond."""
         rows = [row for frame in frames for row in _rows(frame.get("rows"))]
         all_missing = Unanswered.read(*frames, missing.fields())
         return {"rows": rows, **all_missing.fields(), "answered_by": self.name}
@@ -314,9 +335,7 @@ class Client:
                 break
             # An offset that doesn't advance would make this loop endless.
             if not isinstance(next_offset, int) or next_offset <= offset:
-                raise RemoteError(
-                    f"audit: {self.name} sent an invalid response; is it running a different version?"
-                )
+                raise _invalid_response(f"audit: {self.name}")
             offset = next_offset
         notes = _rows(page.get("notes", []))
         return {"rows": rows, **Unanswered.read(page).fields(), "notes": notes, "answered_by": self.name}
@@ -329,16 +348,16 @@ class Client:
         response = await self.ask(SPEC_TEXT, SpecTextRequest(id=op_id))
         content = response.get("content")
         if not isinstance(content, bytes):
-            raise RemoteError(
-                f"spec_text: {self.name} sent an invalid response; is it running a different version?"
-            )
+            raise _invalid_response(f"spec_text: {self.name}")
         return content.decode("utf-8", "replace")
 
     async def daemon_log(
         self, node: str, daemon: str, limit: int, follow: bool = False
     ) -> AsyncGenerator[SentLine, None]:
-        """Yields the last `limit` log lines of a daemon, unit or container, oldest first. With
-        `follow`, continues with new lines, and raises Unreachable when the node goes away."""
+        """Yields the last `limit` log lines of a daemon, unit or container, oldest first.
+
+        With `follow`, continues with new lines, and raises Unreachable when the node goes away.
+        """
         async with contextlib.aclosing(self.log(node, daemon, {"limit": limit, "follow": follow})) as lines:
             async for item in lines:
                 yield item
@@ -355,15 +374,15 @@ class Client:
         unknown_daemon: Refused | None = None
         if may_be_daemon:
             try:
-                async for message in self.stream(
-                    DAEMON_LOG, DaemonLogRequest(node=node, **query, daemon=daemon)
-                ):
+                request = DaemonLogRequest(node=node, **query, daemon=daemon)
+                async for message in self.stream(DAEMON_LOG, request):
                     for line in _lines(message):
                         yield line
                 return
             except Refused as error:
                 if error.code != "unknown":
                     raise
+                logger.debug("node %s: no such daemon; trying the services of the host", node)
                 unknown_daemon = error
         try:
             async for message in self.stream(SERVICE_LOG, ServiceLogRequest(node=node, **query, name=daemon)):
@@ -435,7 +454,8 @@ class Client:
             else:
                 services = await self.fetch(SERVICES, Query(nodes=(node,), all=True))
                 full_names = [service.name for service in services.typed_rows()]
-        except QuarterdeckError:
+        except QuarterdeckError as list_error:
+            logger.debug("no names to suggest (%s)", type(list_error).__name__)
             return error
         short_names = [full_name.removesuffix(".service") for full_name in full_names]
         without_prefix = name.rpartition(":")[2]
@@ -448,8 +468,10 @@ class Client:
         return _rows(response.get("checks"))
 
     async def self_test(self) -> SelfTestResult:
-        """Makes the agent start a harmless test program, and returns the result. Only a client that logged in with
-        the agent's local client key may call this."""
+        """Makes the agent start a harmless test program, and returns the result.
+
+        Only a client that logged in with the agent's local client key may call this.
+        """
         from agent.core.api.commands import SELF_TEST
 
         return await self.ask(SELF_TEST, Empty())
@@ -461,9 +483,7 @@ class Client:
             # Unlike other responses, this one is validated, because its values get signed.
             return msgspec.convert(response, Challenge)
         except msgspec.ValidationError as error:
-            raise RemoteError(
-                f"{self.name} sent an invalid response; is it running a different version?"
-            ) from error
+            raise _invalid_response(self.name) from error
 
     async def op(
         self,
@@ -474,16 +494,20 @@ class Client:
         *,
         content: bytes | None = None,
     ) -> OpResponse:
-        """Sends a signed operation to the node `target`, and returns the response. `content` is attached data whose
-        hash is part of the signed message."""
+        """Sends a signed operation to the node `target`, and returns the response.
+
+        `content` is attached data whose hash is part of the signed message.
+        """
         request = OpRequest(target=target, message=message, signature=signature)
         if content is not None:
             request["content"] = content
         return await self.call(OP, request, timeout_s)
 
     async def follow(self, limit: int = 0, node: str | None = None) -> AsyncGenerator[Event, None]:
-        """Yields the last `limit` events of `node` (by default of the connected agent), then each new event. Raises
-        Unreachable when that node goes away."""
+        """Yields the last `limit` events of `node` (by default of the connected agent), then each new event.
+
+        Raises Unreachable when that node goes away.
+        """
         async for item in self.stream(FOLLOW, EventsRequest(limit=limit, node=node)):
             yield item
 
@@ -501,8 +525,10 @@ class Client:
     async def parts(
         self, method: StreamMethod[Request, Response], request: Request, timeout_s: float | None = None
     ) -> list[Response]:
-        """Calls a streaming method, and returns all chunks of its response (at least one). Raises Unreachable if the
-        stream doesn't end within `timeout_s`, by default CALL_TIMEOUT_S."""
+        """Calls a streaming method, and returns all chunks of its response (at least one).
+
+        Raises Unreachable if the stream doesn't end within `timeout_s`, by default CALL_TIMEOUT_S.
+        """
         timeout_s = timeout_s or CALL_TIMEOUT_S
         parts: list[Response] = []
         try:
@@ -535,6 +561,7 @@ class Client:
     async def _close_when_silent(self) -> None:
         """Closes the connection to a frozen agent, whose kernel would keep it open forever."""
         await wait_until_silent(self.link, STREAM_PROBE_S, CALL_TIMEOUT_S)
+        logger.debug("agent %s: closing the connection, because it stopped responding", self.name)
         self.link.close_reason = self.link.close_reason or f"{self.name} stopped responding"
         self.link.abort()
 
@@ -549,19 +576,21 @@ class Client:
 
 
 def _lines(message: LogMessage) -> list[SentLine]:
-    """Returns the log lines in one stream message. A message has either a batch of lines or, as in 0.2.0, a single
-    line."""
+    """Returns the log lines in one stream message.
+
+    A message has either a batch of lines or, as in 0.2.0, a single line.
+    """
     if "lines" in message:
         return _rows(message["lines"])
     return [cast("SentLine", message)]
 
 
-def _add_suggestion(error: Refused, typed: str, names: list[str]) -> Refused:
+def _add_suggestion(error: Refused, requested: str, names: list[str]) -> Refused:
     from tui.model.did_you_mean import suggest  # slow to import, and needed only for this error
 
-    lowered = typed.lower()
+    lowered = requested.lower()
     in_other_case = (name for name in names if name.lower() == lowered and name != lowered)
-    similar = next(in_other_case, None) or suggest(typed, names)
+    similar = next(in_other_case, None) or suggest(requested, names)
     if similar is None:
         return error
     return Refused(error.code, f"{error.sentence}; did you mean {similar}?")
@@ -572,8 +601,12 @@ def _join_parts(parts: list[ListResponse]) -> Listing:
     return Listing.join(*({**part, "rows": _rows(part.get("rows"))} for part in parts))
 
 
+def _invalid_response(sender: str) -> RemoteError:
+    return RemoteError(f"{sender} sent an invalid response; is it running a different version?")
+
+
 def _rows(value: list[T] | None) -> list[T]:
     """Returns the rows of a response. Raises RemoteError unless they are a list of maps."""
     if not isinstance(value, list) or not all(isinstance(row, dict) for row in value):
-        raise RemoteError("the agent sent an invalid response; is it running a different version?")
+        raise _invalid_response("the agent")
     return value

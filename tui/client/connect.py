@@ -11,9 +11,7 @@ import logging
 from pathlib import Path
 from typing import Any
 
-from agent.core.api.nodes import (
-    HELLO,
-)
+from agent.core.api.nodes import HELLO
 from agent.process.home import Home, RunEntry, read_identity
 from discovery.errors import QuarterdeckError, Refused
 from discovery.links import Link, dial
@@ -35,8 +33,10 @@ REMOTE_TIMEOUT_S = 10.0
 async def attach_entry(
     home: Home, entry: RunEntry, operator_key: Path | None = None, timeout_s: float | None = None
 ) -> Client:
-    """Connects to a local agent. Logs in with the client key in `home` if that exists, otherwise with an operator's
-    key."""
+    """Connects to a local agent.
+
+    Logs in with the client key in `home` if that exists, otherwise with an operator's key.
+    """
     pub = base64.b64decode(entry.pub)
     if home.client_key_file.exists():
         keys: Any = read_identity(home.client_key_file, "client key")
@@ -73,6 +73,7 @@ async def attach_outside(
         if error.code != "host_key" or pinned is None:
             raise
         raise Refused("host_key", changed_key_message(addr, pinned, error.sentence, pins.path)) from error
+
     host_key = client.link.login.pub
     if pinned is None and host_key is not None:
         pins.add(addr, host_key)
@@ -85,8 +86,10 @@ async def attach_outside(
 async def _open(
     addr: Addr, keys: Any, user: str, pub: bytes | None, timeout_s: float, entry: RunEntry | None
 ) -> Client:
-    """Connects, logs in and calls `hello`, each within `timeout_s`. Time spent waiting for a hardware key isn't
-    counted."""
+    """Connects, logs in and calls `hello`, each within `timeout_s`.
+
+    Time spent waiting for a hardware key isn't counted.
+    """
     from tui.keys.signers import prompt_for_touch
 
     link = await dial(

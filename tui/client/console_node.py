@@ -1,6 +1,6 @@
-"""The console's own node: a process of kind `console` that ends when the console closes its pipe.
+"""Runs the agent process through which the console joins a mesh. That process exits when the console closes its pipe.
 
-The screen paints before the node has joined. Only `ConsoleNode.connect` waits.
+Starting the process doesn't block, so the console can draw its screen before the node has joined.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from agent.process.home import Home
 from agent.process.home.spawn import last_log_line, run_entry_of, shared_options, start_node
+from discovery.error_log import log_and_ignore
 from discovery.errors import Unreachable
 
 if TYPE_CHECKING:
@@ -35,8 +36,10 @@ STOP_TIMEOUT_S = 3.0
 
 
 class ConsoleNode:
-    """The agent process through which the console joins `mesh` as a member. `start` doesn't block; `stop` leaves the
-    mesh."""
+    """The agent process through which the console joins `mesh` as a member.
+
+    `start` doesn't block; `stop` leaves the mesh.
+    """
 
     def __init__(self, home: Home, mesh: str) -> None:
         self.home = home
@@ -50,7 +53,7 @@ class ConsoleNode:
         """Starts the node's process with the same network options as the other local nodes, and its stderr in
         `self.log`. The node leaves the mesh when its stdin closes.
 
-        The kind and the pipe together give the node its restriction (`Settings.restriction`).
+        A node of kind `console` with such a pipe runs in restricted mode (see `Settings.restriction`).
         """
         args = ["--mesh", self.mesh, "--kind", "console", "--port", "0"]
         shared = shared_options(self.home, self.mesh).not_in_environment()
@@ -76,7 +79,8 @@ class ConsoleNode:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while process.poll() is None:
-                    if entry := run_entry_of(self.home, process.pid):
+                    entry = run_entry_of(self.home, process.pid)
+                    if entry is not None:
                         try:
                             client = await attach_entry(self.home, entry)
                             self._has_responded = True
@@ -84,6 +88,7 @@ class ConsoleNode:
                         except Unreachable as error:
                             last_error = str(error)
                     await asyncio.sleep(POLL_INTERVAL_S)
+
         if process.poll() is not None:
             raise Unreachable(
                 f"console node: stopped ({last_log_line(self.log) or process.returncode}); see {self.log}"
@@ -101,7 +106,7 @@ class ConsoleNode:
             return
         await end_processes([process])
         if process.returncode == 0:
-            with contextlib.suppress(OSError):
+            with log_and_ignore(logger, "deleting the console node's log", OSError):
                 self.log.unlink()
 
 
@@ -127,18 +132,21 @@ async def end_processes(
     """
     for process in processes:
         if process.stdin is not None:
-            with contextlib.suppress(OSError):
+            with log_and_ignore(logger, "closing a child's stdin", OSError):
                 process.stdin.close()
         for number in (signal.SIGTERM, signal.SIGCONT):
             with contextlib.suppress(ProcessLookupError):
                 process.send_signal(number)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
-            while any(p.poll() is None for p in processes):  # noqa: ASYNC110 (a child's end is no event)
+            # These process objects offer no event to await.
+            while any(process.poll() is None for process in processes):  # noqa: ASYNC110
                 await asyncio.sleep(POLL_INTERVAL_S)
-    killed = [p for p in processes if p.poll() is None]
+
+    killed = [process for process in processes if process.poll() is None]
     for process in killed:
+        logger.debug("process %d: killed, because it ignored SIGTERM", process.pid)
         process.kill()
     for process in killed:
         process.wait()
-    return [p.pid for p in killed]
+    return [process.pid for process in killed]

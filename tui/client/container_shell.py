@@ -31,13 +31,13 @@ echo "qd: $name: user $(id -un) cannot open this container:" ${reason:-no contai
   "log in as its owner with qd ssh USER@HOST/$name" >&2;
 exit 1
 """
-"""Runs `exec` of the first engine that has the container. Uses sudo only if the user's own rights aren't enough."""
+"""Shell script that runs `docker exec` or `podman exec`, whichever has the container. Uses sudo only if necessary."""
 
 
 def exec_command(container: str, engine: str | None = None, argv: Sequence[str] = ()) -> str:
     """Returns the command line that runs `argv`, or a shell, in a container. Tries both engines if `engine` is unknown.
 
-    Arguments arrive unchanged, except that a single one with spaces is a command line for the container's shell.
+    The arguments are passed unchanged, except that a single argument with spaces is run with `sh -c`.
     """
     if not CONTAINER_NAME.fullmatch(container):
         raise Refused(
@@ -52,6 +52,6 @@ def exec_command(container: str, engine: str | None = None, argv: Sequence[str] 
 
 
 def _quote(argument: str) -> str:
-    """Quotes for any login shell. Even within single quotes, fish interprets a backslash and csh a `!`."""
+    """Quotes an argument for any login shell. Even in single quotes, fish interprets a backslash and csh a `!`."""
     escaped = re.sub(r"['\\!]", lambda match: f"'\\{match[0]}'", argument)
     return f"'{escaped}'"

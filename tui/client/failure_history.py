@@ -1,4 +1,4 @@
-"""Lists the failures as people see them: also those of services that have recovered, and of checks that went down."""
+"""Fetches the list of failures together with its history: recovered services, and outages of checks."""
 
 from __future__ import annotations
 
@@ -40,17 +40,20 @@ async def fetch_failure_history(
 
 
 async def _fetch_outages(client: Client, query: Query) -> Listing:
-    """Returns the outages of checks, or a note: the other failures must not be lost with them."""
-    # Not `brief`: an older aggregator then lists all checks without a history, which reveals its version.
+    """Returns the outages of checks as failure rows.
+
+    If the request fails, returns a note instead of raising, so that the other failures can still be shown.
+    """
+    # Without `brief`, an old aggregator returns its checks with no history, which `omission_notes` detects.
     request = Query(mesh=query.mesh, nodes=query.nodes, recovered=True)
     try:
         async with asyncio.timeout(OUTAGES_TIMEOUT_S):
             checks = await client.fetch(CHECKS, request)
     except (QuarterdeckError, TimeoutError) as error:
-        logger.debug("the outages of checks can't be listed: %r", error)
+        logger.debug("the outages of checks can't be listed: %s", type(error).__name__)
         if isinstance(error, Refused) and error.code in ("unknown_method", "old_build"):
             return Listing()  # that version has no checks
-        return Listing(notes=[_omitted(client.name, str(error) or "no response")])
+        return Listing(notes=[_omission_note(client.name, str(error) or "no response")])
     rows = [row for check in CHECKS.typed_rows(checks.rows) for row in outage_rows(check)]
     selected = [row for row in rows if query.nodes is None or row["node_id"] in query.nodes]
     return Listing(selected, notes=list(dict.fromkeys(omission_notes(checks))))
@@ -59,26 +62,26 @@ async def _fetch_outages(client: Client, query: Query) -> Listing:
 def omission_notes(checks: Listing[ListedCheck]) -> Iterator[Note]:
     """Yields a note for each reason why a list of checks may lack outages."""
     for name in checks.missing.names:
-        yield _omitted(name, "the request failed")
+        yield _omission_note(name, "the request failed")
     for note in checks.notes:
         if is_mesh_source(note.node):  # that mesh denies access to its checks
             yield Note(note.node, note.text, NO_OUTAGES)
     for check in CHECKS.typed_rows(checks.rows):
         mesh = mesh_source(check.mesh or "")
         if check.reason == NO_AGGREGATOR:
-            yield _omitted(mesh, "no host that stores them responds")
+            yield _omission_note(mesh, "no host that stores them responds")
         elif check.history is None and check.state != DISABLED:
-            yield _omitted(mesh, "a host is older than 0.7.0; upgrade it with `qd deploy`")
+            yield _omission_note(mesh, "a host is older than 0.7.0; upgrade it with `qd deploy`")
 
 
-def _omitted(source: str, reason: str) -> Note:
+def _omission_note(source: str, reason: str) -> Note:
     return Note(source, f"failed checks are omitted: {reason}", NO_OUTAGES)
 
 
 def outage_rows(check: ListedCheck) -> Iterator[Row]:
-    """Yields a failure for each time that a check went down, on each host that was affected.
+    """Yields one failure row for each outage of a check and each affected host.
 
-    The check of an outside address belongs to no host: its probers haven't failed.
+    The rows of a check of an external address name no host, because the probing hosts haven't failed.
     """
     history = check.history
     if history is None or history.now_ms is None:  # from an aggregator before 0.7.0
@@ -105,8 +108,11 @@ def outage_rows(check: ListedCheck) -> Iterator[Row]:
 
 
 def _affected_hosts(check: ListedCheck, reason: str) -> list[CheckHost]:
-    """Returns the hosts of one outage. A command or heartbeat fails on each host separately, and the history stores
-    those hosts only in the reason: `web-1: …` or `on web-1, web-2: …`."""
+    """Returns the hosts that one outage of a check affected.
+
+    Command and heartbeat checks fail per host. Their history has the host names only in the text of `reason`, as
+    `web-1: …` or `on web-1, web-2: …`.
+    """
     if check.kind not in (COMMAND, "heartbeat"):
         return check.hosts
     prefixes = re.findall(r"(?:^|; )([^:;]+): ", reason)

@@ -18,13 +18,17 @@ logger = logging.getLogger(__name__)
 
 def run_in_terminal(command: Sequence[str]) -> int:
     """Runs a program in the foreground of the terminal, so that keys and signals reach it, and restores the terminal
-    afterwards. Returns its exit status, or 128 plus the signal that killed it."""
+    afterwards.
+
+    Returns its exit status, or 128 plus the signal that killed it.
+    """
     fd = sys.__stdin__.fileno() if sys.__stdin__ is not None else 0
     saved_attributes = termios.tcgetattr(fd)
     try:
         process = subprocess.Popen(list(command), process_group=0)
     except OSError as error:
         raise LocalError(f"{command[0]}: {error.strerror}; install it on this machine") from error
+
     try:
         with _sigttou_blocked():
             os.tcsetpgrp(fd, process.pid)
@@ -47,8 +51,8 @@ def run_in_terminal(command: Sequence[str]) -> int:
 def _sigttou_blocked() -> Iterator[None]:
     """Blocks SIGTTOU, with which the kernel would suspend this process for changing the terminal from the
     background."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
     try:
         yield
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import grp
+import logging
 import os
 import re
 import socket
@@ -28,7 +29,10 @@ from agent.process.home.host_home import GROUP, USER_HOME
 from agent.process.home.last_options import LastOptions
 from agent.process.system.small_files import write_file
 from agent.process.systemd_unit import CODE, HOME
+from discovery.error_log import log_and_ignore
 from tui.exit_codes import FAILED, NOT_AUTHORISED, UNREACHABLE, USAGE, Fail
+
+logger = logging.getLogger(__name__)
 
 RESPONSE_TIMEOUT_S = 2.0
 """Timeout for an agent to acknowledge a report. Limits how long a hung agent can delay the monitored job."""
@@ -46,9 +50,11 @@ class Agent(NamedTuple):
     """The agent's configuration and state folder. None for the system-wide agent if the current user isn't root."""
 
     @property
-    def takes_no_reports(self) -> bool:
-        """True if the agent is running and has no heartbeats configured. False for a stopped agent, whose
-        configuration may be out of date."""
+    def has_no_heartbeats(self) -> bool:
+        """True if the agent is running and has no heartbeats configured.
+
+        False for a stopped agent, whose configuration may be out of date.
+        """
         running = self.home.running() if self.home else []
         return any(entry.mesh == self.mesh for entry in running) and not (self.folder / IN_USE).exists()
 
@@ -56,15 +62,16 @@ class Agent(NamedTuple):
 def find_agents(home: str | None, mesh: str | None, node: str | None) -> list[Agent]:
     """Returns the agents on this host that the current user may report to. Each argument that is set narrows the search."""
     by_folder: dict[Path, Agent] = {}
-    homes = [Home.open(home)] if home else _homes()
+    homes = [Home.open(home)] if home else _candidate_homes()
     for candidate in homes:
         for agent in _agents_in(candidate):
             by_folder[agent.folder] = agent
     if not home or home == HOME:
         # Only root can read the system agent's home. Other users find that agent by its heartbeat folder.
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "listing the system agents", OSError):
             for folder in sorted(SYSTEM_FOLDER.glob("*/*")):
                 by_folder.setdefault(folder, Agent(folder.parent.name, folder.name, folder, None))
+
     matching = [
         agent for agent in by_folder.values() if mesh in (None, agent.mesh) and node in (None, agent.node)
     ]
@@ -75,7 +82,7 @@ def find_agents(home: str | None, mesh: str | None, node: str | None) -> list[Ag
 def _agents_in(home: Home) -> list[Agent]:
     """Returns the agents with a readable state folder in `home`, except for console nodes, which accept no reports."""
     agents = []
-    with contextlib.suppress(OSError):
+    with log_and_ignore(logger, "listing the agents of a home", OSError):
         for key_file in sorted(home.state.glob("*/*/identity_ed25519")):
             node_dir = key_file.parent
             kind = LastOptions.read(node_dir).kind or node_dir.name
@@ -86,30 +93,34 @@ def _agents_in(home: Home) -> list[Agent]:
     return agents
 
 
-def _homes() -> list[Home]:
+def _candidate_homes() -> list[Home]:
     """Returns the configuration folders to search for agents.
 
     Another user's folder is included only if this `qd` program is installed there. Otherwise any user could pose as
     an agent, and read the output of root's jobs.
     """
-    code = Path(USER_HOME).parent
-    places = [
-        Path(HOME),
-        *(parent / "home" for parent in Path(sys.prefix).parents if parent.match(str(code))),
-    ]
+    install_pattern = str(Path(USER_HOME).parent)
+    folders = [Path(HOME)]
+    for parent in Path(sys.prefix).parents:
+        if parent.match(install_pattern):
+            folders.append(parent / "home")
+
     with contextlib.suppress(RuntimeError):  # a user without a home directory
-        return [*map(Home.open, [*places, Path.home() / USER_HOME]), Home.open(None)]
-    return list(map(Home.open, places))
+        return [*map(Home.open, [*folders, Path.home() / USER_HOME]), Home.open(None)]
+    return list(map(Home.open, folders))
 
 
 def deliver(report: Report, agents: list[Agent]) -> Fail | None:
-    """Sends a heartbeat report to each agent. Returns None if it was accepted or spooled for later, otherwise the
-    error."""
+    """Sends a heartbeat report to each agent.
+
+    Returns None if it was accepted or spooled for later, otherwise the error.
+    """
     if not NAME.fullmatch(report.name):
-        return _unknown(report.name)
-    outcomes = [_deliver(report, agent) for agent in agents]
+        return _unknown_name_error(report.name)
+    outcomes = [_deliver_to_agent(report, agent) for agent in agents]
     if "accepted" in outcomes:
         return None
+
     errors = [outcome for outcome in outcomes if isinstance(outcome, Fail)]
     unknown_name_errors = [error for error in errors if error.status == USAGE]
     other_errors = [error for error in errors if error.status != USAGE]
@@ -120,13 +131,14 @@ def deliver(report: Report, agents: list[Agent]) -> Fail | None:
         return other_errors[0]
     if unknown_name_errors:
         return unknown_name_errors[0]
-    return _no_agent(report.name)
+    return _no_agent_error(report.name)
 
 
-def _deliver(report: Report, agent: Agent) -> Fail | Literal["accepted", "spooled"]:
+def _deliver_to_agent(report: Report, agent: Agent) -> Fail | Literal["accepted", "spooled"]:
     """Writes a report to an agent's spool folder, then sends it to the agent's socket. Returns the outcome or the error."""
-    if agent.takes_no_reports:
-        return _unknown(report.name)
+    if agent.has_no_heartbeats:
+        return _unknown_name_error(report.name)
+
     data = msgspec.json.encode(report) + b"\n"
     # The report of a job's start must not delay the job, so it waits neither for the disk nor for the agent.
     has_job_ended = report.ended_at_ms is not None
@@ -134,7 +146,9 @@ def _deliver(report: Report, agent: Agent) -> Fail | Literal["accepted", "spoole
     try:
         _spool(agent.folder / SPOOL / report.file_name, data, durable=has_job_ended)
     except OSError as error:
+        logger.debug("agent %s: the report can't be spooled (%s)", agent.node, type(error).__name__)
         spool_error = error
+
     response = _send(agent.folder, data, RESPONSE_TIMEOUT_S if has_job_ended else 0.0)
     if response is not None:
         if not response.code:
@@ -144,26 +158,30 @@ def _deliver(report: Report, agent: Agent) -> Fail | Literal["accepted", "spoole
         return Fail(
             NOT_AUTHORISED, f"heartbeat {report.name}: {response.sentence}; change its `on` in the spec"
         )
+
     if spool_error is None:
         return "spooled"
     if isinstance(spool_error, PermissionError):
-        return _not_authorised(report.name)
+        return _not_authorised_error(report.name)
     reason = f"no agent responds, and the report can't be queued in {agent.folder}: {spool_error.strerror}"
     return Fail(FAILED, f"heartbeat {report.name}: {reason}; see `qd doctor`")
 
 
 def _spool(path: Path, data: bytes, *, durable: bool) -> None:
-    """Writes a report file, creating missing folders. If root writes to the folder of another user's agent, that user
-    becomes the owner, so that the agent can read the file."""
+    """Writes a report file, creating missing folders.
+
+    If root writes to the folder of another user's agent, that user becomes the owner, so that the agent can read the
+    file.
+    """
     owner = next(parent for parent in path.parents if parent.exists()).stat()
     new_folders = [parent for parent in path.parents if not parent.exists()]
     for folder in reversed(new_folders):
         folder.mkdir(0o700, exist_ok=True)
     write_file(path, data, durable=durable, shared=True)
     if os.geteuid() == 0 and owner.st_uid != 0:
-        for each in (*new_folders, path):
+        for created in (*new_folders, path):
             with contextlib.suppress(FileNotFoundError):
-                os.chown(each, owner.st_uid, owner.st_gid, follow_symlinks=False)
+                os.chown(created, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
 def _send(folder: Path, data: bytes, timeout_s: float) -> ReportResponse | None:
@@ -173,15 +191,16 @@ def _send(folder: Path, data: bytes, timeout_s: float) -> ReportResponse | None:
             connection.connect(path)
             connection.sendall(data)
             return msgspec.json.decode(connection.recv(REPORT_MAX_BYTES), type=ReportResponse)
-    except (OSError, msgspec.MsgspecError):
+    except (OSError, msgspec.MsgspecError) as error:
+        logger.debug("no response to the report (%s)", type(error).__name__)
         return None
 
 
-def _unknown(name: str) -> Fail:
+def _unknown_name_error(name: str) -> Fail:
     return Fail(USAGE, f"heartbeat {name[:64]}: the spec has no heartbeat of this name; see `qd checks`")
 
 
-def _not_authorised(name: str) -> Fail:
+def _not_authorised_error(name: str) -> Fail:
     return Fail(
         NOT_AUTHORISED,
         f"heartbeat {name}: only root, the agent's user and the group {GROUP} may report; "
@@ -189,14 +208,16 @@ def _not_authorised(name: str) -> Fail:
     )
 
 
-def _no_agent(name: str) -> Fail:
-    """Returns the error for a report for which no agent was found. A system-wide agent may still be installed: only
-    root can see that agent until a heartbeat is configured."""
+def _no_agent_error(name: str) -> Fail:
+    """Returns the error for a report for which no agent was found.
+
+    A system-wide agent may still be installed: only root can see that agent until a heartbeat is configured.
+    """
     if os.geteuid() != 0 and Path(CODE, "current").is_symlink():
         with contextlib.suppress(KeyError):
             if grp.getgrnam(GROUP).gr_gid in (os.getegid(), *os.getgroups()):
-                return _unknown(name)
-        return _not_authorised(name)
+                return _unknown_name_error(name)
+        return _not_authorised_error(name)
     return Fail(
         UNREACHABLE, f"heartbeat {name}: no agent of this host was found; add the host with `qd deploy`"
     )

@@ -8,9 +8,7 @@ import os
 import socket
 from pathlib import Path
 
-from agent.core.api.nodes import (
-    HELLO,
-)
+from agent.core.api.nodes import HELLO
 from agent.process.home.host_home import SOCKETS
 from discovery.errors import QuarterdeckError
 from discovery.links import Login, link_over_socket
@@ -26,16 +24,20 @@ def can_access_host_agent(folder: Path = SOCKETS) -> bool:
     """Returns True if the current user may open the Unix socket of an agent on this host."""
     try:
         return any(os.access(path, os.R_OK | os.W_OK) for path in folder.iterdir())
-    except OSError:
+    except OSError as error:
+        logger.debug("the agent sockets can't be listed (%s)", type(error).__name__)
         return False
 
 
 async def attach_to_host(folder: Path = SOCKETS) -> Client | None:
-    """Connects to the first agent on this host whose Unix socket accepts the current user. Returns None if none
-    does."""
+    """Connects to the first agent on this host whose Unix socket accepts the current user.
+
+    Returns None if none does.
+    """
     try:
         paths = sorted(folder.iterdir())
-    except OSError:
+    except OSError as error:
+        logger.debug("the agent sockets can't be listed (%s)", type(error).__name__)
         return None
     for path in paths:
         logger.debug("trying the agent socket %s", path)

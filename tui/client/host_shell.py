@@ -6,7 +6,6 @@ Used by `qd ssh` and by the console's shell key (`tui.console.suspend`).
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import os
 import shlex
@@ -22,6 +21,7 @@ from agent.core.api.operations import TargetRequest
 from agent.core.api.sshd import CONNECT, SSHD
 from agent.core.settings.option_parsers import host_port
 from agent.process.home import Home, write_private
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.levels import with_upgrade_advice
 from discovery.member import Addr, addr_text
@@ -51,7 +51,7 @@ HOST_KEY_OPTIONS = ("stricthostkeychecking", "userknownhostsfile", "globalknownh
 """Options of ssh that decide which host keys it accepts."""
 IDENTITY_OPTIONS = ("identityfile", "identitiesonly", "identityagent", "certificatefile", "pkcs11provider")
 """Options of ssh that decide with which key it logs in."""
-SIGNATURES = {"ssh-rsa": "rsa-sha2-512,rsa-sha2-256"}
+SIGNATURE_ALGORITHMS = {"ssh-rsa": "rsa-sha2-512,rsa-sha2-256"}
 """Maps a host key type to its signature algorithms, for the types where the names differ."""
 
 
@@ -78,6 +78,7 @@ class SshRoute:
         overrides_key_check = any(option.lower().startswith(HOST_KEY_OPTIONS) for option in options)
         if self.host_key_error and not overrides_key_check:
             raise LocalError(self.host_key_error)
+
         # `self.options` are Quarterdeck's options for this route; `options` are the operator's.
         defaults = [
             *FOREGROUND,
@@ -90,6 +91,7 @@ class SshRoute:
         if argv and not wants_forwarding:
             # As in scp: a command shouldn't fail because another session holds a port that ~/.ssh/config forwards.
             defaults.insert(0, "ClearAllForwardings=yes")
+
         host = self.name
         if self.login is not None:
             host = self.login.host  # ~/.ssh/config may have its keys under this name
@@ -104,15 +106,17 @@ class SshRoute:
 
 
 class HostKeyFile:
-    """A known_hosts file with the sshd host key that one node's agent reported. The key is stored under the node's
-    id, so that two sites with the same private address don't clash."""
+    """A known_hosts file with the sshd host key reported by a node's agent.
+
+    The key is stored under the node's id, so that two sites with the same private address don't clash.
+    """
 
     def __init__(self, home: Home, node: str) -> None:
         self.node = node
         self.path: Path = home.config / "ssh_hosts" / node
         self.key = ""
         self.port = SSH_PORT
-        with contextlib.suppress(OSError, ValueError, IndexError):
+        with log_and_ignore(logger, "reading the stored host key", OSError, ValueError, IndexError):
             _, kind, blob, *comment = self.path.read_text().splitlines()[0].split()
             # The comment field holds the port. It is absent if ssh wrote the line when the operator accepted the key.
             if comment:
@@ -128,13 +132,15 @@ class HostKeyFile:
 
     def mark_verified(self) -> None:
         """Records, in the file's modification time, that the host's sshd has just presented the stored key."""
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "marking the host key as verified", OSError):
             os.utime(self.path)
 
     @property
     def is_recently_verified(self) -> bool:
-        """True if the sshd presented the stored key within VERIFIED_FOR_S. Saves another probe, because an sshd
-        blocks clients that often connect without logging in."""
+        """True if the sshd presented the stored key within VERIFIED_FOR_S.
+
+        Saves another probe, because an sshd blocks clients that often connect without logging in.
+        """
         try:
             return bool(self.key) and 0 <= time.time() - self.path.stat().st_mtime < VERIFIED_FOR_S
         except OSError:
@@ -146,9 +152,15 @@ class HostKeyFile:
         file = f'UserKnownHostsFile="{escape_percent(str(self.path))}"'
         kind = self.key.partition(" ")[0]
         return (
-            *(f"HostKeyAlias={self.node}", file, "CheckHostIP=no", "StrictHostKeyChecking=yes"),
-            *("GlobalKnownHostsFile=/dev/null", "KnownHostsCommand=none", "VerifyHostKeyDNS=no"),
-            *("UpdateHostKeys=no", f"HostKeyAlgorithms={SIGNATURES.get(kind, kind)}"),
+            f"HostKeyAlias={self.node}",
+            file,
+            "CheckHostIP=no",
+            "StrictHostKeyChecking=yes",
+            "GlobalKnownHostsFile=/dev/null",
+            "KnownHostsCommand=none",
+            "VerifyHostKeyDNS=no",
+            "UpdateHostKeys=no",
+            f"HostKeyAlgorithms={SIGNATURE_ALGORITHMS.get(kind, kind)}",
         )
 
 
@@ -162,10 +174,11 @@ async def find_route(
     """
     if attach.given_client is not None:
         raise Refused("visitor", "not available over ssh; connect to that host with your own ssh")
-    known = KnownHosts(home).with_id(row.id)
-    login = known.login if known else None
+    known_host = KnownHosts(home).with_id(row.id)
+    login = known_host.login if known_host else None
     try:
-        return replace(await _route(client, row, home, operator_key, login), login=login)
+        route = await _choose_route(client, row, home, operator_key, login)
+        return replace(route, login=login)
     except (Unreachable, Refused) as error:
         if login is None or _forbids_shell(error):
             raise
@@ -174,8 +187,10 @@ async def find_route(
 
 
 def route_of_deploy(name: str, login: SshLogin) -> SshRoute:
-    """Returns the ssh route that `qd deploy` used, as a fallback for a host whose agent doesn't respond. ssh checks
-    the host key against the operator's known_hosts, and rejects a changed key."""
+    """Returns the ssh route that `qd deploy` used, as a fallback for a host whose agent doesn't respond.
+
+    ssh checks the host key against the operator's known_hosts, and rejects a changed key.
+    """
     strict = never_changed_key(ssh_settings(login.to, login.options).get("stricthostkeychecking", ""))
     return SshRoute(name, "direct", (*strict, *login.options), login=login)
 
@@ -185,7 +200,7 @@ def _forbids_shell(error: QuarterdeckError) -> bool:
     return isinstance(error, Refused) and error.code not in NO_TUNNEL_CODES
 
 
-async def _route(
+async def _choose_route(
     client: Client, row: ListedNode, home: Home, operator_key: Path | None, login: SshLogin | None
 ) -> SshRoute:
     node = row.id
@@ -198,7 +213,9 @@ async def _route(
     except (Unreachable, Refused) as error:
         if _forbids_shell(error):
             raise
+        logger.debug("shell on %s: no host key from its agent (%s)", name, type(error).__name__)
         agent_error = error  # a direct connection doesn't need the agent
+
     probed = await _probe_sshd(row, pin)
     if probed is not None:
         addr, key = probed
@@ -206,6 +223,7 @@ async def _route(
         return await _direct_route(row, addr, key, pin, login)
     if agent_error is not None:
         raise agent_error
+
     logger.debug("shell on %s: no direct connection; tunnelling through the mesh", name)
     is_known_agent = client.entry is not None or KnownHosts(home).with_id(client.id) is not None
     via = client.id if is_known_agent else addr_text(client.link.addr)
@@ -227,6 +245,7 @@ async def _direct_route(
     )
     if pin.key:
         return SshRoute(name, "direct", (*options, *pin.options))
+
     # The agent has never reported a key, so the operator's own known_hosts decides.
     names = [name, row.host or name]
     if login is not None:
@@ -278,11 +297,16 @@ async def _probe_sshd(row: ListedNode, pin: HostKeyFile) -> tuple[Addr, str] | N
         if pin.is_recently_verified:
             return addr, pin.key
         key = await host_key_at(addr, DIRECT_TIMEOUT_S)
-    except (ValueError, Unreachable):
+    except (ValueError, Unreachable) as error:
+        logger.debug("shell on %s: probing its sshd failed (%s)", row.name, type(error).__name__)
         return None
+
     if pin.key == key:
         pin.mark_verified()
-    return (addr, key) if pin.key in ("", key) else None
+    elif pin.key:
+        logger.debug("shell on %s: the sshd at its address has a different host key", row.name)
+        return None
+    return addr, key
 
 
 def _known_hosts_alias(settings: Mapping[str, str], names: Sequence[str], addr: Addr, key: str) -> str:
@@ -299,6 +323,7 @@ def _known_hosts_alias(settings: Mapping[str, str], names: Sequence[str], addr: 
             if key_fields in stored_keys:
                 return escape_percent(name)
             mismatches += [(name, file, stored) for stored in stored_keys]
+
     for name, file, stored in mismatches:
         is_same_type = stored[:1] == key_fields[:1]
         if is_same_type:
@@ -336,16 +361,17 @@ def _can_accept_new_key(settings: Mapping[str, str]) -> bool:
 def _output_lines(*command: str) -> list[str]:
     """Returns the output lines of a program; none if it fails."""
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, timeout=CONNECT_TIMEOUT_S
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except (OSError, subprocess.TimeoutExpired) as error:
+        logger.debug("searching a known_hosts file failed (%s)", type(error).__name__)
         return []
-    return done.stdout.decode("utf-8", "replace").splitlines()
+    return result.stdout.decode("utf-8", "replace").splitlines()
 
 
 def _has_terminal() -> bool:
-    """Returns True if ssh can ask the operator: ssh opens the terminal itself, whatever its stdin is."""
+    """Returns True if this process has a controlling terminal. ssh prompts there, even if its stdin is redirected."""
     try:
         os.close(os.open("/dev/tty", os.O_RDWR))
     except OSError:
@@ -354,8 +380,10 @@ def _has_terminal() -> bool:
 
 
 def through_mesh(node: str, agent: Sequence[str], home: Home, operator_key: Path | None) -> tuple[str, ...]:
-    """Returns the ssh options that tunnel to a node's host, with `qd connect` as ProxyCommand. `agent` has the `qd`
-    flags that select the agent at which the tunnel starts."""
+    """Returns the ssh options that tunnel to a node's host, with `qd connect` as ProxyCommand.
+
+    `agent` has the `qd` flags that select the agent at which the tunnel starts.
+    """
     argv = [sys.executable, "-P", "-m", "tui.cli", "connect", *agent]
     if home.root is not None:
         argv += ["--home", str(home.root)]
@@ -368,11 +396,14 @@ def through_mesh(node: str, agent: Sequence[str], home: Home, operator_key: Path
 async def shell_command(
     home: Home, operator_key: Path | None, client: Client, row: ListedNode, argv: Sequence[str] = ()
 ) -> list[str]:
-    """Returns the ssh command line that runs `argv`, or a shell, on a node's host. Raises Refused or Unreachable if
-    there is no route."""
+    """Returns the ssh command line that runs `argv`, or a shell, on a node's host.
+
+    Raises Refused or Unreachable if there is no route.
+    """
     try:
         client = await client.closest_to(row.mesh)
-    except QuarterdeckError:
+    except QuarterdeckError as error:
+        logger.debug("shell on %s: its mesh is unavailable (%s)", row.name, type(error).__name__)
         client = client.for_mesh(None)  # the ssh login of the deploy may still work
     route = await find_route(client, row, home, operator_key)
     return route.command(options=["RequestTTY=yes"] if argv else [], argv=argv)

@@ -1,13 +1,13 @@
-"""Writes and reads incident files: a signature, and behind it the contents as JSON, both compressed with gzip.
+"""Reads and writes incident files: gzip-compressed JSON, preceded by a header line with a signature.
 
-A file may come from anybody, so its size is limited and its contents are checked before they are used.
+These files are untrusted input, so their size is limited and their contents are validated.
 """
 
 from __future__ import annotations
 
 import codecs
-import contextlib
 import gzip
+import logging
 import re
 import zlib
 from pathlib import Path
@@ -18,15 +18,20 @@ import msgspec
 from agent.core.ops.operators_file import parse_operators
 from agent.process.home import Home
 from discovery import sshsig
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused
 from tui.keys.signers import Signer
 from tui.model.fleet.incident import Incident
+
+logger = logging.getLogger(__name__)
 
 NAMESPACE = "quarterdeck-incident"
 FORMAT = "quarterdeck-incident-1"
 FILE_MAX_BYTES = 64 << 20
 CONTENT_MAX_BYTES = 256 << 20
 HEAD_MAX_BYTES = 64 << 10
+GZIP_WBITS = zlib.MAX_WBITS | 16
+"""Value of zlib's `wbits` that selects the gzip format."""
 GZIP_MAGIC = b"\x1f\x8b"
 
 
@@ -54,12 +59,14 @@ async def pack(incident: Incident, signer: Signer) -> bytes:
             f"incident: more than {CONTENT_MAX_BYTES >> 20} MiB; a shorter --since or --mesh makes it smaller"
         )
     head = msgspec.json.encode(Head(FORMAT, await signer.sign(content, NAMESPACE)))
-    return gzip.compress(head + b"\n" + content, 6)
+    return gzip.compress(head + b"\n" + content, compresslevel=6)
 
 
 def read(path: Path) -> SignedIncident:
-    """Reads an incident file and checks its signature. Raises LocalError if the file is damaged, too large, or of
-    another type."""
+    """Reads an incident file and checks its signature.
+
+    Raises LocalError if the file is damaged, too large, or of another type.
+    """
     head, content = _unpack(path)
     try:
         incident = msgspec.json.decode(content, type=Incident)
@@ -69,7 +76,8 @@ def read(path: Path) -> SignedIncident:
         ) from error
     try:
         return SignedIncident(incident, sshsig.verify(content, head.signature, NAMESPACE))
-    except Refused:
+    except Refused as error:
+        logger.debug("the incident's signature is invalid (%s)", error.code)
         return SignedIncident(incident, None)
 
 
@@ -86,11 +94,13 @@ def _unpack(path: Path) -> tuple[Head, bytes]:
         ) from error
     if len(packed) > max_bytes:
         raise LocalError(f"{path}: larger than {max_bytes >> 20} MiB, the limit for an incident file")
-    # Browsers and mail programs undo gzip by themselves.
+
+    # A browser or email client may have decompressed the file. `_gunzip` reports an empty file as truncated.
     data = _gunzip(path, packed) if packed.startswith(GZIP_MAGIC) or not packed else packed
-    # An editor may have saved it, with its own encoding and line ends. The contents are one line.
+    # An editor may have saved the file with another encoding or line ending. The contents are one line.
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         data = data.decode("utf-16", "replace").encode()
+
     line, *rest = re.split(rb"[\r\n]", data.removeprefix(codecs.BOM_UTF8).strip(), maxsplit=1)
     try:
         head = msgspec.json.decode(line[:HEAD_MAX_BYTES], type=Head)
@@ -102,7 +112,7 @@ def _unpack(path: Path) -> tuple[Head, bytes]:
 
 
 def _gunzip(path: Path, packed: bytes) -> bytes:
-    unpacker = zlib.decompressobj(wbits=zlib.MAX_WBITS | 16)
+    unpacker = zlib.decompressobj(wbits=GZIP_WBITS)
     try:
         data = unpacker.decompress(packed, CONTENT_MAX_BYTES + HEAD_MAX_BYTES)
     except zlib.error as error:
@@ -120,9 +130,9 @@ def knows_key(home: Home, fingerprint: str) -> bool:
     """Returns True if `fingerprint` belongs to this machine's operator key, or to a key in a locally stored list of
     operators."""
     files = [home.operators_file, *(home.mesh_genesis_file(mesh) for mesh in home.meshes())]
-    own = home.operator_key_file.with_name(f"{home.operator_key_file.name}.pub")
-    for file in (own, *files):
-        with contextlib.suppress(OSError):
+    own_key_file = home.operator_key_file.with_name(f"{home.operator_key_file.name}.pub")
+    for file in (own_key_file, *files):
+        with log_and_ignore(logger, "reading a key file", OSError):
             lines, _ = parse_operators(file.read_text(encoding="utf-8", errors="replace"))
             if any(line.key.fingerprint == fingerprint for line in lines):
                 return True

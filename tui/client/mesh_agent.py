@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import getpass
 import logging
 import os
@@ -16,6 +15,7 @@ from agent.core.rights import ADMIN
 from agent.process.home import Home, RunEntry
 from agent.process.home.hanging import Hanging, hanging_text, is_hanging, is_stopped
 from agent.process.home.host_home import GROUP, SOCKETS, deployed_home, service_command
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.levels import LEVEL, level_of
 from tui.client.client import Client, PrintLine
@@ -56,10 +56,11 @@ async def attach_agent(
                 logger.debug("mesh %s: no host found; falling back to mesh %s", mesh, deployed[0])
                 return await attach_agent(home, deployed[0], operator_key, print_line)
             _require_joined(home, mesh)
+
     # Without any local agent, this raises the error that explains how to start one.
     client = await first_local_agent(
         home,
-        _preferred(entries, mesh),
+        _with_mesh_first(entries, mesh),
         operator_key,
         print_line,
         lambda: _no_response_text(home, entries, mesh),
@@ -105,9 +106,10 @@ def _require_joined(home: Home, mesh: str) -> None:
 
 
 async def _switch_if_cut_off(home: Home, client: Client, operator_key: Path | None) -> Client:
-    """Replaces `client` with a client of a remote host if its local agent can't reach any host, as on a laptop in
-    another network. If that fails too, returns `client`, marked read-only unless its agent still lists a running
-    host."""
+    """Switches to a remote host if the local agent of `client` can't reach any host, as on a laptop in another network.
+
+    If no host responds, returns `client`. That client is marked read-only unless its agent still lists a running host.
+    """
     from tui.client.any_host import attach_any
     from tui.client.nearby_agents import hosts_of
 
@@ -118,16 +120,19 @@ async def _switch_if_cut_off(home: Home, client: Client, operator_key: Path | No
         host = await attach_any(home, hosts_of(home, client.mesh), operator_key, {client.mesh})
     except QuarterdeckError as error:
         logger.debug("staying with local agent %s: %s", client.name, error)
-        with contextlib.suppress(QuarterdeckError):  # a host that the agent lists as running may only be slow
-            client.read_only_reason = "" if await sees_a_host(client) else str(error)
+        # A host that the agent lists as running may only be slow.
+        with log_and_ignore(logger, "listing the hosts", QuarterdeckError):
+            client.read_only_reason = "" if await _lists_running_host(client) else str(error)
         return client
     await client.close()
     return host
 
 
 async def _switch_to_newest(home: Home, client: Client, operator_key: Path | None) -> Client:
-    """Replaces `client` with a client of a host that runs a newer version, if any responds. An older agent may be
-    unable to parse the current spec, and would then wrongly report that everything is healthy."""
+    """Replaces `client` with a client of a host that runs a newer version, if any responds.
+
+    An older agent may be unable to parse the current spec, and would then wrongly report that everything is healthy.
+    """
     if level_of(client.hello) >= LEVEL:
         return client
     try:
@@ -186,9 +191,9 @@ async def any_node_responds(client: Client, nodes: Sequence[str], timeout_s: flo
     `timeout_s`."""
     probes = [asyncio.create_task(client.challenge(node)) for node in nodes[:NODES_PROBED]]
     try:
-        with contextlib.suppress(TimeoutError):
+        with log_and_ignore(logger, "waiting for the probes", TimeoutError):
             for probe in asyncio.as_completed(probes, timeout=timeout_s):
-                with contextlib.suppress(QuarterdeckError):
+                with log_and_ignore(logger, "probing a node", QuarterdeckError):
                     await probe
                     return True
         return False
@@ -196,7 +201,7 @@ async def any_node_responds(client: Client, nodes: Sequence[str], timeout_s: flo
         await cancel_all(probes)
 
 
-async def sees_a_host(client: Client) -> bool:
+async def _lists_running_host(client: Client) -> bool:
     """Returns True if the agent's member list has a running host, which may be the agent itself."""
     return any(row.is_host and row.is_up for row in await client.nodes(client.mesh))
 
@@ -235,38 +240,43 @@ async def first_local_agent(
             return client
     if first_refusal is not None:
         raise first_refusal
+
     hang_results = await asyncio.gather(*(asyncio.to_thread(is_hanging, entry) for entry in unresponsive))
     for entry, is_hung in zip(unresponsive, hang_results, strict=True):
         if is_hung:
             raise Hanging(home, entry)
         logger.debug("local agent %s: not hung, so the host may be busy; retrying", entry.name)
-        with contextlib.suppress(Unreachable, RemoteError):
+        with log_and_ignore(logger, "the second login attempt", Unreachable, RemoteError):
             return await attach_entry(home, entry, operator_key, BUSY_TIMEOUT_S)
     raise Unreachable(error_text())
 
 
-def _preferred(entries: Sequence[RunEntry], mesh: str | None) -> list[RunEntry]:
+def _with_mesh_first(entries: Sequence[RunEntry], mesh: str | None) -> list[RunEntry]:
     """Returns `entries` with the agents of `mesh` first."""
-    return sorted(entries, key=lambda e: e.mesh != mesh) if mesh else list(entries)
+    return sorted(entries, key=lambda entry: entry.mesh != mesh) if mesh else list(entries)
 
 
 def _no_response_text(home: Home, entries: Sequence[RunEntry], mesh: str | None) -> str:
     if entries:
         return f"{len(entries)} agents run on this machine, but none responded within {LOCAL_TIMEOUT_S:g} s; see `qd doctor`"
-    known = mesh or next(iter(home.meshes()), None)
-    start = f"start one with `{start_command(known)}`"
+    suggested_mesh = mesh or next(iter(home.meshes()), None)
+    start = f"start one with `{start_command(suggested_mesh)}`"
     return no_agent_text(home, f"add a host with `qd deploy HOST`, or {start}")
 
 
 def start_command(mesh: str | None) -> str:
-    """Returns the command to suggest for starting a local agent. For an existing mesh it uses `--kind console`,
-    because any other kind of node would be given daemons to run."""
+    """Returns the command to suggest for starting a local agent.
+
+    For an existing mesh it uses `--kind console`, because any other kind of node would be given daemons to run.
+    """
     return "qd agent --mesh MESH" if mesh is None else f"qd agent --mesh {mesh} --kind console"
 
 
 def no_agent_text(home: Home, start: str) -> str:
-    """Returns the error message for a configuration folder without a running agent. The message says how to reach any
-    other agent on this machine. `start` is the advice on how to start an agent."""
+    """Returns the error message for a configuration folder without a running agent.
+
+    The message says how to reach any other agent on this machine. `start` is the advice on how to start an agent.
+    """
     from agent.process.home.other_agents import other_agents, starting_agent  # late: imports psutil
 
     pid = starting_agent(home)
@@ -277,6 +287,7 @@ def no_agent_text(home: Home, start: str) -> str:
             f"this host's agent is not running; `{service_command('journalctl', '-u')}` shows why, and "
             f"`{service_command('systemctl', 'start')}` starts it. `qd deploy` from your own machine repairs its files"
         )
+
     others = other_agents(home)
     if not others and not home.meshes():
         return (
@@ -285,6 +296,7 @@ def no_agent_text(home: Home, start: str) -> str:
         )
     if not others:
         return f"no agent runs on this machine; {start}"
+
     other = others[0]
     if SOCKETS.is_dir() and not os.access(SOCKETS, os.X_OK):
         user = getpass.getuser()

@@ -11,11 +11,15 @@ from tui.keys.known_hosts import KnownHosts
 
 @dataclass(frozen=True)
 class MeshConfig:
+    """The names of the meshes that this machine is configured for, grouped by how they are configured."""
+
     local: tuple[str, ...] = ()
     """Meshes with a running local agent."""
     deployed: tuple[str, ...] = ()
-    """Meshes for which this machine has stored hosts, sorted by name. If such a mesh is unreachable, that is reported
-    as a problem."""
+    """Meshes for which this machine has stored hosts, sorted by name.
+
+    If such a mesh is unreachable, that is reported as a problem.
+    """
     forgotten: tuple[str, ...] = ()
     """Meshes that the operator dismissed with `qd meshes forget`, and that haven't responded since."""
     joined: tuple[str, ...] = ()
@@ -57,10 +61,11 @@ def local_agents(home: Home, mesh: str | None = None) -> list[RunEntry]:
 
 def meshes_with_hosts(home: Home) -> list[str]:
     """Returns the sorted names of the meshes in which this machine knows at least one host."""
-    known = KnownHosts(home).meshes()
-    others = [mesh for mesh in home.meshes() if mesh not in known]
+    with_known_hosts = KnownHosts(home).meshes()
+    # Hosts that version 0.3.0 deployed are stored only as pinned keys and seed addresses.
+    others = [mesh for mesh in home.meshes() if mesh not in with_known_hosts]
     if not others or not KnownAgents(home).addresses():
-        return known
+        return with_known_hosts
     from tui.client.nearby_agents import hosts_of
 
-    return sorted([*known, *(mesh for mesh in others if hosts_of(home, mesh))])
+    return sorted([*with_known_hosts, *(mesh for mesh in others if hosts_of(home, mesh))])

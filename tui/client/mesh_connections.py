@@ -1,13 +1,13 @@
-"""Keeps one connection to each mesh, or the reason why there is none."""
+"""A connection pool with one connection per mesh, which also stores the last error of each unreachable mesh."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
 from typing import TYPE_CHECKING
 
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from tui.client.mesh_requests import cancel_all
 from tui.exit_codes import NOT_AUTHORISED, refusal_status
@@ -30,8 +30,10 @@ def is_denied(error: BaseException | None) -> bool:
 
 
 class MeshConnections:
-    """A pool with one connection per mesh, opened on first use and reopened after a loss. Concurrent requests for a
-    mesh share one connection attempt."""
+    """A pool with one connection per mesh, opened on first use and reopened after a loss.
+
+    Concurrent requests for a mesh share one connection attempt.
+    """
 
     def __init__(self, dialer: MeshDialer) -> None:
         self.dialer = dialer
@@ -58,7 +60,7 @@ class MeshConnections:
         return [client for client in self._clients.values() if not client.closed]
 
     def may_respond(self, mesh: str) -> bool:
-        """Returns True if a mesh is connected, or if the attempt to connect may only be slow."""
+        """Returns True if a mesh is connected, or if the pending connection attempt is likely to succeed."""
         if self.get(mesh) is not None:
             return True
         if mesh in self.errors:
@@ -67,8 +69,11 @@ class MeshConnections:
         return mesh in self.dialer.greeted or any(host.through_ssh for host in self.dialer.known_hosts(mesh))
 
     async def connect(self, mesh: str) -> Client:
-        """Returns a client of a node of `mesh`, connecting if necessary. If the previous attempt failed, raises that
-        error at once and retries in the background, so that requests to other meshes aren't delayed."""
+        """Returns a client of a node of `mesh`, connecting if necessary.
+
+        If the previous attempt failed, raises that error at once and retries in the background, so that requests to
+        other meshes aren't delayed.
+        """
         if self.is_frozen:
             if mesh not in self._clients and mesh not in self.errors:
                 raise Refused("unknown_mesh", f"mesh {mesh}: not connected; ask one of its own nodes")
@@ -92,6 +97,7 @@ class MeshConnections:
         return attempt
 
     def fail(self, mesh: str, error: QuarterdeckError) -> None:
+        """Records a mesh's connection error, and starts the delay before the next attempt."""
         logger.debug("mesh %s: no connection: %s", mesh, error)
         self.errors[mesh] = error
         self._failed_at[mesh] = time.monotonic()
@@ -121,7 +127,7 @@ class MeshConnections:
 
     async def close(self) -> None:
         await cancel_all(self._attempts.values())
-        with contextlib.suppress(TimeoutError):
+        with log_and_ignore(logger, "closing the connections", TimeoutError):
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 await asyncio.gather(*(client.close() for client in self._clients.values()))
         for client in self.open_clients():

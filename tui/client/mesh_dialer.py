@@ -17,7 +17,7 @@ from tui.keys.known_hosts import KnownHost, KnownHosts
 
 logger = logging.getLogger(__name__)
 
-NODES_TRIED = 4
+CANDIDATES_MAX = 4
 """Maximum number of a mesh's published nodes to try before the mesh counts as unreachable."""
 OpenClients = Callable[[], Sequence[Client]]
 
@@ -33,7 +33,7 @@ class MeshDialer:
         self._operator_key = operator_key
         self._print_line = print_line
         self.greeted: set[str] = set()
-        """Meshes of which a remote agent has responded during the latest attempt to connect."""
+        """Meshes in which a remote agent sent its protocol greeting during the latest connection attempt."""
 
     def read_config(self) -> MeshConfig:
         return read_mesh_config(self._home)
@@ -44,8 +44,10 @@ class MeshDialer:
         return hosts_of(self._home, mesh)
 
     async def connect(self, mesh: str, open_clients: OpenClients) -> Client:
-        """Connects to a node of `mesh`. The existing connections from `open_clients` are used to look up unknown
-        meshes, and as relays."""
+        """Connects to a node of `mesh`.
+
+        The existing connections from `open_clients` are used to look up unknown meshes, and as relays.
+        """
         self.greeted.discard(mesh)
         has_local_agent = any(entry.mesh == mesh for entry in local_agents(self._home, mesh))
         if not has_local_agent and mesh not in meshes_with_hosts(self._home):
@@ -73,11 +75,11 @@ class MeshDialer:
             return await first_local_agent(
                 self._home, entries, self._operator_key, self._print_line, lambda: error
             )
-        known = [host for host in KnownHosts(self._home).of(mesh) if host.id in ids]
-        return await self._connect_to_hosts(mesh, known or _hosts_of_rows(mesh, rows), list)
+        known_hosts = [host for host in KnownHosts(self._home).of(mesh) if host.id in ids]
+        return await self._connect_to_hosts(mesh, known_hosts or _hosts_of_rows(mesh, rows), list)
 
     async def _connect_by_directory(self, mesh: str, open_clients: OpenClients) -> Client:
-        """Asks the connected agents of other meshes for the addresses of the nodes of `mesh`, and connects to one of
+        """Looks up the nodes of `mesh` at the connected agents of other meshes, and connects to one of
         those nodes."""
         names: set[str] = set()
         for client in open_clients():
@@ -95,6 +97,7 @@ class MeshDialer:
             return await self._connect_to_hosts(
                 mesh, _hosts_of_rows(mesh, [*publishers, *running]), open_clients
             )
+
         if names and mesh not in names:
             raise Refused(
                 "unknown_mesh", f"mesh {mesh}: not known here; known meshes: {', '.join(sorted(names))}"
@@ -125,4 +128,4 @@ def _hosts_of_rows(mesh: str, rows: Sequence[ListedNode]) -> list[KnownHost]:
 
     hosts = (host_of_row(mesh, row) for row in rows)
     by_id = {host.id: host for host in hosts if host is not None}
-    return list(by_id.values())[:NODES_TRIED]
+    return list(by_id.values())[:CANDIDATES_MAX]

@@ -15,8 +15,10 @@ if TYPE_CHECKING:
 
 
 def describe_failure(dialer: MeshDialer, mesh: str, error: QuarterdeckError | None) -> MeshFailure:
-    """Returns the display state of a mesh without a connection, with a placeholder row per known host. If `error` is
-    None, the state is `connecting`, without rows."""
+    """Returns the display state of a mesh without a connection, with a placeholder row per known host.
+
+    If `error` is None, the state is `connecting`, without rows.
+    """
     if error is None:
         return MeshFailure("connecting", "")
     from agent.rpc.member_rows import spawned_row  # slow to import, and needed only now

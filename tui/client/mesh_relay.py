@@ -26,7 +26,7 @@ from tui.keys.known_hosts import KnownHost, KnownHosts
 
 logger = logging.getLogger(__name__)
 
-RELAYS_TRIED = 3
+RELAYS_MAX = 3
 RELAY_HEAD_START_S = 0.5
 TUNNEL_TIMEOUT_S = 6.0
 
@@ -52,19 +52,21 @@ class MeshRelay:
         self._open_clients = open_clients
 
     async def open(self, hosts: Sequence[KnownHost]) -> OpenRoute:
-        """Opens a relayed connection to the node that publishes the mesh, which must be among `hosts`. Raises
-        Unreachable."""
+        """Opens a relayed connection to the node that publishes the mesh, which must be among `hosts`.
+
+        Raises Unreachable.
+        """
         carriers = [client for client in self._open_clients() if client.mesh != self._mesh]
-        attempts = [partial(self._through, carrier, hosts) for carrier in carriers]
+        attempts = [partial(self._open_tunnel, carrier, hosts) for carrier in carriers]
         if not attempts:
             meshes = [mesh for mesh in KnownHosts(self._home).meshes() if mesh != self._mesh]
-            attempts = [partial(self._through_new_login, mesh, hosts) for mesh in meshes]
-        return await race_routes(attempts[:RELAYS_TRIED], RELAY_HEAD_START_S)
+            attempts = [partial(self._log_in_and_open_tunnel, mesh, hosts) for mesh in meshes]
+        return await race_routes(attempts[:RELAYS_MAX], RELAY_HEAD_START_S)
 
-    async def _through_new_login(self, mesh: str, hosts: Sequence[KnownHost]) -> OpenRoute:
+    async def _log_in_and_open_tunnel(self, mesh: str, hosts: Sequence[KnownHost]) -> OpenRoute:
         carrier = await attach_any(self._home, KnownHosts(self._home).of(mesh), self._operator_key, {mesh})
         try:
-            opened = await self._through(carrier, hosts)
+            opened = await self._open_tunnel(carrier, hosts)
         except BaseException:
             carrier.link.abort()
             raise
@@ -75,9 +77,9 @@ class MeshRelay:
 
         return replace(opened, release=release)
 
-    async def _through(self, carrier: Client, hosts: Sequence[KnownHost]) -> OpenRoute:
+    async def _open_tunnel(self, carrier: Client, hosts: Sequence[KnownHost]) -> OpenRoute:
         publisher = await find_publisher(carrier, self._mesh)
-        # Only a known host will do: another mesh must not decide at which node the operator logs in.
+        # Only a known host is accepted: another mesh must not decide at which node the operator logs in.
         host = next((host for host in hosts if publisher is not None and host.id == publisher.id), None)
         if host is None:
             raise Unreachable(f"{carrier.name} sees no known host of mesh {self._mesh}")

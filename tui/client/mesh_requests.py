@@ -24,6 +24,8 @@ NEXT_PARTIAL_S = 1.0
 
 @dataclass
 class MeshResponses(Generic[T]):
+    """The results and errors of a request to several meshes, by mesh name, and the meshes that are still pending."""
+
     results: dict[str, T] = field(default_factory=dict)
     errors: dict[str, QuarterdeckError] = field(default_factory=dict)
     pending: list[str] = field(default_factory=list)
@@ -104,7 +106,7 @@ async def merge_streams(streams: Collection[AsyncGenerator[T, None]]) -> AsyncGe
 
 
 async def cancel_all(tasks: Collection[asyncio.Future[T]]) -> None:
-    """Cancels tasks and waits until they have ended. Logs their errors, which nobody else may read."""
+    """Cancels tasks, waits until they have ended, and logs any exceptions that they raised."""
     for task in tasks:
         task.cancel()
     for result in await asyncio.gather(*tasks, return_exceptions=True):

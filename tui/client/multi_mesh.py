@@ -55,8 +55,8 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 NODE_KEYS = ("target", "node", "id")
-"""Parameters that name a node by its id."""
-SIGNED = (CHALLENGE.name, KNOWN_KEYS.name, OP.name)
+"""Request parameters that can contain a node id, and so determine the mesh to which the request is sent."""
+SIGNED_METHODS = (CHALLENGE.name, KNOWN_KEYS.name, OP.name)
 """Methods that any mesh can forward, because operations are authorized by their signature and not by the login."""
 RECONNECT_POLL_S = 0.5
 
@@ -96,7 +96,7 @@ class MultiMeshClient(Client):
         `hello`, …) to `self`."""
         for mesh in self.config.forgotten:
             if mesh not in self.followed and self.connections.get(mesh) is not None:
-                logger.debug("mesh %s: forgotten, but it answers again", mesh)
+                logger.debug("mesh %s: forgotten, but it responds again", mesh)
                 self.followed.append(mesh)
         primary = self.mesh_clients()[0]
         if primary is not self._primary:
@@ -143,12 +143,14 @@ class MultiMeshClient(Client):
         self.connections.retry_all()
 
     async def read_directory(self) -> dict[str, MeshInfo]:
-        """Returns the summary row of each known mesh, by name. The result is requested once and cached; a running
-        `watch` keeps the cache current."""
+        """Returns the summary row of each known mesh, by name.
+
+        The result is requested once and cached; a running `watch` keeps the cache current.
+        """
         if self.directory is None:
             try:
                 self.directory = {str(row.get("mesh")): row for row in await self._primary.meshes()}
-            except Refused as error:  # a key that may only append
+            except Refused as error:  # an append-only key may not list meshes
                 logger.debug("no directory from %s: %s", self.name, error)
                 self.directory = {}
         return self.directory
@@ -177,13 +179,17 @@ class MultiMeshClient(Client):
         mesh = params.get("mesh") or next(filter(None, meshes), None)
         if not isinstance(mesh, str):
             return self._primary
-        if method in (*SIGNED, NODES.name, WATCH.name) and mesh not in self.followed:
+        needs_no_login = method in (*SIGNED_METHODS, NODES.name, WATCH.name)
+        if needs_no_login and mesh not in self.followed:
             return self._primary
         return await self._client_for(mesh)
 
     async def _client_for(self, mesh: str) -> Client:
-        """Returns the client for requests about `mesh`. Meshes that this client doesn't cover are queried through the
-        default connection, so that a command never tries the operator's key at someone else's mesh."""
+        """Returns the client for requests about `mesh`.
+
+        Meshes that this client doesn't cover are queried through the default connection, so that a command never tries
+        the operator's key at someone else's mesh.
+        """
         if mesh in await self.mesh_names():
             return await self.closest_to(mesh)
         return self._primary
@@ -202,7 +208,7 @@ class MultiMeshClient(Client):
 
     async def _resolve(self, request: ResolveRequest, timeout_s: float) -> ResolvedNode:
         node = await self._look_up(request["name"], lambda client: client.call(RESOLVE, request, timeout_s))
-        self.note_rows([node])
+        self.record_node_meshes([node])
         return node
 
     async def last(self, name: str, mesh: str | None = None) -> NodePage:
@@ -233,12 +239,14 @@ class MultiMeshClient(Client):
         ]
         if not meshes:
             return
+
         # A mesh that refuses the key never resolved a name for this operator, so it comes last.
         meshes.sort(key=lambda mesh: is_denied(errors.get(mesh)))
         intended_mesh, *alternatives = meshes
         error = errors.get(intended_mesh)
         if error is None:
             return
+
         if isinstance(error, Refused):
             raise Refused(error.code, f"{name}: mesh {intended_mesh}: {error.sentence}")
         advice = "see `qd status`"
@@ -246,7 +254,7 @@ class MultiMeshClient(Client):
             advice = f"for {name} of mesh {alternatives[0]}, add --mesh {alternatives[0]}"
         raise Unreachable(f"{name}: its mesh {intended_mesh} is unreachable; {advice}")
 
-    def note_rows(self, rows: Sequence[Mapping[str, object]]) -> None:
+    def record_node_meshes(self, rows: Sequence[Mapping[str, object]]) -> None:
         """Records the mesh of each node in `rows`, so that later requests about the node can be routed."""
         for row in rows:
             self.mesh_of[str(row.get("id"))] = str(row.get("mesh"))
@@ -282,28 +290,30 @@ class MultiMeshClient(Client):
         node lists."""
         return list(dict.fromkeys([*await self.mesh_names(), *await self._listed_meshes()]))
 
-    async def _ask_followed(self, request: Callable[[Client], Awaitable[T]]) -> MeshResponses[T]:
-        async def ask(mesh: str) -> T:
+    async def _request_followed(self, request: Callable[[Client], Awaitable[T]]) -> MeshResponses[T]:
+        async def request_from(mesh: str) -> T:
             return await request(await self.in_mesh(mesh))
 
-        responses = await ask_meshes(self.followed, ask)
+        responses = await ask_meshes(self.followed, request_from)
         self._raise_lost_link(responses)
         return responses
 
     def _raise_lost_link(self, responses: MeshResponses[T]) -> None:
         """Raises LinkClosed if a connection broke during a request, so that the command is retried with another host.
-        Does nothing in the console, which reconnects by itself."""
+
+        Does nothing in the console, which reconnects by itself.
+        """
         for error in responses.errors.values():
             if isinstance(error, LinkClosed) and not self.follows_directory:
                 raise error
 
-    def _failures(self, responses: MeshResponses[T]) -> dict[str, MeshFailure]:
+    def _describe_failures(self, responses: MeshResponses[T]) -> dict[str, MeshFailure]:
         dialer = self.connections.dialer
         return {mesh: describe_failure(dialer, mesh, error) for mesh, error in responses.errors.items()}
 
     async def meshes(self) -> list[MeshInfo]:
-        responses = await self._ask_followed(lambda client: client.meshes())
-        return merge_mesh_rows(responses.results, self._failures(responses))
+        responses = await self._request_followed(lambda client: client.meshes())
+        return merge_mesh_rows(responses.results, self._describe_failures(responses))
 
     async def parts(
         self, method: StreamMethod[Request, Response], request: Request, timeout_s: float | None = None
@@ -312,20 +322,21 @@ class MultiMeshClient(Client):
             return await super().parts(method, request, timeout_s)
         nodes_request = NODES.decode_request(request)
         if nodes_request.get("mesh") is None and len(self.followed) > 1:
-            parts = [await self._nodes_of_all(nodes_request)]
+            parts = [await self._merged_node_list(nodes_request)]
         else:
             parts = await super().parts(NODES, nodes_request, timeout_s)
         for part in parts:
-            self.note_rows(part.get("rows") or ())
+            self.record_node_meshes(part.get("rows") or ())
         return cast("list[Response]", parts)
 
-    async def _nodes_of_all(self, request: NodesRequest) -> NodesResponse:
+    async def _merged_node_list(self, request: NodesRequest) -> NodesResponse:
         """Requests the node list of every followed mesh, and merges the responses into one."""
-        responses = await self._ask_followed(lambda client: client.parts(NODES, request))
+        responses = await self._request_followed(lambda client: client.parts(NODES, request))
         rows: dict[str, list[Row]] = {}
         for mesh, parts in responses.results.items():
             rows[mesh] = [row for part in parts for row in mappings(part.get("rows"))]
-        failures = self._failures(responses) if request.get("all") else {}
+        failures = self._describe_failures(responses) if request.get("all") else {}
+
         summaries = [parts[-1] for parts in responses.results.values()]
         away = [summary["away"] for summary in summaries if summary.get("away")]
         return {
@@ -346,23 +357,23 @@ class MultiMeshClient(Client):
             frame, nodes = await asyncio.gather(first_frame(client), all_nodes(client, mesh))
             return {**frame, "rows": nodes["rows"], "more": False}
 
-        responses = await self._ask_followed(read)
+        responses = await self._request_followed(read)
         merger = FrameMerger()
         for source, frame in responses.results.items():
             merger.add(source, frame, 0.0)
-        for source, failure in self._failures(responses).items():
+        for source, failure in self._describe_failures(responses).items():
             merger.fail(source, failure, 0.0)
         merged = merger.take(self.followed, 0.0)
-        self.note_rows(merged["rows"])
+        self.record_node_meshes(merged["rows"])
         return merged
 
     async def events(self, limit: int, node: str | None = None) -> list[Event]:
         if node is not None or len(self.followed) == 1:
             return await super().events(limit, node)
-        responses = await self._ask_followed(lambda client: client.events(limit))
+        responses = await self._request_followed(lambda client: client.events(limit))
         events: list[Event] = []
-        for mesh, given in responses.results.items():
-            events += [event for event in given if is_own_event(event, mesh, list(responses.results))]
+        for mesh, mesh_events in responses.results.items():
+            events += [event for event in mesh_events if is_own_event(event, mesh, list(responses.results))]
         return sorted(events, key=lambda event: event.get("at_ms") or 0)[-limit:]
 
     async def _follow_events(self, mesh: str, request: EventsRequest) -> AsyncGenerator[Event, None]:
@@ -372,6 +383,7 @@ class MultiMeshClient(Client):
             try:
                 client = await self.in_mesh(mesh)
             except QuarterdeckError:
+                # The connection pool logs the error, and retries in the background.
                 await asyncio.sleep(RECONNECT_POLL_S)
         async with contextlib.aclosing(client.stream(FOLLOW, request)) as events:
             async for event in events:
@@ -387,8 +399,10 @@ class MultiMeshClient(Client):
                 yield response
 
     async def _search_all(self, request: SearchRequest) -> AsyncGenerator[SearchResponse, None]:
-        """Searches all meshes concurrently. In each yielded result, `waiting` is the total number of pending
-        responses."""
+        """Searches all meshes concurrently.
+
+        In each yielded result, `waiting` is the total number of pending responses.
+        """
         waiting = dict.fromkeys(await self._covered_meshes(), 1)
 
         async def search_in(mesh: str) -> AsyncGenerator[SearchResponse, None]:
@@ -399,6 +413,7 @@ class MultiMeshClient(Client):
                         waiting[mesh] = part["waiting"]
                         yield part
             except QuarterdeckError as error:
+                logger.debug("mesh %s: the search failed (%s)", mesh, type(error).__name__)
                 waiting[mesh] = 0
                 missing = MeshResponses[None](errors={mesh: error}).missing()
                 yield {
@@ -445,14 +460,15 @@ class MultiMeshClient(Client):
 
         def show(responses: MeshResponses[Listing[R]]) -> None:
             if on_partial is not None:
-                on_partial(_join(responses))
+                on_partial(_join_listings(responses))
 
         if query.mesh is not None:
             return await fetch_from(query.mesh)
         if not await self._spans_meshes():
             return await self._primary.fetch(spec, query)
+
         if query.nodes and all(node in self.mesh_of for node in query.nodes):
-            # Only the meshes of the selected nodes need to be asked.
+            # Only the meshes of the selected nodes need to be queried.
             meshes = sorted({self.mesh_of[node] for node in query.nodes})
         elif can_be_forwarded:
             meshes = await self._covered_meshes()
@@ -460,7 +476,7 @@ class MultiMeshClient(Client):
             meshes = await self.mesh_names()
         responses = await ask_meshes(meshes, fetch_from, show)
         self._raise_lost_link(responses)
-        return _join(responses)
+        return _join_listings(responses)
 
 
 def _params_of(request: object) -> Mapping[str, object]:
@@ -469,7 +485,7 @@ def _params_of(request: object) -> Mapping[str, object]:
     return params if isinstance(params, dict) else {}
 
 
-def _join(responses: MeshResponses[Listing[R]]) -> Listing[R]:
+def _join_listings(responses: MeshResponses[Listing[R]]) -> Listing[R]:
     failed: Listing[R] = Listing(missing=responses.missing())
     listing: Listing[R] = Listing.join(*responses.results.values(), failed)
     listing.more_by_mesh = {mesh: each.more for mesh, each in responses.results.items()}

@@ -15,6 +15,7 @@ from pathlib import Path
 from agent.core.settings.config import resolve
 from agent.core.settings.options import AGENT_OPTIONS
 from agent.process.home import Home
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from discovery.identity import id_text, node_id
 from discovery.member import Addr, addr_text
@@ -28,7 +29,7 @@ from tui.keys.signers import login_keys
 logger = logging.getLogger(__name__)
 
 LAN_TIMEOUT_S = 1.0
-"""Time to wait for mDNS answers."""
+"""Time to wait for mDNS responses."""
 PINNED_TRIED = 32
 """Maximum number of previously contacted agents to try, starting with the most recent."""
 
@@ -64,9 +65,9 @@ async def attach_nearby(
 
 def hosts_of(home: Home, mesh: str) -> list[KnownHost]:
     """Returns the hosts of `mesh` that are stored on this machine."""
-    known = KnownHosts(home).of(mesh)
-    if known:
-        return known
+    known_hosts = KnownHosts(home).of(mesh)
+    if known_hosts:
+        return known_hosts
     # `qd deploy` of 0.3.0 stored only a pinned key and a seed address for each host.
     pinned = pinned_hosts(home)
     if not pinned:
@@ -78,8 +79,10 @@ def hosts_of(home: Home, mesh: str) -> list[KnownHost]:
 
 
 def pinned_hosts(home: Home) -> list[KnownHost]:
-    """Returns the agents of which only an address and a pinned host key are stored, most recent first. Their `mesh`
-    is empty."""
+    """Returns the agents of which only an address and a pinned host key are stored, most recent first.
+
+    Their `mesh` is empty.
+    """
     pins = KnownAgents(home)
     known_ids = {host.id for host in KnownHosts(home).all()}
     hosts = []
@@ -112,8 +115,10 @@ async def _attach_pinned_or_announced(
             raise  # this machine has used remote agents, so the missing key is the problem
         logger.debug("no usable operator key; not looking for remote agents")
         return None
-    with contextlib.suppress(QuarterdeckError):
+
+    with log_and_ignore(logger, "connecting to a pinned agent", QuarterdeckError):
         return await attach_any(home, pinned_hosts(home), operator_key, wanted)
+
     if is_mdns_off(home):
         logger.debug("no pinned agent is usable, and mDNS is off")
         return None
@@ -132,8 +137,10 @@ async def _attach_pinned_or_announced(
 async def _try_announced(
     home: Home, addr: Addr, node: str, wanted: set[str], operator_key: Path | None, print_line: PrintLine
 ) -> Client | None:
-    """Connects to an address from mDNS. Returns None unless the agent there has the id `node` and belongs to a
-    `wanted` mesh."""
+    """Connects to an address from mDNS.
+
+    Returns None unless the agent there has the id `node` and belongs to a `wanted` mesh.
+    """
     try:
         client = await attach_outside(home, addr, operator_key, print_line, LOCAL_TIMEOUT_S)
     except QuarterdeckError as error:
@@ -148,8 +155,10 @@ async def _try_announced(
 
 
 async def _browse_mdns(wanted: set[str]) -> AsyncGenerator[tuple[str, Addr], None]:
-    """Browses mDNS for LAN_TIMEOUT_S, and yields (node id, address) for each agent of a `wanted` mesh. An empty set
-    matches every mesh."""
+    """Browses mDNS for LAN_TIMEOUT_S, and yields (node id, address) for each agent of a `wanted` mesh.
+
+    An empty set matches every mesh.
+    """
     from discovery.mdns import Mdns
 
     announced: asyncio.Queue[tuple[str, Addr]] = asyncio.Queue()
@@ -166,14 +175,16 @@ async def _browse_mdns(wanted: set[str]) -> AsyncGenerator[tuple[str, Addr], Non
             await mdns.start()
         while True:
             async with asyncio.timeout_at(deadline):
-                found = await announced.get()
-            yield found
+                announcement = await announced.get()
+            yield announcement
     except TimeoutError:
-        pass
+        logger.debug("stopped browsing mDNS after %g s", LAN_TIMEOUT_S)
     finally:
         await mdns.close()
 
 
 def is_mdns_off(home: Home) -> bool:
     """Returns True if the configuration file or an environment variable disables mDNS."""
-    return bool(resolve([o for o in AGENT_OPTIONS if o.name == "no_mdns"], {}, home.config)["no_mdns"])
+    options = [option for option in AGENT_OPTIONS if option.name == "no_mdns"]
+    values = resolve(options, {}, home.config)
+    return bool(values["no_mdns"])

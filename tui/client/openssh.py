@@ -23,13 +23,21 @@ logger = logging.getLogger(__name__)
 UNSHARED = ("ControlMaster=no", "ControlPath=none")
 """ssh options that disable connection sharing, because ssh checks no host key on a shared connection."""
 FOREGROUND = (
-    *("RemoteCommand=none", "PermitLocalCommand=no"),
-    *("StdinNull=no", "ForkAfterAuthentication=no", "ChannelTimeout=none"),
+    "RemoteCommand=none",
+    "PermitLocalCommand=no",
+    "StdinNull=no",
+    "ForkAfterAuthentication=no",
+    "ChannelTimeout=none",
 )
 """ssh options that make ssh run only the given command, stay in the foreground, and exit when the command does."""
 UNATTENDED = (
-    *("BatchMode=yes", "ConnectTimeout=10", "ServerAliveInterval=10", "ServerAliveCountMax=3"),
-    *("RequestTTY=no", "ForwardAgent=no", "ForwardX11=no"),
+    "BatchMode=yes",
+    "ConnectTimeout=10",
+    "ServerAliveInterval=10",
+    "ServerAliveCountMax=3",
+    "RequestTTY=no",
+    "ForwardAgent=no",
+    "ForwardX11=no",
 )
 """ssh options for a login without prompts. `--ssh-option` can override them, but ~/.ssh/config can't."""
 PATH_SETTINGS = ("identityfile", "certificatefile", "userknownhostsfile")
@@ -38,8 +46,10 @@ NEWER_SETTINGS = {
     **{name: name for name in ("sessiontype", "stdinnull", "forkafterauthentication", "channeltimeout")},
     "knownhostscommand": "sessiontype",
 }
-"""Settings that older ssh versions reject. Each maps to a setting whose presence in the output of `ssh -G` shows that
-it is supported."""
+"""Settings that older ssh versions reject.
+
+Each maps to a setting whose presence in the output of `ssh -G` shows that it is supported.
+"""
 QUERY_TIMEOUT_S = 10.0
 
 
@@ -53,7 +63,7 @@ def option_args(options: Iterable[str]) -> list[str]:
     args = []
     for option in options:
         name = option.partition("=")[0].lower()
-        if name not in NEWER_SETTINGS or NEWER_SETTINGS[name] in _known_settings(which("ssh")):
+        if name not in NEWER_SETTINGS or NEWER_SETTINGS[name] in _supported_settings(which("ssh")):
             args += ["-o", option]
     return args
 
@@ -97,11 +107,18 @@ def ssh_settings(to: str, options: Iterable[str] = ()) -> dict[str, str]:
     """Returns the effective ssh settings for the destination `to`, by lowercase name. Empty if `ssh -G` fails."""
     command = ["ssh", *option_args(options), "-G", "--", to]
     try:
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=QUERY_TIMEOUT_S)
+        result = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=QUERY_TIMEOUT_S
+        )
     except (OSError, subprocess.TimeoutExpired) as error:
         logger.debug("ssh %s: can't read its settings (%s)", to, type(error).__name__)
         return {}
-    return dict(line.partition(" ")[::2] for line in done.stdout.decode("utf-8", "replace").splitlines())
+
+    settings = {}
+    for line in result.stdout.decode("utf-8", "replace").splitlines():
+        name, _, value = line.partition(" ")
+        settings[name] = value
+    return settings
 
 
 def without_sharing(command: Sequence[str]) -> list[str]:
@@ -113,14 +130,16 @@ def without_sharing(command: Sequence[str]) -> list[str]:
 
 
 @cache
-def _known_settings(program: str | None) -> frozenset[str]:
+def _supported_settings(program: str | None) -> frozenset[str]:
     """Returns the lowercase names of the settings that the ssh at `program` prints with `-G`."""
     if program is None:
         raise LocalError("ssh: not installed here; apt install openssh-client")
     command = [program, "-G", "-F", "/dev/null", "localhost"]
     try:
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=QUERY_TIMEOUT_S)
+        result = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=QUERY_TIMEOUT_S
+        )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise LocalError(f"{program}: does not run here: {error}") from error
-    lines = done.stdout.decode("utf-8", "replace").lower().splitlines()
+    lines = result.stdout.decode("utf-8", "replace").lower().splitlines()
     return frozenset(line.split(" ", 1)[0] for line in lines)

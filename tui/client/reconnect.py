@@ -33,14 +33,18 @@ START_TIMEOUT_S = 8.0
 RETRY_INTERVAL_S = 0.25
 PROBE_TIMEOUT_S = 0.25
 AFTER_UPDATE_GRACE_S = 2.0
-"""How long to retry a request when no node is updating. A node that was just updated may be listed as alive before it
-is reachable."""
+"""How long to retry a request when no node is updating.
+
+A node that was just updated may be listed as alive before it is reachable.
+"""
 READ_RETRIES = 2
 RESTARTING_STATES = {"updating", "joining"}
 """States of a node that is expected to respond again soon."""
 PERMANENT_REFUSALS = NOT_AUTHORISED_CODES - {"role"}
-"""Authorization error codes that reconnecting can't fix. `role` isn't among them, because a changed role takes effect
-at the next login."""
+"""Authorization error codes that reconnecting can't fix.
+
+`role` isn't among them, because a changed role takes effect at the next login.
+"""
 
 
 async def reconnecting(
@@ -75,6 +79,7 @@ async def reconnecting(
                     raise
                 had_role_refusal = True
             last_error = error
+
         now = time.monotonic()
         was_stable = now - attempt_began_at >= STABLE_AFTER_S
         if outage_began_at is None or was_stable:
@@ -87,7 +92,9 @@ async def reconnecting(
 
 def retry_on_lost_link(read: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
     """Decorator that calls `read` again if its connection closes, as in a reboot, so that another agent can respond.
-    `read` must open its own connection, change nothing, and not print a result twice when repeated."""
+
+    `read` must open its own connection, change nothing, and not print a result twice when repeated.
+    """
 
     @functools.wraps(read)
     async def retrying(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -113,14 +120,16 @@ def optional_request() -> Iterator[None]:
 
 
 async def retry_during_node_update(client: Client, request: Callable[[], Awaitable[T]]) -> T:
-    """Returns the result of `request()`. Retries on Unreachable: briefly in any case, and longer while a node is
-    updating or joining."""
-    began = time.monotonic()
+    """Returns the result of `request()`.
+
+    Retries on Unreachable: briefly in any case, and longer while a node is updating or joining.
+    """
+    started_at = time.monotonic()
     while True:
         try:
             return await request()
         except Unreachable:
-            waited_s = time.monotonic() - began
+            waited_s = time.monotonic() - started_at
             states = {row.state for row in await client.nodes(client.mesh)}
             timeout_s = RECONNECT_TIMEOUT_S if states & RESTARTING_STATES else AFTER_UPDATE_GRACE_S
             if waited_s >= timeout_s:
@@ -134,8 +143,11 @@ async def retry_while_updating(
     addrs: Callable[[], list[Addr]],
     is_agent_starting: Callable[[], bool] = lambda: False,
 ) -> C:
-    """Returns the result of `attach()`. Retries on Unreachable for up to START_TIMEOUT_S while a local agent is
-    starting. `addrs` returns the listen addresses of the local agent processes."""
+    """Returns the result of `attach()`.
+
+    Retries on Unreachable for up to START_TIMEOUT_S while a local agent is starting. `addrs` returns the listen
+    addresses of the local agent processes.
+    """
     deadline = time.monotonic() + START_TIMEOUT_S
     while True:
         try:

@@ -52,6 +52,7 @@ ROWS_PER_CHUNK = 1_000
 SAMPLE_MS = 60_000
 STEPS_MAX = 2_000
 HITS_MAX = 1_000
+DEFAULT_LIMIT = 10_000
 READ_ONLY = "this is a recorded incident, so nothing can be changed"
 
 
@@ -83,8 +84,10 @@ class RecordedLink:
             yield method.decode_response(item)
 
     def _call(self, method: str, params: object) -> object:
-        """Returns the recorded response to an RPC call. Raises Refused for changes, and for data that wasn't
-        recorded."""
+        """Returns the recorded response to an RPC call.
+
+        Raises Refused for changes, and for data that wasn't recorded.
+        """
         incident = self._incident
         match method:
             case NODE.name:
@@ -209,16 +212,18 @@ class RecordedLink:
         samples = [] if row is None else samples_of(row)
         if row is None or not samples:
             raise Refused("not_held", "the file has no load history for this node")
-        spread = LoadResampler(incident.from_ms, incident.to_ms, steps)
+
+        resampler = LoadResampler(incident.from_ms, incident.to_ms, steps)
         for sample in samples:
-            spread.add(LoadInterval(sample[0] - SAMPLE_MS, sample[0], values_of(sample)))
-        course: LoadSeries = msgspec.to_builtins(spread.time_series())
+            end_ms = sample[0]
+            resampler.add(LoadInterval(end_ms - SAMPLE_MS, end_ms, values_of(sample)))
+        series: LoadSeries = msgspec.to_builtins(resampler.time_series())
         last_ms = samples[-1][0]
         return {
             "node_id": row["node_id"],
             "from_replica": row.get("from_replica"),
             "last_ms": last_ms,
-            "course": course,
+            "course": series,
         }
 
     async def _log(
@@ -241,25 +246,26 @@ class RecordedLink:
             await asyncio.Event().wait()
 
     def _search(self, text: str) -> SearchResponse:
-        """Returns the incident's records that contain `text`, newest first. Ignores case if `text` is all
-        lowercase."""
+        """Returns the incident's records that contain `text`, newest first.
+
+        Ignores case if `text` is all lowercase.
+        """
         ignore_case = text == text.lower()
-        found = (
-            record
-            for record in reversed(records(self._incident))
-            if text in (record["text"].lower() if ignore_case else record["text"])
-        )
-        rows: list[Hit] = [
-            {
-                "at_ms": record["at_ms"],
-                "node": record["node"],
-                "mesh": self._mesh,
-                "where": record["kind"],
-                "subject": "",
-                "text": record["text"],
-            }
-            for record in found
-        ]
+        rows: list[Hit] = []
+        for record in reversed(records(self._incident)):
+            record_text = record["text"].lower() if ignore_case else record["text"]
+            if text not in record_text:
+                continue
+            rows.append(
+                {
+                    "at_ms": record["at_ms"],
+                    "node": record["node"],
+                    "mesh": self._mesh,
+                    "where": record["kind"],
+                    "subject": "",
+                    "text": record["text"],
+                }
+            )
         return {
             "rows": rows[:HITS_MAX],
             "silent": [],
@@ -273,7 +279,7 @@ class RecordedLink:
 
 def _limit(request: EventsRequest | LogFilter) -> int:
     limit = request.get("limit")
-    return limit if isinstance(limit, int) and limit > 0 else 10_000
+    return limit if isinstance(limit, int) and limit > 0 else DEFAULT_LIMIT
 
 
 async def connect(incident: Incident, name: str) -> Client:

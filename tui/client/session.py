@@ -24,8 +24,10 @@ logger = logging.getLogger(__name__)
 
 RETRY_BACKOFF_S = Backoff(1.0, 10.0)
 SILENT_AFTER_S = 3.0
-"""Time without an update after which the console marks its agent as silent. Agents send an update at least every
-second."""
+"""Time without an update after which the console marks its agent as silent.
+
+Agents send an update at least every second.
+"""
 GIVE_UP_AFTER_S = 10.0
 """Time without an update after which the console drops the connection and reconnects."""
 CLOSE_TIMEOUT_S = 1.0
@@ -34,6 +36,7 @@ JOINING = "joining… looking for an agent"
 """Status text that the console shows until its first connection."""
 
 Phase = Literal["joining", "waiting", "live", "lost"]
+"""Connection state: making the first attempt, waiting for the first update, receiving updates, or disconnected."""
 
 Connect = Callable[[], Awaitable["Client"]]
 
@@ -64,8 +67,10 @@ def _log_close_errors() -> Iterator[None]:
 
 
 class Session:
-    """Keeps the console connected to an agent. Calls `on_frame` for each node table update, and `on_phase` when the
-    connection state changes."""
+    """Keeps the console connected to an agent.
+
+    Calls `on_frame` for each node table update, and `on_phase` when the connection state changes.
+    """
 
     def __init__(
         self,
@@ -88,6 +93,7 @@ class Session:
         self.tries = 0
         self.started = clock()
         self.next_try: float | None = None
+        """Clock time of the next connection attempt. None unless the session is waiting to retry."""
 
     @property
     def agent(self) -> str:
@@ -115,43 +121,44 @@ class Session:
 
     async def run(self) -> None:
         """Connects, and reconnects with exponential backoff after each failure, until cancelled."""
-        delay = RETRY_BACKOFF_S.initial
+        delay_s = RETRY_BACKOFF_S.initial
         while True:
-            self._enter("lost" if self.tries else "joining", None)
+            self._set_phase("lost" if self.tries else "joining", None)
             self.tries += 1
             was_live = await self._connect_and_watch()
             if was_live:
-                delay = RETRY_BACKOFF_S.initial
+                delay_s = RETRY_BACKOFF_S.initial
                 self.tries = 1
-            self._enter("lost", self._clock() + delay)
-            logger.debug("console disconnected; reconnecting in %g s", delay)
+            self._set_phase("lost", self._clock() + delay_s)
+            logger.debug("console disconnected; reconnecting in %g s", delay_s)
             self._retry_requested.clear()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._retry_requested.wait(), delay)
-            delay = RETRY_BACKOFF_S.next_delay(delay)
+                await asyncio.wait_for(self._retry_requested.wait(), delay_s)
+            delay_s = RETRY_BACKOFF_S.next_delay(delay_s)
 
     async def close(self) -> None:
-        """Closes the connection."""
         client = self.client
         self.client = None
         if client is not None:
             with _log_close_errors():
                 await asyncio.wait_for(client.close(), CLOSE_TIMEOUT_S)
 
-    def _enter(self, phase: Phase, next_try: float | None) -> None:
+    def _set_phase(self, phase: Phase, next_try: float | None) -> None:
         self.phase = phase
         self.next_try = next_try
         self._on_phase()
 
     async def _connect_and_watch(self) -> bool:
-        """Connects and passes on updates until the connection ends, then sets `reason`. Returns True if any update
-        arrived."""
+        """Connects and passes on updates until the connection ends, then sets `reason`.
+
+        Returns True if any update arrived.
+        """
         was_live = False
         try:
             self.client = await self._connect()
             self.hello = self.client.hello
             logger.debug("console connected to %s", self.agent)
-            self._enter("waiting", None)
+            self._set_phase("waiting", None)
             frames = watch(self.client, None)
             try:
                 while True:
@@ -160,7 +167,7 @@ class Session:
                     self.hello = self.client.hello  # another mesh may have become the primary one
                     if not was_live:
                         was_live = True
-                        self._enter("live", None)
+                        self._set_phase("live", None)
                     self._on_frame(mark_connected_host(frame, self.client))
                     # A stream that always has the next frame ready would keep the screen from ever being drawn.
                     await asyncio.sleep(0)

@@ -1,7 +1,7 @@
-"""Decides when a command stops waiting for one of several meshes.
+"""Decides when a command stops waiting for an unresponsive mesh.
 
-Two independent observers must agree: no agent of the mesh responds to this machine, and another mesh no longer gets
-its summaries. The first alone may be a slow login, and the second alone a cut link between the sites.
+Two conditions must hold: no agent of the mesh responds to this machine, and another mesh has stopped receiving its
+periodic summaries. The first alone could be a slow login, and the second alone a broken link between the sites.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ NO_RESPONSE = "no host responded in time"
 FIRST_RESPONSE_S = 3.0
 """Time that every mesh gets to respond to a new connection."""
 OVERDUE_MS = 4_000
-"""Age at which a summary has missed two renewals."""
+"""Age at which a mesh's periodic summary counts as overdue, because two updates are missing."""
 POLL_S = 0.5
 
 
 async def unless_silent(connections: MeshConnections, mesh: str, request: Awaitable[T]) -> T:
-    """Returns the result of a request to `mesh`. Cancels the request and raises Unreachable if the mesh is silent."""
+    """Awaits a request to `mesh`. Cancels the request and raises Unreachable as soon as the mesh appears to be down."""
     if connections.get(mesh) is not None:
         return await request
     task = asyncio.ensure_future(request)
@@ -55,7 +55,9 @@ async def _wait_until_silent(connections: MeshConnections, mesh: str) -> None:
 
 
 async def _is_overdue(connections: MeshConnections, mesh: str) -> bool:
-    """Returns True if the first connected agent that knows `mesh` misses its summaries."""
+    """Returns True if the latest summary of `mesh` is too old, according to the first connected agent that lists the
+    mesh.
+    """
     for client in connections.open_clients():
         try:
             rows = await client.meshes()

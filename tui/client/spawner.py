@@ -25,7 +25,7 @@ from discovery.errors import LocalError, QuarterdeckError, Unreachable
 if TYPE_CHECKING:
     from agent.core.api.nodes import Hello
     from agent.process.home import Home, RunEntry
-    from agent.process.home.spawn import NodeSlot
+    from agent.process.home.spawn import NodeSlot, SpawnedNode
     from agent.views.node_row import NodeRow
     from discovery.identity import Identity
     from tui.client.client import Client
@@ -33,8 +33,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 READY_TIMEOUT_S = 60.0
-"""Timeout for a new node's first response. Long, for busy hosts; a node that can't start exits and is noticed
-earlier."""
+"""Timeout for a new node's first response.
+
+Long, for busy hosts; a node that can't start exits and is noticed earlier.
+"""
 RESTART_TIMEOUT_S = 30.0
 """Timeout for a killed agent to respond again, including systemd's restart delay."""
 POLL_INTERVAL_S = 0.02
@@ -110,6 +112,7 @@ def start(
             if is_hanging(entry):
                 raise Hanging(home, entry)
             raise LocalError(f"{name} already runs in {mesh}; choose another --name")
+
     log = slot.log_file(home)
     identity = None if slot.kind == "console" else identity_of(home, slot)  # a console chooses its own
     options = _start_options(home, mesh, slot, tags, workstation)
@@ -117,6 +120,7 @@ def start(
     args = [*slot.argv(), *chain.from_iterable(options.values())]
     process = start_node(home, args, log, goodbye_pipe=ends_with_caller)
     logger.debug("mesh %s: started node %s as process %d", mesh, slot.node, process.pid)
+
     started = StartedNode(home, mesh, kind, process, log, slot, identity, workstation=workstation)
     if identity is not None:
         registered = register(home, slot, process.pid, identity, workstation=workstation)
@@ -128,8 +132,11 @@ def start(
 def _start_options(
     home: Home, mesh: str, slot: NodeSlot, tags: Sequence[tuple[str, str]], workstation: bool
 ) -> dict[str, list[str]]:
-    """Returns a node's command-line arguments, by option name. An existing node keeps the options of its last start,
-    unless `tags`, `workstation` or an environment variable overrides them."""
+    """Returns a node's command-line arguments, by option name.
+
+    An existing node keeps the options of its last start, unless `tags`, `workstation` or an environment variable
+    overrides them.
+    """
     from agent.process.home.last_options import LastOptions
     from agent.process.home.spawn import shared_options
 
@@ -216,19 +223,19 @@ async def restart_hanging(
     """
     from agent.process.home.hanging import kill_and_restart
     from agent.process.home.spawn import SpawnRegistry, last_log_line
-    from tui.client.connect import attach_entry
 
     slot = slot_in_home(home, entry.mesh, entry.kind, entry.id)
     if slot is None:
         raise LocalError(f"{entry.name}: its folder is gone; kill its process with `kill -9 {entry.pid}`")
     log = slot.log_file(home)
-    registry = SpawnRegistry(home)
-    registered = next((node for node in registry.entries() if node.id == entry.id), None)
+    registered = next((node for node in SpawnRegistry(home).entries() if node.id == entry.id), None)
+
     logger.debug("node %s: restarting its hung process %d", entry.name, entry.pid)
     # `process` is None if a service manager restarts the node.
     process = await asyncio.to_thread(kill_and_restart, entry, log, goodbye_pipe=ends_with_caller)
     if process is not None and ends_with_caller:
         threading.Thread(target=process.wait, daemon=True).start()  # keeps the pipe open, and reaps the node
+
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
         if process is not None and process.poll() is not None:
@@ -236,32 +243,51 @@ async def restart_hanging(
             raise SpawnFailed(
                 process.returncode, f"{entry.name}: killed, but failed to restart: {reason}; see {log}"
             )
-        for new in home.running():
-            if new.id == entry.id and new.pid != entry.pid:
-                with contextlib.suppress(QuarterdeckError):
-                    async with await attach_entry(home, new):
-                        pass  # a successful login shows that the new process is ready
-                    if registered is not None:
-                        process_fields = {key: getattr(new, key) for key in ("pid", "start", "boot", "addr")}
-                        registry.add(msgspec.structs.replace(registered, **process_fields))
-                    return ReadyNode(
-                        name=new.name,
-                        id=new.id,
-                        mesh=new.mesh,
-                        kind=new.kind,
-                        pid=new.pid,
-                        addr=new.addr,
-                        log=str(log),
-                    )
+        ready = await _probe_restarted(home, entry, registered, log)
+        if ready is not None:
+            return ready
         await asyncio.sleep(POLL_INTERVAL_S)
     raise Unreachable(f"{entry.name}: killed, but did not come back within {timeout_s:g} s; see {log}")
 
 
-def mesh_choices(known: list[str]) -> str:
+async def _probe_restarted(
+    home: Home, old: RunEntry, registered: SpawnedNode | None, log: Path
+) -> ReadyNode | None:
+    """Returns the description of a restarted node, or None if its new process doesn't accept logins yet.
+
+    On success, also updates `registered`, the node's entry in the spawn registry.
+    """
+    from agent.process.home.spawn import SpawnRegistry
+    from tui.client.connect import attach_entry
+
+    for new in home.running():
+        if new.id != old.id or new.pid == old.pid:
+            continue
+        with contextlib.suppress(QuarterdeckError):  # the node may not accept logins yet
+            client = await attach_entry(home, new)
+            await client.close()
+            if registered is not None:
+                updated = msgspec.structs.replace(
+                    registered, pid=new.pid, start=new.start, boot=new.boot, addr=new.addr
+                )
+                SpawnRegistry(home).add(updated)
+            return ReadyNode(
+                name=new.name,
+                id=new.id,
+                mesh=new.mesh,
+                kind=new.kind,
+                pid=new.pid,
+                addr=new.addr,
+                log=str(log),
+            )
+    return None
+
+
+def mesh_choices(meshes: list[str]) -> str:
     """Returns a sentence that names the meshes in which a node can be started."""
-    if not known:
+    if not meshes:
         return "there is none on this machine; create one with `qd init --mesh NAME`"
-    return f"specify one with --mesh; this machine has {', '.join(known)}"
+    return f"specify one with --mesh; this machine has {', '.join(meshes)}"
 
 
 class Spawner:
@@ -276,15 +302,16 @@ class Spawner:
         return self.home.meshes()
 
     def is_remote(self, client: Client) -> bool:
-        """Returns True if the client's agent isn't a local agent. A node started by this spawner then wouldn't run
-        beside that agent."""
+        """Returns True if the client is connected to a remote agent, whereas this spawner starts only local nodes."""
         if getattr(client, "entry", True) is not None:
             return False
         return not any(entry.id == getattr(client, "id", "") for entry in self.home.running())
 
     def running(self, row: NodeRow) -> RunEntry | None:
         """Returns the run file entry of a node whose process runs locally, even if the mesh considers the node dead.
-        Otherwise None."""
+
+        Otherwise None.
+        """
         return next((entry for entry in self.home.running() if entry.id == row.id), None)
 
     async def restart(self, entry: RunEntry) -> ReadyNode:

@@ -1,4 +1,4 @@
-"""Carries a connection to a host's agent through an ssh login, for a machine that can't reach the agent's port.
+"""Tunnels a connection to a host's agent through an ssh login, for a machine that can't reach the agent's port.
 
 The login runs a small program in the agent's Python, which copies between its standard streams and the agent's port. So it
 needs neither root nor an sshd that forwards ports. The bytes are the same as on a direct connection: the agent presents its
@@ -8,7 +8,6 @@ key and authenticates the operator's key, and the ssh login grants no role.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import os
 import shlex
@@ -20,6 +19,7 @@ from collections.abc import Mapping, Sequence
 from typing import IO
 
 from agent.process.host_text import host_text
+from discovery.error_log import log_and_ignore
 from discovery.errors import Unreachable
 from discovery.member import Addr
 from tui.client.openssh import FOREGROUND, UNATTENDED, UNSHARED, jump_options, option_args, ssh_settings
@@ -65,14 +65,19 @@ print(chr(10) + "{READY.decode()}", flush=True)
 threading.Thread(target=copy, args=(0, agent.fileno())).start()
 copy(agent.fileno(), 1)
 """
-"""Python script that runs on the host, and copies bytes between its standard streams and the agent's port. Its
-arguments are the host and port pairs to try. Its status line starts with a newline, because shell startup files may
-have printed text before."""
+"""Python script that runs on the host, and copies bytes between its standard streams and the agent's port.
+
+Its arguments are the host and port pairs to try. Its status line starts with a newline, because shell startup files may
+have printed text before.
+"""
 
 
 class SshCarrier:
-    """An ssh child process that tunnels a connection to a host's agent. After `open`, `sock` is connected to the
-    agent. If the parent is killed, ssh sees the end of its input and exits, as does the script on the host."""
+    """An ssh child process that tunnels a connection to a host's agent.
+
+    After `open`, `sock` is connected to the agent. If the parent is killed, ssh sees the end of its input and exits, as
+    does the script on the host.
+    """
 
     def __init__(self, login: SshLogin) -> None:
         self._login = login
@@ -82,8 +87,10 @@ class SshCarrier:
         self.sock.setblocking(False)
 
     async def open(self, addrs: Sequence[Addr]) -> None:
-        """Starts ssh, and waits until the agent responds at one of `addrs`, as seen from its host. Raises
-        Unreachable."""
+        """Starts ssh, and waits until the agent responds at one of `addrs`, as seen from its host.
+
+        Raises Unreachable.
+        """
         try:
             if NESTED_LOGIN_VARIABLE in os.environ:
                 self._far_end.close()
@@ -91,7 +98,7 @@ class SshCarrier:
             with tempfile.TemporaryFile() as errors, self._far_end:
                 settings = await asyncio.to_thread(ssh_settings, self._login.to, self._login.options)
                 self._jump = settings.get("proxyjump", "")
-                command = await asyncio.to_thread(_command, self._login, settings, addrs)
+                command = await asyncio.to_thread(_ssh_argv, self._login, settings, addrs)
                 far_end = self._far_end.fileno()
                 self._process = subprocess.Popen(  # noqa: ASYNC220 (`close` has to end it without a wait)
                     command,
@@ -114,11 +121,13 @@ class SshCarrier:
             raise
 
     async def _await_greeting(self, errors: IO[bytes]) -> None:
-        """Waits for the remote script's READY line, or raises Unreachable. Reads byte by byte, because the data after
-        that line belongs to the agent's protocol."""
+        """Waits for the remote script's READY line, or raises Unreachable.
+
+        Reads byte by byte, because the data after that line belongs to the agent's protocol.
+        """
         loop = asyncio.get_running_loop()
         line = b""
-        with contextlib.suppress(ConnectionError):
+        with log_and_ignore(logger, "reading from ssh", ConnectionError):
             while byte := await loop.sock_recv(self.sock, 1):
                 if byte != b"\n":
                     line = line[-LINE_MAX:] + byte
@@ -132,6 +141,7 @@ class SshCarrier:
                 else:
                     line = b""
                     await asyncio.sleep(0)  # lets the timeout end a login that never stops printing
+
         errors.seek(0)
         stderr = host_text(errors.read())
         raise Unreachable(f"ssh {self._login.to}: {ssh_failure(stderr, stderr, self._jump).text}")
@@ -141,7 +151,7 @@ class SshCarrier:
         process = self._process
         self._process = None
         if process is not None:
-            with contextlib.suppress(OSError):
+            with log_and_ignore(logger, "killing ssh", OSError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
             logger.debug(
@@ -149,7 +159,7 @@ class SshCarrier:
             )
 
 
-def _command(login: SshLogin, settings: Mapping[str, str], addrs: Sequence[Addr]) -> list[str]:
+def _ssh_argv(login: SshLogin, settings: Mapping[str, str], addrs: Sequence[Addr]) -> list[str]:
     # ssh uses the first value of each option, so the operator can override only those after `login.options`.
     options = [*UNSHARED, "ClearAllForwardings=yes", "SessionType=default", "RequestTTY=no", *FOREGROUND]
     options += never_changed_key(settings.get("stricthostkeychecking", ""))
@@ -160,6 +170,7 @@ def _command(login: SshLogin, settings: Mapping[str, str], addrs: Sequence[Addr]
     if not jump and "proxycommand" not in settings:
         options.append(f"ConnectTimeout={CONNECT_TIMEOUT_S}")
     options += UNATTENDED
+
     # In hexadecimal, the script passes through every login shell unchanged.
     program = f'exec(bytes.fromhex("{RELAY_SCRIPT.encode().hex()}"))'
     remote_argv = [login.python, "-I", "-S", "-c", program]

@@ -9,8 +9,10 @@ from typing import Literal, NamedTuple
 from agent.process.event_log import without_controls
 
 Cause = Literal["denied", "host_key", "dropped", "unreachable"]
-"""The category of an ssh failure. `dropped` means that sshd closed the connection before the login, as it does when
-busy (MaxStartups)."""
+"""The category of an ssh failure.
+
+`dropped` means that sshd closed the connection before the login, as it does when busy (MaxStartups).
+"""
 
 ERROR_TEXT_MAX = 300
 LOST = "the connection was lost; it is safe to run the command again"
@@ -48,8 +50,10 @@ KNOWN_ERRORS: tuple[tuple[str, Cause, str, str], ...] = (
     ("connect to host|Connection (to|timed out|closed|reset)", "unreachable", IS_OFF, IS_OFF),
     ("resolve hostname", "unreachable", "check the name", "check the name"),
 )
-"""Rows of (regex for ssh's stderr, cause, fix for the target host, fix for a jump host). The first match wins. The
-fixes differ because --ssh-option doesn't apply to jump hosts."""
+"""Rows of (regex for ssh's stderr, cause, fix for the target host, fix for a jump host).
+
+The first match wins. The fixes differ because --ssh-option doesn't apply to jump hosts.
+"""
 CHANGED = "REMOTE HOST IDENTIFICATION HAS CHANGED"
 WHY_CHANGED = "the host was reinstalled, or another host has its address; if the new key is right"
 OFFENDING = re.compile(r"^Offending \S+ key in (.+):(\d+)\s*$", re.MULTILINE)
@@ -63,16 +67,20 @@ class SshFailure(NamedTuple):
 
 
 def ssh_failure(stderr: str, proxy_stderr: str = "", jump: str = "") -> SshFailure:
-    """Returns the cause of a failed ssh login, with a message for the user. `stderr` comes from ssh itself, and
-    `proxy_stderr` from its ProxyCommand or from the ssh to the jump host `jump`."""
+    """Returns the cause of a failed ssh login, with a message for the user.
+
+    `stderr` comes from ssh itself, and `proxy_stderr` from its ProxyCommand or from the ssh to the jump host `jump`.
+    """
     changed_key_message = changed_host_key(f"{proxy_stderr}\n{stderr}")
     if changed_key_message:
         return SshFailure("host_key", changed_key_message)
+
     target_failure = _match_known_error(stderr) or SshFailure("unreachable", last_line(stderr) or LOST)
     # An error about keys shows that the target was reached, so the proxy isn't at fault.
     has_reached_target = target_failure.cause in ("denied", "host_key")
     if THROUGH_PROXY not in stderr or has_reached_target:
         return target_failure
+
     if not jump:
         return _proxy_command_failure(proxy_stderr)
     jump_failure = _match_known_error(proxy_stderr, at_jump=True)
@@ -87,8 +95,8 @@ def _proxy_command_failure(proxy_stderr: str) -> SshFailure:
     line = last_line(proxy_stderr)
     detail = f" ({line})" if line else ""
     message = f"its ProxyCommand made no connection{detail}; --ssh-option ProxyCommand=none skips it"
-    known = _match_known_error(proxy_stderr, at_jump=True)
-    if known is not None and known.cause == "dropped":
+    proxy_failure = _match_known_error(proxy_stderr, at_jump=True)
+    if proxy_failure is not None and proxy_failure.cause == "dropped":
         return SshFailure("dropped", message)
     return SshFailure("unreachable", message)
 
@@ -105,8 +113,10 @@ def _match_known_error(stderr: str, at_jump: bool = False) -> SshFailure | None:
 
 def changed_host_key(stderr: str) -> str:
     """Returns an error message, including how to remove the old key, if ssh's stderr warns of a changed host key.
+
     Otherwise returns an empty string. ssh also prints that warning when it continues, as with `StrictHostKeyChecking
-    no`."""
+    no`.
+    """
     if CHANGED not in stderr:
         return ""
     name = CHANGED_NAME.search(stderr)
@@ -116,6 +126,7 @@ def changed_host_key(stderr: str) -> str:
         host = name[1] or name[2]
         fingerprint = new_key[1] if new_key else ""
         return changed_key_text(host, location[1], fingerprint)
+
     fix = "remove the old one with `ssh-keygen -R HOST`"
     if location:
         fix = f"delete line {location[2]} of {location[1]}"
@@ -134,12 +145,17 @@ def changed_key_text(host: str, file: str, fingerprint: str) -> str:
 
 
 def never_changed_key(checking: str) -> tuple[str, ...]:
-    """Returns the options that make ssh reject a changed host key; they must precede the user's options. `checking`
-    is the current value of StrictHostKeyChecking, as `ssh -G` prints it."""
+    """Returns the options that make ssh reject a changed host key; they must precede the user's options.
+
+    `checking` is the current value of StrictHostKeyChecking, as `ssh -G` prints it.
+    """
     return ("StrictHostKeyChecking=accept-new",) if checking in ("false", "no", "off") else ()
 
 
 def last_line(text: str) -> str:
     """Returns the last non-empty line of a program's output, sanitized and shortened for use in an error message."""
     lines = [without_controls(line).strip() for line in text.splitlines() if line.strip()]
-    return lines[-1][:ERROR_TEXT_MAX].removeprefix("ssh: ").rstrip(".") if lines else ""
+    if not lines:
+        return ""
+    shortened = lines[-1][:ERROR_TEXT_MAX]
+    return shortened.removeprefix("ssh: ").rstrip(".")

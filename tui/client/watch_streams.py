@@ -1,4 +1,4 @@
-"""Follows the `watch` stream of each mesh, and reconnects each on its own."""
+"""Merges the live node updates (`watch` streams) of several meshes, and reconnects to each mesh independently."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ CUT_OFF_RETRY_S = 10.0
 host."""
 RECONNECT_POLL_S = 0.25
 CONFIG_INTERVAL_S = 2.0
-"""Interval at which an open console notices `qd deploy`, `qd undeploy` and `qd meshes forget`."""
+"""Interval at which an open console reloads the mesh configuration, which commands such as `qd deploy` change."""
 
 
 class WatchedMeshes(Protocol):
-    """The part of `MultiMeshClient` that a watch reads and keeps up to date."""
+    """The attributes and methods of `MultiMeshClient` that `WatchStreams` uses."""
 
     connections: MeshConnections
     followed: list[str]
@@ -48,7 +48,7 @@ class WatchedMeshes(Protocol):
     directory: dict[str, MeshInfo] | None
 
     def choose_primary(self) -> None: ...
-    def note_rows(self, rows: Sequence[Mapping[str, object]]) -> None: ...
+    def record_node_meshes(self, rows: Sequence[Mapping[str, object]]) -> None: ...
 
 
 class WatchStreams:
@@ -67,8 +67,10 @@ class WatchStreams:
         self._config_read_at = time.monotonic()
 
     async def frames(self) -> AsyncGenerator[WatchFrame, None]:
-        """Yields the merged node table updates of all meshes. Raises when the last connection to a configured mesh is
-        lost."""
+        """Yields the merged node table updates of all meshes.
+
+        Raises when the last connection to a configured mesh is lost.
+        """
         client = self._client
         try:
             while True:
@@ -80,12 +82,13 @@ class WatchStreams:
                         follower.result()  # a follower ends only with an error, which this raises
                 if not self._merger.has_live_mesh:
                     continue
+
                 client.choose_primary()
                 frame = self._merger.take(client.followed, time.monotonic(), FRAME_ROWS)
                 if self._merger.has_changed_rows:
                     # More rows have changed than fit in one frame.
                     self._changed.set()
-                client.note_rows(frame["rows"])
+                client.record_node_meshes(frame["rows"])
                 if "meshes" in frame:
                     client.directory = {str(row.get("mesh")): row for row in frame["meshes"]}
                 yield frame
@@ -112,12 +115,12 @@ class WatchStreams:
     def _reload_config(self) -> None:
         client = self._client
         self._config_read_at = time.monotonic()
-        before = client.config
+        old_config = client.config
         client.config = self._connections.dialer.read_config()
         client.followed += [mesh for mesh in client.config.deployed if mesh not in client.followed]
         self._discovered -= set(client.config.deployed)
-        # A mesh that is no longer configured stays for as long as it answers, or the directory names it.
-        self._discovered |= set(before.deployed) - set(client.config.names)
+        # A mesh that is no longer configured is followed while it responds or is in the directory.
+        self._discovered |= set(old_config.deployed) - set(client.config.names)
 
     def _follow_directory(self) -> None:
         client = self._client
@@ -138,21 +141,23 @@ class WatchStreams:
             follower.cancel()
 
     async def _follow(self, mesh: str) -> None:
-        reported: QuarterdeckError | None = None
+        reported_error: QuarterdeckError | None = None
         while True:
             try:
                 agent = await self._connections.connect(mesh)
             except QuarterdeckError as error:
-                if error is not reported:
-                    reported = error
+                if error is not reported_error:
+                    reported_error = error
                     self._report_failure(mesh, error)
             else:
                 await self._follow_agent(agent)
             await asyncio.sleep(RECONNECT_POLL_S)
 
     async def _follow_agent(self, agent: Client) -> None:
-        """Feeds one agent's updates to the merger until its connection fails. Raises only if no other configured mesh
-        is connected."""
+        """Feeds one agent's updates to the merger until its connection fails.
+
+        Raises only if no other configured mesh is connected.
+        """
         started_at = time.monotonic()
         has_sent_frame = False
         try:
@@ -163,6 +168,8 @@ class WatchStreams:
                     has_sent_frame = True
                     self._merger.add(agent.mesh, frame, time.monotonic())
                     self._changed.set()
+
+                    # `unheard_ms` is set while the agent can't reach any host.
                     is_cut_off = (
                         frame.get("unheard_ms") is not None and agent.mesh in self._client.config.deployed
                     )
@@ -174,7 +181,7 @@ class WatchStreams:
             others = set(self._client.followed) - self._discovered - {agent.mesh}
             if not any(self._connections.get(mesh) for mesh in others):
                 raise
-            # The loss of one host is no failure of its mesh: another host is tried first.
+            # The loss of one host doesn't mean that its mesh is down, so another host is tried first.
             if not has_sent_frame:
                 self._connections.fail(agent.mesh, error)
 

@@ -1,5 +1,7 @@
-"""Recognizes workstations, the operators' own machines. Commands that change hosts select a workstation only by its
-name, never by a filter."""
+"""Recognizes workstations, the operators' own machines.
+
+Commands that change hosts select a workstation only by its name, never by a filter.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +13,18 @@ if TYPE_CHECKING:
 
 
 class Workstations:
-    """Recognizes which nodes are operators' own machines. Agents of 0.2.0 don't report that, so for them any node
-    that was started in the background from `home`, as `qd deploy` does, counts as a workstation."""
+    """Identifies the nodes that run on operators' own machines.
+
+    Agents of version 0.2.0 don't report this. Such a node counts as a workstation if it was started in the background
+    from `home`, as `qd deploy` does.
+    """
 
     def __init__(self, home: Home | None) -> None:
         from agent.process.home.spawn import SpawnRegistry
 
-        self._in_background = set() if home is None else {one.id for one in SpawnRegistry(home).entries()}
+        self._spawned_ids = set() if home is None else {node.id for node in SpawnRegistry(home).entries()}
 
     def has(self, row: ListedNode) -> bool:
-        """Returns True if the row of `qd nodes` is that of a workstation."""
+        """Returns True if the node is an operator's workstation."""
         reported = row.workstation
-        return reported is True or (reported is None and row.id in self._in_background)
+        return reported is True or (reported is None and row.id in self._spawned_ids)

@@ -85,8 +85,9 @@ def compute(cpu_ms: float) -> int:
 
 
 def resize(cache: list[mmap.mmap], mib: int) -> None:
-    """Grows or shrinks the cache to `mib` MiB. Uses mmap, because freed heap memory isn't returned to the kernel at
-    once.
+    """Grows or shrinks the cache to `mib` MiB.
+
+    Uses mmap, because freed heap memory isn't returned to the kernel at once.
     """
     del cache[mib:]
     while len(cache) < mib:
