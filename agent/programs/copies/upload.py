@@ -34,9 +34,9 @@ class UploadSource:
     def __init__(self, path: Path) -> None:
         self.path = path
         try:
-            self._handle = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             if path.is_dir():
                 raise IsADirectoryError(errno.EISDIR, "Is a directory")
+            self._handle = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             self.size = os.fstat(self._handle).st_size
         except OSError as error:
             raise LocalError(f"{path}: {error.strerror}; specify a readable file") from error

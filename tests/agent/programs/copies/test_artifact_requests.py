@@ -389,6 +389,12 @@ def test_upload_of_missing_file_or_folder_fails_with_one_line(tmp_path: Path) ->
             UploadSource(path)
 
 
+def test_upload_of_folder_leaves_no_descriptor_open(tmp_path: Path) -> None:
+    with pytest.raises(LocalError, match="Is a directory"):
+        UploadSource(tmp_path)
+    assert tmp_path.resolve() not in [fd.resolve() for fd in Path("/proc/self/fd").iterdir()]
+
+
 @pytest.mark.parametrize(
     "changes",
     [
