@@ -200,12 +200,12 @@ class GuardedSyncNotes:
         self._component = component
         self._notes = notes
 
-    def note(self) -> Any:
+    def sync_note(self) -> Any:
         """Returns the component's data for a push/pull. If that fails, returns None, like a node without the component."""
         with report_errors(self._component):
-            return self._notes.note()
+            return self._notes.sync_note()
         return None
 
-    def heard(self, node: int, note: Any, *, act: bool = False) -> None:
+    def handle_sync_note(self, node: int, note: Any, *, act: bool = False) -> None:
         with report_errors(self._component):
-            self._notes.heard(node, note, act=act)
+            self._notes.handle_sync_note(node, note, act=act)

@@ -39,7 +39,7 @@ def _subscribe_to_membership(components: Components, member_events: MemberEvents
     workload = components.workload
 
     def wake_engine() -> None:
-        if workload.engine.begun:
+        if workload.engine.has_started:
             workload.engine.loop.end_idleness()
 
     topics.gossip_effect.subscribe(

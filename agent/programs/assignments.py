@@ -125,7 +125,7 @@ class Assignments:
             if name not in specs and (self._is_limited or not self._chains.spec_missing):
                 self._publish_intent(DaemonIntent(name, "stop"))
 
-        saved = self._engine.adopting.read_saved_states(specs)
+        saved = self._engine.adoption.read_saved_states(specs)
         self._publish_services(frozenset(name for name in saved if specs[name].count is not None))
         ran = [name for name, was_running in saved.items() if was_running]
         inherited = (*adopted, *ran, *journal.get(TAKEN_ON, [], list[str]))
@@ -140,7 +140,7 @@ class Assignments:
 
     def apply_spec(self, spec: FleetSpec) -> None:
         """Recomputes the assignments for a newly active spec."""
-        if not self._engine.begun:
+        if not self._engine.has_started:
             return  # `begin` applies the spec later
         specs = {daemon.name: daemon for daemon in spec.daemon}
         self._assignment_bits = AssignmentBits(specs)
@@ -324,7 +324,7 @@ class Assignments:
         specs = {daemon.name: daemon for daemon in self.spec.daemon}
         plan = self._compute_plan(specs)
         self._evaluation_s = time.monotonic() - began
-        running = {*self._engine.daemons.names(), *self._engine.adopting.running}
+        running = {*self._engine.daemons.names(), *self._engine.adoption.running}
 
         join_wait_s = self._settle_left_s()
         plan, held = self._restrict_plan(plan, specs, running, has_just_joined=join_wait_s > 0)
@@ -345,7 +345,7 @@ class Assignments:
 
     def _compute_plan(self, specs: dict[str, DaemonSpec]) -> Plan:
         """Refreshes the adopted services and the operators' stops, and returns the placement for the whole mesh."""
-        adoption = self._engine.adopting
+        adoption = self._engine.adoption
         adoption.set_specs(self._adoptable(self._allowed(specs)))
         self._publish_services(frozenset(name for name in adoption.present if specs[name].count is not None))
         self._stopped = self.stopped_daemons()
@@ -357,7 +357,7 @@ class Assignments:
         """Returns (plan, hold reasons by daemon), without the daemons that this node can't take on now."""
         own_id = self._context.id
         held = {name: nodes[own_id] for name, nodes in plan.held.items() if own_id in nodes}
-        services = self._engine.adopting.present
+        services = self._engine.adoption.present
         here = {name: spec for name, spec in plan.here.items() if not spec.adopts or name in services}
         if has_just_joined:
             # A peer that isn't in the member list yet may already run any other daemon.
@@ -405,7 +405,7 @@ class Assignments:
         held = self._find_missing_resources(wanted, running)
         held |= self._find_missing_secrets(wanted, running)
         held |= {
-            name: reason for name, reason in self._engine.adopting.hold_reasons.items() if name in wanted
+            name: reason for name, reason in self._engine.adoption.hold_reasons.items() if name in wanted
         }
         for name in wanted:
             operator = self.stopped_by(name)

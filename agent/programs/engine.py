@@ -127,7 +127,7 @@ class Engine:
         self.op_lock = asyncio.Lock()
         """Serialises ops. Held from the check of the node's state until the op is applied."""
         place = context.place.path / "daemons"
-        self.adopting = ServiceAdoption(
+        self.adoption = ServiceAdoption(
             place,
             manager=ServiceManagers(context.name).get,
             send_event=self._on_daemon_event,
@@ -142,7 +142,7 @@ class Engine:
             on_event=self._on_daemon_event,
             on_failure=self._on_daemon_failure,
             admit=self._admit_class,
-            adopted_units=self.adopting,
+            adopted_units=self.adoption,
             find_full_disk=partial(find_full_disk, self._context.place.path),
             secret=context.place.secrets.secret,
         )
@@ -163,7 +163,7 @@ class Engine:
         self._kept_before_update: frozenset[str] = frozenset()
         """Daemons that a cordoned node kept before its update and that have not started again yet."""
         self._kept: frozenset[str] = frozenset()
-        self.begun = False
+        self.has_started = False
         self._backoff_save_due = False
         self._awaiting_drain_finish: set[str] = set()
         """Daemons that ended in a drain. Each gets `DrainFinish` once it runs again."""
@@ -214,7 +214,7 @@ class Engine:
             await self.publish(Started(survey=True))
         self.loop.request_tick()  # maintenance times count from a tick: there must be one before the first op
         await self._restore()
-        self.begun = True
+        self.has_started = True
 
     def _end_node_on_error(self, task: asyncio.Task[None]) -> None:
         """Stops the agent if the loop or the executor has crashed, because nothing would supervise the daemons.
@@ -247,7 +247,7 @@ class Engine:
 
         The node shows Draining (`stopping`) meanwhile. Adopted services keep running.
         """
-        self.adopting.release()
+        self.adoption.release()
         if not self.daemons.names():
             return
         await self.publish(Stopping(by, op_id))
@@ -461,7 +461,7 @@ class Engine:
 
     def _save_backoffs(self) -> None:
         self._backoff_save_due = False
-        if self.begun:
+        if self.has_started:
             self._backoffs.save(self.loop.state)
 
     def _daemon_counts(self, snapshot: Snapshot) -> tuple[int, int, int]:

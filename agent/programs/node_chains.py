@@ -235,7 +235,7 @@ class NodeChains:
                 await self.admin.save()
         await self.store.close()
 
-    def note(self) -> list[object]:
+    def sync_note(self) -> list[object]:
         """Returns this node's payload for a gossip push/pull.
 
         The payload has the initial roster's hash, data for detecting duplicate identities, and the head of each chain.
@@ -250,7 +250,7 @@ class NodeChains:
             *self.replicas.checksums(),
         ]
 
-    def heard(self, node: int, note: object, *, act: bool = False) -> None:
+    def handle_sync_note(self, node: int, note: object, *, act: bool = False) -> None:
         """Processes the payload that a member sent in a gossip push/pull."""
         self.replicas.handle_checksums(node, note, act=act)
         match note:

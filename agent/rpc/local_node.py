@@ -126,7 +126,7 @@ class LocalNode:
     def _held_for(self, name: str) -> str | None:
         """Returns a code for why a daemon isn't being started, such as "drain", or None if the cause is its own failure."""
         loop = self._engine.loop
-        adopted = self._engine.adopting.of(name)
+        adopted = self._engine.adoption.of(name)
         if loop.state.draining:
             return "drain"
         if adopted is not None and adopted.is_done:

@@ -51,10 +51,10 @@ class MemberMethods:
         self._pool.flush()
         self._federation.mark_synced()
         for name, notes in self._connections.notes.items():
-            notes.heard(sender, request.get(name))
+            notes.handle_sync_note(sender, request.get(name))
         response = PushPullResponse(body=body, seen_at=link.addr[0])
         for name, notes in self._connections.notes.items():
-            response[name] = notes.note()
+            response[name] = notes.sync_note()
         return response
 
     async def by_relay(self, link: Link, request: Empty) -> Empty:

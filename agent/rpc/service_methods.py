@@ -178,7 +178,7 @@ def make_host_services(
     return HostServices(
         {"node": context.name, "node_id": id_text(context.id), "mesh": context.mesh},
         daemons=LocalNode(context, engine, assignments, name_of).daemons,
-        adopted=lambda: engine.adopting.daemon_names(),
+        adopted=lambda: engine.adoption.daemon_names(),
         stopped_by=lambda name: assignments.stopped_daemons().get(name, {}).get(context.id),
         ignored=("*",) if context.settings.workstation else context.settings.ignore_services,
         ends=ExitTracker(

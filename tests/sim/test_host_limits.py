@@ -120,10 +120,10 @@ def test_spec_ends_when_nobody_confirms_it_or_its_signer_is_revoked(tmp_path):
 def test_unfinished_lock_out_and_a_member_with_other_first_operators_are_problems(tmp_path):
     with running_node(tmp_path) as client:
         chains = client.components.workload.chains
-        own_roster = chains.note()[0]
-        chains.heard(7, [[own_roster[0], b"other"]])
+        own_roster = chains.sync_note()[0]
+        chains.handle_sync_note(7, [[own_roster[0], b"other"]])
         assert "started with different operators" in chains.problems()[0]
-        chains.heard(7, [own_roster])
+        chains.handle_sync_note(7, [own_roster])
         assert chains.problems() == []
         client.send("lock_out", hosts=[client.call("hello")["id"]])
         assert "a lock-out was interrupted" in chains.problems()[0]

@@ -365,7 +365,7 @@ class AlertManager:
     @property
     def is_settled(self) -> bool:
         """Returns True once this node has been in the mesh long enough to know its members, and what they can send."""
-        if self._joined_s is None and self._engine.begun and self._engine.loop.life.joined:
+        if self._joined_s is None and self._engine.has_started and self._engine.loop.life.joined:
             now = time.monotonic()
             self._joined_s = now if now - self._created_s < 3 * SETTLE_S else now - SETTLE_S
         is_known = self._joined_s is not None and time.monotonic() - self._joined_s >= SETTLE_S

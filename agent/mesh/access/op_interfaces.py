@@ -39,7 +39,7 @@ class Applier(Protocol):
     def check(self, op: Op) -> None:
         """Raises Refused if the op can't be applied in the node's current state. Called again when the op is applied."""
 
-    async def look(self, op: Op, content: bytes | None) -> None:
+    async def prepare(self, op: Op, content: bytes | None) -> None:
         """Runs the slower checks, which inspect the host and the op's attached `content`. Raises Refused if one fails."""
 
     async def apply(self, op: Op, by: str) -> ApplyResult | tuple[str, str, str | None]:

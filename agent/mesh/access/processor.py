@@ -375,7 +375,7 @@ class OpProcessor:
                 applied = ApplyResult(DONE, State.LEAVING.word, "the node was already leaving")
             else:
                 self._applier.check(op)
-                await self._applier.look(op, content)
+                await self._applier.prepare(op, content)
                 if self._ledger is not None:
                     commit = partial(self._ledger.commit, op, message, signature, operator.comment, content)
                     recorded = (await self._write_with_reserve(op, commit)).recorded

@@ -369,11 +369,11 @@ class KeyRotation:
 
     # --- between members
 
-    def note(self) -> list[int | bytes]:
+    def sync_note(self) -> list[int | bytes]:
         """Returns the [generation, checksum] of this node's ring, which members compare during a push/pull."""
         return list(self._ring.order)
 
-    def heard(self, node: int, note: object, *, act: bool = False) -> None:
+    def handle_sync_note(self, node: int, note: object, *, act: bool = False) -> None:
         """Records the ring version that a member reported. If `act` is set and the versions differ, exchanges rings."""
         order = _parse_order(note)
         if order is None:
@@ -404,7 +404,7 @@ class KeyRotation:
         if member_order is not None:
             self._set_member_ring(node, member_order)
         has_newer_ring = member_order is None or member_order < self._ring.order
-        return {"note": self.note(), "ring": self.packed_ring() if has_newer_ring else None}
+        return {"note": self.sync_note(), "ring": self.packed_ring() if has_newer_ring else None}
 
     async def _exchange(self, member: Member) -> None:
         """Exchanges rings with a member, so that both have the newer one."""
@@ -414,7 +414,9 @@ class KeyRotation:
         member_order = self._member_rings.get(member.id)
         try:
             has_newer_ring = member_order is None or member_order < self._ring.order
-            request = KeyringMessage(note=self.note(), ring=self.packed_ring() if has_newer_ring else None)
+            request = KeyringMessage(
+                note=self.sync_note(), ring=self.packed_ring() if has_newer_ring else None
+            )
             response = await self._call(member, KEYRING, request, CALL_TIMEOUT_S)
             order = _parse_order(response.get("note"))
             if order is None:

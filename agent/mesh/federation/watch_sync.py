@@ -127,18 +127,18 @@ class WatchSync:
                 type(error).__name__,
             )
 
-    def note(self) -> int:
+    def sync_note(self) -> int:
         """Returns the checksum of the table, for a push/pull."""
         versions = {name: entry.version for name, entry in self._table.entries.items()}
         return crc32(msgspec.msgpack.encode(versions, order="sorted"))
 
-    def heard(self, node: int, note: object, *, act: bool = False) -> None:
+    def handle_sync_note(self, node: int, note: object, *, act: bool = False) -> None:
         """Compares a member's table checksum with this node's. If they differ and `act` is set, exchanges all entries.
 
         Versions before 0.6.0 send no checksum.
         """
         member = self._swim.present.get(node)
-        if act and member is not None and isinstance(note, int) and note != self.note():
+        if act and member is not None and isinstance(note, int) and note != self.sync_note():
             self._tasks.spawn(self._send(member, self.encode(wants_reply=True)))
 
     async def close(self) -> None:

@@ -142,11 +142,11 @@ class InventorySync:
 
     # --- push/pull
 
-    def note(self) -> bytes:
+    def sync_note(self) -> bytes:
         """Returns the checksum of the inventory, for a push/pull."""
         return self._inventory.checksum()
 
-    def heard(self, node: int, note: object, *, act: bool = False) -> None:
+    def handle_sync_note(self, node: int, note: object, *, act: bool = False) -> None:
         """Compares a member's inventory checksum with this node's. If they differ and `act` is set, starts a sync."""
         if not act or not isinstance(note, bytes):  # Older versions send no checksum.
             return

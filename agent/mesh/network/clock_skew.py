@@ -47,7 +47,7 @@ class ClockSkew:
         """
         self._reported_ms = 0
 
-    def note(self) -> int | None:
+    def sync_note(self) -> int | None:
         """Returns this host's Unix time in ms, to be sent in a push/pull.
 
         Returns None if this clock was set back and there is at most one other member, which would blame its own clock.
@@ -56,7 +56,7 @@ class ClockSkew:
             return None
         return wall_ms()
 
-    def heard(self, node: int, note: object, *, act: bool = False) -> None:
+    def handle_sync_note(self, node: int, note: object, *, act: bool = False) -> None:
         """Records the time in a member's push/pull response, and reports a change in this host's skew.
 
         The time in a request is ignored, because a request may have waited for a link. Versions up to 0.2.0 send no

@@ -56,10 +56,10 @@ __all__ = ["DIAL_TIMEOUT_S", "IDLE_CLOSE_S", "ConnectionPool"]
 class SyncNotes(Protocol):
     """Replicated state that members compare in every push/pull, by exchanging a small note such as a checksum."""
 
-    def note(self) -> object:
+    def sync_note(self) -> object:
         """Returns the value that describes this node's state to another member."""
 
-    def heard(self, node: int, note: object, *, act: bool = False) -> None:
+    def handle_sync_note(self, node: int, note: object, *, act: bool = False) -> None:
         """Handles a member's note. `act` is True on the node that started the push/pull, which repairs differences."""
 
 
@@ -427,7 +427,7 @@ class ConnectionPool:
         try:
             request = PushPullRequest(body=swim.push_pull_request(time.monotonic()))
             for name, notes in self.notes.items():
-                request[name] = notes.note()
+                request[name] = notes.sync_note()
             link = await self._queued_link(member)
             response = await self.call_over(
                 member.id, link, PUSH_PULL, request, self.stretched(PUSH_PULL_TIMEOUT_S)
@@ -438,7 +438,7 @@ class ConnectionPool:
             if link.dialled and isinstance(host, str):
                 self.seen_at.publish(member.id, host)
             for name, notes in self.notes.items():
-                notes.heard(member.id, response.get(name), act=True)
+                notes.handle_sync_note(member.id, response.get(name), act=True)
         except (QuarterdeckError, KeyError, TypeError) as error:
             logger.debug("push/pull with %s failed: %s", member.record.name, type(error).__name__)
             self._pool.counters["push_pull_failed"] += 1

@@ -227,7 +227,7 @@ async def _fetch_chunks(
                 async with asyncio.timeout(SUSPECT_TIMEOUT_S):
                     await source.suspect(part.hash, error.index)
         except LocalDiskRefusal:
-            raise
+            raise  # Another source wouldn't help.
         except Refused as error:
             logger.debug("download refused by %s: %s", source.name, error.code)
             last_error = error

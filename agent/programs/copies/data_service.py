@@ -219,11 +219,11 @@ class DataService:
 
     # --- membership and holdings
 
-    def note(self) -> object:
+    def sync_note(self) -> object:
         """Returns the summary of this node's holdings to include in a push/pull exchange."""
         return self.holdings_sync.summary()
 
-    def heard(self, node: int, note: object, *, act: bool = False) -> None:
+    def handle_sync_note(self, node: int, note: object, *, act: bool = False) -> None:
         """Processes a member's summary from a push/pull exchange, and requests its holdings if they changed.
 
         `note` is None if the member sent no summary.

@@ -457,6 +457,7 @@ class Holdings:
             self.counters["name_conflict"] += 1
         reported = self._reported.setdefault(name, _ReportedState())
         count = self._wanted_count(key, name)
+        # The engine tracks an artifact without a replica count as a blob, which has no leader.
         as_blob = key is not None and key[0] == "artifact" and count is None
         holders = set() if key is None else set(self.holders(key))
         leader = None if key is None or as_blob else self.leader(key)

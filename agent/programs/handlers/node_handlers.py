@@ -97,7 +97,7 @@ class NodeHandlers:
             "tag": Handler(self._tag, self._tags.check),
             "rotate_key": Handler(self._rotate_key),
             "lock_out": Handler(check=self._check_lock_out),
-            "finish_lock_out": Handler(self._finish_lock_out, look=self._wait_for_lock_out),
+            "finish_lock_out": Handler(self._finish_lock_out, prepare=self._wait_for_lock_out),
         }
 
     def _check(self, op: Op) -> None:

@@ -24,7 +24,7 @@ class Handler(NamedTuple):
     """
     check: Callable[[Op], None] | None = None
     """Validates the op before it is committed."""
-    look: Callable[[Op, bytes | None], Awaitable[None]] | None = None
+    prepare: Callable[[Op, bytes | None], Awaitable[None]] | None = None
     """Asynchronous validation before the commit, for checks that are slow or need the op's attached content."""
 
 
@@ -63,10 +63,10 @@ class OpHandlers:
         if check:
             check(op)
 
-    async def look(self, op: Op, content: bytes | None) -> None:
-        look = self._handlers[op.verb].look
-        if look:
-            await look(op, content)
+    async def prepare(self, op: Op, content: bytes | None) -> None:
+        prepare = self._handlers[op.verb].prepare
+        if prepare:
+            await prepare(op, content)
 
     async def apply(self, op: Op, by: str) -> ApplyResult:
         apply = self._handlers[op.verb].apply

@@ -21,7 +21,7 @@ class ServiceHandlers:
         self._services = host_services
 
     def handlers(self) -> dict[str, Handler]:
-        return dict.fromkeys(("start", "stop", "restart"), Handler(self._apply, look=self._check_target))
+        return dict.fromkeys(("start", "stop", "restart"), Handler(self._apply, prepare=self._check_target))
 
     async def _check_target(self, op: Op, content: bytes | None) -> None:
         """Raises Refused for missing and for protected services."""
@@ -36,7 +36,7 @@ class ServiceHandlers:
         target = await self._resolve(op.args_as(Service))
         if isinstance(target, FoundService):
             return await self._apply_on_host(op, target)
-        adopted = self._engine.adopting.of(target.plain)
+        adopted = self._engine.adoption.of(target.plain)
         warning = ""
         if adopted is not None:
             kind, name = adopted.name_on_host
@@ -51,7 +51,7 @@ class ServiceHandlers:
                     return await self._apply_on_host(op, service)
                 warning = await containers.dependents_warning(op.verb, name)
         if op.verb != "stop":
-            self._engine.adopting.allow_start(target.plain)
+            self._engine.adoption.allow_start(target.plain)
 
         async with self._engine.op_lock:
             self._daemons.check(target)

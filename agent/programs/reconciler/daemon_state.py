@@ -95,10 +95,12 @@ def _record_end(state: EngineState, key: Id, daemon: Daemon, event: DaemonLifecy
     is_unwanted = intent is not None and not intent.run
     is_replaced = intent is not None and not same_process(daemon.version or intent.version, intent.version)
     run_ms = None if daemon.started_ms is None else now_ms - daemon.started_ms
+    # An exit doesn't count as a crash if the daemon was about to be stopped or replaced anyway.
     is_crash = not is_unwanted and not is_replaced and _is_crash(state, daemon, event, run_ms)
 
     daemon.reason = event.reason
     if is_crash and event.signal == "exited_cleanly":
+        # A clean exit is a crash only because the run was short, so the reason shows its length.
         daemon.reason = event.reason or f"exited after {run_ms} ms"
     if daemon.running:
         daemon.since_ms = now_ms
@@ -119,6 +121,7 @@ def _record_end(state: EngineState, key: Id, daemon: Daemon, event: DaemonLifecy
     if is_unwanted:
         daemon.reset_backoff()
     elif is_replaced:
+        # The new version doesn't inherit the old one's backoff and restart count.
         daemon.reset_history()
 
 

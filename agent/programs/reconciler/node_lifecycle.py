@@ -55,7 +55,7 @@ class NodeLifecycle(msgspec.Struct):
     reason: str = "starting"
     by: str | None = None
     op_id: str | None = None
-    begun: bool = False
+    has_started: bool = False
     joined: bool = False
     cordon: bool = False
     """Set by a cordon op. A drain cordons the node, too."""
@@ -92,9 +92,9 @@ class NodeLifecycle(msgspec.Struct):
 
     def start(self, event: Started, now_ms: int) -> Transition | None:
         """Records the agent's start, and returns the transition to Joining. Returns None for a repeated start."""
-        if self.begun or self.state is not State.JOINING:
+        if self.has_started or self.state is not State.JOINING:
             return None
-        self.begun = True
+        self.has_started = True
         self.since_ms = now_ms
         self.by = event.by
         self.op_id = event.op_id

@@ -275,7 +275,7 @@ class Host:
             self.context,
             pool=SimpleNamespace(swim=self.swim, flush=lambda: None),
             life=self.life,
-            engine=SimpleNamespace(begun=True, loop=self, publish_nowait=self.reported_failures.append),
+            engine=SimpleNamespace(has_started=True, loop=self, publish_nowait=self.reported_failures.append),
             chains=SimpleNamespace(store=self.chain, replicas=self.chain, spec_record=None, admin=admin),
             view=SimpleNamespace(planned={}, row=lambda member, now, others: member.row()),
             inventory=inventory,

@@ -142,19 +142,19 @@ class EngineEvents:
         self.problems: list[str] | None = None
         """Reported problems; None in a test that expects none."""
         self.place = place
-        self.adopting = self.again()
+        self.adoption = self.again()
 
     def again(self) -> ServiceAdoption:
         """Starts adoption as in the next agent process."""
         block_until_writes_done()  # as an agent does before it exits
-        self.adopting = ServiceAdoption(
+        self.adoption = ServiceAdoption(
             self.place,
             manager=ServiceManagers("n1").get,
             send_event=self._tell,
             report_problem=self._trouble,
             on_change=lambda: None,
         )
-        return self.adopting
+        return self.adoption
 
     def _tell(self, event: DaemonLifecycle) -> None:
         if event.signal not in ("health", "saturation"):
@@ -182,10 +182,10 @@ def test_adopted_unit_keeps_running_after_agent_end_or_removal_from_spec(
     async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX)
         engine = EngineEvents(tmp_path)
-        for end in (engine.adopting.release, lambda: engine.adopting.set_specs({})):
-            engine.adopting.set_specs({"web": SPEC})
+        for end in (engine.adoption.release, lambda: engine.adoption.set_specs({})):
+            engine.adoption.set_specs({"web": SPEC})
             await engine.hears("started")
-            assert engine.adopting.present == engine.adopting.running == {"web"}
+            assert engine.adoption.present == engine.adoption.running == {"web"}
             end()
             assert "left unchanged" in await engine.hears("released")
         assert there.asked == [] and there.units[NGINX]["ActiveState"] == "active"
@@ -202,9 +202,9 @@ def test_bus_that_hangs_is_named_by_adopted_unit_and_failed_reboot(
     async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX, MainPID=0)
         engine = EngineEvents(tmp_path)
-        engine.adopting.set_specs({"web": SPEC})
+        engine.adoption.set_specs({"web": SPEC})
         await engine.hears("started")
-        adopted = engine.adopting.of("web")
+        adopted = engine.adoption.of("web")
         assert adopted is not None
         assert await with_cause("failed") == "failed"
         os.kill(there.bus_pid, signal.SIGSTOP)
@@ -225,16 +225,16 @@ def test_adopted_unit_survives_drain_of_leaving_host_and_is_watched_again_if_hos
     async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX)
         engine = EngineEvents(tmp_path / "daemons")
-        engine.adopting.set_specs({"web": SPEC})
+        engine.adoption.set_specs({"web": SPEC})
         await engine.hears("started")
-        adopted = engine.adopting.of("web")
+        adopted = engine.adoption.of("web")
         assert adopted is not None
         (tmp_path / LEAVING_FILE).touch()
         adopted.stop(5.0)
         assert "left unchanged" in await engine.hears("released")
-        assert there.asked == [] and not engine.adopting.running
+        assert there.asked == [] and not engine.adoption.running
         (tmp_path / LEAVING_FILE).unlink()
-        while not engine.adopting.running:  # the engine, too, tries again until its connection is back
+        while not engine.adoption.running:  # the engine, too, tries again until its connection is back
             await asyncio.sleep(0.01)
             with contextlib.suppress(DispatchError):
                 await adopted.start()
@@ -250,17 +250,17 @@ def test_adopted_unit_that_is_killed_after_stop_on_host_stays_stopped(
     async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX)
         engine = EngineEvents(tmp_path)
-        engine.adopting.set_specs({"web": SPEC})
+        engine.adoption.set_specs({"web": SPEC})
         await engine.hears("started")
         there.becomes(NGINX, "deactivating", "stop-sigterm")
-        await async_wait_until(lambda: engine.adopting.all()[0].observed.state == "stopping", step_s=0.01)
+        await async_wait_until(lambda: engine.adoption.all()[0].observed.state == "stopping", step_s=0.01)
         there.becomes(NGINX, "failed", "failed", Result="timeout", ExecMainStatus=9, ExecMainCode=2)
         assert "stopped on its host" in await engine.hears("released")
-        assert engine.adopting.hold_reasons
-        engine.adopting.release()
+        assert engine.adoption.hold_reasons
+        engine.adoption.release()
         engine.again().set_specs({"web": SPEC})
-        await async_wait_until(lambda: engine.adopting.all()[0].observed, step_s=0.01)
-        assert engine.adopting.hold_reasons
+        await async_wait_until(lambda: engine.adoption.all()[0].observed, step_s=0.01)
+        assert engine.adoption.hold_reasons
 
     run_scenario(socket_folder, monkeypatch, scenario)
 
@@ -271,9 +271,9 @@ def test_crashed_adopted_unit_is_reported_and_restarted_only_without_restart_by_
     async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX)
         engine = EngineEvents(tmp_path)
-        engine.adopting.set_specs({"web": SPEC})
+        engine.adoption.set_specs({"web": SPEC})
         await engine.hears("started")
-        adopted = engine.adopting.of("web")
+        adopted = engine.adoption.of("web")
         assert adopted is not None
         there.becomes(
             NGINX, "activating", "auto-restart", Result="exit-code", ExecMainStatus=1, ExecMainCode=1
@@ -300,14 +300,14 @@ def test_unit_adopted_by_alias_is_watched_and_listed_by_its_own_name(
         mariadb = "mariadb.service"
         there.add(mariadb, Names=[mariadb, "mysql.service"])
         engine = EngineEvents(tmp_path)
-        engine.adopting.set_specs({"db": DaemonSpec(name="db", unit="mysql.service", all=True)})
+        engine.adoption.set_specs({"db": DaemonSpec(name="db", unit="mysql.service", all=True)})
         await engine.hears("started")
-        assert engine.adopting.daemon_names() == {("unit", mariadb): "db"}
+        assert engine.adoption.daemon_names() == {("unit", mariadb): "db"}
         rows, *_ = await SystemdServices(lambda: {mariadb: "db"}).rows(False)
         assert [(row.name, row.wanted_as) for row in rows] == [(mariadb, "db")]
         there.becomes(mariadb, "failed", "failed", Result="signal", ExecMainStatus=9, ExecMainCode=2)
         assert await engine.hears("crashed") == "killed by SIGKILL"
-        adopted = engine.adopting.of("db")
+        adopted = engine.adoption.of("db")
         assert adopted is not None
         await adopted.start()
         await engine.hears("started")
@@ -319,7 +319,7 @@ def test_unit_adopted_by_alias_is_watched_and_listed_by_its_own_name(
             "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager", "Reloading", "b", False
         )
         await async_wait_until(
-            lambda: engine.adopting.daemon_names() == {("unit", "percona.service"): "db"}, step_s=0.01
+            lambda: engine.adoption.daemon_names() == {("unit", "percona.service"): "db"}, step_s=0.01
         )
         there.becomes(
             "percona.service", "failed", "failed", Result="signal", ExecMainStatus=9, ExecMainCode=2
@@ -335,23 +335,23 @@ def test_unit_stopped_on_its_host_stays_stopped_after_agent_restart_until_operat
     async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX)
         engine = EngineEvents(tmp_path)
-        engine.adopting.set_specs({"web": SPEC})
+        engine.adoption.set_specs({"web": SPEC})
         await engine.hears("started")
         there.becomes(NGINX, "inactive", "dead")
         assert "stopped on its host" in await engine.hears("released")
-        assert "web" in engine.adopting.hold_reasons
-        engine.adopting.release()
+        assert "web" in engine.adoption.hold_reasons
+        engine.adoption.release()
         engine.again().set_specs({"web": SPEC})
-        await async_wait_until(lambda: engine.adopting.hold_reasons, step_s=0.01)
-        engine.adopting.allow_start("web")
-        assert not engine.adopting.hold_reasons
+        await async_wait_until(lambda: engine.adoption.hold_reasons, step_s=0.01)
+        engine.adoption.allow_start("web")
+        assert not engine.adoption.hold_reasons
         there.becomes(NGINX, "active", "running")  # or on the host
         await engine.hears("started")
-        engine.adopting.release()
+        engine.adoption.release()
         await engine.hears("released")
         there.becomes(NGINX, "inactive", "dead")  # while no agent runs
         engine.again().set_specs({"web": SPEC})
-        await async_wait_until(lambda: engine.adopting.hold_reasons, step_s=0.01)
+        await async_wait_until(lambda: engine.adoption.hold_reasons, step_s=0.01)
         assert there.asked == []
 
     run_scenario(socket_folder, monkeypatch, scenario)
@@ -364,7 +364,7 @@ def test_unit_that_ran_before_the_agent_has_its_true_age(
         began_us = time.clock_gettime_ns(time.CLOCK_MONOTONIC) // 1000 - 78_000_000
         there.add(NGINX, StateChangeTimestampMonotonic=began_us)
         engine = EngineEvents(tmp_path)
-        engine.adopting.set_specs({"web": SPEC})
+        engine.adoption.set_specs({"web": SPEC})
         assert (await engine.hears("started")).startswith("taken over after running for 1m")
         assert 78_000 <= engine.running_ms < 120_000
 
@@ -377,8 +377,8 @@ def test_start_right_after_agent_start_finds_the_unit_running(
     async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX)
         engine = EngineEvents(tmp_path)
-        engine.adopting.set_specs({"web": SPEC})
-        adopted = engine.adopting.of("web")
+        engine.adoption.set_specs({"web": SPEC})
+        adopted = engine.adoption.of("web")
         assert adopted is not None
         await adopted.start()  # before there is a connection to systemd
         assert adopted.up and there.asked == []
@@ -392,18 +392,18 @@ def test_unit_stopped_by_node_is_not_held_back_and_missing_unit_is_not_present(
     async def scenario(there: FakeSystemd) -> None:
         there.add(NGINX)
         engine = EngineEvents(tmp_path)
-        engine.adopting.set_specs({"web": SPEC, "db": DaemonSpec(name="db", unit="pg.service", all=True)})
+        engine.adoption.set_specs({"web": SPEC, "db": DaemonSpec(name="db", unit="pg.service", all=True)})
         await engine.hears("started")
-        adopted = engine.adopting.of("web")
-        assert adopted is not None and engine.adopting.present == {"web"}
+        adopted = engine.adoption.of("web")
+        assert adopted is not None and engine.adoption.present == {"web"}
         adopted.stop(float("inf"))
         await engine.hears("exited_cleanly")
-        assert there.asked == [("stop", NGINX)] and not engine.adopting.hold_reasons
+        assert there.asked == [("stop", NGINX)] and not engine.adoption.hold_reasons
         there.add("pg.service")  # installed meanwhile
         there._signal(
             "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager", "Reloading", "b", False
         )
-        await async_wait_until(lambda: engine.adopting.present == {"web", "db"}, step_s=0.01)
+        await async_wait_until(lambda: engine.adoption.present == {"web", "db"}, step_s=0.01)
 
     run_scenario(socket_folder, monkeypatch, scenario)
 
@@ -416,18 +416,18 @@ def test_masked_unit_is_held_back_with_reason_and_not_counted(
             there.add(name, "inactive", LoadState="masked")
         engine = EngineEvents(tmp_path)
         one = DaemonSpec(name="one", unit="pg.service", count=1)
-        engine.adopting.set_specs({"web": SPEC, "one": one})
-        await async_wait_until(lambda: engine.adopting.hold_reasons.keys() == {"web", "one"}, step_s=0.01)
-        assert engine.adopting.present == {"web"}
-        assert "`systemctl unmask nginx.service`" in engine.adopting.hold_reasons["web"]
+        engine.adoption.set_specs({"web": SPEC, "one": one})
+        await async_wait_until(lambda: engine.adoption.hold_reasons.keys() == {"web", "one"}, step_s=0.01)
+        assert engine.adoption.present == {"web"}
+        assert "`systemctl unmask nginx.service`" in engine.adoption.hold_reasons["web"]
         with pytest.raises(Refused, match=r"web: nginx.service is masked on its host"):
-            engine.adopting.allow_start("web")
+            engine.adoption.allow_start("web")
         for unit in there.units.values():
             unit["LoadState"] = "loaded"
         there._signal(
             "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager", "Reloading", "b", False
         )
-        await async_wait_until(lambda: not engine.adopting.hold_reasons, step_s=0.01)
+        await async_wait_until(lambda: not engine.adoption.hold_reasons, step_s=0.01)
 
     run_scenario(socket_folder, monkeypatch, scenario)
 
@@ -444,9 +444,9 @@ def test_job_of_a_timer_counts_as_running_and_is_unhealthy_after_a_failed_run(
         )  # fmt: skip
         engine = EngineEvents(tmp_path)
         problems = engine.problems = []
-        engine.adopting.set_specs({"backup": DaemonSpec(name="backup", unit="backup.service", all=True)})
+        engine.adoption.set_specs({"backup": DaemonSpec(name="backup", unit="backup.service", all=True)})
         await engine.hears("started")
-        adopted = engine.adopting.of("backup")
+        adopted = engine.adoption.of("backup")
         assert adopted is not None and adopted.status == "unit backup.service: has not run yet, due in 2h"
         there.becomes(
             "backup.service", "failed", "failed", Result="exit-code", ExecMainStatus=3, ExecMainCode=1
@@ -498,9 +498,9 @@ def test_failed_run_and_disabled_timer_are_trouble_after_a_reboot(
             (tmp_path / name / NOTE_FILE).write_bytes(msgspec.json.encode(note))
             specs[name] = DaemonSpec(name=name, unit=unit, all=True)
         engine = EngineEvents(tmp_path)
-        engine.adopting.set_specs(specs)
+        engine.adoption.set_specs(specs)
         await engine.hears("started")
-        backup, prune = engine.adopting.all()
+        backup, prune = engine.adoption.all()
         assert backup.condition == (DaemonHealth.UNHEALTHY, "its last run failed: exit status 3")
         await async_wait_until(lambda: prune.timer_trouble, step_s=0.01)
         assert "`systemctl enable --now prune.timer`" in prune.hold_reason and not backup.timer_trouble
@@ -525,9 +525,9 @@ def test_run_that_was_missed_while_the_host_was_off_is_trouble(
         (tmp_path / "backup").mkdir()
         (tmp_path / "backup" / NOTE_FILE).write_bytes(msgspec.json.encode(note))
         engine = EngineEvents(tmp_path)
-        engine.adopting.set_specs({"backup": DaemonSpec(name="backup", unit="backup.service", all=True)})
+        engine.adoption.set_specs({"backup": DaemonSpec(name="backup", unit="backup.service", all=True)})
         await engine.hears("started")
-        adopted = engine.adopting.of("backup")
+        adopted = engine.adoption.of("backup")
         assert adopted is not None
         assert adopted.condition == (DaemonHealth.UNHEALTHY, "overdue: has not run yet, was due 10h ago")
         there.becomes("backup.service", "inactive", "dead", ExecMainStartTimestamp=now_us)
@@ -544,9 +544,9 @@ def test_socket_is_stopped_with_its_adopted_unit_and_started_again_also_by_the_n
         there.add("nginx.socket")
         there.add("nginx.path", "inactive")
         engine = EngineEvents(tmp_path)
-        engine.adopting.set_specs({"web": SPEC})
+        engine.adoption.set_specs({"web": SPEC})
         await engine.hears("started")
-        adopted = engine.adopting.of("web")
+        adopted = engine.adoption.of("web")
         assert adopted is not None
         adopted.stop(float("inf"))
         await engine.hears("exited_cleanly")
@@ -554,9 +554,9 @@ def test_socket_is_stopped_with_its_adopted_unit_and_started_again_also_by_the_n
         await engine.hears("started")
         adopted.stop(float("inf"))
         await engine.hears("exited_cleanly")
-        engine.adopting.release()
+        engine.adoption.release()
         engine.again().set_specs({"web": SPEC})
-        again = engine.adopting.of("web")
+        again = engine.adoption.of("web")
         assert again is not None
         await again.start()
         await engine.hears("started")
@@ -576,24 +576,24 @@ def test_unmet_condition_holds_the_unit_back_by_its_name(
         unmet = ["ConditionPathExists", False, False, "/etc/web.conf", -1]
         there.add(NGINX, "inactive", ConditionTimestampMonotonic=0)
         engine = EngineEvents(tmp_path)
-        engine.adopting.set_specs({"web": SPEC})
-        await async_wait_until(lambda: engine.adopting.present, step_s=0.01)
+        engine.adoption.set_specs({"web": SPEC})
+        await async_wait_until(lambda: engine.adoption.present, step_s=0.01)
         there.units[NGINX] |= {
             "ConditionTimestampMonotonic": 1,
             "ConditionResult": False,
             "Conditions": [unmet],
         }
-        adopted = engine.adopting.of("web")
-        assert adopted is not None and not engine.adopting.hold_reasons
+        adopted = engine.adoption.of("web")
+        assert adopted is not None and not engine.adoption.hold_reasons
         await adopted.start()
         assert await engine.hears("released") == "ConditionPathExists=/etc/web.conf is not met on this host"
-        assert "/etc/web.conf is not met on this host; `qd start`" in engine.adopting.hold_reasons["web"]
+        assert "/etc/web.conf is not met on this host; `qd start`" in engine.adoption.hold_reasons["web"]
         rows, *_ = await SystemdServices(lambda: {NGINX: "web"}).rows(False)
         assert [row.reason for row in rows] == ["ConditionPathExists=/etc/web.conf is not met"]
-        engine.adopting.release()
+        engine.adoption.release()
         there.units[NGINX] |= {"ConditionTimestampMonotonic": 0}  # systemd forgets it
         engine.again().set_specs({"web": SPEC})
-        await async_wait_until(lambda: engine.adopting.hold_reasons, step_s=0.01)
-        assert "/etc/web.conf is not met" in engine.adopting.hold_reasons["web"]
+        await async_wait_until(lambda: engine.adoption.hold_reasons, step_s=0.01)
+        assert "/etc/web.conf is not met" in engine.adoption.hold_reasons["web"]
 
     run_scenario(socket_folder, monkeypatch, scenario)

@@ -57,7 +57,7 @@ class Host:
             users=SimpleNamespace(set_spec=lambda *reported: None),
         )
         self.there = list(adopted)
-        self.adopting = SimpleNamespace(
+        self.adoption = SimpleNamespace(
             set_specs=self._set_specs,
             present=frozenset(),
             running=frozenset(),
@@ -67,10 +67,10 @@ class Host:
         )
         life = SimpleNamespace(joined=True, stopping=None, update=None)
         self.engine = SimpleNamespace(
-            begun=True,
+            has_started=True,
             loop=SimpleNamespace(life=life, state=SimpleNamespace(draining=False, life=life)),
             daemons=SimpleNamespace(names=lambda: self.there, set_specs=lambda specs: None),
-            adopting=self.adopting,
+            adoption=self.adoption,
             begin_daemons=self._begin,
             publish_nowait=self._publish,
             kept_daemons=frozenset,
@@ -98,7 +98,7 @@ class Host:
             self.printed[str(event.daemon)] = event
 
     def _set_specs(self, specs: dict[str, DaemonSpec]) -> None:
-        self.adopting.wanted = frozenset(specs)
+        self.adoption.wanted = frozenset(specs)
 
     async def _begin(self, specs: Any) -> list[str]:
         return list(self.there)
@@ -304,15 +304,15 @@ def adopted_unit(**fields: Any) -> DaemonSpec:
 def test_adopted_unit_runs_where_it_exists_and_is_left_alone_where_the_selector_excludes_the_node() -> None:
     def then(host: Host) -> None:
         host.wanted.evaluate()
-        assert host.adopting.wanted == {"web"} and host.runs() == set()
-        host.adopting.present = frozenset({"web"})
+        assert host.adoption.wanted == {"web"} and host.runs() == set()
+        host.adoption.present = frozenset({"web"})
         host.wanted.evaluate()
         assert host.runs() == {"web"}
-        host.adopting.running = frozenset({"web"})
+        host.adoption.running = frozenset({"web"})
         host.chains.spec = FleetSpec(daemon=[adopted_unit(on="kind=gateway")])
-        host.adopting.present = host.adopting.running = frozenset()  # the state after `set_specs`
+        host.adoption.present = host.adoption.running = frozenset()  # the state after `set_specs`
         host.wanted.evaluate()
-        assert host.adopting.wanted == frozenset()
+        assert host.adoption.wanted == frozenset()
         assert host.printed["web"].intent == "none"  # neither run nor stop
 
     play(adopted_unit(), then=then)
@@ -320,7 +320,7 @@ def test_adopted_unit_runs_where_it_exists_and_is_left_alone_where_the_selector_
 
 def test_adopted_unit_stopped_on_its_host_is_held() -> None:
     def then(host: Host) -> None:
-        host.adopting.present, host.adopting.hold_reasons = frozenset({"web"}), {"web": "stopped on its host"}
+        host.adoption.present, host.adoption.hold_reasons = frozenset({"web"}), {"web": "stopped on its host"}
         host.wanted.evaluate()
         assert host.printed["web"].held == "stopped on its host"
 
@@ -333,7 +333,7 @@ def test_adopted_unit_with_a_count_is_stopped_on_outranked_nodes(
     monkeypatch.setattr(room, "JOIN_SETTLE_S", 0.0)
 
     def then(host: Host) -> None:
-        host.adopting.present = host.adopting.running = frozenset({"web"})
+        host.adoption.present = host.adoption.running = frozenset({"web"})
         host.wanted.evaluate()
         assert host.reported() == {"web"}
         other = member(OTHER, keeps=host.swim.local.record.keeps)

@@ -91,7 +91,7 @@ class Node:
     def check(self, op: Op) -> None:
         """Nothing is refused beforehand."""
 
-    async def look(self, op: Op, content: bytes | None) -> None:
+    async def prepare(self, op: Op, content: bytes | None) -> None:
         """Nor after a look at the host."""
 
     async def apply(self, op: Op, by: str) -> Any:

@@ -264,13 +264,13 @@ def test_op_is_committed_with_its_content_and_then_its_result(desk: Desk) -> Non
         ledger.result.assert_awaited_with(answer["op_id"], verb, "done", None, last=ends_process)
 
 
-@pytest.mark.parametrize("step", ["restriction", "check", "look", "commit"])
+@pytest.mark.parametrize("step", ["restriction", "check", "prepare", "commit"])
 def test_op_refused_by_any_step_is_not_applied(desk: Desk, step: str) -> None:
-    steps = {"restriction": Mock(), "check": Mock(), "look": AsyncMock(), "commit": AsyncMock()}
+    steps = {"restriction": Mock(), "check": Mock(), "prepare": AsyncMock(), "commit": AsyncMock()}
     steps[step].side_effect = Refused(step, "no")
     ledger = AsyncMock(commit=steps["commit"])
     desk.node.check = steps["check"]
-    desk.node.look = steps["look"]
+    desk.node.prepare = steps["prepare"]
     desk.restart(ledger=ledger, check=steps["restriction"])
     assert asyncio.run(desk.submit(desk.op("drain")))["code"] == step
     assert desk.node.applied == []

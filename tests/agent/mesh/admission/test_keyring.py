@@ -358,7 +358,7 @@ def test_member_that_does_not_answer_holds_the_switch_until_it_is_gone(
         mesh.members[3].present = False
         await mesh.until(lambda: mesh.generations() == [2, 2, 0], "the others have switched")
         mesh.cut, mesh.members[3].present = set(), True
-        mesh.nodes[2].heard(3, mesh.nodes[3].note(), act=True)
+        mesh.nodes[2].handle_sync_note(3, mesh.nodes[3].sync_note(), act=True)
         await mesh.until(lambda: mesh.settled(2), "the one that was away has it too")
 
     rotating(tmp_path, test)
@@ -371,10 +371,12 @@ def test_rotation_whose_driver_died_is_taken_over(tmp_path: Path, monkeypatch: p
     async def test(mesh: Mesh) -> None:
         mesh.run(1, 2)
         await mesh.nodes[3].rotate()
-        await mesh.nodes[2].respond(3, {"note": mesh.nodes[3].note(), "ring": mesh.nodes[3].packed_ring()})
+        await mesh.nodes[2].respond(
+            3, {"note": mesh.nodes[3].sync_note(), "ring": mesh.nodes[3].packed_ring()}
+        )
         mesh.members[3].present = False
         mesh.cut = {3}
-        mesh.nodes[1].heard(2, mesh.nodes[2].note(), act=True)
+        mesh.nodes[1].handle_sync_note(2, mesh.nodes[2].sync_note(), act=True)
         await mesh.until(lambda: mesh.generations() == [2, 2, 1], "the others go on")
 
     rotating(tmp_path, test)
@@ -423,7 +425,9 @@ def test_rotation_while_one_is_under_way_is_refused(tmp_path: Path) -> None:
 def test_packet_under_the_next_key_makes_a_node_switch(tmp_path: Path) -> None:
     async def test(mesh: Mesh) -> None:
         await mesh.nodes[1].rotate()
-        await mesh.nodes[2].respond(1, {"note": mesh.nodes[1].note(), "ring": mesh.nodes[1].packed_ring()})
+        await mesh.nodes[2].respond(
+            1, {"note": mesh.nodes[1].sync_note(), "ring": mesh.nodes[1].packed_ring()}
+        )
         opener = Opener(mesh.nodes[2].keyring(), "p")
         pool = SimpleNamespace(opener=opener, rotate=opener.rotate)
         mesh.nodes[2].bind(cast(Any, pool))
@@ -456,7 +460,7 @@ def test_next_key_that_cannot_be_written_is_not_acknowledged(tmp_path: Path) -> 
         (mesh.files[2].path.parent / f".mesh.key.{os.getpid()}.tmp").mkdir()
         with pytest.raises(Refused) as caught:
             await mesh.nodes[2].respond(
-                1, {"note": mesh.nodes[1].note(), "ring": mesh.nodes[1].packed_ring()}
+                1, {"note": mesh.nodes[1].sync_note(), "ring": mesh.nodes[1].packed_ring()}
             )
         assert caught.value.code == "not_kept"
         assert mesh.nodes[2].ring.generation == 0
@@ -469,7 +473,7 @@ def test_ring_that_another_identity_signed_changes_nothing(tmp_path: Path) -> No
         liar = mesh.make(3, Identity.generate())
         await liar.rotate()
         with pytest.raises(Refused) as caught:
-            await mesh.nodes[1].respond(3, {"note": liar.note(), "ring": liar.packed_ring()})
+            await mesh.nodes[1].respond(3, {"note": liar.sync_note(), "ring": liar.packed_ring()})
         assert caught.value.code == "other_identity"
         assert mesh.nodes[1].ring.generation == 0
 
@@ -495,7 +499,7 @@ def test_ring_in_the_file_that_another_node_of_the_home_wrote_is_taken_up(
 def test_nonsense_of_a_member_gets_our_ring_and_changes_nothing(tmp_path: Path, params) -> None:
     async def test(mesh: Mesh) -> None:
         answer = await mesh.nodes[1].respond(2, params)
-        assert answer["note"] == mesh.nodes[1].note() and isinstance(answer["ring"], bytes)
+        assert answer["note"] == mesh.nodes[1].sync_note() and isinstance(answer["ring"], bytes)
 
     rotating(tmp_path, test)
 
@@ -533,7 +537,7 @@ def test_member_with_the_old_key_gets_the_ring_unless_it_is_expelled_first(tmp_p
         node.bind(SimpleNamespace(opener=opener, rotate=opener.rotate))
         await node.respond(2, {"ring": pack_ring(switched(), MESH.sign, NOW_MS)})
         opener.open(Sealer(Keyring([A]), "p", 2, 0, bytes(8)).seal(b""), 0.0)
-        node.heard(3, mesh.nodes[3].note(), act=True)
+        node.handle_sync_note(3, mesh.nodes[3].sync_note(), act=True)
         del mesh.members[3]
         await asyncio.sleep(1)
         assert mesh.generations() == [2, 2, 0]

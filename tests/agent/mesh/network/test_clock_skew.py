@@ -27,7 +27,7 @@ class Host:
     def ask(self, node: int, ahead_ms: int = 0) -> None:
         """Takes the answer of a member, 15 s after the one before."""
         self.now_ms += 15_000
-        self.skew.heard(node, self.now_ms + ahead_ms, act=True)
+        self.skew.handle_sync_note(node, self.now_ms + ahead_ms, act=True)
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_difference_near_the_limit_is_told_once(monkeypatch: pytest.MonkeyPatch)
 def test_member_without_a_valid_time_does_not_count(note: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     host = Host(monkeypatch, 1)
     host.ahead_ms = HOUR
-    host.skew.heard(1, note, act=True)
+    host.skew.handle_sync_note(1, note, act=True)
     assert host.texts == []
 
 
@@ -94,4 +94,4 @@ def test_of_two_hosts_the_one_that_is_behind_its_own_past_is_wrong(monkeypatch: 
     host = Host(monkeypatch, 2)
     host.skew, host.ahead_ms = ClockSkew(lambda: host.others, host.texts.append, host.now_ms), -HOUR
     host.ask(2)
-    assert host.texts == [BEHIND] and host.skew.note() is None
+    assert host.texts == [BEHIND] and host.skew.sync_note() is None

@@ -65,11 +65,11 @@ def test_lost_push_is_repaired_by_next_summary(tmp_path: Path) -> None:
             one.data.add_holding(chain("lost"))
             await asyncio.sleep(0.05)
             assert not knows(two, one, "lost")
-            two.data.heard(one.id, one.data.note())
+            two.data.handle_sync_note(one.id, one.data.sync_note())
             await async_wait_until(lambda: knows(two, one, "lost"))
             asked = two.data.holdings_sync.counters["asked"]
-            two.data.heard(one.id, one.data.note())
-            two.data.heard(one.id, None)
+            two.data.handle_sync_note(one.id, one.data.sync_note())
+            two.data.handle_sync_note(one.id, None)
             await asyncio.sleep(0.02)
             assert two.data.holdings_sync.counters["asked"] == asked, "nothing is news"
 
@@ -95,7 +95,7 @@ def test_invalid_summary_is_only_counted(tmp_path: Path) -> None:
         async with running_nodes(tmp_path, 1) as (station,):
             notes: list[Any] = [5, "x", [1], [1, 2, 3], {"a": 1}, [1, -1, "a"], [[], [], []]]
             for note in notes:
-                station.data.heard(7, note)
+                station.data.handle_sync_note(7, note)
             assert station.data.holdings_sync.counters == {"bad_note": len(notes)}
 
     asyncio.run(run())

@@ -315,7 +315,7 @@ def handle(verb: str, **args: Any) -> tuple[str | None, list[Any]]:
     async def steps() -> None:
         handlers = OpHandlers(Shutdown(), engine, Bench().handlers | own.handlers())
         handlers.check(asked)
-        await handlers.look(asked, None)
+        await handlers.prepare(asked, None)
         await handlers.apply(asked, "ops1")
 
     return refusal_code(steps), parts.method_calls

@@ -45,7 +45,7 @@ async def add_contact(
         )
     )
     handler.check(op)
-    await handler.look(op, envelope)
+    await handler.prepare(op, envelope)
     assert "only web-1 has it so far" in await handler.apply(op, "ops1")
 
 

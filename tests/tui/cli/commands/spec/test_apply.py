@@ -66,7 +66,7 @@ class AcceptingNode:
     def check(self, op: Op) -> None:
         return None
 
-    async def look(self, op: Op, content: bytes | None) -> None:
+    async def prepare(self, op: Op, content: bytes | None) -> None:
         return None
 
     async def apply(self, op: Op, by: str) -> ApplyResult:
