@@ -171,7 +171,8 @@ def ping(url: str) -> SendFailure | None:
                 return failure_of_response(response, url)
             with contextlib.suppress(OSError):  # without a text the status counts
                 start = b"".join(islice(response.iter_content(), PING_RESPONSE_BYTES))
-                if ignored := IGNORED_PING.match(start):
+                ignored = IGNORED_PING.match(start)
+                if ignored:
                     message = (ignored[1] or b"not ok").decode()
                     return SendFailure(
                         f"answered {response.status_code}, but didn't count it: {message}",
@@ -288,7 +289,8 @@ def service_of(url: str, asset: Any) -> Any:
     plugin = plugin_of(scheme_of(url))
     if plugin is None or not plugin.enabled:
         return apprise.Apprise.instantiate(url, asset)
-    if not (arguments := plugin.parse_url(url.replace("/#", "/%23"))):
+    arguments = plugin.parse_url(url.replace("/#", "/%23"))
+    if not arguments:
         return None
     try:
         service = plugin(**{**arguments, "tag": set(), "asset": asset})

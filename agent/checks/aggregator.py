@@ -281,7 +281,7 @@ class Aggregator:
     def count_time(self, status: CheckStatus, now: Now) -> None:
         """Adds the time since the last call to the check's uptime summaries, unless the check is paused.
 
-        At least 1 ms is added, so that a state which has only just begun shows in the summaries."""
+        At least 1 ms is added, so that a state which has only just started shows in the summaries."""
         passed_ms = max(1, int(min(now.s - status.counted_s, 2 * SWEEP_S) * 1000))
         status.counted_s = now.s
         if not status.pause.is_on:

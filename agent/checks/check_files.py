@@ -72,7 +72,8 @@ class CheckFiles:
         """Writes a file, and returns False on a disk error."""
         try:
             await write_in_order(self._writer(name, stored))
-        except OSError:
+        except OSError as error:
+            logger.debug("can't write the check file %s: %s", name, type(error).__name__)
             return False
         return True
 

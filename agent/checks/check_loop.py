@@ -4,7 +4,6 @@ decisions."""
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import ipaddress
 import logging
 import time
@@ -38,6 +37,7 @@ from agent.spec.check_rules import (
     timeout_ms,
 )
 from agent.spec.spec_file import CheckSpec
+from discovery.error_log import log_and_ignore
 from discovery.identity import id_text
 from discovery.levels import CHECK_HISTORY, CHECKS, supports
 from discovery.lifecycle import State
@@ -328,7 +328,7 @@ class CheckLoop:
                 found[name] = (await resolve(name, LOOKUP_TIMEOUT_S))[:ADDRESSES_MAX]
 
         try:
-            with contextlib.suppress(OSError):
+            with log_and_ignore(logger, "listing the network interfaces", OSError):
                 interfaces = sorted(str(each) for _, each in interface_networks() if not each.is_link_local)
             await asyncio.gather(*(look_up() for _ in names[:LOOKUPS_MAX]))
         finally:

@@ -412,24 +412,29 @@ class CheckNode:
         """Returns an update with the current value of each queued item. Items that no longer exist are skipped."""
         self._sent += 1
         update = Update((self._start_ms, self._sent))
+        for item in items:
+            self._add_to_update(update, item, now)
+        return update
+
+    def _add_to_update(self, update: Update, item: Item, now: Now) -> None:
+        kind, name, host = item
         aggregator = self.aggregator
-        for kind, name, host in items:
-            if kind == "view":
+        match kind:
+            case "view":
                 update.view = self.views.get(self._me)
-            elif kind == "result" and name in self.own.results:
+            case "result" if name in self.own.results:
                 result, at_s = self.own.results[name]
                 update.results[name] = result, round((now.s - at_s) * 1000)
-            elif kind == "command" and self.commands is not None and name in self.commands.results:
+            case "command" if self.commands is not None and name in self.commands.results:
                 command_result, at_s = self.commands.results[name]
                 update.commands[name] = command_result, round((now.s - at_s) * 1000)
-            elif kind == "runs" and host in aggregator.runs.get(name, ()):
+            case "runs" if host in aggregator.runs.get(name, ()):
                 update.runs.append((name, host, aggregator.runs[name][host]))
                 if host == self._me and name in self._reported:
                     update.reported.append(name)
-            elif kind == "history" and name in aggregator.statuses and not self.has_wrong_clock:
+            case "history" if name in aggregator.statuses and not self.has_wrong_clock:
                 aggregator.count_time(aggregator.statuses[name], now)
                 update.histories[name] = aggregator.statuses[name].history
-        return update
 
     # --- queries
 

@@ -26,6 +26,7 @@ from agent.core.lists.checks import (
     HostResult,
     LineDown,
     ListedCheck,
+    StateChange,
 )
 from agent.core.lists.listing import Query
 
@@ -45,6 +46,7 @@ def check_rows(
     # Both scan all checks, so they are computed at most once, and only if a row needs them.
     names_at = cache(partial(_names_by_place, aggregator))
     group_sizes = cache(partial(_group_sizes, aggregator))
+
     rows = []
     for name, status in aggregator.statuses.items():
         if query.name not in (None, name):
@@ -53,35 +55,62 @@ def check_rows(
         if query.recovered and not outages:
             continue
         failure = recent_failure(aggregator, status.check, now)
-        if query.brief and failure is None and not outages and _is_steadily_healthy(status, now):
+        has_recent_problem = failure is not None or bool(outages)
+        if query.brief and not has_recent_problem and _is_steadily_healthy(status, now):
             continue
         results = _results(aggregator, status, now)
         away = _away_probers(aggregator, status)
         if query.nodes is not None and _involved_hosts(status, results, away).isdisjoint(query.nodes):
             continue
+
         row = _base_row(aggregator, status, results, away, _hosts(aggregator, status, is_absent), now)
         row = _with_certificate(row, status, now)
-        if status.check.command and status.check.enabled:
-            from agent.checks.command_rows import with_command_results  # late: few meshes need it
-
-            row = with_command_results(row, status, aggregator.roster, is_absent, now)
-        elif status.verdict.state == DOWN:
-            row = _with_outage(row, status, _fault(status, names_at), now)
+        row = _with_state_details(row, aggregator, status, is_absent, names_at, now)
         if row.group:
             row = replace(row, group_size=group_sizes()[row.group])
         if failure is not None:
             row = with_failure(row, status.check, *failure)
         if status.check.token:
             row = with_ping_host(row, aggregator, status, is_absent)
-        if not query.brief:
-            aggregator.count_time(status, now)
-            row = replace(row, uptime=status.history.uptime(now.ms), recent=status.history.recent(now.ms))
-        if query.name:
-            row = replace(row, history=status.history.listed(now.ms, query.since_ms))
-        elif outages:
-            row = replace(row, history=CheckHistory([], [], outages, now.ms))
-        rows.append(row)
+        rows.append(_with_history(row, aggregator, status, query, outages, now))
     return rows
+
+
+def _with_state_details(
+    row: ListedCheck,
+    aggregator: Aggregator,
+    status: CheckStatus,
+    is_absent: Callable[[str, CheckStatus], bool],
+    names_at: Callable[[], dict[Place | None, list[str]]],
+    now: Now,
+) -> ListedCheck:
+    """Adds the per-host results of a command check, or the current outage of any other check that is down."""
+    if status.check.command and status.check.enabled:
+        from agent.checks.command_rows import with_command_results  # late: few meshes need it
+
+        return with_command_results(row, status, aggregator.roster, is_absent, now)
+    if status.verdict.state == DOWN:
+        return _with_outage(row, status, _fault(status, names_at), now)
+    return row
+
+
+def _with_history(
+    row: ListedCheck,
+    aggregator: Aggregator,
+    status: CheckStatus,
+    query: Query,
+    outages: list[StateChange],
+    now: Now,
+) -> ListedCheck:
+    """Adds the uptime unless the query is brief. A query by name gets the full history, others only `outages`."""
+    if not query.brief:
+        aggregator.count_time(status, now)
+        row = replace(row, uptime=status.history.uptime(now.ms), recent=status.history.recent(now.ms))
+    if query.name:
+        row = replace(row, history=status.history.listed(now.ms, query.since_ms))
+    elif outages:
+        row = replace(row, history=CheckHistory([], [], outages, now.ms))
+    return row
 
 
 def _is_expiring(status: CheckStatus, now: Now) -> bool:
@@ -250,6 +279,7 @@ def _fault(status: CheckStatus, names_at: Callable[[], dict[Place | None, list[s
 
 def unknown_rows(aggregator: Aggregator, query: Query) -> list[ListedCheck]:
     """Returns a row in the state unknown for each selected check. Used when no aggregator responds."""
+
     rows = []
     for name, status in aggregator.statuses.items():
         if query.name not in (None, name):

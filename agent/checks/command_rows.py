@@ -29,17 +29,23 @@ def with_command_results(
     offline = [host for host in roster.runners(status.check.on) if not host.present]
     away = [CheckHost(host.name, host.key, absent=True) for host in offline]
     is_gap_planned = not states and bool(offline) and all(map(_may_be_offline, offline))
-    results = [_host_result(each, now) for each in states if each.detail]
+    has_offline_failure = any(host.key in status.history.failed for host in offline)
     return replace(
         row,
         hosts=hosts + away,
         away=[] if states else away,
-        results=sorted(results, key=lambda result: result.node),
+        results=_host_results(status, now),
         lost=row.state == UNKNOWN and not is_gap_planned,
         every_ms=every_ms(status.check),
         failures=status.check.failures or FAILURES,
-        in_doubt=row.state != DOWN and any(host.key in status.history.failed for host in offline),
+        in_doubt=row.state != DOWN and has_offline_failure,
     )
+
+
+def _host_results(status: CheckStatus, now: Now) -> list[HostResult]:
+    """Returns the result of each host that has details to show, sorted by host name."""
+    results = [_host_result(each, now) for each in status.host_states if each.detail]
+    return sorted(results, key=lambda result: result.node)
 
 
 def _may_be_offline(host: Host) -> bool:

@@ -26,6 +26,7 @@ from agent.process.run_program import START_ERRORS, Child, start_program
 from agent.process.system.path_calls import call_on_path
 from agent.spec.check_rules import timeout_ms
 from agent.spec.spec_file import CheckSpec
+from discovery.error_log import log_and_ignore
 
 logger = logging.getLogger(__name__)
 
@@ -99,7 +100,8 @@ class _Lifeline:
         self.read_fd, self._write_fd = os.pipe()
 
     def attach(self, group: int) -> None:
-        with contextlib.suppress(OSError):  # The timeout still applies.
+        # The timeout still applies.
+        with log_and_ignore(logger, "tying a command's lifetime to the agent", OSError):
             fcntl.fcntl(self.read_fd, fcntl.F_SETOWN, -group)
             fcntl.fcntl(self.read_fd, fcntl.F_SETSIG, signal.SIGKILL)
             fcntl.fcntl(self.read_fd, fcntl.F_SETFL, os.O_ASYNC)
@@ -121,9 +123,8 @@ class _OutputPipe:
         self._read_fd, self.write_fd = os.pipe()
         os.set_blocking(self._read_fd, False)
         if account is not None:
-            with contextlib.suppress(
-                OSError
-            ):  # A script can open /dev/stdout only if its user owns the pipe.
+            # A script can open /dev/stdout only if its user owns the pipe.
+            with log_and_ignore(logger, "changing the owner of a command's output pipe", OSError):
                 os.fchown(self.write_fd, account.uid, account.gid)
         self._listen()
 
@@ -133,7 +134,8 @@ class _OutputPipe:
     def _on_readable(self) -> None:
         self._read()
         if len(self._head) == KEPT_BYTES:
-            with contextlib.suppress(OSError):  # A larger pipe lets a verbose command finish in time.
+            # A larger pipe lets a verbose command finish in time.
+            with log_and_ignore(logger, "enlarging a command's output pipe", OSError):
                 fcntl.fcntl(self._read_fd, fcntl.F_SETPIPE_SZ, BURST_BYTES)
         self._loop.remove_reader(self._read_fd)
         self._pause = self._loop.call_later(READ_PAUSE_S, self._listen)

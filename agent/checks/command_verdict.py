@@ -77,16 +77,22 @@ def command_verdict(check: CheckSpec, roster: Roster, states: Sequence[HostState
                 UNKNOWN, f"no host that matches {check.on} may run commands; that needs max_role admin"
             )
         return Verdict(UNKNOWN, f"no host matches {check.on}")
-    unhealthy = [each for each in states if each.state != UP]
-    described = [each for each in unhealthy or states if each.detail]
-    parts = [f"{each.host.name}: {each.detail}" for each in described[:NAMED]]
-    if len(described) > NAMED:
-        parts.append(f"and {len(described) - NAMED} more")
+    parts = _host_details(states)
     offline = sorted(host.name for host in runners if not host.present)
     if offline:
         parts.append(f"offline: {some_names(offline, NAMED)}")
     failing = tuple(each.host.key for each in states if each.state == DOWN)
     return Verdict(states[0].state if states else UNKNOWN, "; ".join(parts), failing)
+
+
+def _host_details(states: Sequence[HostState]) -> list[str]:
+    """Returns `host: detail` for the first few unhealthy hosts, or for the healthy hosts if none is unhealthy."""
+    unhealthy = [each for each in states if each.state != UP]
+    described = [each for each in unhealthy or states if each.detail]
+    parts = [f"{each.host.name}: {each.detail}" for each in described[:NAMED]]
+    if len(described) > NAMED:
+        parts.append(f"and {len(described) - NAMED} more")
+    return parts
 
 
 def unrecovered_hosts(known: Sequence[str], runners: Sequence[str], states: Sequence[HostState]) -> list[str]:

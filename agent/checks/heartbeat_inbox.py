@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import grp
 import logging
@@ -44,6 +43,7 @@ from agent.process.system.path_calls import call_on_path
 from agent.process.tasks import Tasks
 from agent.spec.check_rules import good_statuses
 from agent.spec.spec_file import CheckSpec
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 
 logger = logging.getLogger(__name__)
@@ -94,7 +94,7 @@ class HeartbeatInbox:
         heartbeat` that the spec has no heartbeat."""
         await self._tasks.close()
         await self._clients.close()
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "cleaning up the heartbeat inbox", OSError):
             await call_on_path(
                 self._folder, partial(shutil.rmtree, self._folder) if remove else self._unlink_socket
             )
@@ -126,7 +126,7 @@ class HeartbeatInbox:
         (folder / SPOOL).mkdir(0o700, parents=True, exist_ok=True)
         (folder / IN_USE).touch(0o600)
         if SYSTEM_FOLDER in folder.parents:
-            with contextlib.suppress(KeyError):
+            with log_and_ignore(logger, "looking up the heartbeat group", KeyError):
                 group = grp.getgrnam(GROUP).gr_gid
         (folder / SOCKET).unlink(missing_ok=True)
         with socket.socket(socket.AF_UNIX) as listening:
@@ -182,8 +182,8 @@ class HeartbeatInbox:
                 waiting.discard(sent.name)
             if files:
                 await writes_done()  # a report leaves the spool only once it is saved
-                with contextlib.suppress(OSError):
-                    await call_on_path(self._folder, partial(_delete_taken, files, waiting))
+                with log_and_ignore(logger, "deleting processed heartbeat reports", OSError):
+                    await call_on_path(self._folder, partial(_delete_processed, files, waiting))
         is_retrying = self._retry is not None and not self._retry.done()
         if self.spool.reason and not is_retrying:
             logger.debug("can't read the heartbeat spool; retrying every %s s", RETRY_S)
@@ -247,10 +247,10 @@ def _content(path: Path) -> bytes:
         os.close(descriptor)
 
 
-def _delete_taken(files: Mapping[Path, Report | None], waiting: Container[str]) -> None:
+def _delete_processed(files: Mapping[Path, Report | None], waiting: Container[str]) -> None:
     """Deletes processed spool files, except recent reports for the heartbeats named in `waiting`."""
     for path, found in files.items():
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "deleting a heartbeat report", OSError):
             if (
                 found is None
                 or found.name not in waiting
@@ -262,5 +262,6 @@ def _delete_taken(files: Mapping[Path, Report | None], waiting: Container[str]) 
 def _decode_report(data: bytes) -> Report | None:
     try:
         return msgspec.json.decode(data, type=Report)
-    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+    except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
+        logger.debug("ignoring an invalid heartbeat report: %s", type(error).__name__)
         return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -34,29 +35,21 @@ def with_report(
 
     `good` has the exit statuses that count as success. `outcome` describes a run that has no real exit status."""
 
-    def newest(stored_ms: int | None, reported_ms: int) -> int:
-        # A stored time in the future means that the clock was set back, so any report replaces that time.
-        if stored_ms is None or stored_ms > now_ms:
-            stored_ms = 0
-        return max(min(reported_ms, now_ms), stored_ms)
-
+    newest = partial(_newest_ms, now_ms)
     runs = replace(runs, started_at_ms=newest(runs.started_at_ms, report.started_at_ms))
     if report.ended_at_ms is None:
         return runs
+
     is_good = report.status in good
     if is_good:
         runs = replace(runs, good_at_ms=newest(runs.good_at_ms, report.ended_at_ms))
     ended_at_ms = min(report.ended_at_ms, now_ms)
     quoted = [quote_line(Source.HEARTBEAT, line) for line in report.lines] if with_lines else []
     lines = tuple(filter(None, quoted))[-LINES_MAX:]
-    if outcome:
-        detail = outcome
-    elif report.status >= 0:
-        detail = f"exit status {report.status}"
-    else:
-        detail = f"killed by {signal_text(-report.status)}"
+    detail = outcome or _exit_text(report.status)
     if not is_good and lines:
         detail += f": {lines[-1].strip()}"
+
     failed_at_ms = runs.failure.ended_at_ms if runs.failure else None
     if not is_good and newest(failed_at_ms, ended_at_ms) == ended_at_ms:
         runs = replace(runs, failure=FailedRun(ended_at_ms, detail, lines))
@@ -71,3 +64,17 @@ def with_report(
         lines=lines,
         unended_ms=report.unended_ms,
     )
+
+
+def _newest_ms(now_ms: int, stored_ms: int | None, reported_ms: int) -> int:
+    """Returns the later of a stored and a reported time, but never a time in the future."""
+    # A stored time in the future means that the clock was set back, so any report replaces that time.
+    if stored_ms is None or stored_ms > now_ms:
+        stored_ms = 0
+    return max(min(reported_ms, now_ms), stored_ms)
+
+
+def _exit_text(status: int) -> str:
+    if status >= 0:
+        return f"exit status {status}"
+    return f"killed by {signal_text(-status)}"

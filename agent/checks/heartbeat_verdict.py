@@ -58,16 +58,7 @@ def evaluate_heartbeat(
     latest run on any host decides."""
     # The host id "" is a placeholder for a heartbeat that no host has reported yet.
     latest_host = max(sorted(runs), key=lambda host: _recency(runs[host]), default="")
-    latest_zone = runs[latest_host].timezone if runs else ""
-    deciding_hosts = required or {latest_host: 0}
-    verdicts = {}
-    for host, from_ms in sorted(deciding_hosts.items()):
-        host_runs = runs.get(host, Runs())
-        zone = _schedule_zone(check, host_runs.timezone or latest_zone)
-        # `known_ms` is when the heartbeat was added to the spec. A host that became required later counts from
-        # `from_ms` instead; 0 changes nothing.
-        host_past = past._replace(known_ms=max(past.known_ms, from_ms))
-        verdicts[host] = _evaluate_host(check, host_runs, zone, host_past, now_ms)
+    verdicts = _evaluate_hosts(check, runs, required, latest_host, past, now_ms)
 
     state = min((each.state for each in verdicts.values()), key=WORST_FIRST.index)
     worst = {host: each.reason for host, each in verdicts.items() if each.state == state}
@@ -86,6 +77,28 @@ def evaluate_heartbeat(
     reporting_hosts = required or runs
     hosts = worst if state == DOWN else reporting_hosts
     return Verdict(state, reason, tuple(filter(None, hosts)), until_ms)
+
+
+def _evaluate_hosts(
+    check: CheckSpec,
+    runs: Mapping[str, Runs],
+    required: Mapping[str, int],
+    latest_host: str,
+    past: HeartbeatHistory,
+    now_ms: int,
+) -> dict[str, _HostVerdict]:
+    """Returns the verdict for each required host by id, or only for `latest_host` if no host is required."""
+    latest_zone = runs[latest_host].timezone if runs else ""
+    deciding_hosts = required or {latest_host: 0}
+    verdicts = {}
+    for host, from_ms in sorted(deciding_hosts.items()):
+        host_runs = runs.get(host, Runs())
+        zone = _schedule_zone(check, host_runs.timezone or latest_zone)
+        # `known_ms` is when the heartbeat was added to the spec. A host that became required later counts from
+        # `from_ms` instead; 0 changes nothing.
+        host_past = past._replace(known_ms=max(past.known_ms, from_ms))
+        verdicts[host] = _evaluate_host(check, host_runs, zone, host_past, now_ms)
+    return verdicts
 
 
 def _schedule_zone(check: CheckSpec, reported_zone: str) -> str:

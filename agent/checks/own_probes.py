@@ -187,6 +187,15 @@ class OwnProbes:
             self._responded_s = max(self._responded_s, assignment.began_s)
         assignment.began_s = None
 
+        self._record_result(assignment, target, result, is_reached, now_s)
+        if assignment.suspect_failures or self._is_in_doubt or self.is_uplink_down:
+            self._evaluate_uplink(now_s)
+        self._publish(assignment)
+
+    def _record_result(
+        self, assignment: _Assignment, target: Target, result: ProbeResult, is_reached: bool, now_s: float
+    ) -> None:
+        """Stores a probe's result. If the target has just failed or recovered, also probes related targets."""
         # "unable" means that this host couldn't run the probe, which says nothing about the target.
         is_unable = result.result == "unable"
         previous = _previous_result(assignment, result)
@@ -206,9 +215,6 @@ class OwnProbes:
                 logger.debug("check %s: probe result changed to %s", target.check.name, result.result)
                 failure = previous if result.ok else assignment.last
                 self._probe_related(assignment.target, failure.step, now_s, is_recovery=result.ok)
-        if assignment.suspect_failures or self._is_in_doubt or self.is_uplink_down:
-            self._evaluate_uplink(now_s)
-        self._publish(assignment)
 
     def _probe_related(self, changed: Target, failed_step: str, now_s: float, *, is_recovery: bool) -> None:
         """Probes early the checks that may fail or recover together with `changed`, so that they share a notification."""
@@ -230,7 +236,7 @@ class OwnProbes:
         """Decides whether this host's uplink is down, and schedules early the probes that help to decide."""
         # `external` targets have public or unknown addresses. `each.public` is a known public address, or else empty.
         external = [each for each in self._assignments.values() if each.needs_uplink]
-        public = [each for each in external if each.public and not (each.last and each.last.unable)]
+        public = _public_assignments(external)
         could_test = self._can_test_uplink
         was_down = self.is_uplink_down
         # With only one public address to probe, a failed target looks the same as a failed uplink.
@@ -419,3 +425,8 @@ def _certificate(assignment: _Assignment, result: ProbeResult) -> Certificate | 
             return known
     assignment.certificate_missed = 0
     return seen
+
+
+def _public_assignments(external: list[_Assignment]) -> list[_Assignment]:
+    """Returns the assignments with a known public address, except for probes that this host is unable to run."""
+    return [each for each in external if each.public and not (each.last and each.last.unable)]

@@ -166,14 +166,13 @@ async def _by_http(listener: Listener, address: str) -> Suggestion:
             continue  # many TLS ports respond to plain HTTP with 400
         if not is_expectable(status):
             break
+        advice = f"/ returns {response.detail}; a path that returns 200 is a better check"
         return Suggestion(
             service=_service(listener),
             port=listener.port,
             url=f"{scheme}://{endpoint.host_header}/",
             status=status if status >= 300 else None,
-            note=f"/ returns {response.detail}; a path that returns 200 is a better check"
-            if status >= 400
-            else "",
+            note=advice if status >= 400 else "",
         )
     return msgspec.structs.replace(_tcp(listener, address), note=note)
 

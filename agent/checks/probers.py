@@ -293,6 +293,16 @@ def _able_to_reach(
         return list(present)  # the name resolves nowhere, which any host can report
 
     candidates = _still_resolving(target, with_address, views) or with_address
+    return _with_route(candidates, away, addresses, views)
+
+
+def _with_route(
+    candidates: Sequence[Host],
+    away: Sequence[Host],
+    addresses: Mapping[int, Sequence[str]],
+    views: Mapping[str, HostView],
+) -> list[Host]:
+    """Returns the candidates that should have a route to the target. `addresses` has its addresses by prober id."""
     compared = (*candidates, *away)
     networks = {host.id: views[host.key].interfaces if host.key in views else () for host in compared}
 

@@ -145,6 +145,12 @@ def checked_here(
     in_url = ("127.0.0.1", "::1") if host == "localhost" else (host,)
     candidates = [(result.address or "", result.node_id == id_text(me.id)) for result in results]
     candidates += [(text, may_probe) for text in in_url]
+    for address in _own_addresses(candidates, me, own):
+        yield address, endpoint.port
+
+
+def _own_addresses(candidates: Iterable[tuple[str, bool]], me: Record, own: Collection[str]) -> Iterator[str]:
+    """Yields the addresses that refer to this host. Each candidate is (address, True if this host probes it)."""
     # `announced` has the addresses that this host advertises to the mesh; `own` also has purely local addresses.
     announced = {address for address, _ in me.addrs}
     for text, is_probed_from_here in candidates:
@@ -155,7 +161,7 @@ def checked_here(
         # Every host has loopback and may have Docker's bridge, so such addresses count only for local probes.
         is_local = address.is_loopback or str(address) in own
         if identifies_this_host or (is_probed_from_here and is_local):
-            yield str(address), endpoint.port
+            yield str(address)
 
 
 def is_covered(listener: Listener, checked: Iterable[tuple[str, int]], own: Collection[str]) -> bool:

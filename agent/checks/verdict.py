@@ -32,6 +32,11 @@ def evaluate_results(
     if was_down:
         # A new prober whose failures are still below the threshold must not vote for a recovery.
         counted = [(host, result) for host, result in counted if not (result.is_first and result.failures)]
+    return _verdict_by_vote(counted, by_name=by_name)
+
+
+def _verdict_by_vote(counted: list[NamedResult], *, by_name: bool) -> Verdict:
+    """Returns the verdict for the share of failing results: none, a majority or a minority."""
     failing = [(host, result) for host, result in counted if result.is_failing]
     if not failing:
         return Verdict(UP, _early_failures(counted))

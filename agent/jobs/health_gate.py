@@ -70,33 +70,46 @@ class HealthGate:
         if read_failures:
             return read_failures
         active = [service for service in seen if _belongs_in_baseline(service)]
-        units = {service.name for service in active if service.kind == "unit"}
+
+        units = set(_names_of_kind(active, "unit"))
         try:
             lifetimes = await read_lifetimes(units)
             # Support units are systemd mounts, sockets, timers and paths.
             support_units = await active_support_units() if units else []
         except (OSError, Refused, Unreachable) as error:
             return [UnmetCondition("systemd", f"not read ({error})")]
-        daemons = [service.name for service in active if service.kind == "daemon"]
+
+        daemons = _names_of_kind(active, "daemon")
         responses = await self._request_daemons(batch) if daemons else Responses()
         if responses.missing.silent:
             return [UnmetCondition(name, "not responding") for name in sorted(responses.missing.silent)]
         checks = await self._checks.up_urls()
         if checks is None:
             return [UnmetCondition("checks", f"not read ({NO_AGGREGATOR})")]
+
         # 0 and None: a healthy copy needs no minimum uptime, except STABLE_RUN_MS if the copy has crashed before.
         copies_elsewhere = _count_daemons(responses, 0, None, STABLE_RUN_MS)
         state.daemons = {name: copies_elsewhere[name] for name in daemons}
         state.checks = checks
         state.commands = self._checks.passing_commands()
+        state.support_units = support_units
+        self._record_local_baseline(state, seen, active, lifetimes)
+        return []
+
+    def _record_local_baseline(
+        self,
+        state: TurnState,
+        seen: list[SeenService],
+        active: list[SeenService],
+        lifetimes: Mapping[str, Lifetime],
+    ) -> None:
+        """Records this host's services in `state`, including the baseline of an earlier failed turn."""
         # Manually started services, which a reboot won't start again.
         state.by_hand = sorted(service.name for service in seen if service.by_hand)
-        state.support_units = support_units
         _record_services(state, active, lifetimes)
         if state.failed_turn is not None:
             add_failed_baseline(state, state.failed_turn, seen)
         state.support_units = [name for name in state.support_units if not self._is_ignored_unit(name)]
-        return []
 
     def _is_ignored_unit(self, name: str) -> bool:
         return self._services.is_ignored(Service(name=name, kind="unit", state="running"))
@@ -166,6 +179,7 @@ class HealthGate:
             try:
                 unmet = msgspec.convert(response["lacks"], list[UnmetCondition])
             except msgspec.ValidationError:
+                logger.debug("job %s: ignoring an invalid health response", job_id)
                 continue  # reported below like a missing response
             node = member.record.name
             responded.add(node)
@@ -329,3 +343,7 @@ def _turn_ms(state: TurnState) -> int | None:
     Returns None after a reboot or in a retry, where that conclusion doesn't hold.
     """
     return None if state.rebooted or state.attempt else wall_ms() - state.began_ms
+
+
+def _names_of_kind(services: list[SeenService], kind: str) -> list[str]:
+    return [service.name for service in services if service.kind == kind]

@@ -1,6 +1,6 @@
 """This host's turn in a job: drain, run the command, reboot, pass the health gate, resume.
 
-Once begun, the turn needs no coordinator. Progress is saved before each stage, so a restarted agent continues where
+Once started, the turn needs no coordinator. Progress is saved before each stage, so a restarted agent continues where
 the previous process stopped. A host that failed stays drained.
 """
 
@@ -50,6 +50,7 @@ from agent.process.system.small_files import sync_folder, write_file
 from agent.programs.engine import Engine
 from agent.programs.reconciler.inputs import AdminOp
 from agent.programs.reconciler.node_lifecycle import refusal
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused
 from discovery.identity import id_text
 from discovery.wording import some_names, span_text
@@ -409,7 +410,7 @@ class HostTurn:
         ending = await command.wait()
         logger.debug("job %s: command exited with status %s", self.state.job, ending.status)
         self.state.status = ending.status
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "reading a command's output", OSError):
             self.state.output = last_lines(await run_on_disk(last_output, command.folder, 8 * OUTPUT_CHARS))
         result, reason, code = describe_exit(ending, abandoned=False)
         self._record(job, "run", result, reason, code=code, status=None if code else ending.status)

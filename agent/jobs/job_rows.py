@@ -83,25 +83,15 @@ def _limit_output(rows: list[ListedJob]) -> None:
 
 def _job_row(job_id: str, job: Job, progress: Progress, view: MeshView) -> ListedJob:
     state, reason = state_of(job, progress, quorum_of(job, progress, view.present), view.now_ms)
-    # `job.missed` is set for a patch window that closed before it could begin, so no host took part.
-    hosts = [
-        _host_row(host, number, job, progress, view)
-        for number, batch in enumerate(job.args.batches, 1)
-        for host in batch
-        if not job.missed
-    ]
+    hosts = _host_rows(job, progress, view)
     if state == "failed" and reason is None:
         reason = _failure_text(job, progress, view)
     elif state == "done":
         # `_left_behind` describes every host that the job didn't complete, whether failed, removed or skipped.
         reason = _join(reason, *_left_behind(job, progress, view))
     reason = _join(reason, _overdue_text(hosts))
-    ended_at_ms = max((step.at_ms for step in progress.steps.values()), default=job.at_ms)
+    ended_at_ms = _end_time_ms(job, progress)
     has_ended = state == "done" or job.missed is not None
-    if _not_reached(job, progress):
-        # Some hosts of this patch window haven't begun, and are neither offline nor removed. The job therefore ends
-        # only when the window closes.
-        ended_at_ms = max(ended_at_ms, job.args.until_ms)
     return ListedJob(
         id=job_id,
         mesh=view.mesh,
@@ -128,6 +118,25 @@ def _job_row(job_id: str, job: Job, progress: Progress, view: MeshView) -> Liste
         # Package sources that newly failed to fetch. `job_rows` fills this in, by comparing with earlier jobs.
         newly_unread=(),
     )
+
+
+def _end_time_ms(job: Job, progress: Progress) -> int:
+    """Returns the Unix time at which a finished job ended, which is normally that of the last progress report."""
+    ended_at_ms = max((step.at_ms for step in progress.steps.values()), default=job.at_ms)
+    if _not_reached(job, progress):
+        # Some hosts of this patch window haven't started, and are neither offline nor removed. The job therefore ends
+        # only when the window closes.
+        ended_at_ms = max(ended_at_ms, job.args.until_ms)
+    return ended_at_ms
+
+
+def _host_rows(job: Job, progress: Progress, view: MeshView) -> list[JobHost]:
+    if job.missed:
+        return []  # The patch window closed before the job could start, so no host took part.
+    rows = []
+    for number, batch in enumerate(job.args.batches, 1):
+        rows += [_host_row(host, number, job, progress, view) for host in batch]
+    return rows
 
 
 def _join(*texts: str | None) -> str | None:
@@ -157,7 +166,7 @@ def _steps(job: Job, progress: Progress) -> list[HostStep]:
 
 
 def _host_row(host: str, batch: int, job: Job, progress: Progress, view: MeshView) -> JobHost:
-    """Returns one host's entry in a job's row. A host that hasn't begun has no progress report, and gets defaults."""
+    """Returns one host's entry in a job's row. A host that hasn't started has no progress report, and gets defaults."""
     step = progress.steps.get(host)
     return {
         "node": view.name_of(host),

@@ -7,6 +7,7 @@ the coordinator can't make two batches run at the same time.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Iterable, Mapping
 from typing import Annotated, Any, Literal, NamedTuple
 
@@ -17,6 +18,8 @@ from agent.chain.admin.admin_state import Job
 from agent.chain.hlc import Position
 from agent.core.ops.job_args import HostId, JobId, ShortText
 from discovery.identity import id_text
+
+logger = logging.getLogger(__name__)
 
 STEP_KIND = "job.step"
 """Record type of a host's progress report in the replicated log."""
@@ -89,7 +92,7 @@ class Progress(msgspec.Struct):
         return host in self.failed or (host in self.steps and self.steps[host].ended)
 
     def busy(self) -> set[str]:
-        """Returns the hosts that have begun the job and not finished, including offline hosts."""
+        """Returns the hosts that have started the job and not finished, including offline hosts."""
         return {host for host, step in self.steps.items() if not step.ended and host not in self.failed}
 
 
@@ -169,6 +172,7 @@ class KnownJobs:
         try:
             step = msgspec.convert({key: body[key] for key in body if key != "hlc"}, HostStep)
         except msgspec.ValidationError:
+            logger.debug("skipping an invalid job record")
             return False
         by_host = id_text(position.node) == step.host
         if not by_host and step.stage != "failed":

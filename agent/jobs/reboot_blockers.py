@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 from pathlib import Path
 
@@ -11,6 +12,8 @@ from agent.process.host_text import host_text
 from agent.process.machine import machine
 from agent.process.system.path_calls import call_on_path
 from discovery.errors import Refused, Unreachable
+
+logger = logging.getLogger(__name__)
 
 LOCKS = (
     *("var/lib/dpkg/lock-frontend", "var/lib/dpkg/lock", "var/lib/apt/lists/lock", "var/cache/apt/archives/lock"),
@@ -35,7 +38,8 @@ async def working_managers() -> list[str]:
         return []
     try:
         return await call_on_path("/var/lib", package_managers)
-    except (FileNotFoundError, PermissionError):  # a sandbox without /proc/locks
+    except (FileNotFoundError, PermissionError) as error:  # a sandbox without /proc/locks
+        logger.debug("skipping the scan for package managers: %s", type(error).__name__)
         return []
     except OSError as error:
         return [f"a scan for running package managers ({error.strerror})"]

@@ -106,7 +106,7 @@ class RunningTasks:
 
 
 async def unit_tasks(processes: Processes) -> list[Task]:
-    """Returns the running units that will finish by themselves. Raises Unreachable if systemd doesn't answer."""
+    """Returns the running units that will finish by themselves. Raises Unreachable if systemd doesn't respond."""
     tasks = []
     for bus in await find_buses():
         try:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import shutil
 from pathlib import Path
 from typing import Literal
@@ -10,6 +10,9 @@ from typing import Literal
 import msgspec
 
 from agent.jobs.job_state import Stage
+from discovery.error_log import log_and_ignore
+
+logger = logging.getLogger(__name__)
 
 STATE_FILE = "round.json"  # released versions stored this name
 COMMAND_FOLDER = "command"
@@ -125,7 +128,7 @@ def stored_turns(folder: Path) -> list[TurnState]:
     """Returns this host's stored progress in each job, oldest first. Skips unreadable files."""
     found = []
     for path in sorted(folder.glob(f"*/{STATE_FILE}")):
-        with contextlib.suppress(OSError, msgspec.MsgspecError):
+        with log_and_ignore(logger, "reading a job's saved progress", OSError, msgspec.MsgspecError):
             found.append(msgspec.json.decode(path.read_bytes(), type=TurnState))
     return found
 

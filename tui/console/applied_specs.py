@@ -50,7 +50,7 @@ class AppliedSpecs:
         self._request(self._show(mesh, op_id))
 
     def back(self, mesh: str) -> None:
-        """Offers the spec that was in force before the present one."""
+        """Offers the spec that was applied before the current spec."""
         self._request(self._back(mesh))
 
     def _request(self, work: Coroutine[Any, Any, None]) -> None:

@@ -106,6 +106,10 @@ class CommandLine:
                 len(first),
                 f"{first} acts on the marked rows or the row under the cursor: type it without a name",
             )
+        self._navigate(text, names_view)
+
+    def _navigate(self, text: str, names_view: bool) -> None:
+        """Opens the view, filter or node that `text` names. Raises LocatorError if nothing matches."""
         # The Output view has no filter, so a filter typed there applies to Fleet.
         default_view = self._navigator.view_name if self._navigator.view_name in VIEWS else "fleet"
         locator = parse_locator(text, default_view)

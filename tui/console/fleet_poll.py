@@ -129,7 +129,7 @@ class FleetPoll(Poll, Generic[Response]):
             self.run(EVERY_S * self.beats, lambda: self._poll_once(client))
 
     def show_partial(self, response: Response) -> None:
-        """Shows what the fast meshes have answered, while the request goes on."""
+        """Shows the rows received so far, while slower meshes are still pending."""
         self._cancel_partial()
         self._partial_task = asyncio.create_task(self._show_partial(response))
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from agent.core.formatting import mappings
 from agent.core.lists import LISTS
-from agent.core.lists.listing import AWAY, NO_OUTAGES, Query
+from agent.core.lists.listing import AWAY, NO_OUTAGES, Listing, Query
 from agent.core.lists.processes import USAGE
 from agent.core.safe_text import clean
 from agent.views.daemons import DaemonRow
@@ -129,13 +129,9 @@ class HostPoll:
         listing = await (
             fetch_failure_history(client, query) if name == "failures" else client.fetch(LISTS[name], query)
         )
-        missing = listing.missing
-        if not listing.rows and missing.refused:
-            raise next(iter(missing.refused.values()))
-        if not listing.rows and missing.old:
-            raise Refused("old_build", too_old(*missing.old))
-        if not listing.rows and missing.silent:
-            raise Unreachable(f"{', '.join(sorted(missing.silent))} didn't respond")
+        if not listing.rows:
+            _raise_if_missing(listing)
+
         warnings = [each.text for each in listing.unread if not each.is_absent]
         warnings += [each.text for each in listing.notes if each.code == NO_OUTAGES]
         warning = "; ".join(warnings)
@@ -257,3 +253,14 @@ class LogTail:
     def _update(self) -> None:
         self._update_timer = None
         self._on_update()
+
+
+def _raise_if_missing(listing: Listing) -> None:
+    """Raises the matching error if the host refused the request, is too old for it, or didn't respond."""
+    missing = listing.missing
+    if missing.refused:
+        raise next(iter(missing.refused.values()))
+    if missing.old:
+        raise Refused("old_build", too_old(*missing.old))
+    if missing.silent:
+        raise Unreachable(f"{', '.join(sorted(missing.silent))} didn't respond")

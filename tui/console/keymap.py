@@ -476,8 +476,10 @@ class Keymap:
         views: Iterable[tuple[str, str, str]] = (),
         remap: Mapping[str, str | Sequence[str]] = {},
     ) -> None:
-        """Takes existing `views` as (key, name, title). LocalError for an unknown
-        action or a key that is used twice."""
+        """`views` has the (key, name, title) of each view, and `remap` the user's keys by action id.
+
+        Raises LocalError if an action is unknown or a key is bound twice.
+        """
         switches = [
             Action(
                 f"view_{name}",
@@ -488,46 +490,41 @@ class Keymap:
             )
             for key, name, title in views
         ]
-        known = {action.id: action for action in (*ACTIONS, *switches)}
-        for name, keys in remap.items():
-            if name not in known:
-                near = get_close_matches(name, known, 1)
-                raise LocalError(
-                    f"keys: unknown action {name!r}" + (f"; did you mean {near[0]!r}?" if near else "")
-                )
-            given = (keys,) if isinstance(keys, str) else tuple(keys)
-            known[name] = replace(known[name], keys=given)
-        self.actions = tuple(known.values())
+        by_id = {action.id: action for action in (*ACTIONS, *switches)}
+        _rebind(by_id, remap)
+        self.actions = tuple(by_id.values())
         self._yielding = YIELDING - remap.keys()
-        for key in {key for name in remap for key in known[name].keys}:
+        for key in {key for name in remap for key in by_id[name].keys}:
             self.free(key)
         in_logs = [
             action for action in self.actions if action.id not in NEW_IN_LOGS and action.works_in("logs")
         ]
         self.free_in_logs([key for action in in_logs for key in action.keys])
+        self._reject_conflicts()
+
+    def _reject_conflicts(self) -> None:
+        """Raises LocalError if two actions share a key in the same view."""
         for action in self.actions:
-            taken = set(action.keys)
+            keys = set(action.keys)
             for other in self.actions:
-                if not taken.isdisjoint(other.keys):
+                if not keys.isdisjoint(other.keys):
                     self._reject_conflict(action, other)
 
     def free_in_logs(self, keys: Sequence[str]) -> None:
         """Removes the actions of `NEW_IN_LOGS` that have one of these keys from the Logs view."""
-        self.actions = tuple(
-            replace(action, views=action.views - {"logs"})
-            if action.id in NEW_IN_LOGS and action.views and not set(keys).isdisjoint(action.keys)
-            else action
-            for action in self.actions
-        )
+        actions = list(self.actions)
+        for index, action in enumerate(actions):
+            if action.id in NEW_IN_LOGS and action.views and not set(keys).isdisjoint(action.keys):
+                actions[index] = replace(action, views=action.views - {"logs"})
+        self.actions = tuple(actions)
 
     def free(self, key: str) -> None:
-        """Takes a key that the user's own settings use from actions that yield theirs."""
-        self.actions = tuple(
-            replace(action, keys=tuple(each for each in action.keys if each != key))
-            if action.id in self._yielding
-            else action
-            for action in self.actions
-        )
+        """Unbinds `key` from the actions in `YIELDING`, because the user's settings use that key."""
+        actions = list(self.actions)
+        for index, action in enumerate(actions):
+            if action.id in self._yielding:
+                actions[index] = replace(action, keys=tuple(each for each in action.keys if each != key))
+        self.actions = tuple(actions)
 
     @staticmethod
     def _reject_conflict(one: Action, other: Action) -> None:
@@ -560,3 +557,14 @@ class Keymap:
     def of(self, view: str) -> list[Action]:
         """Returns the actions that work in a view, by group."""
         return sorted((a for a in self.actions if a.works_in(view)), key=lambda a: GROUPS.index(a.group))
+
+
+def _rebind(actions: dict[str, Action], remap: Mapping[str, str | Sequence[str]]) -> None:
+    """Replaces the default keys in `actions` with the user's keys. Raises LocalError for an unknown action id."""
+    for name, keys in remap.items():
+        if name not in actions:
+            similar = get_close_matches(name, actions, 1)
+            hint = f"; did you mean {similar[0]!r}?" if similar else ""
+            raise LocalError(f"keys: unknown action {name!r}{hint}")
+        new_keys = (keys,) if isinstance(keys, str) else tuple(keys)
+        actions[name] = replace(actions[name], keys=new_keys)

@@ -57,7 +57,8 @@ class SpecEditor:
 
     def open(self) -> None:
         """Shows the spec of the mesh in view."""
-        if mesh := self._selected_mesh():
+        mesh = self._selected_mesh()
+        if mesh:
             self._read(mesh)
 
     def _read(self, mesh: str) -> None:
@@ -66,7 +67,8 @@ class SpecEditor:
 
     def open_list(self) -> None:
         """Lists the specs that were applied to the mesh in view."""
-        if mesh := self._selected_mesh():
+        mesh = self._selected_mesh()
+        if mesh:
             self.applied.list(mesh)
 
     def _selected_mesh(self) -> str:
@@ -128,11 +130,10 @@ class SpecEditor:
         if not self._overlays.may_open("spec", f"spec of mesh {mesh} loaded"):
             return
         ctx.post(ClearStatus())
-        lines = (
-            text_lines(current.text)
-            if current.text
-            else ["no spec has been applied: the mesh runs no programs"]
-        )
+        if current.text:
+            lines = text_lines(current.text)
+        else:
+            lines = ["no spec has been applied: the mesh runs no programs"]
         draft = None if self._folder is None else self._draft_path(mesh)
         commands = [Command("e", "edit", lambda: self._edit(target, current))]
         if current.op_id:
@@ -166,7 +167,7 @@ class SpecEditor:
         self.run_in_background(self._edit_and_review(target, current))
 
     async def _edit_and_review(self, target: SpecTarget, current: CurrentSpec) -> None:
-        """Opens the draft in the editor, which begins as the spec in force; then previews the changes."""
+        """Opens the draft, initially a copy of the current spec, in the editor, and then previews the changes."""
         from tui.console.dialogs.base import Choice
 
         ctx = self.ctx
@@ -206,9 +207,9 @@ class SpecEditor:
                 lambda: self._edit(target, current),
             )
         except LocalError as error:
-            answers = [("e", "continue editing", lambda: self._edit(target, current))]
+            choices = [("e", "continue editing", lambda: self._edit(target, current))]
             ctx.post(
-                OpenDialog(Choice("Invalid spec", f"{clean(str(error))}. It is kept as a draft.", answers))
+                OpenDialog(Choice("Invalid spec", f"{clean(str(error))}. It is kept as a draft.", choices))
             )
 
     def propose(

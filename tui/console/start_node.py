@@ -137,26 +137,26 @@ class NodeStart:
 
         ctx = self.ctx
         local = self._find_local(row)
-        answers = []
+        choices = []
         if local is None:
             unit = UNIT.removesuffix(".service")
             command = f"qd{ctx.mesh_option(row.mesh)} ssh {row.name} sudo systemctl start {unit}"
             advice = f"Start its agent on its host ({row.host or 'unknown'}) with: {command}"
             if ctx.options.shell_command is not None:
-                answers.append(
+                choices.append(
                     Command("enter", "run it with your ssh", partial(self._suspend.shell, [row], (START,)))
                 )
-            answers.append(Command("y", "copy the command", partial(self._copy, command)))
+            choices.append(Command("y", "copy the command", partial(self._copy, command)))
         elif local.hung_process is not None:
             advice = (
                 f"Its process {local.hung_process.pid} is still running on this machine, but doesn't respond."
             )
-            answers.append(Command("enter", "kill and restart it", partial(self._start_local, local)))
+            choices.append(Command("enter", "kill and restart it", partial(self._start_local, local)))
         else:
             advice = "It belongs to this machine: its agent starts here again, as the same node."
-            answers.append(Command("enter", "start", partial(self._start_local, local)))
+            choices.append(Command("enter", "start", partial(self._start_local, local)))
         state = f"{row.name}: {row.word} for {formatting.age(row.since_ms(ctx.now()))}"
-        ctx.post(OpenDialog(Choice(f"Start {row.name}", f"{state}. {advice}", answers)))
+        ctx.post(OpenDialog(Choice(f"Start {row.name}", f"{state}. {advice}", choices)))
 
     def _revive_several(self, rows: Sequence[NodeRow]) -> None:
         from tui.console.dialogs.base import Choice
@@ -237,7 +237,7 @@ class NodeStart:
     async def _start_and_wait(
         self, entry: OpEntry, mesh: str, kind: str, tags: Sequence[tuple[str, str]], slot: NodeSlot | None
     ) -> None:
-        """Follows one start until the node answers, or reports its last log lines."""
+        """Follows one start until the node responds, or reports its last log lines."""
         assert self._spawner is not None
         ctx = self.ctx
         started: StartedNode | None = None

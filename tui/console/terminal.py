@@ -1,6 +1,6 @@
 """Keyboard input: Textual's terminal driver, with `KeyStream` to split the bytes.
 
-Textual tells keys apart by pauses. So a key that follows Esc at once loses the Esc, and an arrow key that arrives in
+Textual separates keys by pauses. So a key that follows Esc at once loses the Esc, and an arrow key that arrives in
 two pieces becomes letters, which are ops here.
 """
 
@@ -171,5 +171,6 @@ class TerminalDriver(LinuxDriver):
     def _read(self) -> bytes:
         try:
             return os.read(self.fileno, 4096)
-        except OSError:
+        except OSError as error:
+            logger.debug("reading the terminal failed: %s", type(error).__name__)
             return b""

@@ -1,4 +1,4 @@
-"""Tells the operator which keys lose access through an upgrade, and which keys outlast their host."""
+"""Warns about keys that lose access through an upgrade, and about keys that outlast their host."""
 
 from __future__ import annotations
 

@@ -56,6 +56,7 @@ class ConnectedHost:
         try:
             await self.ssh.script(NOTHING, sudo=True)
         except PasswordRefused:
+            logger.debug("sudo refused the password")
             self.ssh.sudo.password = None
         return self.ssh.sudo.password is not None
 
@@ -89,6 +90,7 @@ class ConnectedHost:
             try:
                 return await step()
             except ConnectionLost:
+                logger.debug("the ssh connection was lost; reconnecting")
                 await self.ssh.reopen()
         return await step()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import re
 import shlex
@@ -16,6 +17,8 @@ from agent.process.host_text import host_text
 from agent.process.system.textfiles import decode_text
 from discovery.errors import RemoteError
 from discovery.sshkey import KEY_TYPES, blob_of, fingerprint
+
+logger = logging.getLogger(__name__)
 
 DEBUG_LINES = ("debug", "OpenSSH_", "Authenticated to ", "Transferred: sent ", "Bytes per second: sent ")
 """Beginnings of the lines that ssh prints only with -v."""
@@ -131,7 +134,8 @@ def _text(path: Path) -> str:
     try:
         with path.open("rb") as file:
             return decode_text(file.read(KEY_MAX_BYTES), "replace")
-    except (OSError, ValueError):
+    except (OSError, ValueError) as error:
+        logger.debug("reading a key file failed: %s", type(error).__name__)
         return ""
 
 
@@ -146,7 +150,8 @@ async def _output(command: Sequence[str], agent_socket: str | None = None) -> st
         process = await asyncio.create_subprocess_exec(
             *command, stdin=null, stdout=pipe, stderr=null, env=env, start_new_session=True
         )
-    except OSError:
+    except OSError as error:
+        logger.debug("starting an ssh tool failed: %s", type(error).__name__)
         return ""
     out, _ = await process.communicate()
     return host_text(out)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import contextlib
 import logging
 import socket
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -23,6 +22,7 @@ from agent.core.settings.option_parsers import host_port
 from agent.mesh.admission.bootstrap import create_mesh, read_seeds
 from agent.mesh.admission.genesis_file import check_first_keys, trusted_first_keys
 from agent.process.home import write_private
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.levels import MESH_WATCH, supports
 from discovery.member import Addr, addr_text
@@ -109,7 +109,7 @@ class MeshMembership:
         for entry in home.running():
             if entry.mesh != self.mesh or entry.id in self._avoided:
                 continue
-            with contextlib.suppress(QuarterdeckError):
+            with log_and_ignore(logger, "connecting to the local node", QuarterdeckError):
                 own = await attach_entry(home, entry, key)
                 if await reaches_a_host(own):
                     return own
@@ -214,7 +214,7 @@ class MeshMembership:
             trusted = trusted_first_keys(home, self.mesh, signer.fingerprint)
             check_first_keys(bundle.genesis, trusted, self.mesh, client.name)
             # Optional: a console without current keys connects as a client instead of joining.
-            with contextlib.suppress(QuarterdeckError):
+            with log_and_ignore(logger, "updating the local mesh keys", QuarterdeckError):
                 update_own_keys(home, self.mesh, bundle)
         seeds = list(dict.fromkeys([*read_seeds(home, self.mesh)[: SEEDS_MAX // 2], *bundle.seeds]))
         return msgspec.json.encode(msgspec.structs.replace(bundle, seeds=seeds[:SEEDS_MAX]))
@@ -237,7 +237,7 @@ class MeshMembership:
     async def behind_nat(self) -> list[str]:
         """Returns the names of the hosts behind NAT, and flags them in the local host list. Empty if not connected."""
         rows = []
-        with contextlib.suppress(QuarterdeckError):
+        with log_and_ignore(logger, "listing the nodes", QuarterdeckError):
             rows = [] if self._client is None else await self._client.nodes(self.mesh)
         names = sorted(row.name for row in rows if row.is_host and row.behind_nat)
         for host in self.stored_hosts():
@@ -251,7 +251,7 @@ class MeshMembership:
 
     async def operator_rows(self, *, with_hosts: bool) -> list[ListedOperator]:
         """Returns the rows of `qd operators`, or with `with_hosts` of `qd operators --all`. Empty if no agent responds."""
-        with contextlib.suppress(QuarterdeckError):
+        with log_and_ignore(logger, "listing the operators", QuarterdeckError):
             client = await self.find()
             if client is not None:
                 return (await client.fetch(OPERATORS, Query(all=with_hosts))).typed_rows()
@@ -282,7 +282,8 @@ class MeshMembership:
         greeted = False
         greeted_from_node = False
         while (waited_s := loop.time() - started) < GOSSIP_TIMEOUT_S:
-            with contextlib.suppress(QuarterdeckError):  # An agent may be restarting: poll again.
+            # An agent may be restarting: poll again.
+            with log_and_ignore(logger, "polling for the deployed node", QuarterdeckError):
                 client = await self.client()
                 rows = await client.nodes(self.mesh)
                 row = _find_row(rows, node.id)
@@ -319,14 +320,16 @@ class MeshMembership:
     async def _any_reachable(self, hosts: Sequence[KnownHost]) -> bool:
         try:
             await (await self._attach(hosts)).close()
-        except QuarterdeckError:
+        except QuarterdeckError as error:
+            logger.debug("none of %d hosts is reachable: %s", len(hosts), type(error).__name__)
             return False
         return True
 
     async def introduce_meshes(self) -> None:
         """Sends each mesh known on the operator's machine the host addresses of the other meshes, so they can connect."""
         home = self._scope.home
-        known = {mesh: hosts for mesh in home.meshes() if (hosts := hosts_of(home, mesh))}
+        hosts_by_mesh = {mesh: hosts_of(home, mesh) for mesh in home.meshes()}
+        known = {mesh: hosts for mesh, hosts in hosts_by_mesh.items() if hosts}
         if self.mesh not in known or len(known) < 2:
             return
 
@@ -334,7 +337,8 @@ class MeshMembership:
             others = [hosts for other, hosts in known.items() if other != mesh]
             # Interleave, so that each mesh is still represented after the list is cut to SEEDS_MAX.
             interleaved = [host for at in range(SEEDS_MAX) for hosts in others for host in hosts[at : at + 1]]
-            with contextlib.suppress(QuarterdeckError):  # either mesh can call the other one
+            # either mesh can call the other one
+            with log_and_ignore(logger, "introducing a mesh", QuarterdeckError):
                 async with await self._attach(known[mesh]) as client:
                     await _greet(client, "backbone", interleaved)
 
@@ -383,7 +387,7 @@ class MeshMembership:
         deadline = loop.time() + timeout_ms / 1000
         while remaining and loop.time() < deadline:
             await asyncio.sleep(POLL_INTERVAL_S)
-            with contextlib.suppress(QuarterdeckError):
+            with log_and_ignore(logger, "polling the drain", QuarterdeckError):
                 client = await self.client()
                 details = await client.node(node)
                 local = details.get("local")
@@ -440,7 +444,8 @@ class MeshMembership:
         """
         if not self._is_ending:
             return
-        with contextlib.suppress(QuarterdeckError):  # `end_watches` follows, and reports its failures
+        # `end_watches` follows, and reports its failures
+        with log_and_ignore(logger, "draining the node", QuarterdeckError):
             await self._act(await self.client(), "drain", node, {})
 
     async def end_watches(self) -> dict[str, str]:
@@ -583,7 +588,8 @@ async def _greet(client: Client, key: Literal["addrs", "backbone"], hosts: Itera
     """Asks the client's mesh to contact `hosts`. `key` is `addrs` for hosts of that mesh, `backbone` for other meshes."""
     request = GreetRequest()
     request[key] = (await _numeric_addrs(hosts))[:SEEDS_MAX]
-    with contextlib.suppress(Refused):  # 0.3.0 has no such method, and only admins may call it.
+    # 0.3.0 has no such method, and only admins may call it.
+    with log_and_ignore(logger, "sending peer addresses", Refused):
         await client.call(GREET, request)
 
 
@@ -591,7 +597,7 @@ async def _numeric_addrs(hosts: Iterable[KnownHost]) -> list[Addr]:
     """Resolves the addresses of the hosts' agents to IP addresses. Skips unresolvable names, such as ssh aliases."""
 
     async def look_up(addr: Addr) -> Addr | None:
-        with contextlib.suppress(OSError, UnicodeError):
+        with log_and_ignore(logger, "resolving a host name", OSError, UnicodeError):
             found = await asyncio.get_running_loop().getaddrinfo(*addr, type=socket.SOCK_STREAM)
             return str(found[0][4][0]), addr[1]
         return None

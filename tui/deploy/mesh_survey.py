@@ -80,7 +80,7 @@ class MeshSurvey:
 
 
 async def survey_mesh(first: Client, known: Sequence[KnownHost], attach: Attach) -> MeshSurvey:
-    """Asks `first`, and then the hosts that no responding node sees, until none of those responds.
+    """Finds the mesh's partitions: queries `first`, then hosts outside the partitions found, until none responds.
 
     Raises Refused `other_key` if the current key can't be determined.
     """
@@ -102,8 +102,7 @@ async def survey_mesh(first: Client, known: Sequence[KnownHost], attach: Attach)
                 client = await _attach_or_keep(client, upgraded, attach, stack)
             partitions.append(await _read_partition(client, rows))
             clients.append(client)
-            seen = {node for partition in partitions for node in partition.members}
-            unseen = [host for host in hosts.values() if host.id not in seen]
+            unseen = _unseen_hosts(hosts, partitions)
             if not unseen:
                 break
             try:
@@ -118,9 +117,20 @@ async def survey_mesh(first: Client, known: Sequence[KnownHost], attach: Attach)
                 for partition, client in zip(partitions, clients, strict=True)
             ]
     current = current_partition(partitions)
+    return MeshSurvey(current, _outdated_nodes(partitions, current), list(hosts.values()), was_refused)
+
+
+def _unseen_hosts(hosts: dict[str, KnownHost], partitions: Sequence[Partition]) -> list[KnownHost]:
+    """Returns the hosts that are a member of none of the partitions."""
+    seen = {node for partition in partitions for node in partition.members}
+    return [host for host in hosts.values() if host.id not in seen]
+
+
+def _outdated_nodes(partitions: Sequence[Partition], current: Partition) -> frozenset[str]:
+    """Returns the ids of the nodes that were locked out, or are only in partitions with an older key."""
     behind = {node for partition in partitions if partition.is_behind(current) for node in partition.members}
     outdated = behind.difference(current.members).union(current.stolen)
-    return MeshSurvey(current, frozenset(outdated), list(hosts.values()), was_refused)
+    return frozenset(outdated)
 
 
 def _reports_lock_outs(row: ListedNode) -> bool:

@@ -95,7 +95,7 @@ async def choose_settings(
             taken.add(name)
             replaced = _replaced_nodes(host, name, nodes)
             logger.debug("%s: node name %s, replaces %d nodes", host.name, name, len(replaced))
-            named.append(_named(host, membership.mesh, name, replaced, options))
+            named.append(_build_named_host(host, membership.mesh, name, replaced, options))
     return named
 
 
@@ -167,18 +167,14 @@ def _linger_error(host: InspectedHost) -> str:
     return f"{ends}; run {linger}, or omit --user-service"
 
 
-def _named(
+def _build_named_host(
     host: InspectedHost, mesh: str, name: str, replaced: Sequence[KnownNode], options: dict[str, Any]
 ) -> NamedHost:
     """Builds a host's settings. Precedence: command line, the host's earlier deployment, the node being replaced."""
     record = host.record or {}
     # Only a blank host, which has no keys or data of any mesh, inherits from the node that it replaces.
     predecessor = replaced[0] if replaced and host.installed["blank"] else None
-    inherited: Mapping[str, str] = predecessor.tags if predecessor else {}
-    change = TagChange({**inherited, **options["tag"]}, options["untag"])
-    tags = record.get("tags") or {}
-    if host.is_new:  # A running node is retagged later, as by `qd tag`, which avoids a restart.
-        tags = change.applied({} if predecessor else tags)
+    tags, change = _tags_and_change(host, predecessor, options)
     inherited_kind = predecessor.kind if predecessor else None
     kind = options["kind"] or record.get("kind") or inherited_kind or KIND
     inherited_role = predecessor.max_role if predecessor and predecessor.max_role != "admin" else None
@@ -186,6 +182,19 @@ def _named(
     settings = Settings(mesh, name, kind, tags, max_role, options["bind"], options["metrics"])
     host.task.row["node"] = name
     return NamedHost(host, settings, change, replaced)
+
+
+def _tags_and_change(
+    host: InspectedHost, predecessor: KnownNode | None, options: dict[str, Any]
+) -> tuple[dict[str, str], TagChange]:
+    """Returns the tags for the host's settings, and the requested tag change including any inherited tags."""
+    record = host.record or {}
+    inherited: Mapping[str, str] = predecessor.tags if predecessor else {}
+    change = TagChange({**inherited, **options["tag"]}, options["untag"])
+    tags = record.get("tags") or {}
+    if host.is_new:  # A running node is retagged later, as by `qd tag`, which avoids a restart.
+        tags = change.applied({} if predecessor else tags)
+    return tags, change
 
 
 def obstacle(host: InspectedHost, mesh: str) -> str:

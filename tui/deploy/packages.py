@@ -298,6 +298,7 @@ def _wheels(folder: Path, machine: Platform) -> list[Package]:
         try:
             name, version, _, tags = parse_wheel_filename(path.name)
         except (InvalidWheelFilename, InvalidVersion):
+            logger.debug("skipping a wheel with an invalid file name")
             continue
         rank = machine.rank(tags)
         if rank is not None:

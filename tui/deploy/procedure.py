@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Collection, Mapping, Sequence
-from contextlib import suppress
 from typing import NamedTuple
 
 import psutil
 
 from agent.process.home import Home
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from tui.client.client import Client
 from tui.deploy.firewall import firewall_advice
@@ -77,7 +77,8 @@ def without_stolen(inspected: Sequence[InspectedHost], survey: MeshSurvey) -> li
 def preview(plan: PlannedHost) -> None:
     """Prints a host's plan and stores it in the result row, for `--dry-run`."""
     text = plan.plan_text()
-    if row := plan.unchanged_row():
+    row = plan.unchanged_row()
+    if row:
         text = "nothing to do" if plan.tags.applied(row["tags"]) == row["tags"] else "tags will be updated"
     plan.host.task.row |= {"dry_run": True, "plan": text, "next_version": plan.bundle.number}
     plan.host.task.report(text)
@@ -98,8 +99,21 @@ async def install(
         existing.sort(key=lambda plan: plan.host.node == client.id)
     if new or any(plan.key_source for plan in plans):
         # Fetch the keys before an upgrade restarts that node. An error is raised again when each host joins.
-        with suppress(QuarterdeckError):
+        with log_and_ignore(logger, "fetching the mesh's keys", QuarterdeckError):
             await membership.admission()
+    running = await _start_and_upgrade(plans, new, existing, membership)
+    return await gather_successful(
+        each.task.guarded(_change_tags(scope, each, membership)) for each in running
+    )
+
+
+async def _start_and_upgrade(
+    plans: Sequence[PlannedHost],
+    new: Sequence[PlannedHost],
+    existing: Sequence[PlannedHost],
+    membership: MeshMembership,
+) -> list[RunningHost]:
+    """Prepares all hosts, starts `new` and upgrades `existing`. Returns the successful hosts in plan order."""
     preparations = {
         plan.host: asyncio.create_task(plan.host.task.guarded(_prepare(plan, membership))) for plan in plans
     }
@@ -113,10 +127,7 @@ async def install(
     finally:
         for task in preparations.values():
             task.cancel()
-    running = sorted(started + upgraded, key=lambda each: plans.index(each.plan))
-    return await gather_successful(
-        each.task.guarded(_change_tags(scope, each, membership)) for each in running
-    )
+    return sorted(started + upgraded, key=lambda each: plans.index(each.plan))
 
 
 async def _prepare(plan: PlannedHost, membership: MeshMembership) -> Prepared:
@@ -124,7 +135,8 @@ async def _prepare(plan: PlannedHost, membership: MeshMembership) -> Prepared:
     host = plan.host
     task = plan.host.task
     bundle = plan.bundle
-    if row := plan.unchanged_row():
+    row = plan.unchanged_row()
+    if row:
         task.report(f"already has version {bundle.number}")
         repaired = await _repair_keys(plan, membership)
         running = await _wait_until_in_mesh(plan, membership, row)

@@ -80,14 +80,17 @@ class Build:
 
 def uv_setting(name: str) -> str:
     """Returns a setting of uv from its variable, or from the user's or the system's uv.toml; empty if it isn't set."""
-    if given := os.environ.get(f"UV_{name.upper()}"):
+    given = os.environ.get(f"UV_{name.upper()}")
+    if given:
         return given
     for folder in (os.environ.get("XDG_CONFIG_HOME") or "~/.config", "/etc"):
         try:
             text = Path(folder, "uv/uv.toml").expanduser().read_text(encoding="utf-8")
-            if found := tomllib.loads(text).get(name.replace("_", "-")):
+            found = tomllib.loads(text).get(name.replace("_", "-"))
+            if found:
                 return str(found)
-        except (OSError, ValueError, RuntimeError):
+        except (OSError, ValueError, RuntimeError) as error:
+            logger.debug("reading uv.toml failed: %s", type(error).__name__)
             continue
     return ""
 
@@ -109,6 +112,7 @@ def read_builds(text: bytes) -> Iterator[Build]:
     try:
         entries = json.loads(text)
     except ValueError:
+        logger.debug("the list of Python builds isn't valid JSON")
         return
     if not isinstance(entries, dict):
         return
@@ -253,7 +257,8 @@ def open_url(url: str) -> IO[bytes]:
         # The credentials must not follow a redirect.
         request.add_unredirected_header("Authorization", f"Basic {b64encode(login.encode()).decode()}")
     proxies = urllib.request.getproxies()
-    if default_proxy := proxies.get("all"):
+    default_proxy = proxies.get("all")
+    if default_proxy:
         proxies = {"http": default_proxy, "https": default_proxy, **proxies}
     context = ssl.create_default_context()
     trust(context, roots_of_curl())

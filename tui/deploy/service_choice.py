@@ -43,14 +43,19 @@ def means_system(facts: Facts, request: Request) -> bool:
         # If both agents exist, prefer the system service unless that needs a password.
         return has_system_agent and has_passwordless_sudo and not request.user_service
     if request.removes:
-        # An interrupted deployment may have left only an uploaded Python. `home_of` is set if the user's home
-        # folder is shared and contains another host's agent.
-        has_system_files = has_system_agent or bool(facts["pythons"]["system"])
-        return has_system_files or (has_passwordless_sudo and not facts["home_of"])
+        return _removes_system_service(facts)
     if has_system_agent and _system_mesh_matches(facts, request):
         return True
     # A new agent becomes a system service whenever sudo is usable.
     return not request.user_service and (has_passwordless_sudo or request.has_password)
+
+
+def _removes_system_service(facts: Facts) -> bool:
+    """Returns True if removal targets the system service, on a host where the login user has no agent."""
+    # An interrupted deployment may have left only an uploaded Python. `home_of` is set if the user's home
+    # folder is shared and contains another host's agent.
+    has_system_files = facts["installed"]["system"] or bool(facts["pythons"]["system"])
+    return has_system_files or (facts["sudo"] and not facts["home_of"])
 
 
 def _system_mesh_matches(facts: Facts, request: Request) -> bool:

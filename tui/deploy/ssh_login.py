@@ -23,6 +23,7 @@ from typing import Any
 
 from agent.process.event_log import without_controls
 from agent.process.host_text import HOST_ERRORS, host_text
+from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError
 from tui.client.openssh import (
     FOREGROUND,
@@ -420,11 +421,12 @@ async def _send(
     pipe: asyncio.StreamWriter | None, head: bytes, payload: bytes | Path, unzip: bool = False
 ) -> None:
     assert pipe is not None
-    # asyncio logs a broken pipe unless somebody waits for its end, also after this task was cancelled
+    # asyncio logs a broken pipe unless its closing is awaited, even after this task was cancelled.
     asyncio.ensure_future(pipe.wait_closed()).add_done_callback(
         lambda end: end.cancelled() or end.exception()
     )
-    with contextlib.suppress(ConnectionError):  # The host's response explains why it stopped reading.
+    # The host's response explains why it stopped reading.
+    with log_and_ignore(logger, "sending data to the host", ConnectionError):
         pipe.write(head)
         if isinstance(payload, bytes):
             pipe.write(payload)
@@ -439,7 +441,8 @@ async def _send(
 
 async def _lines(pipe: asyncio.StreamReader | None) -> AsyncIterator[str]:
     assert pipe is not None
-    with contextlib.suppress(ValueError):  # An overlong line can't be a response of the installer.
+    # An overlong line can't be a response of the installer.
+    with log_and_ignore(logger, "reading the host's output", ValueError):
         while line := await pipe.readline():
             yield host_text(line)
 
@@ -492,5 +495,6 @@ def _parse_response(line: str) -> dict[str, object] | None:
     try:
         found = json.loads(line[len(MARK) :])
     except ValueError:
+        logger.debug("ignoring an installer response that isn't valid JSON")
         return None
     return found if isinstance(found, dict) else None

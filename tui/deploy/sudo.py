@@ -1,6 +1,6 @@
 """Runs remote commands as root, with or without sudo's password.
 
-The password is written to sudo's standard input, and only in answer to sudo's own prompt. So it is in no command line, and
+The password is written to sudo's standard input, and only in response to sudo's own prompt. So it is in no command line, and
 a sudo that doesn't ask can't pass it on to the program.
 """
 
@@ -50,16 +50,16 @@ class PasswordDialog:
         """Reads stderr to its end, responding to sudo's prompt. Returns the text after the last prompt, without
         sudo's lecture."""
         printed = b""
-        answered = False
+        is_password_sent = False
         while piece := await stderr.read(PIECE_BYTES):
             printed += piece
             while not self.ended and SHOWN_PROMPT in printed:
                 printed = printed.partition(SHOWN_PROMPT)[2]
-                if answered or self._sudo.password is None:
+                if is_password_sent or self._sudo.password is None:
                     self.refused = True
                     self._sudo.password = None
                     stdin.close()
                 else:
                     stdin.write(self._sudo.password + b"\n")
-                    answered = True
+                    is_password_sent = True
         return host_text(printed)

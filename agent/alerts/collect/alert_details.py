@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import NamedTuple
@@ -38,6 +37,7 @@ from agent.host.changes.hint import RELATED_WINDOW_MS
 from agent.host.changes.problem_start import service_failed_ms
 from agent.process.event_log import wall_ms
 from agent.process.system.textfiles import strip_colours
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from discovery.wording import some_names
 
@@ -85,7 +85,8 @@ async def with_details(alert: Alert, sources: DetailSources, ports: Collection[s
     lines: list[str] = []
     for task in tasks:
         if task in done:
-            with contextlib.suppress(QuarterdeckError):  # Details are optional.
+            # Details are optional.
+            with log_and_ignore(logger, "collecting an alert's details", QuarterdeckError):
                 lines += [shorten(clean(strip_colours(line)), LINE_CHARS) for line in task.result()]
     details = list(dict.fromkeys([*lines, *alert.details]))[:DETAILS_MAX]
     return msgspec.structs.replace(alert, details=details, checks=sorted(lookups.checks)[:LISTED_MAX])

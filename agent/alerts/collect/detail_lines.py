@@ -71,11 +71,10 @@ def undo_lines(unconfirmed: Sequence[Row], node_id: str) -> list[str]:
 
 
 def _undo_line(op: object, what: object, by: object, left_ms: float) -> str:
-    when = (
-        f"will be rolled back in {span_text(left_ms)}"
-        if left_ms > 0
-        else "should have been rolled back by now"
-    )
+    if left_ms > 0:
+        when = f"will be rolled back in {span_text(left_ms)}"
+    else:
+        when = "should have been rolled back by now"
     change = " ".join(filter(None, (clean(op), shorten(clean(what), 80))))
     return f"Unconfirmed change: {change} by {by} {when}"
 

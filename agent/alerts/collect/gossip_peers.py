@@ -72,7 +72,8 @@ class GossipPeers:
             if any(map(self.is_present, node_ids)) or time.monotonic() >= until:
                 break
             for node_id in islice(node_ids, PROBED_MAX):
-                if (entry := self._inventory.entry(int(node_id, 16))) is not None:
+                entry = self._inventory.entry(int(node_id, 16))
+                if entry is not None:
                     self._swim.greet(entry.record, time.monotonic(), over_ssh=turn % SSH_EVERY == 0)
             self._pool.flush()
             await asyncio.sleep(PROBE_EVERY_S)

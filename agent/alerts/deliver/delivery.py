@@ -138,7 +138,7 @@ class Delivery:
         }
 
     def was_never_due(self, alert: Alert) -> bool:
-        """Returns True if a closed alert reached nobody because no route matched, or none but an escalation."""
+        """Returns True if a closed alert was never sent because no route matched, or only an escalation route."""
         if alert.told_ms is not None or alert.covered or alert.deferred:
             return False
         router = self._new_router()

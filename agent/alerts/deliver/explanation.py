@@ -33,7 +33,8 @@ def _steps(alert: Alert, state: AdminState) -> Iterator[tuple[int | None, str]]:
     yield alert.worse_ms, "got worse"
     for name, at_ms in sorted((alert.notified or {}).items()):
         yield at_ms, f"last notified {name}"
-    if (ack := state.acks.get(alert.id)) is not None:
+    ack = state.acks.get(alert.id)
+    if ack is not None:
         yield ack.at_ms, f"acknowledged by {ack.by}"
     if not alert.is_event:
         yield alert.over_ms, "resolved, because it is no longer monitored" if alert.removed else "resolved"

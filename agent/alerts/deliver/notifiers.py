@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import contextlib
 import logging
 import os
 import re
@@ -41,6 +40,7 @@ from agent.process.program import Program
 from agent.process.run_program import START_ERRORS, run_to_end, status_of
 from agent.programs.supervisor.exec_errors import start_error
 from agent.secrets.contact_url import is_plain_json, url_problem
+from discovery.error_log import log_and_ignore
 
 logger = logging.getLogger(__name__)
 
@@ -225,7 +225,7 @@ async def _post(url: str, notification: Notification, connected: Connected | Non
     finally:
         if writer is not None:
             writer.close()
-            with contextlib.suppress(OSError, TimeoutError):
+            with log_and_ignore(logger, "closing the connection to a receiver", OSError, TimeoutError):
                 async with asyncio.timeout(1.0):
                     await writer.wait_closed()
     if not 200 <= status < 300:

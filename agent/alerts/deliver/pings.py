@@ -69,6 +69,7 @@ class Pings:
                     next_s = began_s + interval_s
                     fails_since_s = math.inf
                 except ReceiverProblem:  # `qd contacts` shows it
+                    logger.debug("contact %s: the ping failed", name)
                     fails_since_s = min(fails_since_s, began_s)
                     if time.monotonic() - fails_since_s >= HAND_OVER_S:
                         self._hand_over()

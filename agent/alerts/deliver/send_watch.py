@@ -19,6 +19,8 @@ import requests
 
 from agent.alerts.records.send_attempt import BUSY_STATUSES, SendFailure, retry_after_s, without_url
 
+logger = logging.getLogger(__name__)
+
 RESPONSE_BYTES_MAX = 16 * 1024
 EXPLAINING_KEYS = ("description", "error", "message", "detail")
 """JSON keys in which notification services return their error message."""
@@ -64,7 +66,8 @@ class SendWatch(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Notes the error that Apprise is handling while it logs, and its first warning."""
-        if isinstance(error := sys.exception(), OSError):
+        error = sys.exception()
+        if isinstance(error, OSError):
             self._last = failure_of_error(error, self._url)
         if record.levelno >= logging.WARNING and not self._warning:
             self._warning = without_url(record.getMessage(), self._url).rstrip(".")

@@ -135,12 +135,12 @@ class Candidacy:
             handicap = WRONG_CLOCK
         elif self._is_behind:
             handicap = BEHIND
-        tells = self._capabilities.pack(self._since_ms, able, is_host=on_host, handicap=handicap)
-        if tells == self._published:
+        encoded = self._capabilities.pack(self._since_ms, able, is_host=on_host, handicap=handicap)
+        if encoded == self._published:
             return False
-        self._published = tells
+        self._published = encoded
         self._published_s = time.monotonic()
-        swim.update_self(time.monotonic(), tells=tells)
+        swim.update_self(time.monotonic(), tells=encoded)
         self._pool.flush()
         return True
 

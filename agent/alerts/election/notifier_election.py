@@ -4,8 +4,9 @@ A capability is what a host needs to notify an alert's receivers: contacts, a pr
 capability, which is one bit in the member record. Among the nodes that have it, the one that has run longest notifies and
 the next stands by. So the task moves only when a node ends. Consoles and workstations offer only what no host has.
 
-A host that is *behind* can't store what the others agree on, because its disk is full: it would miss new contacts and
-silences, and nobody would learn what it has sent. It ranks after the other hosts, and one with a wrong clock after that.
+A host that is *behind* can't store replicated records, because its disk is full: it would miss new contacts and
+silences, and couldn't record its notifications. Such a host ranks after the others, and a host with a wrong clock ranks
+lower still.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ DEFAULT = ""
 
 
 class Candidate(NamedTuple):
-    """Describes a present member that can notify somebody."""
+    """Describes a present member that can notify at least one receiver."""
 
     is_console: bool
     """True for a console, which ranks last."""
@@ -104,11 +105,9 @@ class Capabilities:
         """Returns a candidate from another node's record; None if it is ending, or has no capability for these rules."""
         capabilities = self.offered(encoded)
         start_ms = int.from_bytes(encoded[:START_BYTES], "big")
-        return (
-            Candidate(kind == "console", start_ms, node, capabilities)
-            if capabilities and start_ms != STOPPED
-            else None
-        )
+        if not capabilities or start_ms == STOPPED:
+            return None
+        return Candidate(kind == "console", start_ms, node, capabilities)
 
     def presume(self, node: int, encoded: bytes, stored: Container[str]) -> Candidate | None:
         """Returns another host as a candidate when this node's rules may be outdated.

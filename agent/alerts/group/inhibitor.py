@@ -34,7 +34,7 @@ HEALTHY_AFTER_S = 60.0
 """An object that was still healthy this long after a failure began isn't affected by that failure."""
 LEAVES_S = 30.0
 """Time for which a host that is shutting down may still send error responses."""
-ANSWERS_MS = 10_000
+MIN_REACHABLE_MS = 10_000
 """Time for which a check must get error responses to prove that its host is still running."""
 TITLE_NAMES_CHARS = 70
 """Maximum length of a title that lists unreachable nodes, leaving room for the prefix `over: `."""
@@ -249,9 +249,9 @@ class Inhibitor:
         Being listed as present isn't enough: the reporting node may have just failed itself.
         """
         missed = self.missed_by(alert)
-        answered_s = self._peers.answered_at(alert.node_id or "") if self.is_present(alert) else now.s
+        responded_s = self._peers.answered_at(alert.node_id or "") if self.is_present(alert) else now.s
         returns_s = [now.s - (row.since_ms(now.s) or 0.0) / 1000 for row in missed if row.present]
-        return not missed or any(answered_s >= at_s for at_s in returns_s)
+        return not missed or any(responded_s >= at_s for at_s in returns_s)
 
     def has_happened(self, alert: Alert) -> bool:
         """Returns True if a resolved alert was a real failure, and not possibly the notifier's own network."""
@@ -286,8 +286,10 @@ def was_healthy_after(match: Problem, began_s: float) -> bool:
 def _outlasts(match: Problem, absent: NodeRow, now: Now) -> bool:
     """Returns True if the match shows that the host kept serving requests after its agent disappeared."""
     gone_s = (absent.since_ms(now.s) or 0.0) / 1000
-    has_answer = (match.answers_ms or 0) >= ANSWERS_MS and (absent.state == "dead" or gone_s >= LEAVES_S)
-    return has_answer or was_healthy_after(match, now.s - gone_s)
+    is_reachable = (match.answers_ms or 0) >= MIN_REACHABLE_MS and (
+        absent.state == "dead" or gone_s >= LEAVES_S
+    )
+    return is_reachable or was_healthy_after(match, now.s - gone_s)
 
 
 def _may_be_unreachable(row: NodeRow) -> bool:

@@ -8,6 +8,7 @@ between, the next notifier sends that notification again, under the same id.
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Annotated, Any
 
@@ -25,6 +26,8 @@ from agent.core.lists.problem import (
     failing_daemon_key,
     host_down_key,
 )
+
+logger = logging.getLogger(__name__)
 
 RECORD_KIND = "alerts"
 """Kind of chain records that hold alerts."""
@@ -209,6 +212,16 @@ def merge_records(alert: Alert, other: Alert) -> Alert:
             "removed": other.removed,
             "lapsed": other.lapsed,
         }
+    fields |= _merged_routing(alert, other)
+    if other.steps is not None:
+        fields["steps"] = sorted({*(alert.steps or ()), *other.steps})[:LISTED_MAX]
+        fields["worse_ms"] = max(alert.worse_ms or 0, other.worse_ms or 0) or None
+    return msgspec.structs.replace(alert, **fields)
+
+
+def _merged_routing(alert: Alert, other: Alert) -> dict[str, object]:
+    """Returns the routing and escalation fields, combined from two records of the same alert."""
+    fields: dict[str, object] = {}
     if other.deferred:
         fields["deferred"] = sorted({*alert.deferred, *other.deferred})[:RECEIVERS_MAX]
     if other.addressed is not None:
@@ -217,10 +230,7 @@ def merge_records(alert: Alert, other: Alert) -> Alert:
     fields["was_routed"] = alert.was_routed or other.was_routed
     fields["scopes"] = alert.scopes or other.scopes
     fields["unmuted_ms"] = max(alert.unmuted_ms or 0, other.unmuted_ms or 0) or None
-    if other.steps is not None:
-        fields["steps"] = sorted({*(alert.steps or ()), *other.steps})[:LISTED_MAX]
-        fields["worse_ms"] = max(alert.worse_ms or 0, other.worse_ms or 0) or None
-    return msgspec.structs.replace(alert, **fields)
+    return fields
 
 
 def _merged_deliveries(alert: Alert, other: Alert) -> dict[str, Any]:
@@ -304,6 +314,7 @@ class KnownAlerts:
             try:
                 alert = msgspec.convert(given, Alert)
             except msgspec.ValidationError:
+                logger.debug("skipping an invalid alert record")
                 continue
             held = self._positions.get(alert.id)
             known = self.alerts.get(alert.id)

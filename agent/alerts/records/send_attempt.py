@@ -87,7 +87,8 @@ def retry_after_s(header: str, now_s: float) -> float | None:
         from email.utils import mktime_tz, parsedate_tz  # late: few services send a date
 
         try:
-            if (date := parsedate_tz(header)) is None:
+            date = parsedate_tz(header)
+            if date is None:
                 return None
             seconds = mktime_tz(date) - now_s
         except (ValueError, OverflowError):

@@ -6,6 +6,7 @@ sender dies after claiming, the alert tally is unchanged, so the next report cov
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Annotated, Any
@@ -17,6 +18,8 @@ from agent.alerts.deliver.messages import alert_title
 from agent.alerts.records.alert_record import FUTURE_MS, Alert, ShortText, UnixMs
 from agent.core.lists.problem import REPORT
 from agent.spec.schedule import last_time
+
+logger = logging.getLogger(__name__)
 
 RECORD_KIND = "report"
 DAY_MS = 24 * 3_600_000
@@ -71,6 +74,7 @@ class KnownReports:
         try:
             record = msgspec.convert(body, ReportRecord)
         except msgspec.ValidationError:
+            logger.debug("skipping an invalid report record")
             return
         if record.contact != self._contact:
             return

@@ -192,5 +192,6 @@ class ReportSender:
                 ALERTS, RECORD_KIND, msgspec.to_builtins(record), timeout_s=COMMIT_WAIT_S
             )
         except Refused:
+            logger.debug("writing a report record failed; keeping it in memory")
             self._unwritten.append(record)
-            self._alerts.contacts_changed()  # a host with room on its disk takes over
+            self._alerts.contacts_changed()  # Fails over to a host with free disk space.

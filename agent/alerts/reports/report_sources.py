@@ -50,9 +50,10 @@ class ReportSources:
         """
         found = await self._lists.ask(CONTACTS, Query())
         others = [response for node, response in found.responses if node["node_id"] != fleet.my_id]
-        clocks_ms = [at_ms for response in others if isinstance(at_ms := response.get(CLOCK_KEY), int)]
-        is_unheard = bool(found.missing.silent) and not others
-        return is_unheard or is_cut_off(fleet) or is_outvoted(wall_ms(), clocks_ms)
+        clock_values = [response.get(CLOCK_KEY) for response in others]
+        clocks_ms = [value for value in clock_values if isinstance(value, int)]
+        is_isolated = bool(found.missing.silent) and not others
+        return is_isolated or is_cut_off(fleet) or is_outvoted(wall_ms(), clocks_ms)
 
     async def lists(self, since_ms: int) -> MeshLists:
         """Returns the lists of `qd status`, the pending patches, and the changes since then."""

@@ -79,7 +79,8 @@ class Deduplicator:
         unreported = [cause for cause, reporter in reporters.items() if reporter is None]
         if not unreported:
             return _because_of(holds.COVERED, reporters.values())
-        if (reporter := self._reporter_of_partition(alert, receiver)) is not None:
+        reporter = self._reporter_of_partition(alert, receiver)
+        if reporter is not None:
             return _because_of(holds.COVERED, [reporter])
         claimants = [self._other_claimant(cause, alert, receiver) for cause in unreported]
         if None not in claimants:
@@ -167,14 +168,18 @@ class Deduplicator:
             if self._router.timetable(alert) is not None and (receiver.target, service.id) in self._due:
                 # A route has released both, maybe long after the deadline below.
                 return _because_of(holds.OTHER_ALERT_DUE, [service])
-            # The service's alert requires a notification (`owed`), and is neither muted (`quiet`) nor acknowledged.
-            is_due = service.owed and not service.quiet and service.id not in self._tracker.state.acks
-            will_notify = is_due and self._routes_to([service.name], receiver, service)
+            will_notify = self._needs_notification(service) and self._routes_to(
+                [service.name], receiver, service
+            )
             if will_notify and not self._deadlines.has_passed(alert.began_ms + SERVICE_WAIT_MS):
                 return _because_of(holds.SERVICE_ALERT_DUE, [service])
         if check.needs and self._may_service_fire(alert, check, receiver):
             return holds.SERVICE_ALERT_DUE
         return None
+
+    def _needs_notification(self, alert: Alert) -> bool:
+        """Returns True if the alert requires a notification (`owed`), and is neither muted nor acknowledged."""
+        return alert.owed and not alert.quiet and alert.id not in self._tracker.state.acks
 
     def _failed_together(self, service: Alert, check_alert: Alert, check: Problem) -> bool:
         """Returns True if the timing of a service's failure fits the failure of a check."""
@@ -220,16 +225,22 @@ class Deduplicator:
         if not needed:
             return None
         dependencies = [each for each in self._failed_dependencies(alert) if self._may_replace(each, alert)]
-        if reported := [each for each in dependencies if self._has_reported(each, alert, receiver)]:
+        reported = [each for each in dependencies if self._has_reported(each, alert, receiver)]
+        if reported:
             return _because_of(holds.COVERED, reported)
-        if due := [each for each in dependencies if (receiver.target, each.id) in self._due]:
+        due = [each for each in dependencies if (receiver.target, each.id) in self._due]
+        if due:
             return _because_of(holds.OTHER_ALERT_DUE, due)
+        return self._wait_for_dependency(alert, receiver, needed, dependencies)
+
+    def _wait_for_dependency(
+        self, alert: Alert, receiver: Receiver, needed: set[str], dependencies: list[Alert]
+    ) -> Hold | None:
+        """Returns a hold, for up to DEPENDENCY_LAG_MS, if an alert about a `needed` container may soon be sent."""
         deadline_ms = (alert.owed_ms or alert.began_ms) + DEPENDENCY_LAG_MS
         deadline_s = self._now.s + (deadline_ms - self._now.ms) / 1000
         rules = self._tracker.pending_rules_about(needed, deadline_s, self._now)
-        for each in dependencies:
-            if each.is_firing and each.owed and not each.quiet and each.id not in self._tracker.state.acks:
-                rules.append(each.name)
+        rules += [each.name for each in dependencies if each.is_firing and self._needs_notification(each)]
         if self._routes_to(rules, receiver, alert) and not self._deadlines.has_passed(deadline_ms):
             return holds.DEPENDENCY_ALERT_DUE
         return None
@@ -334,22 +345,24 @@ class Deduplicator:
         if not alert.covered or alert.told_ms is not None:
             return []
         receivers = [each for each in self._router.for_rule(alert.name) if name_of(each) in alert.covered]
-        others = [
-            other
-            for cause in sorted(causes_of(alert))
-            for other in self._sent_by_cause.get(cause, ())
-            if any(self._has_reported_cause(other, alert, each) for each in receivers)
-        ]
+        sent: list[Alert] = []
+        for cause in sorted(causes_of(alert)):
+            for other in self._sent_by_cause.get(cause, ()):
+                if any(self._has_reported_cause(other, alert, each) for each in receivers):
+                    sent.append(other)
+        for service in self._underlying_failures(alert):
+            if any(self._has_reported(service, alert, each) for each in receivers):
+                sent.append(service)
+        return sent
+
+    def _underlying_failures(self, alert: Alert) -> list[Alert]:
+        """Returns the alerts about a container's failed dependencies, or about failed services on a check's port."""
         services = self._failed_dependencies(alert)
         if alert.state == DOWN:
             check = self._tracker.match_of(alert)
             on_port = self._services_by_check.get(alert.subject, ())
             services += [service for service in on_port if self._failed_together(service, alert, check)]
-        return others + [
-            service
-            for service in services
-            if any(self._has_reported(service, alert, each) for each in receivers)
-        ]
+        return services
 
     # --- later notifications
 
@@ -365,13 +378,12 @@ class Deduplicator:
         for other in self._known.all_firing():
             if other.row != alert.row or other.id == alert.id:
                 continue
-            # `steps` are the severity levels that an alert has reached, and `worse_ms` is when it last worsened.
-            is_as_severe = set(alert.steps or ()) <= set(other.steps or ())
-            if not is_as_severe or self._is_less_severe(other, alert) or causes_of(other) != causes_of(alert):
+            if not self._covers_worsening(other, alert):
                 continue
             is_due = any(
                 notice.alert.id == other.id and notice.receiver.target == receiver.target for notice in due
             )
+            # `worse_ms` is when an alert last worsened.
             # `other` may have reached the same level in an earlier occurrence, and has then reported nothing now.
             needed_ms = max(other.worse_ms or 0, (alert.worse_ms or 0) - RULES_APART_MS)
             notified_ms = self._router.notified_ms(other, receiver)
@@ -380,13 +392,20 @@ class Deduplicator:
                 return True
         return False
 
+    def _covers_worsening(self, other: Alert, alert: Alert) -> bool:
+        """Returns True if `other` has the same causes as `alert`, and is at least as severe."""
+        # `steps` are the severity levels that an alert has reached.
+        is_as_severe = set(alert.steps or ()) <= set(other.steps or ())
+        return (
+            is_as_severe and not self._is_less_severe(other, alert) and causes_of(other) == causes_of(alert)
+        )
+
     def is_resolved_with_host(self, alert: Alert, receiver: Receiver, notified_ms: int) -> bool:
         """Returns True if the notification that the alert's host is back also implies that the alert has resolved."""
         rule = self._tracker.rules.get(alert.name)
         if rule is None or rule.builtin or alert.removed or receiver.keeps_incidents:
-            return (
-                False  # Nobody expects a reboot to fix a service or a disk, and an incident would stay open.
-            )
+            # A reboot isn't expected to fix a service or a disk, and an incident would stay open.
+            return False
         for other in self._host_down_alerts(alert):
             if other.over_ms is None or other.over_ms <= notified_ms:
                 continue

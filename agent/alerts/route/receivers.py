@@ -7,7 +7,7 @@ contact with the same name.
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import logging
 import os
 import stat
 from collections.abc import Iterable, Iterator, Mapping
@@ -22,6 +22,9 @@ from agent.process.system.textfiles import decode_text
 from agent.secrets.contact_url import INCIDENT_SERVICES, url_problem
 from agent.secrets.secret_store import SecretStore
 from agent.spec.alert_rules import AlertRule, ReceiverNeeds, is_url
+from discovery.error_log import log_and_ignore
+
+logger = logging.getLogger(__name__)
 
 FOLDER = "contacts"
 URLS_MAX = 32
@@ -142,10 +145,11 @@ class Receivers:
         if self._store is None or contact is None:
             raise ReceiverProblem(f"contact {name}: not known; add it with `qd contacts add {name} URL`")
         if contact.sha256 not in self._opened:
-            if (value := self._store.value(contact)) is None:
+            value = self._store.value(contact)
+            if value is None:
                 raise ReceiverProblem(f"contact {name}: this node doesn't have its URL")
-            in_force = {each.sha256 for each in self._stored.values()}
-            self._opened = {digest: url for digest, url in self._opened.items() if digest in in_force}
+            current_hashes = {each.sha256 for each in self._stored.values()}
+            self._opened = {digest: url for digest, url in self._opened.items() if digest in current_hashes}
             self._opened[contact.sha256] = value.decode("utf-8", "replace")
         return [self._opened[contact.sha256]]
 
@@ -223,10 +227,10 @@ class Receivers:
         """Notes how an attempt ended, if the receiver is a contact of the mesh."""
         contact = self._stored.get(receiver.contact)
         if self._results is not None and contact is not None:
-            in_force = {each.sha256 for each in self._stored.values()}
+            current_hashes = {each.sha256 for each in self._stored.values()}
             error = None if problem is None else str(problem)
             in_part = problem is not None and bool(problem.failure.done)
-            self._results.record(contact.sha256, error, in_force, in_part=in_part)
+            self._results.record(contact.sha256, error, current_hashes, in_part=in_part)
 
     def result_of(self, contact: Contact) -> ContactResult:
         return ContactResult() if self._results is None else self._results.of(contact.sha256)
@@ -235,12 +239,13 @@ class Receivers:
         """Returns a sentence for each stored contact and each line of a contact file whose URL can't work."""
         found = []
         for name in sorted(self._stored.keys() - self._files()):
-            with contextlib.suppress(ReceiverProblem):
+            with log_and_ignore(logger, "reading a stored contact", ReceiverProblem):
                 # An earlier version may have accepted the URL.
-                if why := url_problem(self.urls(name)[0]):
+                why = url_problem(self.urls(name)[0])
+                if why:
                     found.append(f"contact {name}: {why}, and run `qd contacts add {name} URL`")
         for name in self._files():
-            with contextlib.suppress(ReceiverProblem):
+            with log_and_ignore(logger, "reading a contact file", ReceiverProblem):
                 problems = ((number, url_problem(url)) for number, url in self._lines(name))
                 found += [f"{self.folder / name}, line {number}: {why}" for number, why in problems if why]
         return found
@@ -248,7 +253,7 @@ class Receivers:
     def readable_by_others(self) -> list[Path]:
         """Lists contact files that other users of this host can read. They may hold passwords."""
         found = []
-        with contextlib.suppress(OSError):
+        with log_and_ignore(logger, "checking the contact files' permissions", OSError):
             for path in sorted(self.folder.iterdir()):
                 if path.is_file() and stat.S_IMODE(path.stat().st_mode) & 0o077:
                     found.append(path)

@@ -150,6 +150,10 @@ class RoutingPass:
         elif alert.quiet:
             mute = self._tracker.mutes.hold_of(alert, self._now)
             self.decisions[alert.id] = dict.fromkeys(self._router.for_alert(alert), mute)
+        return self._close_if_finished(alert, is_waiting)
+
+    def _close_if_finished(self, alert: Alert, is_waiting: bool) -> Alert:
+        """Closes a resolved alert once no notification is outstanding (`is_waiting`), or after GIVE_UP_MS."""
         # The record stays open while the alert is firing or a notification is being sent.
         if alert.over_ms is None or alert.id in self._in_flight:
             return alert
@@ -372,15 +376,23 @@ class RoutingPass:
                 return Skip("resolved outside the contact's hours, and another contact was notified")
             # The rules below are for failed deliveries. Here a route caused the delay, so each occurrence counts.
             return self._decide_first(alert, receiver)
-        latest = self._known.latest(alert.key)
-        # A newer alert counts only if it requires a notification itself (`owed`).
-        is_replaced = latest is not None and latest.id != alert.id and latest.owed
-        if is_replaced and not _is_postponed_event(alert):
+        if self._is_superseded(alert):
             return Skip("a newer alert about the same row replaces this alert")
         if alert.name not in self._tracker.rules:
             return Skip("the rule was removed")
         if alert.not_to == receiver.contact_name:
             return Skip("the alert excludes this contact")
+        return self._decide_by_evidence(alert, receiver)
+
+    def _is_superseded(self, alert: Alert) -> bool:
+        """Returns True if a newer alert about the same row is reported instead of this alert."""
+        latest = self._known.latest(alert.key)
+        # A newer alert counts only if it requires a notification itself (`owed`).
+        is_replaced = latest is not None and latest.id != alert.id and latest.owed
+        return is_replaced and not _is_postponed_event(alert)
+
+    def _decide_by_evidence(self, alert: Alert, receiver: Receiver) -> Decision:
+        """Reports a missed alert only if the problem was real, and not an effect of the notifier's own network."""
         if self._tracker.inhibitor.may_be_outage(alert, self._now):
             self._deadlines.wake_at(self._now.ms + RESTART_KNOWN_MS)
             return holds.OUTAGE_ALERT_DUE

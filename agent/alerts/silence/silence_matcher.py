@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
@@ -15,6 +16,8 @@ from agent.views.locator import FindHost, Locator, Predicate, parse
 from agent.views.registry import VIEWS, LocatorError, parse_locator
 from agent.views.row_filter import compile_filter
 from discovery.levels import HOST_FILTERS
+
+logger = logging.getLogger(__name__)
 
 CLOCK_BACK_MS = 24 * 3_600_000
 
@@ -55,6 +58,7 @@ class SilenceMatcher:
         try:
             locator = parse_locator(with_view(silence.locator))
         except LocatorError:
+            logger.debug("a silence's filter can't be parsed")
             return  # written by a later build, or invalid
         # An upgrade must not widen a stored silence.
         is_legacy = silence.level < HOST_FILTERS
@@ -64,6 +68,7 @@ class SilenceMatcher:
         try:
             test = compile_filter(bare, table.schema, table.search, table.tags)
         except LocatorError:
+            logger.debug("a silence's filter can't be compiled")
             return  # committed by a node that couldn't read the filter
         self._tests[view] = test if test is not None else lambda row, now: True
         if view == "fleet":
@@ -94,9 +99,11 @@ class SilenceMatcher:
             about = {"id": alert_id, "name": name, "subject": subject, "node": node}
             about["node_id"] = getattr(rows.get("fleet"), "id", None)
             return of_alert(AlertRow(about, now), now)
-        return any(
-            (row := rows.get(view)) is not None and test(row, now) for view, test in self._tests.items()
-        )
+        for view, test in self._tests.items():
+            row = rows.get(view)
+            if row is not None and test(row, now):
+                return True
+        return False
 
 
 def active_silences(

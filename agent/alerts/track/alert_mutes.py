@@ -55,7 +55,7 @@ class AlertMutes:
         return self._views()["fleet"].rows
 
     def is_muted(self, alert: Alert, now: Now) -> bool:
-        """Returns True if nobody is to be notified about this alert now."""
+        """Returns True if the alert's notifications are currently muted."""
         return self.covers(alert.key, alert, now)
 
     def is_planned(self, key: AlertKey, about: Alert | Problem) -> bool:

@@ -70,7 +70,7 @@ class MissedFailures:
 
 
 def _applies(rule: AlertRule, failure: LastFailure, now: Now) -> bool:
-    """Returns True if the rule was in force at the failure, and has no `for` that excludes short failures."""
+    """Returns True if the rule was active at the failure, and has no `for` that excludes short failures."""
     max_age_ms = EVENT_MAX_AGE_MS if rule.builtin else USER_RULE_MAX_AGE_MS
     return not for_ms(rule) and failure.at_ms >= max(rule.since_ms, now.ms - max_age_ms)
 

@@ -316,7 +316,7 @@ class AlertTracker:
             return self._rule_still_matches_on_dead_host(alert)
         was_always_muted = not alert.owed
         if was_always_muted:
-            # Nobody was notified, so resolving can't announce a false recovery. But a host beyond a partition may
+            # Nothing was sent, so resolving can't announce a false recovery. But a host beyond a partition may
             # be running, and resolving would also end the alert on the other side, which still sees the problem.
             verdict = self.partition.verdict
             return alert.node_id in verdict.cut_off_from or alert.node_id in verdict.unsure
@@ -400,7 +400,8 @@ class AlertTracker:
         )
 
     def _complete_resolved(self, alert: Alert, now: Now) -> Alert:
-        if (matcher := self._matchers.get(alert.name)) is None:
+        matcher = self._matchers.get(alert.name)
+        if matcher is None:
             return alert
         alert = replace(alert, is_untimed=alert.is_untimed or self.has_wrong_clock)
         return self.resolver.describe(alert, matcher, self.views, now)

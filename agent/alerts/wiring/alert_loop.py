@@ -127,11 +127,10 @@ class AlertLoop:
                 logger.debug("the alert loop was suspended; catching up before sending")
                 self._last_owned.clear()
                 self.tracker.note_absence(_now())
-            every_s = (
-                METRICS_EVERY_S
-                if self.tracker.views["fleet"].rechecked
-                else longer_when_idle(METRICS_EVERY_S)
-            )
+            if self.tracker.views["fleet"].rechecked:
+                every_s = METRICS_EVERY_S
+            else:
+                every_s = longer_when_idle(METRICS_EVERY_S)
             self._next_s = min(await self._run_once(), due(time.monotonic(), every_s, soonest=0.1))
             since = self.tracker.partition.take_probe_request()
             if since is not None:

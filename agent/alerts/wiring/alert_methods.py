@@ -368,7 +368,7 @@ class AlertMethods:
         return {name: reason for name, reason in reasons.items() if reason}
 
     async def rules(self, link: Link, request: Empty) -> AlertRulesResponse:
-        """Returns the rules in force."""
+        """Returns the active rules."""
         return {"rules": msgspec.to_builtins([rule.as_declared() for rule in self._alerts.spec.values()])}
 
     def methods(self) -> dict[str, Handler]:

@@ -83,7 +83,7 @@ class ContactMethods:
         return Report([self._row(name) for name in held], self._alerts.contacts.bad_lines(), more=clock)
 
     async def contacts(self, query: Query) -> Listing[ListedContact]:
-        """Returns the contacts in force, with the results of all hosts."""
+        """Returns the current contacts, with the results of all hosts."""
         found = await self._lists.ask(CONTACTS, Query(), self._holders())
         reports: dict[tuple[str, int], list[ListedContact]] = {}
         for row in CONTACTS.parse(found.rows):
@@ -114,7 +114,8 @@ class ContactMethods:
         for name in (row.name for row in CONTACTS.typed_rows(listing.rows) if row.last_error):
             text = f"{name}: the last attempt failed; `qd contacts` says why, and `qd contacts test {name}` tries again"
             found.append({"what": "contacts", "ok": None, "text": text})
-        if (gap := self._alerts.gap()) is not None:
+        gap = self._alerts.gap()
+        if gap is not None:
             found.append({"what": "contacts", "ok": None, "text": gap.sentence})
         return [*self._alerts.doctor_checks(), *found]
 

@@ -17,12 +17,14 @@ async def check_new_contact(context: NodeContext, args: AddContact, value: bytes
 
     url = value.decode("utf-8", "replace")
     is_ping = args.ping_ms is not None
-    if problem := url_problem(url, ping=is_ping):
+    problem = url_problem(url, ping=is_ping)
+    if problem:
         raise Refused("bad_url", problem)
     if args.report is not None:
         from agent.alerts.reports.report_rules import report_problem  # late, as above
 
-        if problem := report_problem(args.report, args.service, is_ping=is_ping):
+        problem = report_problem(args.report, args.service, is_ping=is_ping)
+        if problem:
             raise Refused("malformed", f"--report: {problem}")
     receiver = Receiver(args.name, url, is_ping=is_ping)
     try:

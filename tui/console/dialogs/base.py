@@ -232,23 +232,23 @@ class TextDialog(Dialog):
 
 
 class Choice(Dialog):
-    """A question with a (key, label, callback) for each answer."""
+    """A question with a (key, label, callback) for each choice."""
 
     def __init__(
-        self, title: str, text: str, answers: Sequence[tuple[str, str, Callable[[], object]]]
+        self, title: str, text: str, choices: Sequence[tuple[str, str, Callable[[], object]]]
     ) -> None:
         super().__init__(title)
         self._body = ScrollingText(partial(paragraph, clean(text)))
-        self._answers = answers
+        self._choices = choices
 
     def compose_body(self) -> ComposeResult:
         yield self._body
 
     def commands(self) -> Sequence[Command]:
-        answers = [Command(key, label, partial(self._answer, run)) for key, label, run in self._answers]
-        return [*answers, Command("escape", "cancel", self.close)]
+        choices = [Command(key, label, partial(self._choose, run)) for key, label, run in self._choices]
+        return [*choices, Command("escape", "cancel", self.close)]
 
-    def _answer(self, run: Callable[[], object]) -> None:
+    def _choose(self, run: Callable[[], object]) -> None:
         self.close()
         run()
 

@@ -99,16 +99,25 @@ def _sections(details: NodeDetails) -> dict[str, list[Span]]:
 
     if card.mesh is not None and card.mesh.path_text():
         sections["Route"] = [(f"{card.mesh.path_text()} to its mesh's lease holder", "text")]
-    if row.runs_old_code:
-        sections["Build"] = [("STALE: update restarts it with the installed version", "warn")]
-    elif older_version(row.fields.level):
-        sections["Build"] = [(f"version {older_version(row.fields.level)}: `qd deploy` upgrades it", "warn")]
-    elif row.present and row.fields.build:
-        freshness = "fresh" if row.fields.fresh else "freshness unknown"
-        sections["Build"] = [(f"{row.fields.build}, {freshness}", "text")]
+    build = _build_entry(card)
+    if build is not None:
+        sections["Build"] = [build]
     if row.fields.addr:
         sections["Address"] = [(row.fields.addr, "text")]
     return sections
+
+
+def _build_entry(card: NodeCard) -> Span | None:
+    """Describes the node's build and whether it needs an update. Returns None if there is nothing to show."""
+    row = card.row
+    if row.runs_old_code:
+        return "STALE: update restarts it with the installed version", "warn"
+    if older_version(row.fields.level):
+        return f"version {older_version(row.fields.level)}: `qd deploy` upgrades it", "warn"
+    if row.present and row.fields.build:
+        freshness = "fresh" if row.fields.fresh else "freshness unknown"
+        return f"{row.fields.build}, {freshness}", "text"
+    return None
 
 
 def _labelled_lines(sections: dict[str, list[Span]], width: int) -> list[Line]:

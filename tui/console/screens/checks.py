@@ -85,13 +85,13 @@ class ChecksView(ListView[CheckRow]):
     """Fetches the history of the selected check once the cursor has stopped, and only while that history is shown."""
 
     def __init__(self, ctx: ConsoleContext) -> None:
-        columns = tuple(
-            replace(column, title="LAST 12H", cell=_uptime_cell, widths=(12, 24, 48), grows=(5, 6))
-            if column.key == "recent"
-            else column
-            for column in VIEW.columns
-        )
-        super().__init__(ctx, replace(VIEW, columns=columns))
+        columns = list(VIEW.columns)
+        for index, column in enumerate(columns):
+            if column.key == "recent":
+                columns[index] = replace(
+                    column, title="LAST 12H", cell=_uptime_cell, widths=(12, 24, 48), grows=(5, 6)
+                )
+        super().__init__(ctx, replace(VIEW, columns=tuple(columns)))
         self._history_panels = CheckHistoryPanels()
         self._dialog: CheckDialog | None = None
         self._selected: SelectedCheck | None = None

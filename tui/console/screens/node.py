@@ -330,16 +330,17 @@ class NodeView(ConsoleView):
 
     def label(self, action: Action) -> str:
         is_grid = self._document is None and self.row() is not None
-        if action.id == "engine" and self._document == node_page.ENGINE:
-            return "host"
-        if action.id == "open" and self.opens() is None:
-            return "details" if is_grid else ""
-        if action.id == "point_earlier":
-            return action.label if is_grid and self.grid.focused_name == OVERVIEW else ""
-        if action.id == "point_later" and self.row() is None:
-            return ""
-        if action.id == "point_later" and is_grid and self._usage.point is not None:
-            return "later"
+        match action.id:
+            case "engine" if self._document == node_page.ENGINE:
+                return "host"
+            case "open" if self.opens() is None:
+                return "details" if is_grid else ""
+            case "point_earlier":
+                return action.label if is_grid and self.grid.focused_name == OVERVIEW else ""
+            case "point_later" if self.row() is None:
+                return ""
+            case "point_later" if is_grid and self._usage.point is not None:
+                return "later"
         service = self.service()
         return super().label(action) if service is None else action_labels.of_service(action, service)
 

@@ -234,7 +234,7 @@ class TableBased(ConsoleView, Generic[T]):
             self.set_locator(self.table.locator.with_sort(self._first_order(column)))
 
     def _first_order(self, column: str) -> tuple[str, bool]:
-        """Returns the first direction for a column: largest figures, first words or worst states on top."""
+        """Returns a column's initial sort direction: largest numbers first, text from A to Z, or worst states first."""
         found = self.table.schema[column]
         return column, found.weight is None and found.kind in ("share", "number", "duration")
 

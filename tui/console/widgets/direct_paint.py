@@ -1,6 +1,6 @@
 """Writes changed lines straight to the terminal.
 
-At each change Textual cuts every line of the screen and renders the pieces again: with forty lines of new figures that
+At each change Textual cuts every line of the screen and renders the pieces again: with forty lines of new metrics that
 takes most of a frame. A widget that is fully visible and stays in place needs no cutting. Textual still draws new
 layouts and everything that a panel covers.
 """
