@@ -94,7 +94,7 @@ def _fall_back_to_host_home(home: Home) -> Home:
         return home
     from tui.client import attach
 
-    return agent_home if attach.given_client is None else home
+    return agent_home if attach.ssh_session_client is None else home
 
 
 def run_async(work: Coroutine[Any, Any, T]) -> T:

@@ -19,7 +19,7 @@ def mesh_choices(scope: Scope) -> list[str]:
     from tui.client import attach
     from tui.client.mesh_config import read_mesh_config
 
-    if scope.mesh is not None or scope.via is not None or attach.given_client is not None:
+    if scope.mesh is not None or scope.via is not None or attach.ssh_session_client is not None:
         return []
     meshes = read_mesh_config(scope.home).names
     return meshes if len(meshes) > 1 else []

@@ -85,7 +85,7 @@ async def attach_to_storage_host(scope: Scope) -> Client:
     from tui.client.mesh_dialer import MeshDialer
 
     client = await attach_in_mesh(scope)
-    if scope.via is not None or attach.given_client is not None:
+    if scope.via is not None or attach.ssh_session_client is not None:
         return client
     async with contextlib.AsyncExitStack() as cleanup:
         cleanup.push_async_callback(client.close)

@@ -117,7 +117,7 @@ def main() -> int:
 
     confine(request["private"], filter(None, [os.environ.get("SSH_AUTH_SOCK")]))
     agent_link = ParentAgentLink(control)
-    attach.given_client = agent_link.client
+    attach.ssh_session_client = agent_link.client
     return serve(request["words"] or "")
 
 
@@ -185,7 +185,7 @@ async def _console(scope: Scope, locator: str) -> int:
     from tui.console.app import QuarterdeckApp
     from tui.console.options import ConsoleOptions
 
-    assert attach.given_client is not None
+    assert attach.ssh_session_client is not None
     keys = await agent_keys()
     signer = LazySigner(scope.home, None)
     forwarding_hint = "connect with `ssh -A`, so that your ssh-agent can sign commands"
@@ -198,7 +198,7 @@ async def _console(scope: Scope, locator: str) -> int:
         rights=signer.rights if keys else None,
         signer="your forwarded ssh-agent" if keys else "",
     )
-    app = QuarterdeckApp(attach.given_client, signer.send, options)
+    app = QuarterdeckApp(attach.ssh_session_client, signer.send, options)
     status = await app.run_async()
     return status if isinstance(status, int) else app.return_code or 0
 

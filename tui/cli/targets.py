@@ -320,7 +320,7 @@ async def _find_candidates(
     client = await resolver.client_for_mesh(locator.mesh)
     named_mesh = locator.mesh or mesh
     meshes = await _meshes_to_search(client, verb, named_mesh, in_all_meshes=in_all_meshes)
-    response = await client.nodes_answer(named_mesh)
+    response = await client.nodes_response(named_mesh)
     rows = [row for row in map(decode_node, response["rows"]) if row.mesh in meshes and row.state]
     selectable = _selectable_rows(resolver, rows, locator, hosts_only)
 

@@ -53,7 +53,7 @@ RELAY_KEEPALIVE_S = 45.0
 GREETING_TIMEOUT_S = 4.0
 LOGIN_TIMEOUT_S = 10.0
 DIRECT_ROUTES_MAX = 128
-LOGINS_TRIED = 16
+SSH_ROUTES_MAX = 16
 NODE_LIST_TIMEOUT_S = 2.0
 
 
@@ -232,7 +232,7 @@ def _routes_to(hosts: Sequence[KnownHost]) -> list[Route]:
     """Returns a limited number of direct routes to the hosts, followed by their ssh routes."""
     direct = [Route(host, addr) for host in hosts for addr in host.addrs]
     over_ssh = [Route(host, None) for host in hosts if host.login and host.addr]
-    return direct[:DIRECT_ROUTES_MAX] + over_ssh[:LOGINS_TRIED]
+    return direct[:DIRECT_ROUTES_MAX] + over_ssh[:SSH_ROUTES_MAX]
 
 
 async def _open_route_or_relay(
@@ -267,7 +267,7 @@ def _record_failed_login(
                 failures[other] = error
 
 
-async def agent_runs(host: KnownHost) -> bool:
+async def is_agent_reachable_by_ssh(host: KnownHost) -> bool:
     """Returns True if the host's agent can be reached through the host's ssh login."""
     try:
         opened = await Route(host, None).open()

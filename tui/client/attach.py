@@ -14,9 +14,9 @@ from agent.process.home import Home, RunEntry
 from discovery.errors import LocalError, QuarterdeckError, Refused, Unreachable
 from discovery.identity import id_text, node_id
 from discovery.member import Addr
-from tui.client.attach_meshes import across_meshes, attach_configured, switch_to_mesh, wait_for_meshes
+from tui.client.attach_meshes import as_multi_mesh, attach_configured, switch_to_mesh, wait_for_meshes
 from tui.client.client import Client, PrintLine
-from tui.client.connect import LOCAL_TIMEOUT_S, attach_outside
+from tui.client.connect import LOCAL_TIMEOUT_S, attach_address
 from tui.client.mesh_agent import attach_agent, first_local_agent, start_command
 from tui.client.mesh_config import MeshConfig, local_agents, meshes_with_hosts
 from tui.client.mesh_dialer import MeshDialer
@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 
 BEHIND_NAT = "it is behind NAT; from outside its network, omit --via so that another host relays the command"
 HEX_ID = re.compile(r"[0-9a-f]{1,16}")
-given_client: Callable[[], Awaitable[Client]] | None = None
+ssh_session_client: Callable[[], Awaitable[Client]] | None = None
 """If set, `attach` uses this function instead of selecting an agent.
 
 `tui.cli.ssh_session` sets it, because a session that an agent serves over ssh may only talk to that agent.
@@ -52,9 +52,9 @@ async def attach(
     `print_line`, unless `quiet` is set. Raises Unreachable if no suitable agent responds, and Refused `unknown` or
     `ambiguous` for a bad `via`.
     """
-    if given_client is not None:
+    if ssh_session_client is not None:
         logger.debug("using the agent that serves this ssh session")
-        return await given_client()
+        return await ssh_session_client()
     attach_once = partial(_attach, home, via, mesh, operator_key, host, print_line)
     if host is not None:
         return await attach_once()
@@ -92,7 +92,7 @@ async def _attach(
     print_line: PrintLine,
 ) -> Client:
     if host is not None:
-        return await attach_outside(home, parse_address(home, host), operator_key, print_line)
+        return await attach_address(home, parse_address(home, host), operator_key, print_line)
     if via is None:
         return await _attach_meshes(home, mesh, operator_key, print_line)
     return await _attach_via(home, via, operator_key, print_line)
@@ -113,7 +113,7 @@ async def _attach_via(home: Home, via: str, operator_key: Path | None, print_lin
             home, chosen, operator_key, print_line, lambda: f"{via}: no response within {LOCAL_TIMEOUT_S:g} s"
         )
     if looks_like_address(via):
-        return await attach_outside(home, parse_address(home, via), operator_key, print_line)
+        return await attach_address(home, parse_address(home, via), operator_key, print_line)
     client = await _attach_known_host(home, via, operator_key, print_line)
     if client is not None:
         return client
@@ -136,11 +136,11 @@ async def _attach_meshes(
     config = dialer.read_config()
     logger.debug("meshes with a local agent: %s; with known hosts: %s", config.local, config.deployed)
     if mesh is not None:
-        client = across_meshes(await attach_agent(home, mesh, operator_key, print_line), dialer)
+        client = as_multi_mesh(await attach_agent(home, mesh, operator_key, print_line), dialer)
     elif config.deployed or config.forgotten:
         client = await attach_configured(dialer, config)
     else:
-        client = across_meshes(await attach_agent(home, None, operator_key, print_line), dialer, config)
+        client = as_multi_mesh(await attach_agent(home, None, operator_key, print_line), dialer, config)
 
     async with contextlib.AsyncExitStack() as on_failure:
         on_failure.push_async_callback(client.close)
@@ -268,7 +268,7 @@ async def _attach_resolved_node(
         advice = BEHIND_NAT if known_host.behind_nat else ""
         return await attach_any(home, [known_host], operator_key, advice=advice)
 
-    client = await attach_outside(home, parse_address(home, row.addr), operator_key, print_line)
+    client = await attach_address(home, parse_address(home, row.addr), operator_key, print_line)
     host_key = client.link.login.pub
     if host_key is None or id_text(node_id(host_key)) != row.id:
         await client.close()

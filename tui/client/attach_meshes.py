@@ -14,7 +14,7 @@ from tui.client.mesh_config import MeshConfig
 from tui.client.mesh_connections import MeshConnections
 from tui.client.mesh_dialer import MeshDialer
 from tui.client.multi_mesh import MultiMeshClient
-from tui.client.silent_mesh import NO_RESPONSE, unless_silent
+from tui.client.silent_mesh import NO_RESPONSE, await_unless_mesh_down
 
 logger = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ Long, because a slow ssh login must not be reported as an outage.
 """
 
 
-class NoMeshAnswers(Unreachable):
+class MeshesUnreachable(Unreachable):
     """Raised when none of several meshes can be reached. `errors` has the cause for each."""
 
     def __init__(self, errors: Mapping[str, QuarterdeckError]) -> None:
@@ -36,7 +36,7 @@ class NoMeshAnswers(Unreachable):
         self.errors = dict(errors)
 
 
-def across_meshes(client: Client, dialer: MeshDialer, config: MeshConfig | None = None) -> MultiMeshClient:
+def as_multi_mesh(client: Client, dialer: MeshDialer, config: MeshConfig | None = None) -> MultiMeshClient:
     """Wraps the client of a single agent in a MultiMeshClient, which logs in to other meshes on demand."""
     if isinstance(client, MultiMeshClient):
         return client
@@ -74,7 +74,7 @@ async def attach_configured(
 
 def _combine_errors(errors: Mapping[str, QuarterdeckError]) -> QuarterdeckError:
     if len(errors) > 1 and any(isinstance(error, Unreachable) for error in errors.values()):
-        return NoMeshAnswers(errors)
+        return MeshesUnreachable(errors)
     return next(iter(errors.values()))
 
 
@@ -95,7 +95,7 @@ async def _wait_for_mesh(client: MultiMeshClient, mesh: str) -> None:
         return
     attempt = connections.start(mesh)
     with log_and_ignore(logger, "waiting for a mesh", Unreachable):
-        await unless_silent(connections, mesh, _wait_for_attempt(client, mesh, attempt))
+        await await_unless_mesh_down(connections, mesh, _wait_for_attempt(client, mesh, attempt))
     if not attempt.done():
         attempt.cancel()
         connections.fail(mesh, Unreachable(NO_RESPONSE))

@@ -176,13 +176,13 @@ class Client:
         except Refused as error:
             raise with_upgrade_advice(error, self.name, error.code) from None
 
-    async def nodes_answer(self, mesh: str | None = None) -> NodesResponse:
+    async def nodes_response(self, mesh: str | None = None) -> NodesResponse:
         """Returns the node list. Raises Refused `unknown_mesh` if the agent doesn't know `mesh`."""
         parts = await self.parts(NODES, NodesRequest(mesh=mesh))
         return {**parts[-1], "rows": [row for part in parts for row in _rows(part.get("rows"))]}
 
     async def nodes(self, mesh: str | None = None) -> list[ListedNode]:
-        response = await self.nodes_answer(mesh)
+        response = await self.nodes_response(mesh)
         return [decode_node(row) for row in response["rows"]]
 
     async def node(self, node: str) -> NodePage:

@@ -50,7 +50,7 @@ async def attach_entry(
     return await _open(entry.host_port, keys, user, pub, timeout_s or LOCAL_TIMEOUT_S, entry)
 
 
-async def attach_outside(
+async def attach_address(
     home: Home,
     addr: Addr,
     operator_key: Path | None = None,

@@ -172,7 +172,7 @@ async def find_route(
     Raises Refused if the operator's role forbids a shell, or with the code `no_sshd`, `old_build` or `visitor`.
     Raises Unreachable if neither route works.
     """
-    if attach.given_client is not None:
+    if attach.ssh_session_client is not None:
         raise Refused("visitor", "not available over ssh; connect to that host with your own ssh")
     known_host = KnownHosts(home).with_id(row.id)
     login = known_host.login if known_host else None
@@ -227,7 +227,7 @@ async def _choose_route(
     logger.debug("shell on %s: no direct connection; tunnelling through the mesh", name)
     is_known_agent = client.entry is not None or KnownHosts(home).with_id(client.id) is not None
     via = client.id if is_known_agent else addr_text(client.link.addr)
-    proxy = through_mesh(node, ("--via", via), home, operator_key)
+    proxy = mesh_tunnel_options(node, ("--via", via), home, operator_key)
     return SshRoute(name, "mesh", (*proxy, "CanonicalizeHostname=no", *pin.options))
 
 
@@ -263,7 +263,7 @@ async def _direct_route(
     return SshRoute(name, "direct", options, host_key_error)
 
 
-async def stream_to(client: Client, node: str) -> Tunnel:
+async def open_sshd_tunnel(client: Client, node: str) -> Tunnel:
     """Opens a tunnel through the mesh to the sshd of a node's host. Raises Refused or Unreachable."""
     try:
         return await client.link.tunnel(CONNECT, TargetRequest(target=node), CONNECT_TIMEOUT_S)
@@ -379,7 +379,9 @@ def _has_terminal() -> bool:
     return True
 
 
-def through_mesh(node: str, agent: Sequence[str], home: Home, operator_key: Path | None) -> tuple[str, ...]:
+def mesh_tunnel_options(
+    node: str, agent: Sequence[str], home: Home, operator_key: Path | None
+) -> tuple[str, ...]:
     """Returns the ssh options that tunnel to a node's host, with `qd connect` as ProxyCommand.
 
     `agent` has the `qd` flags that select the agent at which the tunnel starts.

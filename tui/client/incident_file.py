@@ -126,7 +126,7 @@ def _gunzip(path: Path, packed: bytes) -> bytes:
     return data
 
 
-def knows_key(home: Home, fingerprint: str) -> bool:
+def is_known_operator_key(home: Home, fingerprint: str) -> bool:
     """Returns True if `fingerprint` belongs to this machine's operator key, or to a key in a locally stored list of
     operators."""
     files = [home.operators_file, *(home.mesh_genesis_file(mesh) for mesh in home.meshes())]

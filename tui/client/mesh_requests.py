@@ -44,7 +44,7 @@ class MeshResponses(Generic[T]):
         return missing
 
 
-async def ask_meshes(
+async def request_from_meshes(
     meshes: Iterable[str],
     request: Callable[[str], Awaitable[T]],
     on_partial: Callable[[MeshResponses[T]], None] | None = None,

@@ -39,8 +39,8 @@ from tui.client.client import CALL_TIMEOUT_S, Client
 from tui.client.mesh_config import MeshConfig
 from tui.client.mesh_connections import MeshConnections, is_denied
 from tui.client.mesh_failure import describe_failure
-from tui.client.mesh_requests import MeshResponses, ask_meshes, merge_streams
-from tui.client.silent_mesh import unless_silent
+from tui.client.mesh_requests import MeshResponses, merge_streams, request_from_meshes
+from tui.client.silent_mesh import await_unless_mesh_down
 from tui.client.watch_streams import WatchStreams
 from tui.model.fleet.merged_frames import FrameMerger
 from tui.model.fleet.merged_rows import MeshFailure, is_own_event, merge_mesh_rows, merge_node_rows
@@ -294,7 +294,7 @@ class MultiMeshClient(Client):
         async def request_from(mesh: str) -> T:
             return await request(await self.in_mesh(mesh))
 
-        responses = await ask_meshes(self.followed, request_from)
+        responses = await request_from_meshes(self.followed, request_from)
         self._raise_lost_link(responses)
         return responses
 
@@ -407,9 +407,9 @@ class MultiMeshClient(Client):
 
         async def search_in(mesh: str) -> AsyncGenerator[SearchResponse, None]:
             try:
-                client = await unless_silent(self.connections, mesh, self._client_for(mesh))
+                client = await await_unless_mesh_down(self.connections, mesh, self._client_for(mesh))
                 async with contextlib.aclosing(client._search({**request, "mesh": mesh})) as parts:
-                    while part := await unless_silent(self.connections, mesh, anext(parts, None)):
+                    while part := await await_unless_mesh_down(self.connections, mesh, anext(parts, None)):
                         waiting[mesh] = part["waiting"]
                         yield part
             except QuarterdeckError as error:
@@ -433,9 +433,11 @@ class MultiMeshClient(Client):
         if mesh is not None or not await self._spans_meshes():
             return await super().past(from_ms, to_ms, now_ms, mesh)
         meshes = await self._covered_meshes()
-        responses = await ask_meshes(
+        responses = await request_from_meshes(
             meshes,
-            lambda each: unless_silent(self.connections, each, self.past(from_ms, to_ms, now_ms, each)),
+            lambda each: await_unless_mesh_down(
+                self.connections, each, self.past(from_ms, to_ms, now_ms, each)
+            ),
         )
         return self._join_past(list(responses.results.values()), responses.missing())
 
@@ -452,7 +454,7 @@ class MultiMeshClient(Client):
         can_be_forwarded = spec.other_meshes is not None
 
         async def fetch_from(mesh: str) -> Listing[R]:
-            return await unless_silent(self.connections, mesh, connect_and_fetch(mesh))
+            return await await_unless_mesh_down(self.connections, mesh, connect_and_fetch(mesh))
 
         async def connect_and_fetch(mesh: str) -> Listing[R]:
             client = await (self._client_for(mesh) if can_be_forwarded else self.in_mesh(mesh))
@@ -474,7 +476,7 @@ class MultiMeshClient(Client):
             meshes = await self._covered_meshes()
         else:
             meshes = await self.mesh_names()
-        responses = await ask_meshes(meshes, fetch_from, show)
+        responses = await request_from_meshes(meshes, fetch_from, show)
         self._raise_lost_link(responses)
         return _join_listings(responses)
 

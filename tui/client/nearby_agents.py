@@ -21,7 +21,7 @@ from discovery.identity import id_text, node_id
 from discovery.member import Addr, addr_text
 from tui.client.any_host import NoHostAnswers, Relay, attach_any
 from tui.client.client import Client, PrintLine
-from tui.client.connect import LOCAL_TIMEOUT_S, attach_outside
+from tui.client.connect import LOCAL_TIMEOUT_S, attach_address
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHost, KnownHosts
 from tui.keys.signers import login_keys
@@ -142,7 +142,7 @@ async def _try_announced(
     Returns None unless the agent there has the id `node` and belongs to a `wanted` mesh.
     """
     try:
-        client = await attach_outside(home, addr, operator_key, print_line, LOCAL_TIMEOUT_S)
+        client = await attach_address(home, addr, operator_key, print_line, LOCAL_TIMEOUT_S)
     except QuarterdeckError as error:
         logger.debug("announced agent %s: skipped: %s", node, error)
         return None

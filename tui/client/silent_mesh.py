@@ -28,7 +28,7 @@ OVERDUE_MS = 4_000
 POLL_S = 0.5
 
 
-async def unless_silent(connections: MeshConnections, mesh: str, request: Awaitable[T]) -> T:
+async def await_unless_mesh_down(connections: MeshConnections, mesh: str, request: Awaitable[T]) -> T:
     """Awaits a request to `mesh`. Cancels the request and raises Unreachable as soon as the mesh appears to be down."""
     if connections.get(mesh) is not None:
         return await request

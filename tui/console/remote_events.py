@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from agent.core.api.events import OTHERS_EVENTS, Event, OthersEventsRequest
 from agent.core.formatting import finite_number
 from discovery.errors import Refused
-from tui.client.mesh_requests import ask_meshes
+from tui.client.mesh_requests import request_from_meshes
 from tui.model.fleet.merged_rows import is_own_event
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ class EventCursors:
             events, self._after[agent] = await others_events(agent, self._after[agent])
             return [event for event in events if is_own_event(event, mesh, list(agents))]
 
-        responses = await ask_meshes(agents, read_mesh)
+        responses = await request_from_meshes(agents, read_mesh)
         return [event for events in responses.results.values() for event in events]
 
     async def read_known(self, client: Client) -> list[Event]:

@@ -118,7 +118,7 @@ def save_for_rebuild(
     a key can revoke itself.
     """
     # The console over ssh runs on a host, and must not write there.
-    if attach.given_client is not None or mesh not in home.meshes():
+    if attach.ssh_session_client is not None or mesh not in home.meshes():
         return
     signer_keys = set(fingerprints_of(blob_of(signer.line))) - {key.fingerprint}
     admins = [
@@ -176,7 +176,7 @@ async def access_in_other_meshes(
 
     A mesh that can't be queried is reported as possible access.
     """
-    if attach.given_client is not None:
+    if attach.ssh_session_client is not None:
         return []
     access = []
     for other in sorted({*read_mesh_config(scope.home).names, *scope.home.meshes()} - {mesh}):

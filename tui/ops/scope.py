@@ -96,16 +96,16 @@ class Scope:
 
         With `quiet`, unreachable meshes are left for the caller to report.
         """
-        from tui.client.attach import attach, given_client
-        from tui.client.attach_meshes import across_meshes
+        from tui.client.attach import attach, ssh_session_client
+        from tui.client.attach_meshes import as_multi_mesh
         from tui.client.mesh_dialer import MeshDialer
 
         client = await attach(
             self.home, self.via, self.mesh, self.operator_key, print_line=print_notice, quiet=quiet
         )
-        meshes = across_meshes(client, MeshDialer(self.home, self.operator_key, print_notice))
+        meshes = as_multi_mesh(client, MeshDialer(self.home, self.operator_key, print_notice))
         # A session over ssh must not use the keys of the host that it runs on.
-        meshes.connections.is_frozen = given_client is not None
+        meshes.connections.is_frozen = ssh_session_client is not None
         return meshes
 
 

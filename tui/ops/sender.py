@@ -29,7 +29,7 @@ from tui.client.all_nodes import resolve_missing
 from tui.client.attach import attach
 from tui.client.client import Client, PrintLine
 from tui.client.connect import attach_entry
-from tui.client.mesh_requests import ask_meshes
+from tui.client.mesh_requests import request_from_meshes
 from tui.keys.known_hosts import KnownHosts
 from tui.keys.signers import (
     Challenger,
@@ -357,7 +357,7 @@ class TargetResolver:
 
     def _wrong_mesh_error(self, name: str) -> Refused | None:
         """Returns the error for a known host that isn't in the mesh of `--mesh`."""
-        if attach_module.given_client is not None:
+        if attach_module.ssh_session_client is not None:
             return None
         for host in KnownHosts(self.home).all():
             if host.name == name and host.mesh != self._mesh:
@@ -429,7 +429,7 @@ class TargetResolver:
 
         That happens when the local node is cut off from its mesh.
         """
-        if primary.entry is not None or attach_module.given_client is not None:
+        if primary.entry is not None or attach_module.ssh_session_client is not None:
             return None
         for entry in self.home.running():
             if text in (entry.name, entry.id) and self._mesh in (None, entry.mesh):
@@ -475,7 +475,7 @@ class TargetResolver:
             meshes = [
                 mesh for mesh in dict.fromkeys([*await client.mesh_names(), *hidden]) if mesh not in connected
             ]
-            return list((await ask_meshes(meshes, client.in_mesh)).results.values())
+            return list((await request_from_meshes(meshes, client.in_mesh)).results.values())
         except QuarterdeckError as error:
             logger.debug("connecting to the other meshes failed: %s", type(error).__name__)
             return []

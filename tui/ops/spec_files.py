@@ -55,7 +55,7 @@ def save_copy(home: Home | None, mesh: str, text: str) -> str:
     """Saves an applied spec in the configuration folder. Returns a warning if that fails, else an empty string."""
     from tui.client import attach
 
-    if home is None or attach.given_client is not None:
+    if home is None or attach.ssh_session_client is not None:
         logger.debug("no copy of the spec: this session has no configuration folder")
         return ""
     path = home.config / "specs" / f"{mesh}.toml"

@@ -14,7 +14,7 @@ from discovery.identity import Identity
 from discovery.sshkey import pub_fingerprint
 from tests.tui.fake_agent import CannedAgent, client_line, home_with_meshes
 from tui.client.attach import attach, parse_address, select_agents
-from tui.client.connect import attach_outside
+from tui.client.connect import attach_address
 from tui.keys.known_agents import KnownAgents
 from tui.keys.signers import login_keys
 
@@ -154,5 +154,5 @@ def test_late_touch_of_the_security_key_still_logs_in(home: Home, monkeypatch: p
 
 
 async def attached(home: Home, addr: Any, **more: Any) -> Any:
-    async with await attach_outside(home, addr, **more) as client:
+    async with await attach_address(home, addr, **more) as client:
         return client.id

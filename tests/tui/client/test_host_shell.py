@@ -152,7 +152,7 @@ def test_operator_without_rights_gets_no_route(home: Home, sshd: Sshd) -> None:
 
 
 def test_ssh_console_gets_no_shell_on_hosts(home: Home, sshd: Sshd, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tui.client.attach.given_client", object())
+    monkeypatch.setattr("tui.client.attach.ssh_session_client", object())
     with pytest.raises(Refused) as error:
         route_to_host(home, (sshd.key, sshd.port))
     assert error.value.code == "visitor"

@@ -91,8 +91,8 @@ def test_file_is_read_as_it_was_signed_and_only_its_own_home_knows_the_key(
     written(home, file := tmp_path / "a.incident")
     found = incident_file.read(file)
     assert found.incident == INCIDENT and found.signer is not None
-    assert incident_file.knows_key(home, found.signer.fingerprint)
-    assert not incident_file.knows_key(Home.open(tmp_path / "other"), found.signer.fingerprint)
+    assert incident_file.is_known_operator_key(home, found.signer.fingerprint)
+    assert not incident_file.is_known_operator_key(Home.open(tmp_path / "other"), found.signer.fingerprint)
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 from agent.core.lists.listing import PENDING, Listing
 from agent.views.registry import LIST_VIEWS
 from discovery.errors import Refused, Unreachable
-from tui.client.mesh_requests import ask_meshes, merge_streams
+from tui.client.mesh_requests import merge_streams, request_from_meshes
 
 
 def test_results_are_shown_while_another_mesh_hangs():
@@ -25,7 +25,7 @@ def test_results_are_shown_while_another_mesh_hangs():
         shown.append((partial.results, partial.pending))
         released.set()
 
-    responses = asyncio.run(ask_meshes(["slow", "fast"], request, show))
+    responses = asyncio.run(request_from_meshes(["slow", "fast"], request, show))
     assert shown == [({"fast": "FAST"}, ["slow"])]
     assert responses.results == {"slow": "SLOW", "fast": "FAST"}
 
@@ -37,10 +37,10 @@ def test_failed_meshes_are_named_and_only_a_failure_of_all_raises():
         if mesh in errors:
             raise errors[mesh]
 
-    missing = asyncio.run(ask_meshes(["lab", *errors], request)).missing()
+    missing = asyncio.run(request_from_meshes(["lab", *errors], request)).missing()
     assert missing.lines() == ["no response from mesh dark", "mesh strict refused: needs operate (role)"]
     with pytest.raises(Unreachable, match="off"):
-        asyncio.run(ask_meshes(errors, request))
+        asyncio.run(request_from_meshes(errors, request))
 
 
 def test_partial_listing_keeps_the_rows_of_pending_meshes():

@@ -16,7 +16,7 @@ from agent.views.registry import VIEWS, parse_locator
 from discovery.errors import Refused, Unreachable
 from tests.tui.console.console_fixture import NORMAL, WIDE, console
 from tests.tui.console.fake_client import FakeClient, audit, chain, chains, first_frame, op, row
-from tui.client.attach_meshes import across_meshes
+from tui.client.attach_meshes import as_multi_mesh
 from tui.console import fleet_poll
 from tui.model.ops.blast_radius import forecast
 
@@ -317,7 +317,7 @@ def across(dialer: FakeDialer, first: FakeClient | None = None) -> list[Any]:
     directory = [{"mesh": "alpha"}, *({"mesh": mesh, "listed": True} for mesh in ("beta", "gamma"))]
     first = first or FakeClient()
     first.put({**first_frame(), "meshes": directory})
-    client = across_meshes(first, dialer)
+    client = as_multi_mesh(first, dialer)
     client.follows_directory = True
     return [client]
 

@@ -12,7 +12,7 @@ from agent.views.audit import AUDIT_VIEW, AuditHistory, merge_histories
 from agent.views.logs import sources_locator
 from agent.views.node_row import NodeRow
 from agent.views.spans import Line
-from tui.client.mesh_requests import MeshResponses, ask_meshes
+from tui.client.mesh_requests import MeshResponses, request_from_meshes
 from tui.console.context import ConsoleContext
 from tui.console.keymap import Action
 from tui.console.messages import OpenAppliedSpec, OpenView
@@ -40,7 +40,7 @@ class AuditView(ListView[audit.AuditRow]):
         """Fetches the new records of each mesh, and returns them with the known ones."""
         mesh = self._mesh()
         self._meshes = [mesh] if mesh is not None else await client.mesh_names()
-        responses = await ask_meshes(
+        responses = await request_from_meshes(
             self._meshes,
             partial(self._fetch_history, client),
             lambda early: self.poll.show_partial(self._merge(early)),

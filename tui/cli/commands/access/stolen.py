@@ -140,7 +140,7 @@ def _ask_for_keys(host: str, guessed: Collection[str], keys: Sequence[ListedOper
 
 async def _open_session(scope: Scope, command: str, stolen_names: Collection[str] = ()) -> LockOutSession:
     """Returns a session whose signer is an admin of the mesh."""
-    if attach.given_client is not None:
+    if attach.ssh_session_client is not None:
         raise Fail(
             USAGE, f"{command}: --stolen stores keys, so it doesn't work over ssh; run it on your own machine"
         )

@@ -233,10 +233,10 @@ def _verbose_log_in_file(path: Path) -> Iterator[None]:
 
 async def _connect_across(scope: Scope, connect: Connect) -> Client:
     """Returns the console's client, which also connects to each discovered mesh that accepts the operator's key."""
-    from tui.client.attach_meshes import across_meshes
+    from tui.client.attach_meshes import as_multi_mesh
     from tui.client.mesh_dialer import MeshDialer
 
-    client = across_meshes(await connect(), MeshDialer(scope.home, scope.operator_key))
+    client = as_multi_mesh(await connect(), MeshDialer(scope.home, scope.operator_key))
     client.follows_directory = True
     return client
 

@@ -80,7 +80,7 @@ async def read_audit(
 
     Without `mesh`, reads all meshes. Scripts and exports read only one mesh, as in 0.5.0.
     """
-    from tui.client.mesh_requests import ask_meshes
+    from tui.client.mesh_requests import request_from_meshes
 
     meshes = await client.mesh_names()
     covers_several = mesh is None and len(meshes) != 1
@@ -89,7 +89,7 @@ async def read_audit(
             report_omitted_meshes(scope, client.mesh)
         log = await client.audit(mesh, with_bytes=with_bytes)
         return log["rows"], Listing.join(log)
-    responses = await ask_meshes(meshes, client.audit)
+    responses = await request_from_meshes(meshes, client.audit)
     gaps = Listing.join(*responses.results.values(), Listing(missing=responses.missing()))
     rows: list[AuditRecord] = []
     for name, log in responses.results.items():

@@ -29,7 +29,7 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused
 from discovery.rpc import Empty
 from tui.cli.follow import fleet_events
-from tui.client.mesh_requests import ask_meshes
+from tui.client.mesh_requests import request_from_meshes
 from tui.model.fleet.incident import Incident, ServiceLog, reported_logs
 from tui.model.secrets import document_masker, secrets_of
 from tui.ops.spec_history import read_history
@@ -79,7 +79,7 @@ class IncidentCollector:
     async def collect(self) -> Incident:
         """Returns the incident with secrets redacted. Raises Refused (`role`) if the key may not list processes."""
         client = self._client
-        self._agents = (await ask_meshes(await client.mesh_names(), client.in_mesh)).results
+        self._agents = (await request_from_meshes(await client.mesh_names(), client.in_mesh)).results
         client.connections.is_frozen = True  # a later connection would not mask secrets
         await self._mask_stored_secrets()
 

@@ -128,9 +128,9 @@ def open_(scope: Scope, file: Path) -> int:
 
 
 def _is_verified(scope: Scope, signed: SignedIncident) -> bool:
-    from tui.client.incident_file import knows_key
+    from tui.client.incident_file import is_known_operator_key
 
-    return signed.signer is not None and knows_key(scope.home, signed.signer.fingerprint)
+    return signed.signer is not None and is_known_operator_key(scope.home, signed.signer.fingerprint)
 
 
 def _signature_line(file: Path, signed: SignedIncident, verified: bool) -> str:

@@ -96,7 +96,7 @@ def _is_configured(scope: Scope, name: str) -> bool:
     from tui.client import attach
     from tui.keys.known_hosts import KnownHosts
 
-    return attach.given_client is None and name in KnownHosts(scope.home).meshes()
+    return attach.ssh_session_client is None and name in KnownHosts(scope.home).meshes()
 
 
 def _is_known_locally(scope: Scope, name: str) -> bool:
@@ -106,9 +106,9 @@ def _is_known_locally(scope: Scope, name: str) -> bool:
 
 async def _forget(scope: Scope, name: str) -> list[OpResult]:
     """Sends `forget_mesh` to each mesh that may monitor the mesh `name`, and returns the results."""
-    from tui.client.attach_meshes import NoMeshAnswers
+    from tui.client.attach_meshes import MeshesUnreachable
     from tui.client.mesh_config import read_mesh_config
-    from tui.client.mesh_requests import ask_meshes
+    from tui.client.mesh_requests import request_from_meshes
 
     try:
         client = await scope.attach_across(quiet=True)
@@ -118,13 +118,13 @@ async def _forget(scope: Scope, name: str) -> list[OpResult]:
         logger.debug("no agent responds; forgetting mesh %s only on this machine", name)
         _confirm(scope, name)
         watchers = [scope.mesh] if scope.mesh is not None else read_mesh_config(scope.home).names
-        errors = outage.errors if isinstance(outage, NoMeshAnswers) else {}
+        errors = outage.errors if isinstance(outage, MeshesUnreachable) else {}
         return [_unsent_result(name, mesh, errors.get(mesh, outage)) for mesh in watchers if mesh != name]
     async with client:
         watchers = await _watchers(scope, client, name)
         _confirm(scope, name)
         await scope.signer()  # Prompt for a passphrase once, before the parallel requests.
-        responses = await ask_meshes(watchers, lambda mesh: _forget_in(scope, client, mesh, name))
+        responses = await request_from_meshes(watchers, lambda mesh: _forget_in(scope, client, mesh, name))
     return [result for results in responses.results.values() for result in results]
 
 

@@ -146,14 +146,14 @@ def _outage_frame(scope: Scope, error: Unreachable) -> WatchFrame:
     Raises `error` instead with `--via` or on a machine with a single mesh, where scripts expect exit status 3, and if
     no deployed mesh is unreachable.
     """
-    from tui.client.attach_meshes import NoMeshAnswers
+    from tui.client.attach_meshes import MeshesUnreachable
     from tui.client.mesh_dialer import MeshDialer
     from tui.client.mesh_failure import describe_failure
     from tui.model.fleet.merged_rows import merge_mesh_rows, merge_node_rows
 
     dialer = MeshDialer(scope.home, scope.operator_key)
     config = dialer.read_config()
-    errors = error.errors if isinstance(error, NoMeshAnswers) else {scope.mesh or "": error}
+    errors = error.errors if isinstance(error, MeshesUnreachable) else {scope.mesh or "": error}
     is_site_down = any(
         mesh in config.deployed and isinstance(each, Unreachable) for mesh, each in errors.items()
     )

@@ -164,11 +164,11 @@ def connect(scope: Scope, node: str) -> None:
 
 
 async def _connect(scope: Scope, text: str) -> None:
-    from tui.client.host_shell import stream_to
+    from tui.client.host_shell import open_sshd_tunnel
 
     async with scope.resolver() as resolver:
         target = await resolver.via_own_mesh(await resolver.resolve(text))
-        tunnel = await stream_to(target.client, target.id)
+        tunnel = await open_sshd_tunnel(target.client, target.id)
         try:
             await _forward_stdio(tunnel)
         except Unreachable as error:

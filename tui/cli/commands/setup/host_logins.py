@@ -66,7 +66,7 @@ def _proxy_options(scope: Scope, host_argument: str) -> tuple[str, ...]:
 
     Returns no options unless the argument names exactly one known host, whose mesh has another host to relay.
     """
-    from tui.client.host_shell import through_mesh
+    from tui.client.host_shell import mesh_tunnel_options
     from tui.keys.known_hosts import KnownHosts
 
     known_hosts = [
@@ -80,7 +80,7 @@ def _proxy_options(scope: Scope, host_argument: str) -> tuple[str, ...]:
     (target,) = matches
     if sum(host.mesh == target.mesh for host in known_hosts) < 2:
         return ()
-    proxy = through_mesh(target.id, ("--mesh", target.mesh), scope.home, scope.operator_key)
+    proxy = mesh_tunnel_options(target.id, ("--mesh", target.mesh), scope.home, scope.operator_key)
     return (*proxy, f"ConnectTimeout={PROXY_TIMEOUT_S}")
 
 

@@ -14,7 +14,7 @@ from tui.cli.common import is_terminal, print_json, print_text, run_async, scope
 from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, read_list
 from tui.cli.row_selection import ListArguments, RowSelection, whole_mesh
-from tui.client.mesh_requests import ask_meshes
+from tui.client.mesh_requests import request_from_meshes
 from tui.client.reconnect import retry_on_lost_link
 from tui.ops.find_by_id import ids_like
 from tui.ops.scope import Scope, print_notice
@@ -93,7 +93,7 @@ async def _history_with(scope: Scope, client: Client, name: str) -> SpecHistory:
     async def read(mesh: str) -> SpecHistory:
         return await read_history(await client.in_mesh(mesh), mesh)
 
-    histories = list((await ask_meshes(meshes, read)).results.values())
+    histories = list((await request_from_meshes(meshes, read)).results.values())
     matching = (each for each in histories if ids_like(name, (spec.id for spec in each.specs)))
     return next(matching, histories[0])
 
