@@ -222,8 +222,10 @@ class UdpMux:
                 # this error belongs to an earlier datagram; the present one is still unsent
                 self._read_errors_soon(sock)
             except OSError as error:
-                logger.debug("sending to %s failed: errno %s", addr, error.errno)
-                self.counters[f"send_{errno.errorcode.get(error.errno or 0, 'error').lower()}"] += 1
+                counter = f"send_{errno.errorcode.get(error.errno or 0, 'error').lower()}"
+                if not self.counters[counter]:  # An unroutable address fails again at every probe.
+                    logger.debug("sending to %s failed: errno %s", addr, error.errno)
+                self.counters[counter] += 1
                 self._read_errors_soon(sock)
                 return
 
@@ -252,7 +254,9 @@ class UdpMux:
                 self._on_incompatible(addr, error.theirs, error.ours)
             except SealError as error:
                 if not (isinstance(error, UnknownKey | Forged) and self.is_expected(packet)):
-                    logger.debug("dropped a datagram from %s: %s", addr, error.code)
+                    # Anyone can send datagrams, so only the first of each kind is logged.
+                    if not self.counters[error.code]:
+                        logger.debug("dropped a datagram from %s: %s", addr, error.code)
                     self.counters[error.code] += 1
             else:
                 pool.receive(body, sender, addr, now)
