@@ -95,7 +95,7 @@ def test_every_field_of_a_record_has_its_room_reserved_or_may_be_left_out() -> N
     limits = {field.name: field.type for field in msgspec.inspect.type_info(Record).fields}  # type: ignore[union-attr]
     named = FIXED | LONGEST_VALUES.keys() | set(DROPPABLE) | {"reason", "causes"}
     assert limits.keys() - named == set(), (
-        "add it to FIXED, or to LONGEST or DROPPABLE in discovery/member.py"
+        "add it to FIXED, or to LONGEST_VALUES or DROPPABLE in discovery/member.py"
     )
     assert named - limits.keys() == set()
     for name, longest in LONGEST_VALUES.items():

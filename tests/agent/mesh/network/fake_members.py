@@ -86,7 +86,7 @@ class FakeMesh:
                 self.pool.flush()
                 await asyncio.sleep(0)
         for member in self.members:  # all have met long ago
-            self.swim.view.timers.cancel(("meet", member.key.id))
+            self.swim.view.timers.cancel(("first_probe", member.key.id))
         self.swim.view.synced = True
         self.pool.flush()
 
