@@ -104,12 +104,12 @@ class GossipPool:
         try:
             while effects := self.swim.drain():
                 for effect in effects:
-                    self._carry_out(effect)
+                    self._apply_effect(effect)
         finally:
             self._flushing = False
         self._schedule_wake()
 
-    def _carry_out(self, effect: Effect) -> None:
+    def _apply_effect(self, effect: Effect) -> None:
         match effect:
             case Send(addr=addr, body=body):
                 self.port.send(self._sealer.seal(body, self.opener.key_for(addr)), addr)

@@ -138,7 +138,7 @@ class FileWrite:
             raise self._refusal(error.code, DISK_FULL) from error
         self._is_receiving = False
         try:
-            await call_on_path(self.requested_path, self._move_into_place, limit_s=self._timeout_s)
+            await call_on_path(self.requested_path, self._move_into_place, timeout_s=self._timeout_s)
         except OSError as error:
             raise Refused("disk", str(error.strerror)) from error
 
@@ -154,7 +154,7 @@ class FileWrite:
 
     async def _run_disk_call(self, work: Callable[[], None]) -> None:
         try:
-            await call_on_path(self.requested_path, work, limit_s=self._timeout_s)
+            await call_on_path(self.requested_path, work, timeout_s=self._timeout_s)
         except OSError as error:
             raise Refused("disk", "its disk does not respond; check its mount") from error
 

@@ -160,16 +160,16 @@ class RemoteCommand:
         try:
             await call_on_path(argv[0], program.look_up)
             await write_in_order(_create_folder, folder, record)
-            request = monitor.request(list(program.words))
+            request = monitor.request(list(program.argv))
             monitor_argv = [sys.executable, "-I", "-S", monitor.__file__, str(folder), str(timeout_s or 0)]
             scope = await scope_argv(f"run-{record.op_id.lower()}")
             process = await call_on_path(
-                folder, partial(_start_monitor, scope, monitor_argv, folder, env, cwd), limit_s=math.inf
+                folder, partial(_start_monitor, scope, monitor_argv, folder, env, cwd), timeout_s=math.inf
             )
             response = b""
             if process is not None:
                 response = await call_on_path(
-                    folder, partial(_send_request, process, request), limit_s=math.inf
+                    folder, partial(_send_request, process, request), timeout_s=math.inf
                 )
         except (OSError, ValueError) as error:
             await write_in_order(shutil.rmtree, folder, ignore_errors=True)

@@ -296,7 +296,7 @@ class UnconfirmedChanges:
         while True:
             try:
                 return await call_on_path(
-                    change.what, partial(self._store.restore_file, change), limit_s=RETRY_S
+                    change.what, partial(self._store.restore_file, change), timeout_s=RETRY_S
                 )
             except OSError as error:
                 logger.debug("change %s can't be restored, retrying: %s", change.op_id, type(error).__name__)

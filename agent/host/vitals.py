@@ -140,7 +140,7 @@ class VitalsSampler:
 
 async def _read_disk(path: Path) -> int | None:
     try:
-        return await call_on_path(path, lambda: _disk_permille(path), limit_s=DISK_INTERVAL_S)
+        return await call_on_path(path, lambda: _disk_permille(path), timeout_s=DISK_INTERVAL_S)
     except OSError as error:
         logger.debug("reading the disk usage failed: %s", type(error).__name__)
         return None

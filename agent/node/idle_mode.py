@@ -112,5 +112,5 @@ class IdleMode:
             self._watched_links = links or {}
             for link in self._watched_links.values():
                 link.watch_host(True)
-        swim.set_calm(bool(links), now)
+        swim.set_idle(bool(links), now)
         self._components.gossip.pool.flush()

@@ -37,7 +37,7 @@ async def running_code(timeout_s: float = ANSWER_LIMIT_S) -> RunningCode:
     """
     own_folder = Path(__file__).resolve().parents[2]
     try:
-        installations = await call_on_path(CODE, _find_installations, limit_s=timeout_s)
+        installations = await call_on_path(CODE, _find_installations, timeout_s=timeout_s)
     except OSError as error:
         logger.debug("searching for other installations failed: %s", type(error).__name__)
         installations = []

@@ -25,7 +25,7 @@ class Account(NamedTuple):
 class Program(NamedTuple):
     """A program to start. If `env`, `cwd` or `account` is None, the program inherits the agent's."""
 
-    words: Sequence[str]
+    argv: Sequence[str]
     env: Mapping[str, str] | None = None
     cwd: str | None = None
     account: Account | None = None
@@ -40,8 +40,8 @@ class Program(NamedTuple):
             announce_path(self.cwd)
             with contextlib.suppress(OSError):  # unlike a stat, this is never answered from a cache
                 os.close(os.open(self.cwd, os.O_RDONLY | os.O_DIRECTORY))
-        executable = which(self.words[0], os.get_exec_path(self.env), self.cwd or "")
-        announce_path(f"{executable or self.words[0]} or its interpreter")
+        executable = which(self.argv[0], os.get_exec_path(self.env), self.cwd or "")
+        announce_path(f"{executable or self.argv[0]} or its interpreter")
         # A child that hangs in exec keeps the pipes of concurrent starts open, which would make them fail too.
         with contextlib.suppress(OSError, ValueError):
             if executable and Path(executable).is_file():

@@ -50,7 +50,7 @@ class Reader(Generic[Request, Response]):
     function: str
     """The function to call, as `module:name`."""
     request: type[Request]
-    answer: type[Response]
+    response: type[Response]
     """The function's return type."""
     is_heavy: bool = True
     """True to run at idle priority. Cheap readers use False, so that they meet their timeouts on a busy host."""
@@ -92,7 +92,7 @@ class Reader(Generic[Request, Response]):
             _log_if_bug(self.function, failure, output)
             raise failure
         try:
-            return msgspec.json.decode(last_line, type=self.answer)
+            return msgspec.json.decode(last_line, type=self.response)
         except msgspec.DecodeError as error:
             raise ReaderFailed(
                 "answer", f"the reader's response is too long or malformed: {error}"

@@ -78,7 +78,7 @@ async def start_program(
             return _start(program, streams, close_fds)
 
     try:
-        return await call_on_path(program.cwd or program.words[0], start, discard=_discard)
+        return await call_on_path(program.cwd or program.argv[0], start, discard=_discard)
     finally:
         with contextlib.suppress(IndexError):
             unclaimed.pop().close()
@@ -95,7 +95,7 @@ def _start(program: Program, streams: Sequence[int], close_fds: bool) -> Child:
     user, group, groups = program.account or (None, None, None)
     stdin, stdout, stderr = streams
     process = subprocess.Popen(
-        list(program.words),
+        list(program.argv),
         stdin=stdin,
         stdout=stdout,
         stderr=stderr,
@@ -178,11 +178,11 @@ async def run_to_end(
             async with asyncio.timeout(timeout_s):
                 await exited.wait()
         except TimeoutError:
-            logger.debug("killing program %s after its timeout", program.words[0])
+            logger.debug("killing program %s after its timeout", program.argv[0])
             await child.kill_with_descendants()
             raise
         except BaseException as error:
-            logger.debug("killing program %s after %s", program.words[0], type(error).__name__)
+            logger.debug("killing program %s after %s", program.argv[0], type(error).__name__)
             child.kill()
             raise
 
@@ -191,7 +191,7 @@ async def run_to_end(
         end = release_process(loop, child.pidfd)
         assert end is not None
         _read_output(loop, read_fd, output, keep_bytes)
-    logger.debug("program %s ended with status %d", program.words[0], status_of(end))
+    logger.debug("program %s ended with status %d", program.argv[0], status_of(end))
     return end, host_text(bytes(output))
 
 

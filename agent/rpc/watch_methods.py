@@ -105,7 +105,7 @@ class WatchMethods:
                 self._context.events.subscribe(past_events) as feed,
             ):
                 await federation.directory_client.ready()
-                if self._swim.is_calm:
+                if self._swim.is_idle:
                     await self._table.refresh_vitals()
                 self._watchers.add(watcher)
                 logger.debug("opened a watch stream; %d are open", len(self._watchers))

@@ -101,7 +101,7 @@ class Listener:
         self.counters: Counter[str] = Counter()
         """Numbers of accepted connections (`accepted`, `links`) and of refused ones, by code."""
         self.links: set[Link] = set()
-        self.visitors: dict[_LoginConnection, list[StockSession]] = {}
+        self.stock_sessions: dict[_LoginConnection, list[StockSession]] = {}
         """The sessions of each connection from a stock ssh client."""
         self.receive = receive
         self.authorise = authorise
@@ -181,8 +181,8 @@ class Listener:
             results = await asyncio.gather(self._accepting, *self._admitting, return_exceptions=True)
             log_gathered_errors(logger, "accepting connections", results)
         self._sock.close()
-        sessions = [session for sessions in self.visitors.values() for session in sessions]
-        for connection in [*self._pending, *self.visitors]:
+        sessions = [session for sessions in self.stock_sessions.values() for session in sessions]
+        for connection in [*self._pending, *self.stock_sessions]:
             connection.close_with_code("closing")
         links = list(self.links)
         results = await asyncio.gather(*(link.close() for link in links), return_exceptions=True)
@@ -439,7 +439,11 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         self._timer.cancel()
         if self in self.listener._pending:
             self.listener.remove_pending(self)
-            if self.link is None and self not in self.listener.visitors and self._close_code != "closing":
+            if (
+                self.link is None
+                and self not in self.listener.stock_sessions
+                and self._close_code != "closing"
+            ):
                 self.listener.count_refused(
                     self._close_code or "closed_early", self.addr, self.offered_fingerprint
                 )
@@ -457,7 +461,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
             else:
                 self._close_code = "closed_early"
         self._end_pending()
-        self.listener.visitors.pop(self, None)
+        self.listener.stock_sessions.pop(self, None)
 
     def accept_session(self) -> tuple[asyncssh.SSHServerChannel[bytes], ServerSession | StockSession] | bool:
         """Returns (channel, session) for a session request, or False to refuse it.
@@ -480,12 +484,12 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         self, login: Login
     ) -> tuple[asyncssh.SSHServerChannel[bytes], StockSession] | bool:
         """Opens a session for a stock ssh client. With ControlMaster, one connection carries several sessions."""
-        running = [session for session in self.listener.visitors.get(self, ()) if not session.ended]
+        running = [session for session in self.listener.stock_sessions.get(self, ()) if not session.ended]
         if self.listener.receive is None or len(running) >= SESSIONS_MAX:
             return False
         chan = self.create_server_channel(**CHANNEL)
         session = StockSession(self, chan, login, self.listener.receive)
-        self.listener.visitors[self] = [*running, session]
+        self.listener.stock_sessions[self] = [*running, session]
         self.listener.counters["visits"] += 1
         self._end_pending()
         if not running:
@@ -511,7 +515,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
 
     def on_session_ended(self) -> None:
         """Closes the connection soon if none of its sessions runs any more and the client keeps it open."""
-        sessions = self.listener.visitors.get(self)
+        sessions = self.listener.stock_sessions.get(self)
         if sessions and all(session.ended for session in sessions):
             self.set_close_timer(CLOSE_AFTER_S)
 

@@ -178,9 +178,9 @@ class Swim:
         return self.view.udp_unreachable
 
     @property
-    def is_calm(self) -> bool:
+    def is_idle(self) -> bool:
         """True in idle mode, in which probes are rare and the members' load metrics may be stale."""
-        return self.view.is_calm
+        return self.view.is_idle
 
     @property
     def synced(self) -> bool:
@@ -273,16 +273,16 @@ class Swim:
         if not self.view.leaving:
             self._detector.on_connect_result(node, incarnation, addr, outcome)
 
-    def set_calm(self, is_calm: bool, now: float) -> None:
+    def set_idle(self, is_idle: bool, now: float) -> None:
         """Turns idle mode on or off. In idle mode the engine sends few probes.
 
         The caller must then monitor the sentinels' hosts by other means, and call `probe` if one stops responding. An
         agent that hangs on a healthy host is detected later than usual.
         """
-        if is_calm != self.view.is_calm and not self.view.leaving:
+        if is_idle != self.view.is_idle and not self.view.leaving:
             self._set_time(now)
-            self.view.is_calm = is_calm
-            logger.debug("pool %s: idle mode is %s", self.view.mesh, "on" if is_calm else "off")
+            self.view.is_idle = is_idle
+            logger.debug("pool %s: idle mode is %s", self.view.mesh, "on" if is_idle else "off")
             self._prober.schedule_probe_soon()
 
     def probe(self, node: int, now: float) -> None:

@@ -144,8 +144,8 @@ class MemberTable:
         self.mean_rtt_s = 0.0
         """Moving average of round trips to all members. On an overloaded host it is long for every member."""
         self.false_suspicions = FalseSuspicions()
-        self.is_calm = False
-        """True in idle mode, in which few probes are sent. See `Swim.set_calm`."""
+        self.is_idle = False
+        """True in idle mode, in which few probes are sent. See `Swim.set_idle`."""
         self.synced = False
         self.leaving = False
         self.ring_changed = False

@@ -107,7 +107,7 @@ class Prober:
         A larger pool sends batches at longer intervals, which keeps the probe rate and saves wake-ups.
         """
         view = self.view
-        if view.is_calm or not view.ring:
+        if view.is_idle or not view.ring:
             view.timers.set("tick", view.now + view.config.idle_mult * view.config.probe_interval_s)
             self._probe_while_idle()
             return

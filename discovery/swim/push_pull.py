@@ -66,11 +66,11 @@ class StateSync:
         Members with an open link are preferred, because an SSH login costs more than the push/pull itself.
         """
         view = self.view
-        factor = _IDLE_MULT if view.is_calm else view.slowness_factor()
+        factor = _IDLE_MULT if view.is_idle else view.slowness_factor()
         interval_s = factor * view.config.push_pull_interval_s
         view.timers.set("push_pull", view.now + interval_s * (0.9 + view.rng.random() / 5))
 
-        if view.is_calm or view.slow:
+        if view.is_idle or view.slow:
             # Avoid logins: the links to the sentinels are always open.
             nodes = list(view.sentinels) or view.ring
         else:

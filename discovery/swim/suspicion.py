@@ -168,7 +168,7 @@ class FailureDetector:
         suspicion = Suspicion(member.id, member.record.incarnation, started, is_examiner=is_examiner)
         self.suspicions[member.id] = suspicion
         logger.debug("suspecting %s (examiner: %s)", member.record.name, is_examiner)
-        if view.is_calm:
+        if view.is_idle:
             # Idle mode makes `last_seen` stale. The member's predecessor would have detected an earlier failure.
             config = view.config
             member.last_seen = max(member.last_seen, started - config.idle_mult * config.probe_interval_s)

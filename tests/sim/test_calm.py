@@ -18,7 +18,7 @@ def calm(n: int, seed: int) -> Net:
     net.stage(n)
     net.run(20)
     for node in net.nodes:
-        net.call(node, "set_calm", True)
+        net.call(node, "set_idle", True)
     net.run(30 + 12 * net.rng.random())
     return net
 
@@ -34,7 +34,7 @@ def test_calm_pool_sends_a_third_and_as_much_as_before_when_the_calm_ends() -> N
     net = calm(5, 1)
     few = datagrams(net, 120)
     for node in net.nodes:
-        net.call(node, "set_calm", False)
+        net.call(node, "set_idle", False)
     assert 3 * few < datagrams(net, 120)
     assert not net.deaths()
 

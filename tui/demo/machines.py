@@ -64,11 +64,11 @@ class IsolatedMachine(Machine):
         self._state = state
 
     def program(self, requested: Program) -> Program:
-        argv = list(requested.words)
+        argv = list(requested.argv)
         if argv[: len(PATCH_PROGRAM)] != PATCH_PROGRAM:
             return requested
         return requested._replace(
-            words=[*shell_argv(self._state.node_folder, [PATCH_STEP]), *argv[len(PATCH_PROGRAM) :]]
+            argv=[*shell_argv(self._state.node_folder, [PATCH_STEP]), *argv[len(PATCH_PROGRAM) :]]
         )
 
     def package_stamp(self) -> str:
@@ -119,8 +119,8 @@ class SimulatedMachine(IsolatedMachine):
 
         Only the agent's notification helper and its self-check run unchanged.
         """
-        argv = list(requested.words)
-        is_own_helper = requested == Program(requested.words)  # daemons and commands have an environment
+        argv = list(requested.argv)
+        is_own_helper = requested == Program(requested.argv)  # daemons and commands have an environment
         self_check = [sys.executable, *sys.orig_argv[1:], "--self-check"]
         if is_own_helper and argv in (NOTIFIER, self_check):
             return requested
@@ -131,7 +131,7 @@ class SimulatedMachine(IsolatedMachine):
         if argv[0] in sample_service.WORKLOADS:
             argv = [sys.executable, "-I", "-S", sample_service.__file__, *argv]
         elif argv[: len(PATCH_PROGRAM)] == PATCH_PROGRAM:
-            argv = list(super().program(requested).words)
+            argv = list(super().program(requested).argv)
         else:
             logger.debug("%s goes to the sample shell", argv[0])
             argv = shell_argv(self._state.node_folder, argv)

@@ -19,7 +19,7 @@ from agent.chain.replication.api import (
 )
 from agent.chain.replication.feed_server import ADMIN, ALERTS, JOBS, REQUESTS_PER_FRAME, Peer
 from agent.chain.replication.feed_store import FeedStore
-from agent.chain.replication.feed_writer import TakeResult
+from agent.chain.replication.feed_writer import MergeResult
 from agent.chain.verify import NODE_CHAIN, Head, RecordRun
 from discovery.rpc import Call
 
@@ -77,12 +77,12 @@ class FeedPuller:
             return remote.link.hash != local.link.hash
         return remote.link.id > local.link.id
 
-    async def _fetch(self, member: Peer, request: PullRequest) -> tuple[TakeResult, PullResponse]:
+    async def _fetch(self, member: Peer, request: PullRequest) -> tuple[MergeResult, PullResponse]:
         """Sends one pull request and stores the records. Returns (the store's result, the member's response)."""
         chain = request["chain"]
         response = await self._call(member, CHAIN_PULL, request, CALL_TIMEOUT_S)
         runs = response.parcels
-        result = await self._store.take(chain, runs, durable=False)
+        result = await self._store.merge(chain, runs, durable=False)
         self._on_stored(chain, runs)
         return result, response
 

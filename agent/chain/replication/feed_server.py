@@ -227,7 +227,7 @@ class FeedServer:
         if not self.is_kept(chain) or self._is_own(chain):
             logger.debug("refused a push for a chain that this node doesn't replicate")
             raise Refused("not_held", f"chain {chain}: this node keeps no copy")
-        result = await self.store.take(chain, runs, durable=not is_only_load(runs))
+        result = await self.store.merge(chain, runs, durable=not is_only_load(runs))
         self._on_runs_stored(chain, runs)
         return PushResponse(list(result.heads.values()))
 

@@ -3,7 +3,7 @@
 A feed is the sequence of one writer's records in one chain.
 
 One thread writes. Jobs that arrive while it waits for the disk go into the next transaction, so one fsync
-serves many of them. `append` and `take` return when their own transaction is committed, and the event loop
+serves many of them. `append` and `merge` return when their own transaction is committed, and the event loop
 never waits for a disk. A second connection reads what is committed.
 
 Stored records aren't trusted either. Each row has a checksum, which is verified at every read, and
@@ -28,7 +28,7 @@ from agent.chain.record import (
     Disposition,
 )
 from agent.chain.replication import feed_tables
-from agent.chain.replication.feed_writer import Draft, FeedWriter, TakeResult
+from agent.chain.replication.feed_writer import Draft, FeedWriter, MergeResult
 from agent.chain.verify import (
     RecordRef,
     RecordRun,
@@ -75,7 +75,7 @@ class FeedStore(FeedWriter):
         self.unwritable.discard(chain)
         return links
 
-    async def take(self, chain: str, runs: Sequence[RecordRun], *, durable: bool) -> TakeResult:
+    async def merge(self, chain: str, runs: Sequence[RecordRun], *, durable: bool) -> MergeResult:
         """Verifies runs from another node and stores the valid records. Problems are counted and listed in the
         result.
 
@@ -85,7 +85,7 @@ class FeedStore(FeedWriter):
             try:
                 with self._track_write_failure(chain):
                     refuse_if_stalled("journal_full")
-                    result = await self._jobs.run(lambda: self._take(chain, runs), durable)
+                    result = await self._jobs.run(lambda: self._merge(chain, runs), durable)
                 break
             except Refused as error:
                 # Whatever filled the disk may take the freed space first, so one retry isn't enough.

@@ -65,7 +65,7 @@ class Draft(NamedTuple):
     at_ms: int | None = None
 
 
-class TakeResult(msgspec.Struct):
+class MergeResult(msgspec.Struct):
     """The result of storing received records.
 
     `heads` has the new head of each feed. `diverged` lists the writers whose records conflict with the stored ones,
@@ -307,8 +307,8 @@ class FeedWriter(FeedReader):
         self._put_feed(msgspec.structs.replace(feed, head=head, bytes=feed.bytes + size))
         return links[-count:]
 
-    def _take(self, chain: str, runs: Sequence[RecordRun]) -> TakeResult:
-        result = TakeResult({})
+    def _merge(self, chain: str, runs: Sequence[RecordRun]) -> MergeResult:
+        result = MergeResult({})
         for run in runs:
             feed = self._feed(chain, run.writer)
             db = self._file.db
@@ -336,7 +336,7 @@ class FeedWriter(FeedReader):
                 self._quarantine(chain, run.writer, number, "its bytes don't fit the writer's signature")
         return result
 
-    def _report_verdict(self, chain: str, feed: Feed, verdict: Verdict, result: TakeResult) -> None:
+    def _report_verdict(self, chain: str, feed: Feed, verdict: Verdict, result: MergeResult) -> None:
         subject = f"chain {chain}, records of {id_text(feed.node)}"
         if verdict.unsupported is not None:
             result.problems.append(self._report_unsupported(feed, verdict.unsupported))

@@ -583,18 +583,22 @@ class Replicator(FeedServer):
         self._repair_round += 1
         member = self._members().get(live[self._repair_round % len(live)])
         for chain in incomplete_chains:
-            # Any member may have the admin chain or an old replica of a journal. Other chains have known holders.
-            if chain != ADMIN and not chain.startswith(NODE_CHAIN):
-                holders = sorted(self.holders(chain), key=lambda holder: holder.id)
-                if holders:
-                    self.sync_soon(holders[self._repair_round % len(holders)], chain)
-            elif member is not None:
-                self.sync_soon(member, chain)
+            source = self._repair_source(chain, member)
+            if source is not None:
+                self.sync_soon(source, chain)
 
         if member is not None and self._journal is not None and self._journal.missing():
             key = (member.id, self._journal.chain)
             if not _is_running(self._syncing, key):
                 self._spawn(self._syncing, key, self._repair_journal(member, self._journal))
+
+    def _repair_source(self, chain: str, next_member: Peer | None) -> Peer | None:
+        """Returns the peer from which this round fetches a chain's missing records, or None if there is none."""
+        # Any member may have the admin chain or an old replica of a journal. Other chains have known holders.
+        if chain == ADMIN or chain.startswith(NODE_CHAIN):
+            return next_member
+        holders = sorted(self.holders(chain), key=lambda holder: holder.id)
+        return holders[self._repair_round % len(holders)] if holders else None
 
     async def _repair_journal(self, member: Peer, journal: JournalFeed) -> None:
         """Restores the journal's lost records from a member's replica."""

@@ -114,7 +114,7 @@ class FolderTree:
 
     def may_have_changed(self) -> bool:
         """Returns True if a rescan may be needed: inotify has pending events, or doesn't watch every folder."""
-        return not self._is_watched or self._watcher.has_news()
+        return not self._is_watched or self._watcher.has_pending_events()
 
     def changed_folders(self) -> set[str] | None:
         """Returns the folders to rescan, or None if all of them need a rescan."""

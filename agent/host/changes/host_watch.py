@@ -282,7 +282,7 @@ class HostWatch:
             not self._can_trust_watcher
             or self._inventory_changed
             or has_stepped
-            or self._package_watcher.has_news()
+            or self._package_watcher.has_pending_events()
             or self._tree.may_have_changed()
         )
 

@@ -135,7 +135,7 @@ class ChangeTracker:
     async def _run_in_thread(self, work: Callable[[], T]) -> T:
         """Runs blocking file access in a thread. Raises PathHangs on a timeout; the next check then does a full scan."""
         try:
-            return await call_on_path("a watched folder", work, limit_s=SCAN_TIMEOUT_S)
+            return await call_on_path("a watched folder", work, timeout_s=SCAN_TIMEOUT_S)
         except PathHangs:
             logger.debug("a watched folder hangs, discarding the watches")
             self.close()

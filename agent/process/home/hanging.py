@@ -114,11 +114,7 @@ def kill_and_restart(
         logger.debug("killed node %s, which its service manager will restart", entry.name)
         return None
 
-    if argv[-2:] == ["", ""]:  # the nursery pads the command line of a forked agent with empty arguments
-        while not argv[-1]:
-            argv.pop()
-    if not goodbye_pipe:
-        argv = [word for word in argv if word != "--stdin-goodbye"]
+    argv = _restart_argv(argv, goodbye_pipe)
     try:
         with open_log(log) as out:
             return subprocess.Popen(
@@ -134,6 +130,17 @@ def kill_and_restart(
         raise LocalError(
             f"{entry.name}: killed, but not restarted: {error.strerror}; start it with `{shlex.join(argv)}`"
         ) from error
+
+
+def _restart_argv(old_argv: list[str], goodbye_pipe: bool) -> list[str]:
+    """Returns the command line that restarts an agent. It keeps `--stdin-goodbye` only with `goodbye_pipe`."""
+    argv = list(old_argv)
+    if argv[-2:] == ["", ""]:  # the nursery pads the command line of a forked agent with empty arguments
+        while not argv[-1]:
+            argv.pop()
+    if not goodbye_pipe:
+        argv = [argument for argument in argv if argument != "--stdin-goodbye"]
+    return argv
 
 
 def _is_managed(process: psutil.Process, env: dict[str, str]) -> bool:

@@ -68,7 +68,7 @@ class FileWatcher:
         except (AttributeError, OSError):
             return False
 
-    def has_news(self) -> bool:
+    def has_pending_events(self) -> bool:
         """Returns True if events are queued, without consuming them."""
         poll = select.poll()
         if self._fd >= 0:

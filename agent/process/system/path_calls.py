@@ -47,9 +47,9 @@ class PathHangs(OSError):
 class _Call:
     """The state of a `call_on_path` call whose thread is still running."""
 
-    def __init__(self, path: str, limit_s: float) -> None:
+    def __init__(self, path: str, timeout_s: float) -> None:
         self.path = path
-        self.hangs_from = time.monotonic() + max(limit_s, ANSWER_LIMIT_S)
+        self.hangs_from = time.monotonic() + max(timeout_s, ANSWER_LIMIT_S)
         self.abandoned = False
 
 
@@ -60,17 +60,17 @@ async def call_on_path(
     path: str | Path,
     work: Callable[[], T],
     *,
-    limit_s: float = ANSWER_LIMIT_S,
+    timeout_s: float = ANSWER_LIMIT_S,
     discard: Callable[[T], object] = lambda result: None,
 ) -> T:
     """Runs the blocking function `work`, which accesses `path`, in a new thread, and returns its result.
 
-    Raises PathHangs after `limit_s`, or immediately if the path is known to hang. After a timeout or cancellation, the
+    Raises PathHangs after `timeout_s`, or immediately if the path is known to hang. After a timeout or cancellation, the
     processes that `work` started are killed, and a late result is passed to `discard` on the event loop.
     """
     _raise_if_hanging(str(path))
     loop = asyncio.get_running_loop()
-    call = _Call(str(path), limit_s)
+    call = _Call(str(path), timeout_s)
     future: asyncio.Future[Callable[[], T]] = loop.create_future()
 
     def deliver(outcome: Callable[[], T]) -> None:
@@ -97,9 +97,9 @@ async def call_on_path(
         raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN)) from error
 
     try:
-        await asyncio.wait([future], timeout=None if math.isinf(limit_s) else limit_s)
+        await asyncio.wait([future], timeout=None if math.isinf(timeout_s) else timeout_s)
         if not future.done():
-            logger.debug("a file operation timed out after %s s", limit_s)
+            logger.debug("a file operation timed out after %s s", timeout_s)
             raise PathHangs(call.path)
     except BaseException:
         call.abandoned = True

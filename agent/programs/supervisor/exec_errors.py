@@ -54,7 +54,7 @@ def resource_error(error: OSError) -> str:
 
 async def start_error(program: Program, error: Exception) -> str:
     """Explains why a program was not started, and names the program or its directory."""
-    name = escape_controls(program.words[0])
+    name = escape_controls(program.argv[0])
     cwd = program.cwd
     env = os.environ if program.env is None else program.env
     if isinstance(error, PathHangs):
@@ -67,10 +67,10 @@ async def start_error(program: Program, error: Exception) -> str:
             return f"cwd {escape_controls(cwd)}: {directory_error(cwd, env)}"
         if cwd is not None and error.filename == cwd:
             return f"cwd {escape_controls(cwd)}: {error.strerror}"
-        return f"{name}: {exec_error(program.words, env, cwd, error)}"
+        return f"{name}: {exec_error(program.argv, env, cwd, error)}"
 
     try:
-        return await call_on_path(shlex.join(program.words), explain)
+        return await call_on_path(shlex.join(program.argv), explain)
     except OSError:
         return f"{name}: {resource_error(error)}"
 

@@ -10,7 +10,7 @@ import pytest
 
 from agent.chain.replication.feed_reader import FetchRequest
 from agent.chain.replication.feed_store import FeedStore
-from agent.chain.replication.feed_writer import Draft, TakeResult
+from agent.chain.replication.feed_writer import Draft, MergeResult
 from discovery.identity import Identity
 
 ME = Identity.from_seed(b"f" * 32)
@@ -37,12 +37,12 @@ async def filled(path: Path, count: int = 50, identity: Identity = ME, chain: st
         await store.append_all(chain, [Draft("n", {"n": n}, at_ms=n) for n in range(1, count + 1)])
 
 
-async def copied(source: FeedStore, to: FeedStore, chain: str = "admin", limit: int = 10**6) -> TakeResult:
+async def copied(source: FeedStore, to: FeedStore, chain: str = "admin", limit: int = 10**6) -> MergeResult:
     """Brings `to` up to `source`, as replication does."""
     while True:
         wants = [FetchRequest(w, to.head_of(chain, w)) for w in source.heads(chain)]
         given = source.fetch(chain, wants, limit)
-        taken = await to.take(chain, given.runs, durable=False)
+        taken = await to.merge(chain, given.runs, durable=False)
         if not given.more:
             return taken
 

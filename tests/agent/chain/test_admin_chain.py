@@ -109,7 +109,7 @@ def test_any_way_to_come_and_any_restart_gives_the_state_of_a_fold_from_the_begi
             writer = dice.choice(sorted(left))
             some, left[writer] = left[writer][: (n := dice.randrange(1, 9))], left[writer][n:]
             left = {writer: more for writer, more in left.items() if more}
-            await store.take(ADMIN, some, durable=False)
+            await store.merge(ADMIN, some, durable=False)
             now_ms += dice.randrange(40_000)
             chance = dice.random()
             if chance < 0.5:
@@ -151,7 +151,7 @@ def run(scenario: Callable[[], Any]) -> None:
 async def filled(place: Path, made: list[Made]) -> FeedStore:
     store = FeedStore(place / "reader" / "chains.db", READER, MESH)
     for found in (await parcels_of(made, place)).values():
-        await store.take(ADMIN, found, durable=False)
+        await store.merge(ADMIN, found, durable=False)
     return store
 
 
@@ -283,7 +283,7 @@ def test_revocation_reaches_back_behind_the_checkpoint_and_a_late_record_too(tmp
             (C, 2, Stamp(NOW_MS + 5, 0), body_of(late, OPS2), OP),
         ]
         for parcel in (await parcels_of(more, tmp_path / "more"))[C.pub]:
-            await store.take(ADMIN, [parcel], durable=False)
+            await store.merge(ADMIN, [parcel], durable=False)
             chain.state()
             await chain.catch_up()
         verdicts = [verdict and verdict.code for _, verdict in await chain.verdicts()]
@@ -369,7 +369,7 @@ def test_audit_is_listed_once_and_read_page_by_page(tmp_path: Path, read: list[i
         assert await audit.entries() == listed and not read
         late = (NODES[4], 1, Stamp(NOW_MS + 7, 1), body_of(node_op("cordon", 9, C, NOW_MS + 7), OPS1), OP)
         for parcel in (await parcels_of([late], tmp_path / "late"))[NODES[4].pub]:
-            await store.take(ADMIN, [parcel], durable=False)
+            await store.merge(ADMIN, [parcel], durable=False)
         assert len(await audit.entries()) == 55 and len(read) >= 55
         assert [row["result"] for row in await audit.local_rows(10, lambda row: row)] == ["refused"]
         clock = 100.0
@@ -481,7 +481,7 @@ def test_listed_op_becomes_void_when_a_revocation_reaches_back(tmp_path: Path) -
         with Journal(tmp_path / "journal.db", READER) as journal:
             audit = AuditReader(chain_over(store), store, journal, own="node/x", me=READER.id)
             assert (await audit.entries())[0].verdict is None
-            await store.take(ADMIN, (await parcels_of([revocation], tmp_path))[C.pub], durable=False)
+            await store.merge(ADMIN, (await parcels_of([revocation], tmp_path))[C.pub], durable=False)
             assert (await audit.entries())[0].verdict.code == "revoked"
         await store.close()
 

@@ -50,7 +50,7 @@ def test_altered_record_is_named_set_aside_and_filled_again_by_a_replica(path: P
             assert (await mine.append("admin", "goes on")).id == 51
             for missing in mine.missing():
                 parcels = replica.fetch_spans("admin", missing.writer, missing.spans, 10**6)
-                await mine.take("admin", parcels, durable=True)
+                await mine.merge("admin", parcels, durable=True)
             assert mine.missing() == []
             assert numbers(mine) == list(range(1, 52))
             assert await mine.scrub(10**6) == []
@@ -92,7 +92,7 @@ def test_no_flipped_byte_anywhere_in_the_file_is_ever_believed(path: Path, tmp_p
                     await copied(other, store)
                     for missing in store.missing():
                         parcels = other.fetch_spans("admin", missing.writer, missing.spans, 10**6)
-                        await store.take("admin", parcels, durable=False)
+                        await store.merge("admin", parcels, durable=False)
                     again = {(s.writer, s.record.id): s.digest for s in store.records("admin")}
                     assert again == truth, (at, store.problems)
                     assert store.checksum("admin") == whole

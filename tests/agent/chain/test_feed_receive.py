@@ -54,19 +54,19 @@ def test_records_that_are_not_their_writers_are_refused_and_counted(path: Path, 
             start = RecordRef(0, feed_genesis_hash(MESH, "admin", ME.pub))
             rows = mine.fetch("admin", [FetchRequest(ME.pub, start)], 10**6).runs[0].rows
             broken = [*rows[:4], (rows[4][0][:-1] + b"\x01", rows[4][1])]
-            taken = await replica.take("admin", [RecordRun(ME.pub, start, broken)], durable=False)
+            taken = await replica.merge("admin", [RecordRun(ME.pub, start, broken)], durable=False)
             assert taken.heads[ME.pub].link.id == 4 and "record 5" in taken.problems[0]
             unsigned = forged(OTHER, 5, replica.head_of("admin", ME.pub).hash, {"n": 5})
-            taken = await replica.take("admin", [RecordRun(ME.pub, start, [unsigned])], durable=False)
+            taken = await replica.merge("admin", [RecordRun(ME.pub, start, [unsigned])], durable=False)
             assert taken.added == 0 and taken.problems
-            elsewhere = await replica.take("notes", [RecordRun(ME.pub, start, rows)], durable=False)
+            elsewhere = await replica.merge("notes", [RecordRun(ME.pub, start, rows)], durable=False)
             assert elsewhere.added == 0 and elsewhere.diverged == [ME.pub]
             assert replica.counters["record_refused"] >= 2
             for odd in (b"", b"\x01", b"\x01\x90", os.urandom(50)):
-                await replica.take("admin", [RecordRun(ME.pub, start, [(odd, b"")])], durable=False)
+                await replica.merge("admin", [RecordRun(ME.pub, start, [(odd, b"")])], durable=False)
             assert numbers(replica) == [1, 2, 3, 4]
             with pytest.raises(Refused) as refused:
-                await replica.take("bad\nname", [RecordRun(ME.pub, start, rows)], durable=False)
+                await replica.merge("bad\nname", [RecordRun(ME.pub, start, rows)], durable=False)
             assert refused.value.code == "bad_chain"
 
     asyncio.run(scenario())
@@ -79,14 +79,14 @@ def test_record_of_another_version_is_kept_out_and_named(path: Path) -> None:
             good = forged(OTHER, 1, start.hash, {})
             newer = bytes((9,)) + good[0][1:]
             row = (newer, sign(record_hash(newer), OTHER.sign))
-            taken = await store.take("admin", [RecordRun(OTHER.pub, start, [row])], durable=False)
+            taken = await store.merge("admin", [RecordRun(OTHER.pub, start, [row])], durable=False)
             assert taken.added == 0
             assert "chain record of version 9, this build reads 1" in taken.problems[0]
             assert id_text(OTHER.id) in store.problems[0]
             assert list(store.unsupported) == [("admin", OTHER.pub)]
-            await store.take("admin", [RecordRun(OTHER.pub, start, [row])], durable=False)
+            await store.merge("admin", [RecordRun(OTHER.pub, start, [row])], durable=False)
             assert len(store.problems) == 1
-            await store.take("admin", [RecordRun(OTHER.pub, start, [good])], durable=False)
+            await store.merge("admin", [RecordRun(OTHER.pub, start, [good])], durable=False)
             assert numbers(store) == [1] and store.unsupported == {}
 
     asyncio.run(scenario())
@@ -113,7 +113,7 @@ def test_own_records_of_another_version_stay_for_who_reads_them_and_are_a_hole_t
                 db.execute("UPDATE records SET blob = ? WHERE id & 15 = 2", (b"\x01altered",))
             assert numbers(store) == [1]
             await store.flush()
-            await store.take("admin", second, durable=False)
+            await store.merge("admin", second, durable=False)
             assert numbers(store) == [1, 2], "mended beside what it can't read"
             await store.append("admin", "n", {"n": 5})
             assert numbers(store) == [1, 2, 5] and store.missing() == []
@@ -121,7 +121,7 @@ def test_own_records_of_another_version_stay_for_who_reads_them_and_are_a_hole_t
             assert numbers(replica) == [1, 2, 5] and replica.missing()[0].spans == ((3, 4),)
             reads(1, 2)
             parcels = store.fetch_spans("admin", ME.pub, [(3, 4)], 10**6)
-            await replica.take("admin", parcels, durable=False)
+            await replica.merge("admin", parcels, durable=False)
             assert numbers(replica) == numbers(store) == [1, 2, 3, 4, 5] and replica.missing() == []
         async with opened(path) as store:
             assert store.problems == []
@@ -146,15 +146,15 @@ def test_forked_feed_is_frozen_at_the_fork_on_both_sides_and_for_those_who_hear_
             await copied(one, a)
             await copied(two, b)
             row = two.fetch_spans("admin", ME.pub, [(6, 6)], 10**6)
-            taken = await a.take("admin", row, durable=False)
+            taken = await a.merge("admin", row, durable=False)
             assert taken.heads[ME.pub].fork == 6
             assert "two records 6; later ones are ignored" in a.fork_problem(a.forked_feeds()[0])
             assert a.heads("admin")[ME.pub].fork == 6
             given = a.fetch("admin", [FetchRequest(ME.pub, b.head_of("admin", ME.pub))], 10**6)
             assert given.diverged == [] or given.runs[0].forks
-            await b.take("admin", given.runs, durable=False)
+            await b.merge("admin", given.runs, durable=False)
             assert b.heads("admin")[ME.pub].fork == 6
-            await one.take("admin", given.runs, durable=False)
+            await one.merge("admin", given.runs, durable=False)
             with pytest.raises(Refused) as refused:
                 await one.append("admin", "x")
             assert refused.value.code == "feed_forked"
@@ -177,17 +177,17 @@ def test_gap_is_taken_only_where_the_sender_says_that_it_lacks_it(path: Path, tm
                 .rows
             )
             start = replica.head_of("admin", ME.pub)
-            jumped = await replica.take(
+            jumped = await replica.merge(
                 "admin", [RecordRun(ME.pub, start, rows[:10] + rows[12:])], durable=False
             )
             assert jumped.behind == [ME.pub] and numbers(replica) == list(range(1, 11))
             reported = RecordRun(ME.pub, start, rows[:10] + rows[12:], [(11, 12)])
-            assert (await replica.take("admin", [reported], durable=False)).behind == []
+            assert (await replica.merge("admin", [reported], durable=False)).behind == []
             assert replica.missing()[0].spans == ((11, 12),)
             assert replica.head_of("admin", ME.pub).id == 30
         async with opened(path) as mine, opened(tmp_path / "r.db", OTHER) as replica:
             assert replica.missing()[0].spans == ((11, 12),)
-            await replica.take("admin", mine.fetch_spans("admin", ME.pub, [(11, 12)], 10**6), durable=False)
+            await replica.merge("admin", mine.fetch_spans("admin", ME.pub, [(11, 12)], 10**6), durable=False)
             assert replica.missing() == [] and await replica.scrub(10**6) == []
 
     asyncio.run(scenario())

@@ -308,7 +308,7 @@ def test_journal_that_was_restored_from_a_snapshot_goes_on_for_its_holders(
                 runs = one.replicas._source(one.chain).fetch_spans(
                     one.chain, one.identity.pub, [(11, 11)], 999
                 )
-                await holder.store.take(one.chain, runs, durable=False)
+                await holder.store.merge(one.chain, runs, durable=False)
                 assert holder.store.forked_feeds()
             proof = two.store.fetch(
                 one.chain, [FetchRequest(one.identity.pub, RecordRef(30, bytes(32)))], 999
@@ -318,7 +318,7 @@ def test_journal_that_was_restored_from_a_snapshot_goes_on_for_its_holders(
             assert one.journal.committed.id == max(30, 11 + since_restore) + 3
             assert one.journal.verify().ok and not one.journal.problems
 
-            await two.store.take(one.chain, proof, durable=False)  # from a holder that stays frozen
+            await two.store.merge(one.chain, proof, durable=False)  # from a holder that stays frozen
             one, two = await restarted(net, one), await restarted(net, two)
             late = net.add(NODES[3])
             await written(net, one, "new", 1, [two, three, late])
@@ -345,11 +345,13 @@ def test_fork_is_ended_only_for_and_by_a_record_with_the_writers_signature(tmp_p
                 [RecordRun(pub, start, [forged(two.identity, 99)])]
             )
             assert one.journal.head.id == 5
-            await two.store.take(one.chain, [RecordRun(pub, start, [forged(one.identity, 5)])], durable=False)
+            await two.store.merge(
+                one.chain, [RecordRun(pub, start, [forged(one.identity, 5)])], durable=False
+            )
             await one.journal.resume_above(5)
             ((_, blob, sig),) = one.journal.rows(6, 6, 1)
             for signature, is_frozen in ((sign(record_hash(blob), two.identity.sign), True), (sig, False)):
-                await two.store.take(one.chain, [RecordRun(pub, start, [(blob, signature)])], durable=False)
+                await two.store.merge(one.chain, [RecordRun(pub, start, [(blob, signature)])], durable=False)
                 assert bool(two.store.forked_feeds()) is is_frozen
 
     asyncio.run(scenario())

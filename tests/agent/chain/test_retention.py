@@ -48,7 +48,7 @@ def test_feed_whose_old_end_nobody_has_begins_later_and_costs_nobody_what_they_h
     async def scenario() -> None:
         await filled(path, 100, chain="notes")
         async with opened(path, now_ms=lambda: 100) as mine, opened(tmp_path / "r.db", OTHER) as replica:
-            await replica.take("notes", mine.fetch_spans("notes", ME.pub, [(1, 10)], 10**6), durable=False)
+            await replica.merge("notes", mine.fetch_spans("notes", ME.pub, [(1, 10)], 10**6), durable=False)
             await mine.retain("notes", keep_bytes=10**9, keep_ms=50)
             await copied(mine, replica, "notes")
             assert numbers(replica, "notes") == [*range(1, 11), *range(50, 101)]
@@ -56,8 +56,8 @@ def test_feed_whose_old_end_nobody_has_begins_later_and_costs_nobody_what_they_h
             lie = RecordRun(ME.pub, RecordRef(10**6, bytes(32)), [], [], [], True)
             row = mine.fetch_spans("notes", ME.pub, [(100, 100)], 10**6)[0].rows
             for parcel in (lie, RecordRun(ME.pub, RecordRef(10**6, bytes(32)), row, [], [], True)):
-                await replica.take("notes", [parcel], durable=False)
-                await mine.take("other", [parcel], durable=False)
+                await replica.merge("notes", [parcel], durable=False)
+                await mine.merge("other", [parcel], durable=False)
             assert numbers(replica, "notes") == [*range(1, 11), *range(50, 101)]
             assert numbers(mine, "other") == []
 
@@ -132,10 +132,10 @@ def test_chain_dropped_and_taken_again_together_is_what_was_taken_last(path: Pat
             given = other.fetch("notes", [FetchRequest(OTHER.pub, store.head_of("notes", OTHER.pub))], 10**6)
             for drops in (1, 2):
                 async with one_transaction(store):
-                    asked = [asyncio.ensure_future(store.take("notes", given.runs, durable=True))]
+                    asked = [asyncio.ensure_future(store.merge("notes", given.runs, durable=True))]
                     asked.append(asyncio.ensure_future(store.drop("notes")))
                     if drops == 1:
-                        asked.append(asyncio.ensure_future(store.take("notes", given.runs, durable=True)))
+                        asked.append(asyncio.ensure_future(store.merge("notes", given.runs, durable=True)))
                 await asyncio.gather(*asked)
                 assert numbers(store, "notes") == ([1, 2, 3, 4, 5] if drops == 1 else [])
         async with opened(path) as store:

@@ -57,7 +57,7 @@ def test_only_an_admins_revocation_applies_before_it_is_stored(tmp_path, signed,
             assert await unstored.handle_refusal(ADMIN, runs) == uses_reserve
             assert (fingerprint(OPS2) in unstored.state().cuts) == is_revoked
 
-            await store.take(ADMIN, runs, durable=False)
+            await store.merge(ADMIN, runs, durable=False)
 
             assert unstored.state() == chain.state()
             assert not await unstored.handle_refusal(ADMIN, runs), "stored records need no space"

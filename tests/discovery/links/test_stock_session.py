@@ -171,7 +171,7 @@ def test_connection_has_a_limited_number_of_sessions_and_is_closed_after_the_las
             for session, _ in visits[1:]:
                 session.exit(0)
             await asyncio.wait_for(conn.wait_closed(), 2 * CLOSE_AFTER_S)
-            await async_wait_until(lambda: not listener.visitors)
+            await async_wait_until(lambda: not listener.stock_sessions)
 
     asyncio.run(run())
 

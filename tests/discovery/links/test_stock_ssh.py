@@ -75,7 +75,7 @@ def test_command_language_and_terminal_arrive_without_other_environment(key_file
             }
             assert echo.visit.terminal is not None and echo.visit.terminal.kind == "xterm-direct"
             assert echo.visit.agent is None and echo.visit.login.pub == CLIENT.pub
-            await async_wait_until(lambda: not listener.visitors)
+            await async_wait_until(lambda: not listener.stock_sessions)
             assert echo.left.is_set() and listener.counters["visits"] == 1 and not listener.waiting
 
     asyncio.run(run())
@@ -123,7 +123,7 @@ def test_sessions_share_a_connection_as_ssh_opens_them_with_control_master(
             await async_wait_until(lambda: listener.counters["visits"] == 1)
             for _ in range(2):
                 assert await run_program("sh", "-c", f"echo hello | {shlex.join(command)}") == (0, "HELLO\n")
-            assert len(listener.visitors) == 1 and first.returncode is None
+            assert len(listener.stock_sessions) == 1 and first.returncode is None
             assert first.stdin is not None
             first.stdin.close()
             assert await first.wait() == 0

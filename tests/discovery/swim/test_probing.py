@@ -213,9 +213,9 @@ def test_link_that_opens_answers_a_probe_and_proves_only_a_listening_port(port: 
 
 def test_calm_node_probes_every_member_and_speeds_up_when_the_calm_ends() -> None:
     node = Observer(1, 2, 3)
-    node.call(node.swim.set_calm, True)
+    node.call(node.swim.set_idle, True)
     assert {ping.target for ping in messages(wire.Ping, node.run(61))} == {ID[1], ID[2], ID[3]}
-    node.call(node.swim.set_calm, False)
+    node.call(node.swim.set_idle, False)
     assert messages(wire.Ping, node.run(1.01))
 
 

@@ -384,7 +384,7 @@ def test_ended_suspicions_count_as_overload_unless_the_processes_restarted(
 
 def test_refutation_right_after_another_follows_later_above_the_highest_claim() -> None:
     node = Observer(1)
-    node.call(node.swim.set_calm, True)
+    node.call(node.swim.set_idle, True)
     node.run(1)
     node.tell(1, wire.DeadNotice(ID[0], 1))
     assert not of(PersistIncarnation, node.tell(1, wire.DeadNotice(ID[0], 7), wire.DeadNotice(ID[0], 2)))
@@ -421,7 +421,7 @@ def test_own_incarnation_rises_only_for_a_current_claim_about_this_node(
 
 def test_suspect_in_a_calm_pool_counts_as_seen_one_calm_interval_before() -> None:
     node = Observer(1, 2)
-    node.call(node.swim.set_calm, True)
+    node.call(node.swim.set_idle, True)
     node.member(1).last_seen -= 500
     node.tell(2, accusation(2))
     assert node.member(1).last_seen == node.now - 7

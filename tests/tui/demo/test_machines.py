@@ -64,12 +64,12 @@ def test_remote_command_goes_to_the_sample_shell(fakes: FakeSystemTools, tmp_pat
 def test_daemon_cannot_choose_environment_folder_or_user(state: HostState) -> None:
     env = {"LD_PRELOAD": "/x.so", "PYTHONPATH": "/x", "QD_DAEMON_RUN": "1"}
     program = machine().program(Program(["shop"], env, "/x", Account(1, 1, [])))
-    assert program == Program(program.words, {**os.environ, "QD_DAEMON_RUN": "1"}, str(state.folder))
+    assert program == Program(program.argv, {**os.environ, "QD_DAEMON_RUN": "1"}, str(state.folder))
 
 
 @pytest.mark.parametrize("argv", [NOTIFIER, [sys.executable, "-c", "pass"]])
 def test_daemon_cannot_run_python(state: HostState, argv: list[str]) -> None:
-    assert machine().program(Program(argv, {})).words == shell_argv(state.node_folder, argv)
+    assert machine().program(Program(argv, {})).argv == shell_argv(state.node_folder, argv)
 
 
 @pytest.mark.parametrize("kind", [IsolatedMachine, SimulatedMachine])
@@ -79,7 +79,7 @@ def test_packages_are_samples(state: HostState, fakes: FakeSystemTools, kind: ty
     packages = asyncio.run(reader.run(str(state.folder), 60))
     assert (packages.manager, packages.security) == ("sample", 2)
     upgrade = machine().program(Program([*PATCH_PROGRAM, "upgrade"], {}))
-    assert upgrade.words == shell_argv(state.node_folder, ["patch-step", "upgrade"])
+    assert upgrade.argv == shell_argv(state.node_folder, ["patch-step", "upgrade"])
     assert fakes.calls() == []
 
 

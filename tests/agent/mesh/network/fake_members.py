@@ -75,8 +75,8 @@ class FakeMesh:
         self.members: list[FakeMember] = []
         self.by_addr: dict[Addr, FakeMember] = {}
         self.sent = self.sent_bytes = 0
-        self._pass_on = self.pool._carry_out
-        self.pool._carry_out = self._carry_out  # type: ignore[method-assign]
+        self._pass_on = self.pool._apply_effect
+        self.pool._apply_effect = self._apply_effect  # type: ignore[method-assign]
 
     async def meet(self) -> None:
         """Adds all members, as the node knows them after a while."""
@@ -134,7 +134,7 @@ class FakeMesh:
         self.swim.receive(body, member.key.id, member.addr, time.monotonic())
         self.pool.flush()
 
-    def _carry_out(self, effect: Any) -> None:
+    def _apply_effect(self, effect: Any) -> None:
         match effect:
             case Send(addr=addr, body=body):
                 self.sent += 1

@@ -29,7 +29,7 @@ def test_path_that_hangs_keeps_one_thread_and_works_again_once_it_answers(
         late: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         for _ in range(20):
             with pytest.raises(PathHangs, match=f"{pipe} does not respond"):
-                await call_on_path(pipe, read, limit_s=0.05, discard=late.set_result)
+                await call_on_path(pipe, read, timeout_s=0.05, discard=late.set_result)
         with pytest.raises(PathHangs, match=f"{pipe} does not respond"):
             await call_on_path(tmp_path, lambda: announce_path(pipe))
         assert await call_on_path(tmp_path, tmp_path.is_dir)
