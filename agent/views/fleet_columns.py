@@ -389,6 +389,7 @@ def fleet_facts(rows: list[NodeRow], me: str = "", holders: Collection[str] = ()
         "namesakes": len({row.name for row in rows}) < len(rows),
         "kinds": len({row.kind for row in hosts} - {""}) > 1,
         "builds": len({row.text("build") for row in hosts} - {""}) > 1,
+        # `notes` enables the notes column, and `marks` prioritises it. The label of a remote connection isn't urgent.
         "notes": any(node_marks(row, me, holders) for row in rows),
         "marks": any(node_marks(row, "" if row.fields.connection else me, holders) for row in rows),
         "full": any(row.state != "dead" and (row.fields.disk or 0.0) >= HOT_LOAD for row in rows),

@@ -279,8 +279,10 @@ def _replica_losses(targets: Sequence[NodeRow], holdings: Iterable[ChainRow]) ->
     for chain in holdings:
         holders = [by_name[chain.mesh, name] for name in chain.holders if (chain.mesh, name) in by_name]
         if not holders or chain.held is None or chain.desired is None:
-            continue
+            continue  # no target has a replica, or the replica counts are unknown
+
         is_lost = len(holders) == len(chain.holders)
+        # Only the loss of a user's data gets a warning. The agents' own journals are counted in the notes.
         if is_lost and not chain.is_system:
             lost_chains.append(chain.name)
 
