@@ -18,7 +18,7 @@ STATES = States(
     {"firing": "dead", "acked": "degraded", "silenced": "leaving", "pending": "joining", "over": "alive"},
     counted=("firing", "acked", "silenced", "pending"),
 )
-RANKS = {state: rank for rank, state in enumerate(ALERTS.fields["state"].words)}
+RANKS = {state: rank for rank, state in enumerate(ALERTS.fields["state"].choices)}
 
 
 class AlertRow(ReportedRow):

@@ -240,7 +240,7 @@ def list_view(
         of=spec,
         columns=columns,
         hidden=hidden,
-        values={column_key(field): field.words for field in spec.fields.values() if field.words},
+        values={column_key(field): field.choices for field in spec.fields.values() if field.choices},
         model=new_model,
         items=lambda documents, now: new_model().read_once(documents, now),
         order=lambda row: (row.node, row.name),

@@ -34,7 +34,7 @@ from agent.core.lists.problem import BuiltinAlert, Rank, Problem, Watch
 class ListedToy(Listed, frozen=True, kw_only=True):
     node: Node = None
     name: Annotated[str, Doc("what it is")]
-    state: Annotated[str, Doc("how it is", words=("whole", "broken"))]
+    state: Annotated[str, Doc("how it is", choices=("whole", "broken"))]
     size_bytes: Annotated[int, Doc("room that it takes")]
     hiding_place: Annotated[str | None, Doc("where it is kept", "operate")] = None
     node_id: NodeId = None

@@ -62,7 +62,7 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
         str | None, Doc("the affected node, service, mesh or chain", "operate", _may_quote_command)
     ] = None
     text: Annotated[str | None, Doc("what is wrong", "operate", _may_quote_command)] = None
-    state: Annotated[str, Doc("a pending alert hasn't lasted long enough yet", words=STATES)]
+    state: Annotated[str, Doc("a pending alert hasn't lasted long enough yet", choices=STATES)]
     since_ms: Annotated[int | None, Doc("time since the alert started or resolved")] = None
     told_at_ms: Annotated[int | None, Doc("last notification; null: none yet")] = None
     by: Annotated[str | None, Doc("the node that sent the notification")] = None
@@ -85,7 +85,7 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
     quotes: Annotated[bool | None, Doc("true if it may quote a command line, as job alerts do")] = None
     not_sent: Annotated[str | None, Doc("the receivers not yet notified, and why; null: none")] = None
     held_until: Annotated[str | None, Doc("what ends the delay described in `reason`")] = None
-    severity: Annotated[str | None, Doc("how urgent it is, for routes", words=(CRITICAL, WARNING))] = None
+    severity: Annotated[str | None, Doc("how urgent it is, for routes", choices=(CRITICAL, WARNING))] = None
     upcoming: Annotated[
         tuple[Upcoming, ...], Doc("notifications that routes delay, each with `to`, `at_ms` and `escalation`")
     ] = ()

@@ -24,7 +24,7 @@ class ChainPull(TypedDict, total=False):
 class ListedChain(Listed, frozen=True, kw_only=True):
     held_back: Annotated[str | None, Doc("why there are too few copies")] = None
     name: Annotated[str, Doc("name of the chain or stored file")]
-    kind: Annotated[str, Doc("an artifact is a stored file", words=("chain", "artifact"))]
+    kind: Annotated[str, Doc("an artifact is a stored file", choices=("chain", "artifact"))]
     mesh: Mesh = None
     held: Annotated[int | None, Doc("number of nodes that have a complete copy")] = None
     desired: Annotated[int | None, Doc("number of copies wanted")] = None

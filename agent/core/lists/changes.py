@@ -24,7 +24,7 @@ class ListedChange(Listed, frozen=True, kw_only=True):
     at_ms: Annotated[int, Doc("time of the change, by the node's clock")]
     node: Annotated[str | None, Doc("the node whose host changed")] = None
     mesh: Mesh = None
-    kind: Annotated[str, Doc("what changed", words=KINDS)]
+    kind: Annotated[str, Doc("what changed", choices=KINDS)]
     subject: Annotated[
         str | None, Doc("the package, unit, container, file or command line", "operate", _may_quote_command)
     ]

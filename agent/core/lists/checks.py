@@ -185,11 +185,11 @@ class LineDown(msgspec.Struct, frozen=True):
 class ListedCheck(Listed, frozen=True, kw_only=True):
     name: Annotated[str, Doc("its name in the spec")]
     mesh: Mesh = None
-    kind: Annotated[str, Doc("its kind", words=KINDS)]
+    kind: Annotated[str, Doc("its kind", choices=KINDS)]
     target: Annotated[
         str, Doc("its URL with keys masked, the schedule of a heartbeat, or the program of a command")
     ]
-    state: Annotated[str, Doc("its [verdict](checks.md#states)", words=STATES)]
+    state: Annotated[str, Doc("its [verdict](checks.md#states)", choices=STATES)]
     since_ms: Annotated[int | None, Doc("time in this state")] = None
     reason: Annotated[str | None, Doc("from where it fails, and how")] = None
     cert_expires_at_ms: Annotated[int | None, Doc("the earliest expiry in its certificate chain")] = None
@@ -231,7 +231,7 @@ class ListedCheck(Listed, frozen=True, kw_only=True):
     ] = None
     on: Annotated[str | None, Doc("the hosts that may probe it, as selected in the spec")] = None
     answer: Annotated[
-        str | None, Doc("if it is down but reachable: how the target responds", words=(ANSWERED, REFUSED))
+        str | None, Doc("if it is down but reachable: how the target responds", choices=(ANSWERED, REFUSED))
     ] = None
     answer_ms: Annotated[int | None, Doc("how long the target has responded that way")] = None
     up_ms: Annotated[int | None, Doc("if it is down: time since a probe last succeeded")] = None

@@ -49,9 +49,9 @@ class ListedDaemon(Listed, frozen=True, kw_only=True):
     name: Annotated[str, Doc("its name in the spec")]
     node: Annotated[str | None, Doc("the node that runs it, or should run it")] = None
     mesh: Mesh = None
-    state: Annotated[str | None, Doc("its state; null: no live node has it", words=STATES)] = None
+    state: Annotated[str | None, Doc("its state; null: no live node has it", choices=STATES)] = None
     health: Annotated[
-        str | None, Doc("result of its health check or own report; null: it has neither", words=HEALTHS)
+        str | None, Doc("result of its health check or own report; null: it has neither", choices=HEALTHS)
     ] = None
     reason: Annotated[str | None, Doc("the reason for its state or health")] = None
     saturation: Annotated[float | None, Doc("its self-reported load", kind="share")] = None
@@ -66,7 +66,7 @@ class ListedDaemon(Listed, frozen=True, kw_only=True):
     snapshot_from: Annotated[str | None, Doc("the other host whose snapshot it was started from")] = None
     snapshot_age_ms: Annotated[int | None, Doc("age of that snapshot at the start")] = None
     node_id: NodeId = None
-    intent: Annotated[str | None, Doc("what its spec or a command asks for", words=("run", "stop"))] = None
+    intent: Annotated[str | None, Doc("what its spec or a command asks for", choices=("run", "stop"))] = None
     held_back: Annotated[str | None, Doc("why it isn't started although it should run")] = None
     status: Annotated[str | None, Doc("what it reports about itself (`STATUS=`)")] = None
     resources: Annotated[

@@ -68,7 +68,7 @@ class ListedDisk(Listed, frozen=True, kw_only=True):
         float | None, Doc("its inodes in use, or the metadata of a thin pool; null: no limit", kind="share")
     ] = None
     full_in_ms: Annotated[int | None, Doc("time until it is full; null unless it grows steadily")] = None
-    state: Annotated[str, Doc("its state", words=STATES)]
+    state: Annotated[str, Doc("its state", choices=STATES)]
     reason: Annotated[str | None, Doc("why it is in this state")] = None
     since_ms: Annotated[int | None, Doc("time in this state")] = None
     share: Annotated[bool | None, Doc("true for a network share")] = None
@@ -212,7 +212,7 @@ class ListedEntry(Listed, frozen=True, kw_only=True):
     path: Annotated[str, Doc("its path; for a deleted file, its former path")]
     size_bytes: Annotated[int | None, Doc("disk usage, including all contents")] = None
     kind: Annotated[
-        str | None, Doc("what it is; `deleted`: a file that is deleted, but still open", words=ENTRY_KINDS)
+        str | None, Doc("what it is; `deleted`: a file that is deleted, but still open", choices=ENTRY_KINDS)
     ] = None
     files: Annotated[int | None, Doc("for a folder: the number of files and folders in it")] = None
     mostly: Annotated[str | None, Doc("the deepest folder in it that takes most of this space")] = None

@@ -20,9 +20,9 @@ HARDWARE_TIMEOUT_S = 35.0
 class ListedHardware(Listed, frozen=True, kw_only=True):
     node: Node = None
     mesh: Mesh = None
-    kind: Annotated[str, Doc("what it is", words=KINDS)]
+    kind: Annotated[str, Doc("what it is", choices=KINDS)]
     name: Annotated[str, Doc("the device of a drive; the name of an array, a pool or a sensor")]
-    state: Annotated[str, Doc("the verdict", words=STATES)]
+    state: Annotated[str, Doc("the verdict", choices=STATES)]
     reason: Annotated[str | None, Doc("the reason for its state, or other details")] = None
     temperature: Annotated[float | None, Doc("its temperature in °C")] = None
     age_ms: Annotated[int | None, Doc("time since it was read")] = None

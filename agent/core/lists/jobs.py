@@ -75,9 +75,9 @@ class JobHost(TypedDict, total=False):
 class ListedJob(Listed, frozen=True, kw_only=True):
     id: Annotated[str, Doc("its id", kind="word")]
     mesh: Mesh = None
-    op: Annotated[str, Doc("a job without a command only reboots", words=("run", "reboot", "patch"))]
+    op: Annotated[str, Doc("a job without a command only reboots", choices=("run", "reboot", "patch"))]
     by: Annotated[str, Doc("the operator who started it")]
-    state: Annotated[str, Doc("its state", words=STATES)]
+    state: Annotated[str, Doc("its state", choices=STATES)]
     done: Annotated[int, Doc("number of hosts that are done")]
     total: Annotated[int, Doc("number of its hosts")]
     failed: Annotated[int, Doc("number of hosts that failed")]

@@ -31,7 +31,7 @@ class Doc(NamedTuple):
     """A predicate that limits the `role` requirement to certain rows. With None, it applies to all rows."""
     kind: FieldKind | None = None
     """The kind of value. By default it is inferred from the field's type and suffix: `at_ms`, `_ms` or `_bytes`."""
-    words: tuple[str, ...] = ()
+    choices: tuple[str, ...] = ()
     """The field's possible values in this version, if it is an enumeration."""
     for_admins: tuple[str, ...] = ()
     """For a field that holds nested rows: the nested keys that are null below the role `admin`."""
@@ -72,7 +72,7 @@ class ListField(NamedTuple):
     role: str
     only: Callable[[Row], bool] | None
     kind: FieldKind
-    words: tuple[str, ...]
+    choices: tuple[str, ...]
     for_admins: tuple[str, ...] = ()
     instead: str | None = None
 
@@ -80,8 +80,8 @@ class ListField(NamedTuple):
         """Returns the field's documentation, including its unit, its possible values and the role needed to read it."""
         summary, semicolon, details = self.about.partition("; ")
         text = summary + unit
-        if self.words:
-            text += ": " + ", ".join(f"`{choice}`" for choice in self.words)
+        if self.choices:
+            text += ": " + ", ".join(f"`{choice}`" for choice in self.choices)
         text += semicolon + details
         if self.role == "observe":
             return text
@@ -250,7 +250,7 @@ def _make_field(key: str, annotation: object) -> ListField:
         doc.role,
         doc.only,
         doc.kind or _infer_kind(key, declared, doc),
-        doc.words,
+        doc.choices,
         doc.for_admins,
         doc.instead,
     )
@@ -269,7 +269,7 @@ def _infer_kind(key: str, declared: object, doc: Doc) -> FieldKind:
     if type(None) in get_args(declared):
         types.update(get_args(declared))
     if str in types:
-        return "word" if doc.words else "text"
+        return "word" if doc.choices else "text"
     if bool in types:
         return "flag"
     return "number" if types & {int, float} else "nested"

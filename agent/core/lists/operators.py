@@ -28,7 +28,7 @@ class Revocation(TypedDict, total=False):
 
 class ListedOperator(Listed, frozen=True, kw_only=True):
     fingerprint: Annotated[str, Doc("fingerprint of the key", kind="word")]
-    role: Annotated[str | None, Doc("its role; null: revoked", words=ROLES)] = None
+    role: Annotated[str | None, Doc("its role; null: revoked", choices=ROLES)] = None
     comment: Annotated[str | None, Doc("name of the key, such as ops@laptop")] = None
     line: Annotated[str | None, Doc("the key as in `authorized_keys`, with its conditions")] = None
     by: Annotated[str | None, Doc("who granted it; null: it was there from the start")] = None
@@ -54,7 +54,7 @@ class ListedOperator(Listed, frozen=True, kw_only=True):
         Doc(
             "why that host accepts the key; `own` is the host's own key, `added` a line that a person added, and "
             "`copied` a line that an earlier version may have copied",
-            words=(MESH, OWN, ADDED, COPIED),
+            choices=(MESH, OWN, ADDED, COPIED),
         ),
     ] = None
 

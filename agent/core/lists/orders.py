@@ -16,7 +16,7 @@ class ListedOrder(Listed, frozen=True, kw_only=True):
     by: Annotated[str, Doc("who signed it")]
     made_at_ms: Annotated[int, Doc("when it was queued")]
     until_ms: Annotated[int, Doc("deadline for the node to return", kind="time")]
-    state: Annotated[str, Doc("it lapses if the node is too late, or refuses", words=STATES)]
+    state: Annotated[str, Doc("it lapses if the node is too late, or refuses", choices=STATES)]
     node_id: NodeId = None
     mesh: Mesh = None
     reason: Annotated[str | None, Doc("the node's response, or who withdrew it")] = None

@@ -30,8 +30,8 @@ class ListedService(Listed, frozen=True, kw_only=True):
     name: Annotated[
         str, Doc("name of the daemon, of the systemd unit (with its suffix), or of the container")
     ]
-    kind: Annotated[str, Doc("what it is", words=KINDS)]
-    state: Annotated[str | None, Doc("its state", words=STATES)] = None
+    kind: Annotated[str, Doc("what it is", choices=KINDS)]
+    state: Annotated[str | None, Doc("its state", choices=STATES)] = None
     reason: Annotated[str | None, Doc("how it exited, or why it is unhealthy")] = None
     since_ms: Annotated[int | None, Doc("time in this state")] = None
     pid: Annotated[int | None, Doc("id of its main process")] = None
@@ -42,7 +42,7 @@ class ListedService(Listed, frozen=True, kw_only=True):
     node_id: NodeId = None
     boot: Boot = None
     root: Root = None
-    health: Annotated[str | None, Doc("health of a daemon or container", words=HEALTHS)] = None
+    health: Annotated[str | None, Doc("health of a daemon or container", choices=HEALTHS)] = None
     wanted_as: Annotated[str | None, Doc("the daemon of the spec that adopts this unit or container")] = None
     aliases: Annotated[list[str] | None, Doc("with `--all`: other names of a unit")] = None
     failing: Annotated[
@@ -79,7 +79,7 @@ class ListedService(Listed, frozen=True, kw_only=True):
     note: Annotated[str | None, Doc("a note that raises no alert, such as a failed reload")] = None
     last_run: Annotated[
         str | None,
-        Doc("for a timer job with a recent failure: how its last run ended", words=("failed", "succeeded")),
+        Doc("for a timer job with a recent failure: how its last run ended", choices=("failed", "succeeded")),
     ] = None
 
 

@@ -13,7 +13,7 @@ class ListedUnconfirmed(Listed, frozen=True, kw_only=True):
     node_id: NodeId = None
     mesh: Mesh = None
     id: Annotated[str, Doc("id of the change, the same on all hosts of one command", kind="word")]
-    op: Annotated[str, Doc("the command", words=("copy", "run", "apply"))]
+    op: Annotated[str, Doc("the command", choices=("copy", "run", "apply"))]
     what: Annotated[str | None, Doc("the file, the command line or the spec", "operate")] = None
     by: Annotated[str | None, Doc("who made the change")] = None
     fingerprint: Annotated[str | None, Doc("the key that signed it", kind="word")] = None

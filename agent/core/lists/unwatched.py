@@ -63,10 +63,12 @@ class ListedUnwatched(Listed, frozen=True, kw_only=True):
     ] = ""
     since_ms: Annotated[int | None, Doc("duration of the gap")] = None
     lost: Annotated[bool, Doc("true if it was watched before")] = False
-    kind: Annotated[str, Doc("what it is; a `source` is what an agent reads on its host", words=KINDS)] = (
+    kind: Annotated[str, Doc("what it is; a `source` is what an agent reads on its host", choices=KINDS)] = (
         SOURCE
     )
-    state: Annotated[str, Doc("only alerts ask for the rows that are not `unwatched`", words=STATES)] = UNSEEN
+    state: Annotated[str, Doc("only alerts ask for the rows that are not `unwatched`", choices=STATES)] = (
+        UNSEEN
+    )
     explained: Annotated[bool, Doc("true if another alert reports the cause, such as a dead host")] = False
     others: Annotated[tuple[str, ...], Doc("other gaps on the host that began at about the same time")] = ()
     node_id: NodeId = None
