@@ -21,7 +21,8 @@ from bench.figures import Figure
 from bench.fleet import Hangar, wait_until_calm
 from tui.client.client import Client
 from tui.client.connect import attach_entry
-from tui.demo.demo_fleet import Fleet, FleetNode, parse_plan
+from tui.demo.demo_fleet import Fleet, FleetNode
+from tui.demo.fleet_plan import parse_plan
 from tui.keys.signers import find_signer
 from tui.ops.sender import OpSender
 

@@ -21,7 +21,8 @@ from bench.figures import Figure
 from bench.fleet import BIN, Hangar, environment, wait_until_calm
 from bench.idle import run_time_s
 from bench.views import Seen
-from tui.demo.demo_fleet import Fleet, Plan
+from tui.demo.demo_fleet import Fleet
+from tui.demo.fleet_plan import Plan
 from tui.demo.sites import Sites, add_known_hosts, running_sites
 
 KINDS = [("gateway", 1), ("compute", 2)]

@@ -22,7 +22,8 @@ from tests.fleet.terminal import Terminal
 from tests.needs import needs
 from tests.tui.demo.fake_system_tools import FakeSystemTools
 from tests.waiting import wait_until
-from tui.demo.demo_fleet import DEFAULT_FLEET, Fleet, StaleFleet, parse_plan
+from tui.demo.demo_fleet import Fleet, StaleFleet
+from tui.demo.fleet_plan import DEFAULT_FLEET, parse_plan
 
 ROOT = Path(__file__).resolve().parents[2]
 SMALL = "alpha=gateway:1,broker:1 beta=console:1"

@@ -57,7 +57,7 @@ SSH_ROUTES_MAX = 16
 NODE_LIST_TIMEOUT_S = 2.0
 
 
-class NoHostAnswers(Unreachable):
+class HostsUnreachable(Unreachable):
     """Raised when none of the known hosts of a mesh responds."""
 
 
@@ -189,7 +189,7 @@ async def attach_any(
     hosts, unless `has_partial_view` says that the list may be incomplete. `on_greeting` is called when an agent
     has responded, before the login.
 
-    If no route works, raises Refused if a host rejected the login, and otherwise NoHostAnswers, whose message ends
+    If no route works, raises Refused if a host rejected the login, and else HostsUnreachable, whose message ends
     with `advice` if given.
     """
     keys = await login_keys(home, operator_key)
@@ -390,7 +390,7 @@ def _is_refusal(error: QuarterdeckError) -> bool:
 def _connection_error(
     hosts: Sequence[KnownHost], routes: Sequence[Route], failures: dict[Route, QuarterdeckError], advice: str
 ) -> QuarterdeckError:
-    """Returns the error to report after all routes failed: a rejected login if there was any, otherwise NoHostAnswers
+    """Returns the error to report after all routes failed: a rejected login if there was any, else HostsUnreachable
     with the host names and the most informative failure."""
     for error in failures.values():
         if _is_refusal(error):
@@ -403,7 +403,7 @@ def _connection_error(
         summary = f"{''.join(names)} doesn't respond"
     failed_routes = [route for route in routes if route in failures]
     if not failed_routes:
-        return NoHostAnswers(summary)
+        return HostsUnreachable(summary)
 
     # A response, such as a wrong host key, explains most. Next comes ssh, whose errors say more than a TCP timeout.
     route = min(
@@ -414,7 +414,7 @@ def _connection_error(
         destination = route.host.login.to if route.host.login else "HOST"
         fix = f"if the host was reinstalled, run `qd deploy {destination}`"
     elif advice:
-        return NoHostAnswers(f"{summary}: {advice}")
+        return HostsUnreachable(f"{summary}: {advice}")
     else:
         fix = "check that a host is on, and that this machine is online"
-    return NoHostAnswers(with_advice(f"{summary}: {error}", fix))
+    return HostsUnreachable(with_advice(f"{summary}: {error}", fix))

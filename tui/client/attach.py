@@ -175,7 +175,7 @@ async def _attach_known_host(
 
     Returns None if nothing matches, or if the host doesn't respond and a local agent may know a newer address for it.
     """
-    from tui.client.any_host import NoHostAnswers, attach_any
+    from tui.client.any_host import HostsUnreachable, attach_any
     from tui.client.mesh_relay import MeshRelay
 
     matches = [host for host in KnownHosts(home).all() if host.listed and via in (host.name, host.id)]
@@ -188,7 +188,7 @@ async def _attach_known_host(
     advice = BEHIND_NAT if matches[0].behind_nat else ""
     try:
         return await attach_any(home, matches, operator_key, advice=advice, relay=relay)
-    except NoHostAnswers:
+    except HostsUnreachable:
         if local_agents(home):
             logger.debug("host %s: unreachable at its stored addresses", matches[0].name)
             return None

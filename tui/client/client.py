@@ -245,7 +245,7 @@ class Client:
             timeout_s += spec.refresh_s
         return await self.parts(spec.stream_method, query, timeout_s)
 
-    async def service_named(self, node: str, name: str) -> str:
+    async def full_service_name(self, node: str, name: str) -> str:
         """Expands a short service name to the full name that the service has on `node`.
 
         Returns `name` unchanged if the lookup fails.

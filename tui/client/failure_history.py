@@ -108,7 +108,7 @@ def outage_rows(check: ListedCheck) -> Iterator[Row]:
 
 
 def _affected_hosts(check: ListedCheck, reason: str) -> list[CheckHost]:
-    """Returns the hosts that one outage of a check affected.
+    """Returns the hosts affected by an outage of a check.
 
     Command and heartbeat checks fail per host. Their history has the host names only in the text of `reason`, as
     `web-1: …` or `on web-1, web-2: …`.

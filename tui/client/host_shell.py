@@ -28,7 +28,7 @@ from discovery.member import Addr, addr_text
 from discovery.sshkey import blob_of, fingerprint
 from tui.client import attach
 from tui.client.openssh import FOREGROUND, UNSHARED, escape_percent, option_args, split_option, ssh_settings
-from tui.client.ssh_failure import changed_key_text, never_changed_key
+from tui.client.ssh_failure import changed_key_text, reject_changed_key_options
 from tui.keys.known_hosts import KnownHosts, SshLogin
 
 if TYPE_CHECKING:
@@ -191,7 +191,9 @@ def route_of_deploy(name: str, login: SshLogin) -> SshRoute:
 
     ssh checks the host key against the operator's known_hosts, and rejects a changed key.
     """
-    strict = never_changed_key(ssh_settings(login.to, login.options).get("stricthostkeychecking", ""))
+    strict = reject_changed_key_options(
+        ssh_settings(login.to, login.options).get("stricthostkeychecking", "")
+    )
     return SshRoute(name, "direct", (*strict, *login.options), login=login)
 
 

@@ -19,7 +19,7 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError
 from discovery.identity import id_text, node_id
 from discovery.member import Addr, addr_text
-from tui.client.any_host import NoHostAnswers, Relay, attach_any
+from tui.client.any_host import HostsUnreachable, Relay, attach_any
 from tui.client.client import Client, PrintLine
 from tui.client.connect import LOCAL_TIMEOUT_S, attach_address
 from tui.keys.known_agents import KnownAgents
@@ -52,7 +52,7 @@ async def attach_nearby(
     if mesh is not None and hosts:
         try:
             return await attach_any(home, hosts, operator_key, {mesh}, relay=relay, on_greeting=on_greeting)
-        except NoHostAnswers as error:
+        except HostsUnreachable as error:
             logger.debug("mesh %s: no known host responds; trying pinned agents and mDNS", mesh)
             failure = error
     client = await _attach_pinned_or_announced(

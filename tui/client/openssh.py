@@ -16,7 +16,7 @@ from pathlib import Path, PurePath
 from shutil import which
 
 from discovery.errors import LocalError
-from tui.client.ssh_failure import never_changed_key
+from tui.client.ssh_failure import reject_changed_key_options
 
 logger = logging.getLogger(__name__)
 
@@ -95,7 +95,7 @@ def jump_options(hosts: str, more: Sequence[str] = ()) -> tuple[str, ...]:
     earlier_hops, _, last_hop = hosts.rpartition(",")
     if not last_hop.startswith("ssh://"):
         last_hop = f"ssh://{last_hop}"
-    strict = never_changed_key(ssh_settings(last_hop).get("stricthostkeychecking", ""))
+    strict = reject_changed_key_options(ssh_settings(last_hop).get("stricthostkeychecking", ""))
     argv = ["ssh", *option_args((*UNSHARED, *FOREGROUND, *strict, *more))]
     if earlier_hops:
         argv += ["-J", earlier_hops]

@@ -23,7 +23,7 @@ from discovery.error_log import log_and_ignore
 from discovery.errors import Unreachable
 from discovery.member import Addr
 from tui.client.openssh import FOREGROUND, UNATTENDED, UNSHARED, jump_options, option_args, ssh_settings
-from tui.client.ssh_failure import never_changed_key, ssh_failure
+from tui.client.ssh_failure import reject_changed_key_options, ssh_failure
 from tui.keys.known_hosts import SshLogin
 
 logger = logging.getLogger(__name__)
@@ -162,7 +162,7 @@ class SshCarrier:
 def _ssh_argv(login: SshLogin, settings: Mapping[str, str], addrs: Sequence[Addr]) -> list[str]:
     # ssh uses the first value of each option, so the operator can override only those after `login.options`.
     options = [*UNSHARED, "ClearAllForwardings=yes", "SessionType=default", "RequestTTY=no", *FOREGROUND]
-    options += never_changed_key(settings.get("stricthostkeychecking", ""))
+    options += reject_changed_key_options(settings.get("stricthostkeychecking", ""))
     jump = settings.get("proxyjump")
     if jump:
         options += jump_options(jump)

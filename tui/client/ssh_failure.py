@@ -144,7 +144,7 @@ def changed_key_text(host: str, file: str, fingerprint: str) -> str:
     )
 
 
-def never_changed_key(checking: str) -> tuple[str, ...]:
+def reject_changed_key_options(checking: str) -> tuple[str, ...]:
     """Returns the options that make ssh reject a changed host key; they must precede the user's options.
 
     `checking` is the current value of StrictHostKeyChecking, as `ssh -G` prints it.

@@ -10,7 +10,6 @@ import contextlib
 import importlib
 import logging
 import random
-import re
 import shutil
 import signal
 import socket
@@ -37,8 +36,8 @@ from agent.process.home.spawn import (
 from agent.programs.supervisor.orphans import end_daemons, end_orphans
 from discovery.error_log import log_and_continue, log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError
-from discovery.identity import check_kind, check_mesh
 from discovery.wording import counted
+from tui.demo.fleet_plan import Plan, count_nodes
 from tui.demo.janitor import Janitor
 from tui.demo.network_cuts import cuts_file
 from tui.demo.sample_hosts import HOSTS, OPERATOR
@@ -49,7 +48,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-DEFAULT_FLEET = "alpha=gateway:1,broker:2,compute:2 beta=gateway:1,broker:3 gamma=console:1"
 ISOLATED = "tui.demo.machines:isolate"
 SIMULATED = "tui.demo.machines:simulate"
 """Value of the agent's option `--machine` that replaces the real host with a simulated one."""
@@ -62,7 +60,6 @@ SHOWCASE_MODULES = (
     "agent.checks.check_methods",
     "agent.programs.supervisor.daemon_process",
 )
-MAX_NODES = 200
 LOOPBACK = "127.0.0.1"
 PORTS = range(20_000, 32_000)
 """Ports for the demo's agents and services. They are below the kernel's range of ephemeral ports."""
@@ -77,41 +74,9 @@ EXTERNAL_EXIT_TIMEOUT_S = 0.5
 READY_STATES = frozenset({"alive", "degraded"})
 """States of a node that has joined its mesh and is in normal operation."""
 
-Plan = list[tuple[str, list[tuple[str, int]]]]
-"""The nodes to start, as a list of (mesh name, [(node kind, count), …])."""
-
 
 class StaleFleet(QuarterdeckError):
     """Raised if an agent's build differs from the code on disk, which would make test results meaningless."""
-
-
-def parse_plan(text: str) -> Plan:
-    """Parses a value of `--fleet`, such as `alpha=gateway:1,broker:2 beta=…`. Raises LocalError if it is invalid."""
-    plan: Plan = []
-    for mesh_text in text.split():
-        mesh, equals, kinds = mesh_text.partition("=")
-        if not equals or not kinds:
-            raise LocalError(f"fleet {mesh_text!r}: invalid mesh; use the form alpha=gateway:1,broker:2")
-        check_mesh(mesh)
-        if mesh in (name for name, _ in plan):
-            raise LocalError(f"fleet: mesh {mesh} is listed twice; remove one")
-        plan.append((mesh, [_parse_kind_and_count(item) for item in kinds.split(",")]))
-
-    total = _count_nodes(plan)
-    if not 1 <= total <= MAX_NODES:
-        raise LocalError(f"fleet of {total} nodes; 1 to {MAX_NODES} can be booted")
-    return plan
-
-
-def _parse_kind_and_count(text: str) -> tuple[str, int]:
-    match = re.fullmatch(r"(?P<kind>[^:]+):(?P<count>[0-9]{1,3})", text, re.ASCII)
-    if match is None or int(match["count"]) == 0:
-        raise LocalError(f"fleet {text!r}: not a kind and count; use the form broker:2")
-    return check_kind(match["kind"]), int(match["count"])
-
-
-def _count_nodes(plan: Plan) -> int:
-    return sum(count for _, kinds in plan for _, count in kinds)
 
 
 @dataclass(eq=False)
@@ -385,7 +350,7 @@ class Fleet:
 
     def _create_nodes(self) -> None:
         """Fills `nodes` from the plan, and assigns a state folder and a port to each node."""
-        ports = free_ports(_count_nodes(self.plan))
+        ports = free_ports(count_nodes(self.plan))
         if self.slots:
             self.nodes = [FleetNode(slot, next(ports)) for slot in self.slots]
             return

@@ -17,7 +17,8 @@ from agent.mesh.admission.bootstrap import create_mesh
 from agent.process.home import Home
 from discovery.errors import QuarterdeckError
 from tui.client.attach import attach
-from tui.demo.demo_fleet import LOOPBACK, Fleet, Plan
+from tui.demo.demo_fleet import LOOPBACK, Fleet
+from tui.demo.fleet_plan import Plan
 from tui.keys.known_hosts import KnownHost, KnownHosts
 
 BACKBONE_TIMEOUT_S = 60.0

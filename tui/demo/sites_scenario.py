@@ -8,7 +8,8 @@ import json
 from agent.process.home import Home
 from tui.client.client import Client
 from tui.client.console_source import ConsoleSource
-from tui.demo.demo_fleet import Fleet, FleetNode, parse_plan
+from tui.demo.demo_fleet import Fleet, FleetNode
+from tui.demo.fleet_plan import parse_plan
 from tui.demo.scenario_steps import ScenarioFailed, run_qd, wait_until
 from tui.demo.sites import running_sites
 from tui.exit_codes import FAILED

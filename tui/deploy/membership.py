@@ -27,7 +27,7 @@ from discovery.errors import QuarterdeckError, Refused, Unreachable
 from discovery.levels import MESH_WATCH, supports
 from discovery.member import Addr, addr_text
 from tui.client.all_nodes import list_all_nodes, resolve_missing
-from tui.client.any_host import NoHostAnswers, attach_any
+from tui.client.any_host import HostsUnreachable, attach_any
 from tui.client.client import Client
 from tui.client.connect import attach_entry
 from tui.client.mesh_agent import reaches_a_host
@@ -124,7 +124,7 @@ class MeshMembership:
                 host = None
             else:
                 host = await attach_nearby(home, self.mesh, key, print_notice)
-        except (NoHostAnswers, Refused) as error:
+        except (HostsUnreachable, Refused) as error:
             host = None
             self.failure = error
         if host is not None and own is not None:

@@ -39,7 +39,7 @@ from tui.client.ssh_failure import (
     SshFailure,
     changed_host_key,
     last_line,
-    never_changed_key,
+    reject_changed_key_options,
     ssh_failure,
 )
 from tui.deploy.host_order import MARK
@@ -226,7 +226,7 @@ class Ssh:
         settings = await asyncio.to_thread(ssh_settings, self._to, self._options)
         jump = settings.get("proxyjump", "")
         self.has_proxy = "proxycommand" in settings
-        strict = never_changed_key(settings.get("stricthostkeychecking", ""))
+        strict = reject_changed_key_options(settings.get("stricthostkeychecking", ""))
         through = await asyncio.to_thread(jump_options, jump, ["LogLevel=VERBOSE"]) if jump else ()
         overrides = option_args(("ClearAllForwardings=yes", *FOREGROUND, *strict, *through))
         ssh = ["ssh", *logged, *shared, *overrides, *option_args(self._options), "-N", "--", self._to]

@@ -49,7 +49,7 @@ async def find_project(client: Client, node_id: str, name: str) -> list[ListedSe
     if any(not source.is_absent for source in listing.unread):
         logger.debug("%s may be a service of a manager that didn't respond", name)
         return []
-    if await client.service_named(node_id, name) != name:  # the host resolves the name to a unit
+    if await client.full_service_name(node_id, name) != name:  # the host resolves the name to a unit
         return []
     return members
 

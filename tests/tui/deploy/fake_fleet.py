@@ -31,7 +31,7 @@ from tests.tui.deploy.fake_host import OLD, FakeHost, OrderFailed, archive
 from tests.virtual_clock import InlineLoop
 from tui.cli.commands.setup.deploy import deploy
 from tui.cli.commands.setup.undeploy import undeploy
-from tui.client.any_host import NoHostAnswers
+from tui.client.any_host import HostsUnreachable
 from tui.deploy import host_scripts, membership, python_choice, ssh_login
 from tui.deploy.packages import Bundle
 from tui.deploy.python_archive import PythonArchive
@@ -283,7 +283,7 @@ class FakeFleet:
                 return FakeClient(self, host)
         if running:
             raise Refused("login", "unknown key")
-        raise NoHostAnswers("no host answers")
+        raise HostsUnreachable("no host answers")
 
     async def _invite(self, scope: Scope, client: FakeClient) -> Any:
         """Returns the bundle of the responding agent: its host's files, and the key that it runs with."""

@@ -29,12 +29,12 @@ from tests.tui.deploy.fake_host import write
 from tests.tui.deploy.test_console_keys import KEY
 from tests.tui.deploy.test_deploy import RECORD, inspected
 from tests.virtual_clock import InlineLoop
-from tui.client.any_host import NoHostAnswers
+from tui.client.any_host import HostsUnreachable
 from tui.deploy import membership
 from tui.keys.known_agents import KnownAgents
 from tui.keys.known_hosts import KnownHost, KnownHosts, SshLogin
 
-SILENT = NoHostAnswers("silent")
+SILENT = HostsUnreachable("silent")
 
 
 def addr(number: int) -> tuple[str, int]:
@@ -175,7 +175,7 @@ def test_connection_is_reused_and_retried_after_its_loss(lab: Lab) -> None:
     lab.run(lab.mesh.close())
     lab.attach.side_effect = [SILENT, SILENT, Agent()]
     for _ in range(2):
-        with pytest.raises(NoHostAnswers):
+        with pytest.raises(HostsUnreachable):
             lab.run(lab.mesh.client())
     assert lab.run(lab.mesh.find()) and lab.mesh.failure is None
 
@@ -268,7 +268,7 @@ def test_stored_seeds_fill_at_most_half_of_a_bundle(lab: Lab, is_down: bool) -> 
 def test_silent_mesh_without_local_keys_admits_nobody(lab: Lab) -> None:
     lab.meshes = []
     lab.attach.side_effect = SILENT
-    with pytest.raises(NoHostAnswers):
+    with pytest.raises(HostsUnreachable):
         lab.run(lab.mesh.admission())
 
 

@@ -92,7 +92,8 @@ def command(
       qd demo
     """
     from agent.process.linux import require_linux
-    from tui.demo.demo_fleet import DEFAULT_FLEET, ISOLATED, SIMULATED, Fleet, StaleFleet, parse_plan
+    from tui.demo.demo_fleet import ISOLATED, SIMULATED, Fleet, StaleFleet
+    from tui.demo.fleet_plan import DEFAULT_FLEET, parse_plan
 
     require_linux("demo")
     has_console = not (headless or check)

@@ -113,7 +113,9 @@ class _ServiceResolver:
         is_project = reference.name.startswith(PROJECT_PREFIX)
         if node.state in ("dead", "leaving") and not is_project:
             return self._target(node, reference.name, reference.name)
-        op_name = reference.name if is_project else await node.client.service_named(node.id, reference.name)
+        op_name = (
+            reference.name if is_project else await node.client.full_service_name(node.id, reference.name)
+        )
         target = self._target(node, reference.name, op_name)
         if op_name == reference.name:  # otherwise the host has found a unit or container of that name
             for container in await find_project(node.client, node.id, reference.name):
