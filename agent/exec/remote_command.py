@@ -13,7 +13,6 @@ import logging
 import math
 import os
 import pwd
-import select
 import shlex
 import shutil
 import signal
@@ -31,6 +30,7 @@ from agent.host.services.systemd.own_scope import scope_argv
 from agent.process.event_log import wall_ms
 from agent.process.machine import machine
 from agent.process.program import Program
+from agent.process.system.descriptors import wait_readable
 from agent.process.system.disk_threads import write_in_order, write_later
 from agent.process.system.path_calls import call_on_path, which
 from agent.programs.supervisor.exec_errors import resource_error, start_error
@@ -358,7 +358,7 @@ def _popen(argv: Sequence[str], folder: Path, env: Mapping[str, str], cwd: str) 
 
 def _read_response(process: subprocess.Popen[bytes], timeout_s: float | None) -> bytes:
     assert process.stdout is not None
-    if not select.select([process.stdout], [], [], timeout_s)[0]:
+    if not wait_readable([process.stdout.fileno()], timeout_s):
         return b""
     return process.stdout.read(64) or b""
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import select
 import subprocess
 import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -13,6 +12,7 @@ from typing import NamedTuple, Protocol
 from agent.core.lists.patches import Package
 from agent.patches.package_state import Plan
 from agent.process.host_text import host_text
+from agent.process.system.descriptors import wait_readable
 
 UNATTENDED = {
     "LC_ALL": "C.UTF-8",
@@ -118,7 +118,7 @@ def _read_chunks(process: subprocess.Popen[bytes]) -> Iterable[bytes]:
     with process.stdout as pipe:
         while True:
             has_ended = process.poll() is not None
-            is_ready = select.select([pipe], [], [], 0 if has_ended else 0.5)[0]
+            is_ready = wait_readable([pipe.fileno()], 0 if has_ended else 0.5)
             chunk = os.read(pipe.fileno(), 65536) if is_ready else b""
             if chunk:
                 yield chunk

@@ -11,7 +11,6 @@ import gc
 import importlib
 import json
 import os
-import select
 import signal
 import socket
 import struct
@@ -21,6 +20,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO
+
+from agent.process.system.descriptors import wait_readable
 
 STATUS = struct.Struct("i")
 REQUEST_BYTES = 128 * 1024
@@ -51,7 +52,7 @@ class ForkedProcess:
         os.close(self._status_fd)
 
     def poll(self) -> int | None:
-        if self.returncode is None and select.select([self._status_fd], [], [], 0)[0]:
+        if self.returncode is None and wait_readable([self._status_fd], 0):
             status_bytes = os.read(self._status_fd, STATUS.size)
             if status_bytes:
                 self.returncode = os.waitstatus_to_exitcode(STATUS.unpack(status_bytes)[0])
@@ -65,7 +66,7 @@ class ForkedProcess:
             remaining_s = None if deadline is None else deadline - time.monotonic()
             if remaining_s is not None and remaining_s <= 0:
                 raise subprocess.TimeoutExpired(self.args, timeout or 0)
-            if select.select([self._status_fd], [], [], remaining_s)[0]:
+            if wait_readable([self._status_fd], remaining_s):
                 time.sleep(0.001)
         return status
 
@@ -144,7 +145,7 @@ def serve(requests: socket.socket, child_main: Callable[[list[str]], object]) ->
     children: dict[int, int] = {}  # the status pipe of each pid
     gc.freeze()
     while True:
-        readable, _, _ = select.select([requests.fileno(), wake_read], [], [])
+        readable = wait_readable([requests.fileno(), wake_read])
         if wake_read in readable:
             os.read(wake_read, 512)
             _report_exited_children(children)
