@@ -74,7 +74,7 @@ def stage(nodes: int) -> tuple[Net, list[SimNode]]:
         for other in net.nodes:
             if other is not node:
                 request = net.call(node, "push_pull_request")
-                answer = net.call(other, "push_pull_answer", request, node.id)
+                answer = net.call(other, "push_pull_response", request, node.id)
                 net.call(node, "push_pull_merge", answer, other.id)
     for node in net.nodes:
         node.swim.view.broadcasts.clear()

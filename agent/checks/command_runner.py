@@ -20,7 +20,7 @@ from agent.core.quantities import duration_text
 from agent.process.descendants import MARK, is_running
 from agent.process.host_text import host_text
 from agent.process.masking import Source, without_first_line
-from agent.process.process_id import ProcessEnd, ProcessId, end_of
+from agent.process.process_id import ProcessEnd, ProcessId, poll_exit
 from agent.process.program import Account, Program
 from agent.process.run_program import START_ERRORS, Child, start_program
 from agent.process.system.path_calls import call_on_path
@@ -85,10 +85,10 @@ class CommandRunner:
             line = stdout.first_line() or stderr.first_line()
 
         if end is not None and end.status in _STATES:
-            return Outcome(_STATES[end.status], line or end.words(), took_ms)
+            return Outcome(_STATES[end.status], line or end.describe(), took_ms)
         if end is None:
             self._killed[check.name] = killed
-        cause = f"timed out after {duration_text(timeout_ms(check))}" if end is None else end.words()
+        cause = f"timed out after {duration_text(timeout_ms(check))}" if end is None else end.describe()
         logger.debug("check %s: %s", check.name, cause)
         return Outcome(DOWN, f"{cause}: {line}" if line else cause, took_ms)
 
@@ -191,7 +191,7 @@ async def _wait_for_end(child: Child, timeout_s: float) -> ProcessEnd | None:
     finally:
         loop.remove_reader(child.pidfd)
     # If only the agent was stalled, the process has ended by now, and its result counts.
-    return end_of(child.pidfd, reap=False)
+    return poll_exit(child.pidfd, reap=False)
 
 
 async def _find_survivor(killed: Collection[ProcessId]) -> ProcessId | None:

@@ -163,7 +163,7 @@ class NodeFolder:
         """Returns True if the folder was opened read-only, but would be writable after a restart."""
         return self.read_only and not await run_on_disk(self._disk_fault, HEADROOM_BYTES)
 
-    async def is_short_of_room(self) -> bool:
+    async def is_low_on_space(self) -> bool:
         """Returns True if the next write may fail because the disk is full."""
         return not self._reserve.has_room(HEADROOM_BYTES) or await run_on_disk(is_full, self.path)
 

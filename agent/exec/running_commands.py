@@ -103,7 +103,7 @@ class RunningCommands:
 
         context = self._context
         folder = self._folder
-        if self._spare_folder and await context.place.is_short_of_room():
+        if self._spare_folder and await context.place.is_low_on_space():
             logger.debug("command %s uses the folder in memory, because the disk is full", op.op_id)
             folder = self._spare_folder
         running = sum(command.ending is None for command in self._commands.values())

@@ -68,7 +68,7 @@ def make_api(resources: NodeResources, gossip: Gossip, network: Network, workloa
         on_link=link_auth.on_link,
         on_refused=link_auth.on_refused,
         receive=link_auth.start_ssh_session,
-        stretched=connections.stretched,
+        scale_timeout=connections.scale_timeout,
     )
     relay = Relay(
         name=context.name,

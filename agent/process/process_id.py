@@ -62,7 +62,7 @@ class ProcessEnd(NamedTuple):
     signal: int | None
     core: bool = False
 
-    def words(self) -> str:
+    def describe(self) -> str:
         """Returns a description for users, such as `killed by SIGTERM`."""
         if self.signal is not None:
             return f"killed by {signal_name(self.signal)}" + (" (core dumped)" if self.core else "")
@@ -135,7 +135,7 @@ def pidfd_of(process: ProcessId) -> int | None:
     return None
 
 
-def end_of(fd: int, *, reap: bool) -> ProcessEnd | None:
+def poll_exit(fd: int, *, reap: bool) -> ProcessEnd | None:
     """Returns the exit status of a pidfd's process: None if it is running, and UNKNOWN_END if it is not our child.
 
     With `reap`, the process is also reaped, after which its pid may be reused.

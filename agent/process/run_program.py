@@ -20,7 +20,7 @@ from typing import NamedTuple
 from agent.process.descendants import kill_descendants
 from agent.process.host_text import host_text
 from agent.process.machine import machine
-from agent.process.process_id import ProcessEnd, ProcessId, end_of, signal_group
+from agent.process.process_id import ProcessEnd, ProcessId, poll_exit, signal_group
 from agent.process.program import Program
 from agent.process.system.path_calls import call_on_path
 
@@ -123,7 +123,7 @@ def release_process(loop: asyncio.AbstractEventLoop, pidfd: int) -> ProcessEnd |
 
     If the child is still running, returns None and does this cleanup when the child exits.
     """
-    end = end_of(pidfd, reap=True)
+    end = poll_exit(pidfd, reap=True)
     loop.remove_reader(pidfd)
     if end is None:
         loop.add_reader(pidfd, release_process, loop, pidfd)

@@ -176,7 +176,7 @@ class NodeChains:
 
     async def _release_reserve(self) -> bool:
         """Frees a piece of the disk reserve, unless the write failed for another reason than a full disk."""
-        if is_stalled() or not await self._context.place.is_short_of_room():
+        if is_stalled() or not await self._context.place.is_low_on_space():
             return False
         return await self._context.journal.release_reserve()
 
@@ -525,7 +525,9 @@ class NodeChains:
         live_forks = (
             feed for feed in self.store.forked_feeds() if feed.node in live or feed.node == self._context.id
         )
-        relevant = (feed for feed in live_forks if not feed.is_journal or self.replicas.is_kept(feed.chain))
+        relevant = (
+            feed for feed in live_forks if not feed.is_journal or self.replicas.is_replicated_here(feed.chain)
+        )
         forked = [self.store.fork_problem(feed) for feed in relevant]
         problems = dict.fromkeys([*self.store.problems, *forked])
         return [

@@ -47,7 +47,7 @@ class MemberMethods:
     async def push_pull(self, link: Link, request: PushPullRequest) -> PushPullResponse:
         """Merges a member's full state, and responds with this node's. Other components attach their own sync data."""
         sender = _sender(link)
-        body = self._pool.swim.push_pull_answer(request["body"], sender, time.monotonic())
+        body = self._pool.swim.push_pull_response(request["body"], sender, time.monotonic())
         self._pool.flush()
         self._federation.mark_synced()
         for name, notes in self._connections.notes.items():
@@ -73,7 +73,7 @@ class MemberMethods:
     async def knock(self, link: Link, request: KnockRequest) -> GossipMessage:
         """Responds to a gossip hello that a joining node sends over SSH instead of UDP."""
         sender = int.from_bytes(request["node"], "big")
-        body = self._pool.swim.answer_ssh_hello(request["body"], sender, link.addr, time.monotonic())
+        body = self._pool.swim.respond_to_ssh_hello(request["body"], sender, link.addr, time.monotonic())
         self._pool.flush()
         return {"body": body}
 

@@ -251,9 +251,9 @@ class GossipBackbone:
         """Returns the request body for a push/pull with another member."""
         return self.swim.push_pull_request(time.monotonic())
 
-    def push_pull_answer(self, body: bytes, sender: int) -> bytes:
+    def push_pull_response(self, body: bytes, sender: int) -> bytes:
         """Returns the response to a member's push/pull request. `sender` is the member at the other end of the link."""
-        response = self.swim.push_pull_answer(body, sender, time.monotonic())
+        response = self.swim.push_pull_response(body, sender, time.monotonic())
         self.pool.flush()
         return response
 

@@ -92,10 +92,10 @@ class Listener:
         on_refused: OnRefused | None = None,
         receive: StartSessionHandler | None = None,
         limits: Limits | None = None,
-        stretched: Callable[[float], float] = lambda seconds: seconds,
+        scale_timeout: Callable[[float], float] = lambda seconds: seconds,
     ) -> None:
         self.limits = limits or Limits()
-        self.stretched = stretched
+        self.scale_timeout = scale_timeout
         """Scales the login timeout, to allow more time while this host is overloaded."""
         self.methods: Mapping[str, Handler] = {}
         self.counters: Counter[str] = Counter()
@@ -330,7 +330,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         self._verdicts: dict[tuple[str, bytes], _Verdict | None] = {}
         self._close_code = ""
         self._timer = loop.call_later(
-            listener.stretched(listener.limits.login_timeout_s), self._on_login_timeout
+            listener.scale_timeout(listener.limits.login_timeout_s), self._on_login_timeout
         )
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -357,7 +357,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         key, login = verdict
         if not self._timer_extended and isinstance(login, Login):
             self._timer_extended = True
-            self._restart_login_timer(self.listener.stretched(self.listener.limits.login_timeout_s))
+            self._restart_login_timer(self.listener.scale_timeout(self.listener.limits.login_timeout_s))
         if not msg:
             # The client only queries whether the key is acceptable. A refused key is asked to sign too, so that
             # only its owner learns the reason.

@@ -323,7 +323,7 @@ class Swim:
         if not self.view.leaving:
             self._joiner.greet(record, over_ssh=over_ssh)
 
-    def answer_ssh_hello(self, body: bytes, sender: int, addr: Addr, now: float) -> bytes:
+    def respond_to_ssh_hello(self, body: bytes, sender: int, addr: Addr, now: float) -> bytes:
         """Handles a join request that arrived over SSH, and returns a response with this node's record.
 
         If the sender was evicted as dead, the response includes a dead notice, which the sender can refute.
@@ -427,7 +427,7 @@ class Swim:
         self._set_time(now)
         return self._state_sync.request()
 
-    def push_pull_answer(self, body: bytes, sender: int, now: float) -> bytes:
+    def push_pull_response(self, body: bytes, sender: int, now: float) -> bytes:
         """Returns the response to a member's push/pull request. `sender` is the member at the other end of the link."""
         self._set_time(now)
         return EMPTY_RESPONSE if self.view.leaving else self._state_sync.respond(body, sender)

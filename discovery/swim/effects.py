@@ -35,7 +35,7 @@ class Sentinels(msgspec.Struct, frozen=True):
 class PushPull(msgspec.Struct, frozen=True):
     """Exchange state with this member over an SSH link.
 
-    Call `push_pull_request` here, `push_pull_answer` on the member, and then `push_pull_merge` here.
+    Call `push_pull_request` here, `push_pull_response` on the member, and then `push_pull_merge` here.
     """
 
     node: int
@@ -55,7 +55,7 @@ class SendOverLink(msgspec.Struct, frozen=True):
 class SshHello(msgspec.Struct, frozen=True):
     """Send a join request over SSH, because `addr` didn't respond by UDP.
 
-    The peer passes `body` to `answer_ssh_hello`. Pass its response to `merge_ssh_hello_response`.
+    The peer passes `body` to `respond_to_ssh_hello`. Pass its response to `merge_ssh_hello_response`.
     """
 
     addr: Addr

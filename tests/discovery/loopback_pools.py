@@ -148,7 +148,7 @@ class Site:
         def call() -> None:
             other = self.sites.get(node)
             if other is not None and self.id in other.backbone.members:
-                answer = other.backbone.push_pull_answer(self.backbone.push_pull_request(), self.id)
+                answer = other.backbone.push_pull_response(self.backbone.push_pull_request(), self.id)
                 self.backbone.push_pull_merge(answer, node)
 
         asyncio.get_running_loop().call_later(0.02, call)

@@ -494,7 +494,7 @@ class Net:
             return
         if self._listens(target) and target.left_at is None and self.reachable(node, target):
             answer = self.call(
-                target, "answer_ssh_hello", effect.body, node.id, (node.addr[0], 50_000 + node.index)
+                target, "respond_to_ssh_hello", effect.body, node.id, (node.addr[0], 50_000 + node.index)
             )
             self.call(node, "merge_ssh_hello_response", answer, target.id, effect.addr)
 
@@ -508,7 +508,7 @@ class Net:
         if not (self._listens(target) and self.reachable(node, target)):
             return
         request = self.call(node, "push_pull_request")
-        answer = self.call(target, "push_pull_answer", request, node.id)
+        answer = self.call(target, "push_pull_response", request, node.id)
         self.bytes[node.index] += len(request)
         self.bytes[target.index] += len(answer)
         self.at(self.now + 2 * self._hop(), self._push_pull_answered, node, life, answer, other)

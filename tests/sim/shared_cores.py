@@ -314,7 +314,7 @@ class SharedCores(Net):
         request = node.swim.push_pull_request(node.clock(self.now))
 
         def respond() -> None:
-            answer = self.call(target, "push_pull_answer", request, node.id)
+            answer = self.call(target, "push_pull_response", request, node.id)
             self._submit(node, "push/pull", partial(merge, answer))
 
         def merge(answer: bytes) -> None:

@@ -232,7 +232,7 @@ def test_digest_with_all_nodes_dead_only_causes_checks() -> None:
         ]
         body = wire.encode_sync(wire.SyncRequest(liar.swim.local.signed, [], tombs))
         for victim in net.nodes[2:]:
-            net.call(victim, "push_pull_answer", body, liar.id)
+            net.call(victim, "push_pull_response", body, liar.id)
         net.run(0.5)
     net.run(20)
     assert not net.deaths()

@@ -224,7 +224,7 @@ class FeedServer:
     async def _serve_push(self, request: PushRequest) -> PushResponse:
         chain = request["chain"]
         runs = request["parcels"]
-        if not self.is_kept(chain) or self._is_own(chain):
+        if not self.is_replicated_here(chain) or self._is_own(chain):
             logger.debug("refused a push for a chain that this node doesn't replicate")
             raise Refused("not_held", f"chain {chain}: this node keeps no copy")
         result = await self.store.merge(chain, runs, durable=not is_only_load(runs))
@@ -263,7 +263,7 @@ class FeedServer:
         return {
             "chain": chain,
             "own": self._is_own(chain),
-            "kept": self.is_kept(chain),
+            "kept": self.is_replicated_here(chain),
             "records": sum(each["records"] for each in feed_rows),
             "bytes": sum(feed.bytes for feed in feeds) if not self._is_own(chain) else None,
             "missing": sum(each["missing"] for each in feed_rows),
@@ -281,7 +281,7 @@ class FeedServer:
 
     # -- placement
 
-    def is_kept(self, chain: str, live: set[int] | None = None) -> bool:
+    def is_replicated_here(self, chain: str, live: set[int] | None = None) -> bool:
         """Returns True if this node must replicate a chain. `live` optionally supplies the ids of the present hosts."""
         if chain in REPLICATED_EVERYWHERE or chain in self.held_chains or self._is_own(chain):
             return True
@@ -324,7 +324,7 @@ class FeedServer:
     def _replicated_chains(self) -> list[str]:
         own = [self._journal.chain] if self._journal is not None else []
         live = self._hosts()
-        return [*own, *(chain for chain in self.store.chains() if self.is_kept(chain, live))]
+        return [*own, *(chain for chain in self.store.chains() if self.is_replicated_here(chain, live))]
 
     def local_postmortem(self, node: int) -> Postmortem | None:
         """Returns a summary of a node's last journal records from the local replica, or None without a replica."""

@@ -362,7 +362,9 @@ class Replicator(FeedServer):
             return
         for entry in checksums[:STATE_CHAINS_MAX]:
             match entry:
-                case [str(chain), bytes(checksum)] if act and not self._is_own(chain) and self.is_kept(chain):
+                case [str(chain), bytes(checksum)] if (
+                    act and not self._is_own(chain) and self.is_replicated_here(chain)
+                ):
                     if self.store.checksum(chain) != checksum:
                         self.sync_soon(member, chain)
 

@@ -273,7 +273,7 @@ class NodeBackbone:
         """Handles another backbone member's push/pull request, and returns the response body."""
         if self._pool is None or link.login.node is None:
             return EMPTY_MSGPACK_ARRAY
-        return self._pool.push_pull_answer(body, link.login.node)
+        return self._pool.push_pull_response(body, link.login.node)
 
     def member(self, node: int) -> Member | None:
         """Returns a current member of the backbone pool, or None."""

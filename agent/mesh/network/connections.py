@@ -132,7 +132,7 @@ class ConnectionPool:
         connections.serve(self.methods, {})
         return connections
 
-    def stretched(self, seconds: float) -> float:
+    def scale_timeout(self, seconds: float) -> float:
         """Scales a timeout or delay by how slowly all members currently respond.
 
         An overloaded host that timed out early would only repeat the same work, and so stay overloaded.
@@ -195,7 +195,7 @@ class ConnectionPool:
         The timeout starts once the link is open. It is scaled up under load, because a timeout would force a new login.
         """
         link = await self._queued_link(member)
-        return await self.call_over(member.id, link, method, request, self.stretched(timeout_s))
+        return await self.call_over(member.id, link, method, request, self.scale_timeout(timeout_s))
 
     async def call_over(
         self,
@@ -284,19 +284,22 @@ class ConnectionPool:
 
         async def over_new_link() -> None:
             link = await self._dial_once(member)
-            await self.call_over(member.id, link, GOSSIP, request, self.stretched(DIAL_TIMEOUT_S))
+            await self.call_over(member.id, link, GOSSIP, request, self.scale_timeout(DIAL_TIMEOUT_S))
 
         attempts: list[Callable[[], Coroutine[Any, Any, object]]] = [over_new_link] if dial else []
         link = self.open_link(member.id)
         sent_at = time.monotonic()
         if link is not None:
             attempts.insert(
-                0, lambda: self.call_over(member.id, link, GOSSIP, request, self.stretched(GOSSIP_TIMEOUT_S))
+                0,
+                lambda: self.call_over(
+                    member.id, link, GOSSIP, request, self.scale_timeout(GOSSIP_TIMEOUT_S)
+                ),
             )
         with log_and_ignore(logger, "sending gossip over a link", QuarterdeckError, AllFailed):
             await first_success(
                 attempts,
-                head_start_s=self.stretched(GOSSIP_HEAD_START_S),
+                head_start_s=self.scale_timeout(GOSSIP_HEAD_START_S),
                 dispose=lambda _: None,
                 is_fatal=is_refusal,
             )
@@ -346,7 +349,7 @@ class ConnectionPool:
                 username=self._username,
                 expect_pub=member.record.pub,
                 methods=self.methods,
-                timeout_s=self.stretched(DIAL_TIMEOUT_S),
+                timeout_s=self.scale_timeout(DIAL_TIMEOUT_S),
             )
         except Refused as error:
             if error.code == "login":
@@ -430,7 +433,7 @@ class ConnectionPool:
                 request[name] = notes.sync_note()
             link = await self._queued_link(member)
             response = await self.call_over(
-                member.id, link, PUSH_PULL, request, self.stretched(PUSH_PULL_TIMEOUT_S)
+                member.id, link, PUSH_PULL, request, self.scale_timeout(PUSH_PULL_TIMEOUT_S)
             )
             swim.push_pull_merge(response["body"], member.id, time.monotonic())
             self.push_pull_done.publish()

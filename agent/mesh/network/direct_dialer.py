@@ -71,7 +71,7 @@ class DirectDialer:
         if link is not None:
             return link
         started_at = time.monotonic()
-        timeout_s = self._connections.stretched(DIRECT_TIMEOUT_S)
+        timeout_s = self._connections.scale_timeout(DIRECT_TIMEOUT_S)
         try:
             async with asyncio.timeout(timeout_s):
                 if target.record.mesh == self._mesh:
@@ -93,7 +93,7 @@ class DirectDialer:
         try:
             return await first_success(
                 [lambda: self.link_to(target), lambda: links.wait_responsive(target.id, LATE_RESPONSE_S)],
-                head_start_s=self._connections.stretched(NEW_LINK_HEAD_START_S),
+                head_start_s=self._connections.scale_timeout(NEW_LINK_HEAD_START_S),
                 dispose=lambda surplus: None,  # the link stays open
                 is_fatal=is_refusal,
             )

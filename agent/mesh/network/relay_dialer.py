@@ -87,7 +87,7 @@ class RelayDialer:
         try:
             link = await first_success(
                 attempts,
-                head_start_s=self._connections.stretched(RELAY_HEAD_START_S),
+                head_start_s=self._connections.scale_timeout(RELAY_HEAD_START_S),
                 dispose=lambda surplus: surplus.abort(),
                 is_fatal=lambda error: isinstance(error, TargetRefused),
             )

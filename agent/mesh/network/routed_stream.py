@@ -63,8 +63,10 @@ async def _replace_when_silent(router: Router, target: Member, link: Link, is_fi
     Raises Unreachable if `link` doesn't recover, and either no other route works or `is_final` is set.
     """
     while True:
-        await wait_until_silent(link, router.stretched(PROBE_AFTER_S), router.stretched(PROBE_TIMEOUT_S))
-        stays_silent = asyncio.create_task(is_silent(link, router.stretched(RECOVERY_TIMEOUT_S)))
+        await wait_until_silent(
+            link, router.scale_timeout(PROBE_AFTER_S), router.scale_timeout(PROBE_TIMEOUT_S)
+        )
+        stays_silent = asyncio.create_task(is_silent(link, router.scale_timeout(RECOVERY_TIMEOUT_S)))
         # Even if this request is final, the client's next one needs a working route.
         rerouting = asyncio.create_task(router.reroute(target, link))
         try:

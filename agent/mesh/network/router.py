@@ -82,7 +82,7 @@ class Router:
         self._mesh = mesh
         self._identity = identity
         self._connections = connections
-        self.stretched = connections.stretched
+        self.scale_timeout = connections.scale_timeout
         self._relays = relays
         self._members = members
         self._tasks = Tasks("links", PEER_ERRORS)
@@ -141,7 +141,7 @@ class Router:
         retry: asyncio.Task[tuple[Response, Via]] | None = None
         sent_at = time.monotonic()
         try:
-            silent_since = await _silent_since(link, first, self.stretched)
+            silent_since = await _silent_since(link, first, self.scale_timeout)
             if silent_since is None:
                 return await first
             logger.debug("%s: repeating %s on another route", target.record.name, method.name)
@@ -149,7 +149,7 @@ class Router:
             retry = asyncio.create_task(self._call_on_other_route(target, method, request, timeout_s))
             return await self._first_response(link, first, retry)
         except asyncio.CancelledError:
-            was_probing = retry is None and time.monotonic() - sent_at > self.stretched(PROBE_AFTER_S)
+            was_probing = retry is None and time.monotonic() - sent_at > self.scale_timeout(PROBE_AFTER_S)
             if was_probing and link.last_response_at < sent_at:
                 # Some lists wait less than a probe takes, and would use the cut link again and again.
                 self._tasks.spawn(self._reroute_if_silent(target, link))
@@ -178,7 +178,7 @@ class Router:
 
     async def reroute(self, target: Member, silent_link: Link) -> Link | None:
         """Stops using a link that has just failed a probe. Returns another link to the node, if any route works."""
-        self.mark_unresponsive(silent_link, time.monotonic() - self.stretched(PROBE_TIMEOUT_S))
+        self.mark_unresponsive(silent_link, time.monotonic() - self.scale_timeout(PROBE_TIMEOUT_S))
         try:
             link, _ = await self.link_to(target)
         except QuarterdeckError as error:
@@ -187,7 +187,7 @@ class Router:
         return None if link is silent_link else link
 
     async def _reroute_if_silent(self, target: Member, link: Link) -> None:
-        if await is_silent(link, self.stretched(PROBE_TIMEOUT_S)):
+        if await is_silent(link, self.scale_timeout(PROBE_TIMEOUT_S)):
             await self.reroute(target, link)
 
     async def _call_on_other_route(
@@ -364,7 +364,7 @@ class Router:
         if plan.direct_first and is_behind_nat(target):
             head_start_s = NAT_HEAD_START_S
         else:
-            head_start_s = self.stretched(ROUTE_HEAD_START_S)
+            head_start_s = self.scale_timeout(ROUTE_HEAD_START_S)
         try:
             return await first_success(
                 [dial_directly, dial_relayed] if plan.direct_first else [dial_relayed, dial_directly],
@@ -395,20 +395,20 @@ class Router:
 
 
 async def _silent_since(
-    link: Link, call: asyncio.Task[Any], stretched: Callable[[float], float]
+    link: Link, call: asyncio.Task[Any], scale_timeout: Callable[[float], float]
 ) -> float | None:
     """Waits for a call, and probes its link at growing intervals.
 
     Returns None once the call is done. If a probe gets no response, returns the time at which that probe was sent.
     """
-    backoff = Backoff(stretched(PROBE_AFTER_S), math.inf)
+    backoff = Backoff(scale_timeout(PROBE_AFTER_S), math.inf)
     wait_s = backoff.initial
     while True:
         await asyncio.wait({call}, timeout=wait_s)
         if call.done():
             return None
         probed_at = time.monotonic()
-        probe = asyncio.create_task(link.call(HELLO, Empty(), stretched(PROBE_TIMEOUT_S)))
+        probe = asyncio.create_task(link.call(HELLO, Empty(), scale_timeout(PROBE_TIMEOUT_S)))
         try:
             await asyncio.wait({call, probe}, return_when=asyncio.FIRST_COMPLETED)
         finally:

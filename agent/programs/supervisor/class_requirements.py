@@ -27,7 +27,7 @@ async def read_requirements(context: SupervisorContext, spec: DaemonSpec) -> Res
     if end is None:
         raise DispatchError(f"entry point {spec.entry_point}: not loaded within {LOAD_TIMEOUT_S:g} s")
     if end.status != 0:
-        raise DispatchError(last_line or f"entry point {spec.entry_point}: {end.words()}")
+        raise DispatchError(last_line or f"entry point {spec.entry_point}: {end.describe()}")
     try:
         return read_resources(msgspec.json.decode(last_line))
     except (LocalError, msgspec.DecodeError) as error:

@@ -165,7 +165,7 @@ class ControlSender:
             self._on_failure(f"{name} hook: not finished within {HOOK_TIMEOUT_S:g} s, killed")
         elif end.status != 0:
             detail = f": {last_line}" if last_line else ""
-            self._on_failure(f"{name} hook: {end.words()}{detail}")
+            self._on_failure(f"{name} hook: {end.describe()}{detail}")
 
 
 def hook_environment(env: Mapping[str, str], pid: int) -> dict[str, str]:

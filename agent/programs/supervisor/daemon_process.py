@@ -17,11 +17,11 @@ from agent.process.process_id import (
     ProcessEnd,
     age_s,
     any_of_groups,
-    end_of,
     identify,
     kill_run,
     name_of,
     pidfd_of,
+    poll_exit,
     processes_of_run,
     run_id_of,
     signal_group,
@@ -479,13 +479,13 @@ class DaemonProcess:
         if fd not in (self._main_fd, self._leader_fd):
             return
 
-        end = end_of(fd, reap=False)
+        end = poll_exit(fd, reap=False)
         if end is None:
             return
         self._loop.remove_reader(fd)
         if fd != self._main_fd:
             # Only the launcher exited. The process that MAINPID= named is still running.
-            end_of(fd, reap=True)
+            poll_exit(fd, reap=True)
         elif self._failure:
             self._context.run_in_background(self._diagnose_and_finish(fd, end))
         elif self._killed:
@@ -556,7 +556,7 @@ class DaemonProcess:
     ) -> None:
         """Kills the rest of the process group, closes everything, and publishes the end with its reason."""
         self._signal_all(signal.SIGKILL)
-        end_of(fd, reap=True)
+        poll_exit(fd, reap=True)
         if self._leader_fd is not None and self._leader_fd != fd:
             release_process(self._loop, self._leader_fd)
             self._leader_fd = None

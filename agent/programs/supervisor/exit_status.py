@@ -52,7 +52,7 @@ def explain_exit(run: RunFile, end: ProcessEnd, context: ExitContext) -> DaemonL
         return DaemonLifecycle(run.daemon, "crashed", reason=reason)
     if end.status == 0 and run.ready:
         # Right after the start, even exit status 0 may be a failure, so the last log line is included.
-        reason = f"{end.words()}: {context.last_line}" if context.last_line else ""
+        reason = f"{end.describe()}: {context.last_line}" if context.last_line else ""
         return DaemonLifecycle(run.daemon, "exited_cleanly", reason=reason)
     return DaemonLifecycle(run.daemon, "crashed", reason=_crash_reason(run, end, context))
 
@@ -66,7 +66,7 @@ def with_full_disk(event: DaemonLifecycle, full: FullDisk | None) -> DaemonLifec
 
 
 def _crash_reason(run: RunFile, end: ProcessEnd, context: ExitContext) -> str:
-    reason = end.words() if run.ready else f"{end.words()} before READY=1"
+    reason = end.describe() if run.ready else f"{end.describe()} before READY=1"
     number = context.error_number
     if number is not None:
         reason += f", {errno.errorcode.get(number, number)} ({os.strerror(number)})"
@@ -81,4 +81,4 @@ def _stop_reason(run: RunFile, end: ProcessEnd) -> str:
         return ""
     if end.signal is not None and signal_name(end.signal) == run.spec.stop_signal:
         return ""
-    return end.words()
+    return end.describe()

@@ -69,7 +69,7 @@ async def _check_exec(argv: list[str], spec: DaemonSpec, env: Mapping[str, str],
     if end.status == 0:
         return ""
     detail = f": {last_line}" if last_line else ""
-    return f"exec check: {end.words()}{detail}"
+    return f"exec check: {end.describe()}{detail}"
 
 
 async def _check_address(check: HealthCheck) -> str:

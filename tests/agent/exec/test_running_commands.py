@@ -53,7 +53,7 @@ class Node:
         self.life = Fake(stopping=False)
         self.finish = Mock()
         self.journal = {}
-        self.place = Fake(path=folder, is_short_of_room=AsyncMock(return_value=False))
+        self.place = Fake(path=folder, is_low_on_space=AsyncMock(return_value=False))
         self.context = Fake(
             id=1,
             name="web",
@@ -98,7 +98,7 @@ def node(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(("is_disk_full", "folder"), [(False, "commands"), (True, "spare")])
 def test_command_gets_its_limit_its_node_and_a_folder_with_room(node, tmp_path, is_disk_full, folder):
-    node.place.is_short_of_room.return_value = is_disk_full
+    node.place.is_low_on_space.return_value = is_disk_full
     command = node.start(RunArgs(["work"], timeout_ms=1500))
     variables = {"QD_NODE": "web", "QD_NODE_NAME": "web", "QD_NODE_ID": f"{1:016x}", "QD_MESH": "lab"}
     assert command.request == (["work"], variables, 1.5)

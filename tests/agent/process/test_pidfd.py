@@ -18,7 +18,7 @@ pidfd._works = lambda: False
 """,
 }
 PROGRAM = """\
-from agent.process.process_id import end_of, identify, pidfd_of, signal_one
+from agent.process.process_id import poll_exit, identify, pidfd_of, signal_one
 
 def readable(fd):
     poll = select.poll()
@@ -31,9 +31,9 @@ for pid, end in ((other, (None, None)), (child.pid, (None, signal.SIGTERM))):
     fd = pidfd_of(identify(pid))
     assert fd is not None
     if pid == child.pid:
-        assert end_of(fd, reap=False) is None
+        assert poll_exit(fd, reap=False) is None
     assert signal_one(fd, signal.SIGTERM) and readable(fd)
-    assert end_of(fd, reap=True)[:2] == end, (pid, end_of(fd, reap=True))
+    assert poll_exit(fd, reap=True)[:2] == end, (pid, poll_exit(fd, reap=True))
     while signal_one(fd, signal.SIGTERM):  # until its parent has collected it
         time.sleep(0.01)
 try:

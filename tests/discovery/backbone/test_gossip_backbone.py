@@ -360,7 +360,7 @@ def test_push_pull_carries_no_more_than_one_answer_holds() -> None:
         await meet(a, b)
         request = a.backbone.push_pull_request()
         assert 30_000 < len(request) < 100_000
-        assert b.backbone.push_pull_answer(request, a.id) != b"\x90"
+        assert b.backbone.push_pull_response(request, a.id) != b"\x90"
         assert len(b.heard) > 100
         close(a, b)
 

@@ -362,7 +362,7 @@ def test_pending_logins_are_limited_for_each_network_address_but_not_for_loopbac
 def test_login_on_an_overloaded_host_has_a_stretched_timeout() -> None:
     async def run() -> None:
         async with listening() as (listener, addr):
-            listener.stretched = lambda seconds: 4 * seconds
+            listener.scale_timeout = lambda seconds: 4 * seconds
             _, writer = await connect(addr)
             await raw_login(addr)
             await asyncio.sleep(15)

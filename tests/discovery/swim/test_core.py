@@ -611,7 +611,7 @@ def test_a_push_pull_is_paged_and_asked_again_until_all_is_there() -> None:
         while True:
             rounds += 1
             a.push_pull_merge(
-                b.push_pull_answer(a.push_pull_request(START), IDS[0].id, START), IDS[1].id, START
+                b.push_pull_response(a.push_pull_request(START), IDS[0].id, START), IDS[1].id, START
             )
             if not of(PushPull, a.drain()):
                 break
@@ -624,7 +624,7 @@ def test_a_push_pull_between_equals_carries_next_to_nothing() -> None:
     a, b = with_members(1, 2, 3), engine(1)
     for i in (0, 2, 3):
         tell(b, i, update(i))
-    answer = wire.decode_response(b.push_pull_answer(a.push_pull_request(START), IDS[0].id, START))
+    answer = wire.decode_response(b.push_pull_response(a.push_pull_request(START), IDS[0].id, START))
     assert (answer.records, answer.tombs, answer.wants, answer.more) == ([], [], [], False)
 
 
@@ -643,7 +643,7 @@ def test_a_push_pull_brings_the_goodbye_that_somebody_missed() -> None:
     a, b = with_members(1, 2), engine(1)
     tell(b, 0, update(0))
     tell(b, 2, wire.Goodbye(1, seal_record(record(2, state=State.LEAVING, version=2), IDS[2].sign)))
-    a.push_pull_merge(b.push_pull_answer(a.push_pull_request(START), IDS[0].id, START), IDS[1].id, START)
+    a.push_pull_merge(b.push_pull_response(a.push_pull_request(START), IDS[0].id, START), IDS[1].id, START)
     assert [e.evidence for e in of(Evicted, a.drain())] == [Evidence.LEFT]
 
 

@@ -77,7 +77,7 @@ def test_random_bytes_change_nothing(bodies: list[bytes], sender: int) -> None:
         for who in (sender, net.nodes[1].id, victim.id, net.nodes[NODES].id):
             net.call(victim, "receive", body, who, net.nodes[1].addr)
         net.call(victim, "push_pull_merge", body, net.nodes[1].id)
-        assert net.call(victim, "push_pull_answer", body, net.nodes[1].id) == b"\x90"
+        assert net.call(victim, "push_pull_response", body, net.nodes[1].id) == b"\x90"
     survive(net, victim, before)
 
 
@@ -182,7 +182,7 @@ def test_hostile_messages_of_good_form_kill_nobody(seed: int) -> None:
         if rng.random() < 0.1:
             ids = [(node.id, rng.choice([0, 1, 2**62]), rng.choice([0, 1])) for node in net.nodes]
             request = wire.SyncRequest(hostile.liar.swim.local.signed, ids, ids, rng.random() < 0.5)
-            net.call(victim, "push_pull_answer", wire.encode_sync(request), hostile.liar.id)
+            net.call(victim, "push_pull_response", wire.encode_sync(request), hostile.liar.id)
             answer = wire.SyncResponse(
                 hostile.liar.swim.local.signed,
                 [hostile.record(rng.choice(net.nodes)) for _ in range(3)],

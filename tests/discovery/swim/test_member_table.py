@@ -157,7 +157,7 @@ def test_leaving_node_closes_its_sentinel_links_and_starts_nothing() -> None:
     assert not node.call(swim.send_hello, ID[1])
     assert not node.call(swim.greet, node.member(1).record, over_ssh=True)
     assert not node.call(swim.request_loads)
-    assert not node.call(swim.push_pull_answer, request, ID[2])
+    assert not node.call(swim.push_pull_response, request, ID[2])
     assert not node.call(swim.push_pull_merge, answer, ID[2])
     assert not node.tell(1, wire.Ping(4, ID[0], 1, 1))
     node.run(1)

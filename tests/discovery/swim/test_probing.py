@@ -156,7 +156,7 @@ def test_dead_member_that_makes_contact_is_told_to_refute() -> None:
     assert of(Evicted, node.run(1))
     assert [m for _, m in sent(node.tell(1, ping))] == notice
     assert messages(wire.DeadNotice, node.tell(1, hello)) == notice
-    answer = node.swim.answer_ssh_hello(wire.join([wire.encode(hello)]), ID[1], addr(1), node.now)
+    answer = node.swim.respond_to_ssh_hello(wire.join([wire.encode(hello)]), ID[1], addr(1), node.now)
     assert wire.decode(answer)[0] == [update(0), *notice]
 
 

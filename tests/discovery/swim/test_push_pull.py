@@ -24,7 +24,7 @@ GOODBYE = update(1, version=2, state=State.LEAVING)
 def ask(node: Observer, members: Any = (), tombs: Any = (), **fields: Any) -> wire.SyncResponse:
     """Returns the answer to a request of node 2."""
     request = wire.encode_sync(wire.SyncRequest(update(2).record, members, tombs, **fields))
-    return wire.decode_response(node.swim.push_pull_answer(request, ID[2], node.now))
+    return wire.decode_response(node.swim.push_pull_response(request, ID[2], node.now))
 
 
 def merge(node: Observer, records: Any = (), tombs: Any = (), **fields: Any) -> list[Effect]:
@@ -128,7 +128,7 @@ def test_request_has_all_recent_tombstones_and_a_sample_of_old_ones(
 )
 def test_request_that_is_invalid_gets_an_empty_answer(body: bytes, code: str) -> None:
     node = Observer(2)
-    assert node.swim.push_pull_answer(body, ID[2], node.now) == b"\x90"
+    assert node.swim.push_pull_response(body, ID[2], node.now) == b"\x90"
     assert node.swim.counters == {code: 1}
 
 

@@ -154,7 +154,7 @@ def test_overloaded_node_waits_for_its_logins_at_both_ends(monkeypatch: pytest.M
         async with network("alpha-node", "alpha-far") as (w, caller, target), slow_way(target.addr) as slow:
             w.wrong["alpha-node", "alpha-far"] = [slow]
             target.listener.limits = Limits(login_timeout_s=LATE_S / 2)
-            target.listener.stretched = target.contacts.stretched
+            target.listener.scale_timeout = target.contacts.scale_timeout
             caller.gossip.slowness = 1000
             with pytest.raises(Unreachable, match="closed the connection"):
                 await answer_of(caller, target)
