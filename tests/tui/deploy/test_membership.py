@@ -254,7 +254,7 @@ def test_stored_seeds_fill_at_most_half_of_a_bundle(lab: Lab, is_down: bool) -> 
         ring=b"", identity=b"", backbone=None, operators=[], seeds=list(map(addr, [1, *range(20, 40)]))
     )
     update = Mock(side_effect=LocalError("read-only"))
-    lab.mock("bundle_of_agent", bundle)
+    lab.mock("fetch_join_bundle", bundle)
     lab.patch.setattr(membership, "local_join_bundle", lambda *_: bundle)
     lab.patch.setattr(membership, "update_own_keys", update)
     lab.attach.side_effect = SILENT if is_down else None
