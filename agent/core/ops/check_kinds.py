@@ -38,15 +38,15 @@ HTTP_KEYS = ("contains", "status", "secrets", "method", "body", "headers", "abse
 TLS_KEYS = ("verify", "tls_name")
 
 CHECK_KINDS: dict[str, CheckKind] = {
-    "https": CheckKind("http", "https://HOST/PATH", "http_exchange:probe_http", levels.CHECKS,
+    "https": CheckKind("http", "https://HOST/PATH", "http_probe:probe_http", levels.CHECKS,
         default_port=443, keys=(*HTTP_KEYS, *TLS_KEYS), uses_tls=True, path="request"),
     # `verify` applies because http may redirect to https.
-    "http": CheckKind("http", "http://HOST/PATH", "http_exchange:probe_http", levels.CHECKS,
+    "http": CheckKind("http", "http://HOST/PATH", "http_probe:probe_http", levels.CHECKS,
         default_port=80, keys=(*HTTP_KEYS, "verify"), path="request"),
     "tcp": CheckKind("tcp", "tcp://HOST:PORT", "prober:probe_connection", levels.CHECKS),
     "tls": CheckKind("tls", "tls://HOST:PORT", "prober:probe_connection", levels.CHECKS,
         keys=TLS_KEYS, uses_tls=True),
-    "dns": CheckKind("dns", "dns://[SERVER/]NAME", "dns_query:probe_dns", levels.CHECKS,
+    "dns": CheckKind("dns", "dns://[SERVER/]NAME", "dns_probe:probe_dns", levels.CHECKS,
         default_port=53, keys=("contains",), transport="udp", path="dns_name"),
     "ping": CheckKind("ping", "ping://HOST", "ping:probe_ping", levels.CHECKS, transport="icmp"),
 }  # fmt: skip

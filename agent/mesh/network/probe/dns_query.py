@@ -1,4 +1,4 @@
-"""The probe for dns:// checks, with a minimal DNS client for A and AAAA records (RFC 1035).
+"""A minimal DNS client for A and AAAA records (RFC 1035).
 
 dnspython isn't used because it would take most of the memory budget of checks.
 """
@@ -12,11 +12,9 @@ import logging
 import os
 import socket
 import struct
-from functools import partial
 
-from agent.mesh.network.probe.connection import connect, try_addresses
+from agent.mesh.network.probe.connection import connect
 from agent.mesh.network.probe.failure import ProbeFailed, socket_failure
-from agent.mesh.network.probe.prober import Probe
 
 logger = logging.getLogger(__name__)
 
@@ -32,7 +30,6 @@ RESPONSE_FLAG = 0x8000
 TRUNCATED_FLAG = 0x0200
 RECURSION_FLAG = 0x0100
 ERROR_CODE_MASK = 0xF
-ADDRESSES_IN_DETAIL = 3
 REPEAT_S = 1.0
 ERRORS = {
     2: "the server failed (SERVFAIL)",
@@ -41,44 +38,7 @@ ERRORS = {
 }
 
 
-async def probe_dns(probe: Probe) -> str:
-    """Resolves the endpoint's name, and returns its first addresses as text.
-
-    Raises ProbeFailed if the name has no address, or lacks the expected address.
-    """
-    expected_address = probe.expected.contains
-    with contextlib.suppress(ValueError):
-        expected_address = str(ipaddress.ip_address(expected_address))
-    if probe.endpoint.server:
-        addresses = await _resolve_with_server(probe, prefer_ipv6=":" in expected_address)
-    else:
-        addresses = await probe.look_up(probe.endpoint.host)
-    if not addresses:
-        raise ProbeFailed("no_name", "the name has no address")
-
-    detail = ", ".join(addresses[:ADDRESSES_IN_DETAIL])
-    if len(addresses) > ADDRESSES_IN_DETAIL:
-        detail += ", …"
-    if expected_address and expected_address not in addresses:
-        raise ProbeFailed("content", f"the name resolves to a different address: {detail}")
-    return detail
-
-
-async def _resolve_with_server(probe: Probe, *, prefer_ipv6: bool) -> tuple[str, ...]:
-    """Returns the name's addresses of the preferred family, or else of the other. Sets `probe.address` to the server."""
-    endpoint = probe.endpoint
-    servers = await probe.look_up(endpoint.server)
-    probe.addresses = ()  # The lookup recorded the server's addresses, not the name's.
-    record_types = (AAAA, A) if prefer_ipv6 else (A, AAAA)
-    for record_type in record_types:
-        query = partial(_query_server, port=endpoint.port, name=endpoint.host, record_type=record_type)
-        probe.addresses, probe.address, _ = await try_addresses(servers, query)
-        if probe.addresses:
-            break
-    return probe.addresses
-
-
-async def _query_server(server: str, port: int, name: str, record_type: int) -> tuple[str, ...]:
+async def query_server(server: str, port: int, name: str, record_type: int) -> tuple[str, ...]:
     """Returns a name's A or AAAA addresses from one server, or raises ProbeFailed. Retries until cancelled."""
     query_id = os.urandom(2)
     header = query_id + struct.pack("!5H", RECURSION_FLAG, 1, 0, 0, 0)  # one question, no records

@@ -1,4 +1,4 @@
-"""The probe for http:// and https:// checks. Response bodies are searched as they arrive, and never stored."""
+"""The HTTP/1.1 client of probes. Response bodies are searched as they arrive, and never stored."""
 
 from __future__ import annotations
 
@@ -11,13 +11,10 @@ from http import HTTPStatus
 
 import h11
 
-from agent.core.ops.endpoint import Endpoint, redirect_target
-from agent.core.ops.probe_result import GOOD_STATUSES
+from agent.core.ops.endpoint import Endpoint
 from agent.mesh.network.probe.connection import Connection
 from agent.mesh.network.probe.failure import ProbeFailed
-from agent.mesh.network.probe.prober import Probe
-from agent.mesh.network.probe.redirect_session import RedirectSession, Request
-from discovery.wording import counted
+from agent.mesh.network.probe.redirect_session import Request
 
 logger = logging.getLogger(__name__)
 
@@ -27,8 +24,6 @@ HEAD_MAX = 100 * 1024
 META_MAX = 4096
 """Number of bytes at the start of a body that are searched for a character set declaration."""
 CHARACTER_MAX_BYTES = 4
-REDIRECT_STATUSES = (301, 302, 303, 307, 308)
-STATUSES_IN_DETAIL = 3
 NO_HTTP = "the response is not HTTP"
 _HEAD_END = re.compile(rb"\n\r?\n")
 _NEEDED_HEADER = re.compile(
@@ -41,55 +36,6 @@ _UNSUPPORTED_COMPRESSION = re.compile(rb"(?im)^content-encoding:[ \t]*(br|zstd)\
 _CHARSETS = rb"""["']?(iso-8859-\d\d?|latin-?1|windows-125\d|koi8-[ru]|shift_jis|euc-jp|euc-kr|gbk|gb2312|gb18030|big5)\b"""
 _CHARSET = re.compile(rb"(?im)^content-type:[^\n]*?charset=" + _CHARSETS)
 _META_CHARSET = re.compile(rb"(?i)<(?:meta|\?xml)\s[^<>]{0,200}?(?:charset|encoding)=" + _CHARSETS)
-
-
-async def probe_http(probe: Probe) -> str:
-    """Requests the endpoint, follows redirects, and returns the final status as text. Raises ProbeFailed."""
-    endpoint = probe.endpoint
-    expected = probe.expected
-    session = RedirectSession(endpoint, expected)
-    while True:
-        with contextlib.closing(await probe.connect(endpoint)) as connection:
-            exchange = Exchange(connection)
-            probe.on_timeout = "timeout", "connected, but no response to the HTTP request"
-            status, location = await exchange.send_request(endpoint, session.build_request(endpoint))
-            probe.http_status = status
-            # A check that expects a redirect's status tests the redirect itself.
-            should_follow = (
-                expected.redirects and status in REDIRECT_STATUSES and status not in expected.statuses
-            )
-            if not should_follow or not location:
-                return await _evaluate_response(probe, exchange, status)
-
-        if probe.redirect_count >= expected.redirects:
-            raise ProbeFailed("http", f"more than {counted(expected.redirects, 'redirect')}")
-        target = redirect_target(endpoint, location)
-        if target is None:
-            raise ProbeFailed("http", f"{status_text(status)}, to an address that can't be checked")
-        session.record_redirect(endpoint, status, exchange.cookies())
-        endpoint = target
-        probe.redirect_count += 1
-
-
-async def _evaluate_response(probe: Probe, exchange: Exchange, status: int) -> str:
-    """Returns the status as text. Raises ProbeFailed if the status or the body isn't as expected."""
-    expected = probe.expected
-    text = status_text(status)
-    if status not in (expected.statuses or GOOD_STATUSES):
-        if status not in GOOD_STATUSES:
-            raise ProbeFailed("http", text)
-        # The status looks like a success, so the detail has to explain the failure.
-        accepted = "one of `status`"
-        if len(expected.statuses) <= STATUSES_IN_DETAIL:
-            accepted = " or ".join(map(str, expected.statuses))
-        raise ProbeFailed("http", f"{text}, not {accepted}")
-
-    awaited = "rest of the response" if expected.absent else "expected text"
-    probe.on_timeout = "timeout", f"{text}, but the {awaited} didn't arrive in time"
-    problem = await exchange.find_body_problem(expected.contains, expected.absent)
-    if problem:
-        raise ProbeFailed("content", f"{text}, but {problem}")
-    return text
 
 
 class Exchange:

@@ -383,3 +383,12 @@ def test_ping_without_the_right_to_a_socket_uses_the_program(
         (tmp_path / "ping").write_text(f"#!/bin/sh\n{script}\n")
         (tmp_path / "ping").chmod(0o755)
     assert asyncio.run(probe(parse_check_url("ping://127.0.0.1"), 30)).result == result
+
+
+def test_protocol_clients_are_not_loaded_before_they_are_needed() -> None:
+    code = """
+import sys
+from agent.mesh.network.probe import dns_probe, http_probe
+assert not {"h11", "agent.mesh.network.probe.dns_query"} & sys.modules.keys()
+"""
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
