@@ -10,7 +10,6 @@ import base64
 import contextlib
 import getpass
 import itertools
-import logging
 import socket
 from collections.abc import Sequence
 from pathlib import Path
@@ -36,13 +35,10 @@ from agent.process.home import (
 )
 from agent.process.host_text import host_text
 from agent.process.system.textfiles import decode_text
-from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, Refused
 from discovery.identity import Identity, check_mesh, openssh_line, verify
 from discovery.member import Addr, addr_text
 from discovery.sshkey import pub_fingerprint
-
-logger = logging.getLogger(__name__)
 
 
 class BootstrapPlan(msgspec.Struct, frozen=True):
@@ -285,7 +281,8 @@ def make_folders(home: Home, mesh: str) -> None:
 def read_seeds(home: Home, mesh: str) -> list[Addr]:
     """Returns the member addresses that were stored when this machine joined the mesh. Skips invalid lines."""
     seeds: list[Addr] = []
-    with log_and_ignore(logger, "reading the seeds file", OSError):
+    # Not logged: the machine that created the mesh has no seeds file, and a lone node polls for one twice a second.
+    with contextlib.suppress(OSError):
         text = decode_text(home.mesh_seeds_file(mesh).read_bytes(), "replace")
         for line in text.splitlines():
             with contextlib.suppress(ValueError):

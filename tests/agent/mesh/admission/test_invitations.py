@@ -580,3 +580,10 @@ def test_operator_is_added_once_on_a_line_of_its_own(homes: tuple[Home, Home]) -
     assert add_operator(one, HOST.pub_openssh(), "observe", "viewer")
     assert not add_operator(one, HOST.pub_openssh(), "admin", "viewer")
     assert [line.role for line in parse_operators(one.operators_file.read_text())[0]] == ["observe"]
+
+
+def test_missing_seeds_file_is_not_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    home = Home.open(tmp_path)
+    with caplog.at_level("DEBUG", logger="agent.mesh.admission.bootstrap"):
+        assert read_seeds(home, "alpha") == []
+    assert not caplog.records
