@@ -203,11 +203,12 @@ class HostSearch:
         lines = self._host_services.read_log(FoundService("container", name), query)
         with log_and_ignore(logger, "searching a container's log", Refused, Unreachable):
             count = 0
-            async for line in lines:
-                count += 1
-                if count % YIELD_EVERY == 0:
-                    await asyncio.sleep(0)
-                hits.add("log", line["at_ms"], f"container:{name}", line["line"])
+            async with contextlib.aclosing(lines):
+                async for line in lines:
+                    count += 1
+                    if count % YIELD_EVERY == 0:
+                        await asyncio.sleep(0)
+                    hits.add("log", line["at_ms"], f"container:{name}", line["line"])
 
     @contextlib.contextmanager
     def _note_timeout(self, hits: Hits) -> Iterator[None]:
