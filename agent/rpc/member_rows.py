@@ -39,8 +39,7 @@ REMOTE_PERIOD_MS = 5_000
 """Interval at which another mesh's publisher sends the last-seen times of its nodes."""
 VITALS_MAX_AGE_PERIODS = 6
 """Number of probe periods after which load metrics are hidden, because outdated values would mislead."""
-
-
+GONE_STATES = (State.DEAD, State.LEAVING)
 HISTORY_STEP_PERMILLE = 5
 """Resolution of the CPU history, which has one byte per sample."""
 
@@ -85,27 +84,17 @@ class MemberRows(msgspec.Struct):
         `others` is the number of other live members, which determines the probe period. `history` adds recent CPU
         samples.
         """
-        is_self = member.id == self.own_id
         record = member.record
-        is_gone = member.state is State.DEAD or member.state is State.LEAVING
-        # A node that may just be switched off or suspended is shown as having left, instead of as dead.
-        may_be_off = record.workstation or may_be_suspended(record, member.evidence)
-        state = State.LEAVING if is_gone and may_be_off else member.state
-
+        is_self = member.id == self.own_id
+        is_gone = member.state in GONE_STATES
+        is_probed = not (is_self or is_gone)
+        state = _displayed_state(member)
         period_s = VITALS_PERIOD_S if is_self else max(PROBE_PERIOD_MIN_S, float(others))
-        vitals_age_s = None if member.vitals_at is None else now - member.vitals_at
-        vitals = member.vitals
-        max_age_s = VITALS_MAX_AGE_PERIODS * max(period_s, VITALS_PERIOD_S)
-        if vitals_age_s is not None and (is_gone or vitals_age_s > max_age_s):
-            vitals = None
-
-        addr = member.addr or (record.addrs[0] if record.addrs else None)
-        deadline_ms = None
-        if record.deadline_ms is not None and not is_gone:
-            deadline_ms = round(record.deadline_ms - (now - member.received) * 1000)
+        vitals, vitals_age_ms = _current_vitals(member, now, period_s)
+        deadline_ms = _deadline_ms(member, now)
         planned = self._planned(record, state)
-        ends_in_ms = planned["ends_in_ms"] if planned else None
 
+        # One literal, because the order of the keys is that of `--json`.
         row: Row = {
             "id": id_text(record.id),
             "name": record.name,
@@ -114,13 +103,9 @@ class MemberRows(msgspec.Struct):
             "state": state.word,
             "since_ms": _ms(now - member.since),
             "source": "self" if is_self else "gossip",
-            "cpu": _fraction(vitals.cpu if vitals else None),
-            "mem": _fraction(vitals.mem if vitals else None),
-            "disk": _fraction(displayed_disk_usage(vitals) if vitals else None),
-            "disk_mount": vitals.fullest_mount if vitals else None,
-            **metric_fields(metrics_of(vitals) if vitals else ()),
-            "rtt_ms": None if is_self or is_gone or member.rtt_s is None else round(member.rtt_s * 1000, 3),
-            "addr": addr_text(addr) if addr else None,
+            **_load_fields(vitals),
+            "rtt_ms": _rtt_ms(member) if is_probed else None,
+            "addr": _address(member),
             "build": record.build or None,
             "fresh": record.fresh,
             "wire": record.wire,
@@ -129,7 +114,7 @@ class MemberRows(msgspec.Struct):
             "cordoned": record.has_cordon,
             "planned": planned,
             "orders": _pending_orders(self.orders[record.id]) if record.id in self.orders else [],
-            "overdue": isinstance(ends_in_ms, int) and ends_in_ms < 0,
+            "overdue": _is_overdue(planned),
             "daemons": _daemon_counts(vitals),
             "failures": vitals.failures if vitals else None,
             **_patch_fields(vitals),
@@ -137,14 +122,12 @@ class MemberRows(msgspec.Struct):
             "tags": dict(record.tags),
             "evidence": self.evidence(member, now),
             "period_ms": round(period_s * 1000),
-            "vitals_age_ms": None if vitals is None or vitals_age_s is None else _ms(vitals_age_s),
+            "vitals_age_ms": vitals_age_ms,
             "incarnation": record.incarnation,
             "suspect": member.suspect_since is not None and not is_gone,
-            **_host_fields(
-                member.machine_at(now) if isinstance(member, RemoteNode) else self.machine(member.id)
-            ),
+            **_host_fields(self._host_facts(member, now)),
             "away": False,
-            "reason": None if member.state is State.DEAD else self._reason(member),
+            "reason": self._reason(member),
             "causes": _causes(record, gone=is_gone),
             "deadline_ms": deadline_ms,
             "capacity": _capacity(record),
@@ -152,17 +135,19 @@ class MemberRows(msgspec.Struct):
             "level": level_of(record),
             "max_role": record.max_role,
             "restriction": record.restriction or None,
-            "udp": None if is_self or is_gone else member.id not in self.udp_unreachable,
+            "udp": member.id not in self.udp_unreachable if is_probed else None,
             "behind_nat": is_behind_nat(member) and not is_gone,
             "incompatible": member.id in self.incompatible,
             "expired": False,
         }
         if history:
-            cpu_history = self.cpu_history.get(record.id, b"")
-            row["history"] = [
-                None if sample == PAST_UNKNOWN else HISTORY_STEP_PERMILLE * sample for sample in cpu_history
-            ]
+            row["history"] = _history_permille(self.cpu_history.get(record.id, b""))
         return row
+
+    def _host_facts(self, member: Member, now: float) -> HostFacts | None:
+        if isinstance(member, RemoteNode):
+            return member.machine_at(now)
+        return self.machine(member.id)
 
     def _planned(self, record: Record, state: State) -> Row | None:
         """Returns who started a node's maintenance, drain or cordon, when and why, or None if no operator did."""
@@ -188,6 +173,8 @@ class MemberRows(msgspec.Struct):
 
     def _reason(self, member: Member) -> str | None:
         """Returns the reason that a member reports for its state, followed by a note if UDP to the member is blocked."""
+        if member.state is State.DEAD:
+            return None
         return "; ".join(filter(None, (member.record.reason, self._udp_problem(member)))) or None
 
     def _udp_problem(self, member: Member) -> str:
@@ -318,6 +305,66 @@ def spawned_row(node: str, name: str, mesh: str, kind: str, addr: str | None, ag
         "behind_nat": None,
         "causes": [],
     }
+
+
+def _displayed_state(member: Member) -> State:
+    """Returns a member's state, but LEAVING instead of DEAD for a node that may just be switched off or suspended."""
+    may_be_off = member.record.workstation or may_be_suspended(member.record, member.evidence)
+    if may_be_off and member.state is State.DEAD:
+        return State.LEAVING
+    return member.state
+
+
+def _current_vitals(member: Member, now: float, period_s: float) -> tuple[Vitals | None, int | None]:
+    """Returns (load metrics, their age in ms), or (None, None) if the metrics are outdated or the node is gone."""
+    if member.vitals is None or member.vitals_at is None:
+        return member.vitals, None
+    age_s = now - member.vitals_at
+    max_age_s = VITALS_MAX_AGE_PERIODS * max(period_s, VITALS_PERIOD_S)
+    if member.state in GONE_STATES or age_s > max_age_s:
+        return None, None
+    return member.vitals, _ms(age_s)
+
+
+def _load_fields(vitals: Vitals | None) -> Row:
+    if vitals is None:
+        return {"cpu": None, "mem": None, "disk": None, "disk_mount": None, **metric_fields()}
+    return {
+        "cpu": _fraction(vitals.cpu),
+        "mem": _fraction(vitals.mem),
+        "disk": _fraction(displayed_disk_usage(vitals)),
+        "disk_mount": vitals.fullest_mount,
+        **metric_fields(metrics_of(vitals)),
+    }
+
+
+def _history_permille(samples: bytes) -> list[int | None]:
+    return [None if sample == PAST_UNKNOWN else HISTORY_STEP_PERMILLE * sample for sample in samples]
+
+
+def _deadline_ms(member: Member, now: float) -> int | None:
+    """Returns the time left until the deadline that a live node has announced. It is negative after the deadline."""
+    if member.record.deadline_ms is None or member.state in GONE_STATES:
+        return None
+    return round(member.record.deadline_ms - (now - member.received) * 1000)
+
+
+def _is_overdue(planned: Row | None) -> bool:
+    """Returns True if a maintenance, drain or cordon is still in effect after its planned end."""
+    ends_in_ms = planned["ends_in_ms"] if planned else None
+    return isinstance(ends_in_ms, int) and ends_in_ms < 0
+
+
+def _rtt_ms(member: Member) -> float | None:
+    return None if member.rtt_s is None else round(member.rtt_s * 1000, 3)
+
+
+def _address(member: Member) -> str | None:
+    """Returns the address at which a member was reached, or else the first address that it advertises."""
+    if member.addr:
+        return addr_text(member.addr)
+    advertised = member.record.addrs
+    return addr_text(advertised[0]) if advertised else None
 
 
 def _evidence(member: Member, by: list[str], now: float) -> Row:
