@@ -70,7 +70,7 @@ class ProblemLine:
     role: str
     """The node state whose icon and colour the line uses."""
     names: tuple[str, ...]
-    what: str
+    status: str
     """The status, such as `dead` or `crash looping`. A complete sentence if `names` is empty."""
     noun: str = ""
     """The plural noun for the affected objects, such as `nodes`."""
@@ -81,7 +81,7 @@ class ProblemLine:
     wait: str = ""
     """The countdown to the next retry, such as `retry in 0:30`. Omitted if the line is too narrow."""
     brief: str = ""
-    """A short version of `what`, if `what` is a complete sentence."""
+    """A short version of `status`, if `status` is a complete sentence."""
     is_blind_spot: bool = False
     """True if the line reports something that can't be monitored at the moment."""
     is_unsent: bool = False
@@ -325,7 +325,7 @@ def _list_line(name: str, findings: Sequence[_Finding]) -> ProblemLine:
         rank=min(rank, AWAY) if problem.is_blind_spot else rank,
         role=role,
         names=(),
-        what=problem.status,
+        status=problem.status,
         noun=WATCHED[name].noun or name,
         view=name,
         cases=cases,
@@ -334,7 +334,7 @@ def _list_line(name: str, findings: Sequence[_Finding]) -> ProblemLine:
     )
     is_mixed = len({(case.subject, case.reason) for case in cases}) > 1
     if is_mixed or (len(cases) > 1 and not first_case.node):
-        return replace(line, names=_distinct_titles(cases), what=problem.plural or problem.status)
+        return replace(line, names=_distinct_titles(cases), status=problem.plural or problem.status)
 
     # One subject has the same problem on one or more nodes.
     title = subject_on_node(problem.label, node_names_or_count([case.node for case in cases], LINES_MAX))

@@ -15,13 +15,13 @@ def problem_sentence(problem: ProblemLine, cells: int, ellipsis: str = "…") ->
     """Formats a problem for a width of `cells`, as `web-3 dead 12s: REASON` or `3 nodes dead: web-3, db-1, +1 more`."""
     role = problem.role or "text"
     if not problem.names:
-        return [(shorten_reason(problem.what, cells, ellipsis), role)]
+        return [(shorten_reason(problem.status, cells, ellipsis), role)]
 
     if len(problem.names) == 1:
         durations = [ms for ms in problem.since_ms if ms is not None]
         age = f" {formatting.age(min(durations))}" if durations else ""
         name = elide(problem.names[0], max(12, cells // 2), ellipsis)
-        line: Line = [(name, "name"), (f" {problem.what}".rstrip() + age, role)]
+        line: Line = [(name, "name"), (f" {problem.status}".rstrip() + age, role)]
     else:
         line = [(problem_summary(problem), role)]
 
@@ -38,8 +38,10 @@ def problem_sentence(problem: ProblemLine, cells: int, ellipsis: str = "…") ->
 def problem_summary(problem: ProblemLine) -> str:
     """Summarises a problem without its reason, as in `web-3 dead` or `3 nodes dead`."""
     if not problem.names:
-        return problem.brief or problem.what
+        return problem.brief or problem.status
     if len(problem.names) == 1:
-        return f"{problem.names[0]} {problem.what}".rstrip()
-    status = "have left" if problem.what == "left" else problem.what  # `5 nodes left` would say that 5 remain
+        return f"{problem.names[0]} {problem.status}".rstrip()
+    status = (
+        "have left" if problem.status == "left" else problem.status
+    )  # `5 nodes left` would say that 5 remain
     return f"{len(problem.names)} {problem.noun} {status}"

@@ -91,7 +91,7 @@ def lease_text(mesh: MeshRow | None, now: float, glyphs: Glyphs = UNICODE, cells
 def notices(fleet: Fleet, wall_ms: float, update_key: str = "u", now: float = 0.0) -> list[str]:
     """Returns the fleet-wide problems of `ranked_notices` as plain sentences."""
     return [
-        problem_summary(line) if line.names else line.what
+        problem_summary(line) if line.names else line.status
         for line in ranked_notices(fleet, wall_ms, update_key, now)
     ]
 
@@ -172,10 +172,10 @@ def _unreachable_meshes(meshes: Sequence[MeshRow], now: float) -> list[ProblemLi
     ]
     line = ProblemLine(EXPIRED, "dead", (), "", view="meshes")
     if len(cases) <= TEXTS_MAX:
-        return [replace(line, what=case.reason, brief=case.subject, cases=(case,)) for case in cases]
+        return [replace(line, status=case.reason, brief=case.subject, cases=(case,)) for case in cases]
     brief = f"{len(cases)} meshes expired, their nodes are unreachable"
     names = ", ".join(mesh.name for mesh in meshes)
-    return [replace(line, what=f"{brief}: {names}", brief=brief, cases=tuple(cases))]
+    return [replace(line, status=f"{brief}: {names}", brief=brief, cases=tuple(cases))]
 
 
 def _outage_text(mesh: MeshRow, now: float) -> str:

@@ -60,4 +60,4 @@ def test_machine_that_reaches_no_host_does_not_blame_the_hosts_alone() -> None:
     fleet.fold({"full": True, "rows": dead}, 0.0)
     assert no_host_reachable_notice(fleet) is None  # a host has told it
     fleet.fold({"unheard_ms": 60_000}, 0.0)
-    assert no_host_reachable_notice(fleet).what.startswith("this machine reaches none of the 2 hosts")
+    assert no_host_reachable_notice(fleet).status.startswith("this machine reaches none of the 2 hosts")

@@ -61,7 +61,7 @@ def test_filters_views_and_status_for_scripts_keep_their_words():
     (note,) = overview([NodeRow(ROWS[0], 0.0)], 0.0, for_scripts=True)
     assert note.reason == BUSY and note.is_note
     (on_screen,) = overview([NodeRow(ROWS[0], 0.0)], 0.0)
-    assert (note.what, on_screen.what) == ("busy", "degraded")
+    assert (note.status, on_screen.status) == ("busy", "degraded")
 
 
 def test_events_tell_of_a_busy_host_plainly_and_fold_what_a_console_found_on_joining():

@@ -91,21 +91,21 @@ def _item(problem: ProblemLine, idle_ms: float | None) -> ProblemItem:
         row_id=next(iter(problem.ids), ""),
     )
     if not problem.names:
-        return replace(item, detail=problem.what)
+        return replace(item, detail=problem.status)
     if len(problem.names) > 1:
         detail = "; ".join(filter(None, (name_list(problem.names, NAMES_MAX), problem.reason)))
         return replace(item, title=item.brief, detail=detail)
 
     item = replace(item, age_ms=min((ms for ms in problem.since_ms if ms is not None), default=None))
     if problem.view == "fleet":
-        return replace(item, host=problem.names[0], title=state_title(problem.what))
+        return replace(item, host=problem.names[0], title=state_title(problem.status))
     hosts = sorted({case.node for case in problem.cases} - {""})
     if not hosts and problem.view == "checks":
-        return replace(item, host=problem.names[0], title=f"Check {problem.what}")
+        return replace(item, host=problem.names[0], title=f"Check {problem.status}")
     if not hosts:
         return replace(item, title=item.brief)
     subject = problem.cases[0].subject.removesuffix(".service")
-    title = problem.what if subject in hosts else f"{subject} {problem.what}".rstrip()
+    title = problem.status if subject in hosts else f"{subject} {problem.status}".rstrip()
     host = ", ".join(hosts) if len(hosts) <= 2 else f"{len(hosts)} hosts"
     return replace(item, host=host, title=title)
 

@@ -236,12 +236,12 @@ def _entries(problems: list[ProblemLine]) -> Iterator[Entry]:
     """Yields one JSON entry for each case of each problem."""
     for problem in problems:
         if not problem.cases:
-            subject = ", ".join(problem.names) or problem.brief or problem.what
+            subject = ", ".join(problem.names) or problem.brief or problem.status
             yield Entry(None, None, subject, problem_sentence(problem))
         for case in problem.cases:
             single_case = replace(problem, names=(case.title,), reason=case.reason, cases=(case,))
             if not problem.names:  # a notice has the whole sentence in each case
-                single_case = replace(problem, what=case.reason)
+                single_case = replace(problem, status=case.reason)
             text = problem_sentence(problem if len(problem.cases) == 1 else single_case)
             since_ms = None if case.since_ms is None else round(case.since_ms)
             yield Entry(case.node or None, case.mesh or None, case.subject, text, since_ms)
