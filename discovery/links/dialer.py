@@ -100,12 +100,12 @@ def paused_timeout(timeout: asyncio.Timeout) -> Iterator[None]:
         timeout.reschedule(None if deadline is None else deadline + loop.time() - paused_at)
 
 
-async def wait_for_touch(signing: Awaitable[bytes], key_name: str, on_person: OnTouchNeeded) -> bytes:
+async def wait_for_touch(signing: Awaitable[bytes], key_name: str, on_touch_needed: OnTouchNeeded) -> bytes:
     """Awaits a signature from a key that the user may have to touch.
 
-    Calls `on_person` with the key's name if signing isn't immediate. Raises TimeoutError after TOUCH_TIMEOUT_S.
+    Calls `on_touch_needed` with the key's name if signing isn't immediate. Raises TimeoutError after TOUCH_TIMEOUT_S.
     """
-    notice = asyncio.get_running_loop().call_later(TOUCH_NOTICE_AFTER_S, on_person, key_name)
+    notice = asyncio.get_running_loop().call_later(TOUCH_NOTICE_AFTER_S, on_touch_needed, key_name)
     try:
         async with asyncio.timeout(TOUCH_TIMEOUT_S):
             return await signing
@@ -120,7 +120,7 @@ def _key_name(key: Key) -> str:
 
 
 def _with_time_for_touch(
-    key: Key, timeout: asyncio.Timeout, client: _HostKeyClient, on_person: OnTouchNeeded
+    key: Key, timeout: asyncio.Timeout, client: _HostKeyClient, on_touch_needed: OnTouchNeeded
 ) -> asyncssh.SSHKeyPair:
     """Returns the key pair, with the timeout paused while it signs."""
     pair: Any = copy.copy(asyncssh.load_keypairs([key])[0])
@@ -131,7 +131,7 @@ def _with_time_for_touch(
         key_name = _key_name(pair)
         try:
             with paused_timeout(timeout):
-                return await wait_for_touch(signing, key_name, on_person)
+                return await wait_for_touch(signing, key_name, on_touch_needed)
         except (OSError, ValueError) as error:
             client.refusal = Refused(
                 "signing", f"{key_name} did not sign: {one_line(str(error) or 'it was not touched')}"
@@ -153,14 +153,14 @@ async def dial(
     sock: socket.socket | None = None,
     limits: Limits | None = None,
     counters: Counter[str] | None = None,
-    on_person: OnTouchNeeded = lambda key: None,
-    by_steps: bool = False,
+    on_touch_needed: OnTouchNeeded = lambda key: None,
+    timeout_per_step: bool = False,
 ) -> Link:
     """Returns a link to the node at `addr`, logged in as `username` with the first key that the node accepts.
 
     `expect_pub` is the node's 32-byte key; None accepts any (`link.login` has it). `sock` is a connected socket to use
-    instead of dialling. With `by_steps`, the host key, the login and the channel have `timeout_s` each, so that a slow
-    host that makes progress isn't dropped. The user has extra time to touch a key (`on_person`).
+    instead of dialling. With `timeout_per_step`, the host key, the login and the channel have `timeout_s` each, so that a slow
+    host that makes progress isn't dropped. The user has extra time to touch a key (`on_touch_needed`).
 
     Raises Unreachable if there is no response in time; Refused with `host_key` for another node's key, `login` or a
     code of _REFUSAL_CODES for a refused key, `signing` if the key doesn't sign, `busy` if the node has no room;
@@ -174,10 +174,10 @@ async def dial(
     logger.debug("connecting to %s", peer)
     try:
         async with asyncio.timeout(timeout_s) as timeout:
-            if by_steps:
+            if timeout_per_step:
                 client.on_progress = lambda: _restart_timeout(timeout, timeout_s)
             if not isinstance(identity, Identity):
-                keys = [_with_time_for_touch(key, timeout, client, on_person) for key in keys]
+                keys = [_with_time_for_touch(key, timeout, client, on_touch_needed) for key in keys]
             conn = await _connect(addr, sock, _options(client, keys, username, addr))
             client.on_progress()
             try:

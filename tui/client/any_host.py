@@ -132,8 +132,8 @@ class OpenRoute:
                 expect_pub=host.pub,
                 timeout_s=LOGIN_TIMEOUT_S,
                 sock=self.sock,
-                on_person=prompt_for_touch,
-                by_steps=True,
+                on_touch_needed=prompt_for_touch,
+                timeout_per_step=True,
             )
         except BaseException:
             self.release()

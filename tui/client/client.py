@@ -141,7 +141,11 @@ class Client:
     async def log_in_again(self, keys: Identity, username: str) -> Link:
         """Opens a second connection to the same agent over the same route, logged in with `keys` as `username`."""
         return await dial(
-            self.link.addr, identity=keys, username=username, expect_pub=self.link.login.pub, by_steps=True
+            self.link.addr,
+            identity=keys,
+            username=username,
+            expect_pub=self.link.login.pub,
+            timeout_per_step=True,
         )
 
     @property

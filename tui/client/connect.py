@@ -98,8 +98,8 @@ async def _open(
         username=user,
         expect_pub=pub,
         timeout_s=timeout_s,
-        on_person=prompt_for_touch,
-        by_steps=entry is not None,
+        on_touch_needed=prompt_for_touch,
+        timeout_per_step=entry is not None,
     )
     try:
         return Client(link, await link.call(HELLO, Empty(), timeout_s), entry)

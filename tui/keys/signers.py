@@ -137,7 +137,7 @@ class KeySigner:
         self.label = label
         self.others = tuple(others)
         self.fingerprint = sshkey.fingerprint(pair.public_data)
-        self.on_person: Callable[[str], None] = prompt_for_touch
+        self.on_touch_needed: Callable[[str], None] = prompt_for_touch
         """Called when the key waits for a touch."""
 
     @property
@@ -156,7 +156,7 @@ class KeySigner:
         _require_token_support(pair, self.label)
         try:
             signing = self._signature(sshsig.signed_data(message, namespace))
-            signature = await wait_for_touch(signing, self.label, self.on_person)
+            signature = await wait_for_touch(signing, self.label, self.on_touch_needed)
         except (OSError, ValueError, asyncssh.Error) as error:
             raise Refused(
                 "signing", f"{self.label}: signing failed: {str(error) or 'it was not touched'}"

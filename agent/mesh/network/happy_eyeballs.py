@@ -101,7 +101,7 @@ async def dial_any(
             expect_pub=expect_pub,
             methods=methods,
             timeout_s=timeout_s,
-            by_steps=True,
+            timeout_per_step=True,
         )
         return link, addr
 

@@ -59,7 +59,7 @@ def test_key_that_is_touched_late_gets_in_and_its_person_was_asked() -> None:
         limits = Limits(login_timeout_s=0.2)
         async with listening(authorise=admit, limits=limits) as (listener, addr):
             dialling = asyncio.create_task(
-                as_operator(addr, touched(OPS1, touch), timeout_s=0.5, on_person=asked.append)
+                as_operator(addr, touched(OPS1, touch), timeout_s=0.5, on_touch_needed=asked.append)
             )
             await async_wait_until(lambda: bool(asked))  # later than both time-outs
             touch.set()
@@ -154,7 +154,7 @@ def test_key_that_signs_by_itself_asks_no_person() -> None:
     async def run() -> None:
         asked: list[str] = []
         async with listening(authorise=admit) as (_, addr):
-            await as_operator(addr, touched(OPS1), on_person=asked.append)
+            await as_operator(addr, touched(OPS1), on_touch_needed=asked.append)
             await asyncio.sleep(5)
         assert not asked
 

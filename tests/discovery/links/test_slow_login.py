@@ -52,7 +52,7 @@ def test_who_is_slow_and_gets_on_is_waited_for_at_both_ends() -> None:
             listening(limits=Limits(login_timeout_s=0.8 * took_s)) as (_, addr),
             slow_way(addr) as slow,
         ):
-            link = await dial_as_client(slow, timeout_s=0.8 * took_s, by_steps=True)
+            link = await dial_as_client(slow, timeout_s=0.8 * took_s, timeout_per_step=True)
             assert await link.call(raw("echo"), 7) == 7
             link._wire._conn._rekey_time = 0.0  # due at once: the host shows its key anew
             assert await link.call(raw("echo"), 8) == 8 and not link.closed

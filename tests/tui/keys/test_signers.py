@@ -217,7 +217,7 @@ def test_key_that_waits_for_a_touch_is_named(home: Home, tmp_path: Path, monkeyp
 
     async def run() -> None:
         signer: Any = await find_signer(home, tmp_path / "op")
-        signer.on_person = reported.append
+        signer.on_touch_needed = reported.append
         signer._pair.sign_async = lambda data: asyncio.Event().wait()
         with pytest.raises(Refused, match="it was not touched"):
             await signer.sign(b"an op", NAMESPACE)

@@ -204,7 +204,7 @@ async def _connect_to_inviter(token: Token) -> tuple[Link, list[Addr]]:
                 username="join",
                 expect_pub=token.host_pub,
                 timeout_s=DIAL_TIMEOUT_S,
-                by_steps=True,
+                timeout_per_step=True,
             )
             addrs = [addr, *(other for other in token.addrs if other != addr)]
             remote_addrs = [each for each in addrs if not is_loopback(each)]
