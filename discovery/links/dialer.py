@@ -159,8 +159,8 @@ async def dial(
     """Returns a link to the node at `addr`, logged in as `username` with the first key that the node accepts.
 
     `expect_pub` is the node's 32-byte key; None accepts any (`link.login` has it). `sock` is a connected socket to use
-    instead of dialling. With `timeout_per_step`, the host key, the login and the channel have `timeout_s` each, so that a slow
-    host that makes progress isn't dropped. The user has extra time to touch a key (`on_touch_needed`).
+    instead of dialling. With `timeout_per_step`, the host key, the login and the channel have `timeout_s` each, so that
+    a slow host that makes progress isn't dropped. The user has extra time to touch a key (`on_touch_needed`).
 
     Raises Unreachable if there is no response in time; Refused with `host_key` for another node's key, `login` or a
     code of _REFUSAL_CODES for a refused key, `signing` if the key doesn't sign, `busy` if the node has no room;
