@@ -79,7 +79,7 @@ class RunFiles:
             ends_with_console=context.settings.ends_with_console,
         )
         self._name = context.name
-        options = LastOptions(context.settings.kind, context.settings.words)
+        options = LastOptions(context.settings.kind, context.settings.restart_arguments)
         # A full disk is reported below.
         with log_and_ignore(logger, "saving the start options", OSError):
             options.write(context.place.path)

@@ -61,7 +61,7 @@ class SecretSync:
             # Without its contacts, this node also can't report the other hosts as down.
             secrets = {}
             contacts = {}
-        if self._store.follow(secrets, contacts):
+        if self._store.reconcile(secrets, contacts):
             self.members_changed()
             self._changed.publish()
 

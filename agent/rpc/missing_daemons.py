@@ -15,7 +15,7 @@ from agent.programs.assignments import Assignments
 from agent.programs.node_chains import DEAD_NODE_TTL_S, NodeChains
 from agent.spec.placement import may_run
 from agent.spec.spec_file import DaemonSpec
-from agent.spec.unschedulable import KnownNode, daemons_missing_from, unschedulable
+from agent.spec.unschedulable import NodeAvailability, daemons_missing_from, unschedulable
 from discovery.identity import id_text
 from discovery.lifecycle import Evidence, State
 from discovery.member import Record
@@ -57,7 +57,7 @@ class MissingDaemons:
                 placed=missing.placed,
                 obstacle=missing.obstacle,
                 absent_nodes=[id_text(node) for node in missing.absent],
-                barred_nodes=[id_text(node) for node in missing.barred],
+                barred_nodes=[id_text(node) for node in missing.unavailable],
                 held_for="drain" if missing.planned else None,
             )
             for missing in unschedulable(self._assignments.spec, plan, self._placement_candidates())
@@ -112,7 +112,7 @@ class MissingDaemons:
         names = daemons_missing_from(node, self._assignments.spec, plan, self._placement_candidates())
         return {name for name in names if node not in stopped.get(name, ())}
 
-    def _placement_candidates(self) -> Iterator[KnownNode]:
+    def _placement_candidates(self) -> Iterator[NodeAvailability]:
         """Yields every current or former member that wasn't forgotten, with the reason why it can't run daemons, if any."""
         swim = self._swim
         for member in (swim.local, *swim.members.values()):
@@ -124,7 +124,9 @@ class MissingDaemons:
             if record.takes_no_work and not obstacle:
                 obstacle = "is cordoned"
             has_left = state is State.LEAVING
-            yield self._known_node(record, obstacle, gone=has_left, absent=has_left or state is State.DEAD)
+            yield self._availability(
+                record, obstacle, has_left=has_left, absent=has_left or state is State.DEAD
+            )
         for node, tombstone in swim.tombstones.items():
             if (
                 node not in swim.members
@@ -133,27 +135,31 @@ class MissingDaemons:
             ):
                 has_left = tombstone.evidence is Evidence.LEFT
                 obstacle = "has left" if has_left else "is dead"
-                yield self._known_node(tombstone.record, obstacle, gone=has_left, absent=True)
+                yield self._availability(tombstone.record, obstacle, has_left=has_left, absent=True)
 
-    def _known_node(self, record: Record, obstacle: str, *, gone: bool, absent: bool) -> KnownNode:
+    def _availability(
+        self, record: Record, obstacle: str, *, has_left: bool, absent: bool
+    ) -> NodeAvailability:
         needs_post_mortem = absent and any(daemon.adopts for daemon in self._assignments.spec.daemon)
         post_mortem = self._chains.replicas.local_postmortem(record.id) if needs_post_mortem else None
         if record.limit:
             obstacle = f'has max_role = "{record.max_role}"'
         elif record.restriction:
             obstacle = "runs no daemons"
-        return KnownNode(
+        return NodeAvailability(
             record.id,
             record.name,
             record.kind,
             dict(record.tags),
             obstacle,
             workstation=record.workstation,
-            limited=record.runs_no_programs,
-            gone=gone,
+            runs_no_programs=record.runs_no_programs,
+            has_left=has_left,
             absent=absent,
             planned=not absent and is_planned(record, record.state),
-            had=None if post_mortem is None else frozenset(daemon["name"] for daemon in post_mortem.daemons),
+            last_daemons=None
+            if post_mortem is None
+            else frozenset(daemon["name"] for daemon in post_mortem.daemons),
         )
 
     def _daemons_of_dead(self) -> Iterator[ListedDaemon]:

@@ -49,7 +49,7 @@ class SecretStore:
         self._is_dirty = True
         self._loaded = False
 
-    def follow(self, secrets: Mapping[str, Secret], contacts: Mapping[str, Contact]) -> bool:
+    def reconcile(self, secrets: Mapping[str, Secret], contacts: Mapping[str, Contact]) -> bool:
         """Sets the mesh's current secrets and contacts, and deletes obsolete values. Returns True if either has
         changed.
         """

@@ -18,25 +18,25 @@ MAX_NAMED = 3
 """Maximum number of nodes that one explanation names."""
 
 
-class KnownNode(msgspec.Struct, frozen=True):
+class NodeAvailability(msgspec.Struct, frozen=True):
     """A current or former member of the mesh, with its availability for daemons."""
 
     id: int
     name: str
     kind: str
     tags: Mapping[str, str] = msgspec.field(default_factory=dict)
-    bar: str = ""
+    obstacle: str = ""
     """The reason why the node can't run a daemon, such as `is dead` or `is cordoned`; empty if it can."""
-    gone: bool = False
+    has_left: bool = False
     """True if the node has left the mesh. It then counts as missing only if no other node matches."""
     absent: bool = False
     """True if the node is dead or has left."""
     workstation: bool = False
-    limited: bool = False
+    runs_no_programs: bool = False
     """True if the node's `max_role` or restriction forbids daemons. No daemon is then expected there."""
     planned: bool = False
     """True while the node is drained, in maintenance or being updated."""
-    had: frozenset[str] | None = None
+    last_daemons: frozenset[str] | None = None
     """Daemons in the last report of an absent node; None if that isn't known here."""
 
 
@@ -49,7 +49,7 @@ class Unschedulable(msgspec.Struct, frozen=True):
     obstacle: str
     absent: tuple[int, ...] = ()
     """Ids of the matching nodes that are dead or have left."""
-    barred: tuple[int, ...] = ()
+    unavailable: tuple[int, ...] = ()
     """Ids of the matching nodes that can't run the daemon, such as dead or cordoned nodes."""
     planned: bool = False
     """True if a matching node is drained, in maintenance or being updated."""
@@ -59,7 +59,7 @@ class Unschedulable(msgspec.Struct, frozen=True):
         return f"{'no other node' if self.placed else 'no node'} can run it: {self.obstacle}"
 
 
-def unschedulable(spec: FleetSpec, plan: Plan, nodes: Iterable[KnownNode]) -> list[Unschedulable]:
+def unschedulable(spec: FleetSpec, plan: Plan, nodes: Iterable[NodeAvailability]) -> list[Unschedulable]:
     """Returns the daemons with too few nodes in this plan, in the order of the spec."""
     view = list(nodes)
     resource_reasons = {shortfall.daemon: shortfall.reason for shortfall in plan.shortfalls}
@@ -71,14 +71,14 @@ def unschedulable(spec: FleetSpec, plan: Plan, nodes: Iterable[KnownNode]) -> li
         wanted = wanted_count(daemon)
         if wanted is None:
             # A daemon with `all` is also reported if no node matches.
-            wanted = max(1, sum(not node.gone and not node.limited for node in matching))
+            wanted = max(1, sum(not node.has_left and not node.runs_no_programs for node in matching))
         if placed >= wanted:
             continue
 
         reason = resource_reasons.get(daemon.name)
         if not reason:
             reason = _obstacle_text(daemon, matching) + _workstation_hint(selector, matching, view)
-        absent = tuple(node.id for node in matching if node.absent and not node.limited)
+        absent = tuple(node.id for node in matching if node.absent and not node.runs_no_programs)
         unavailable = tuple(node.id for node in _unavailable_nodes(matching))
         planned = any(node.planned for node in matching)
         daemons.append(Unschedulable(daemon.name, wanted, placed, reason, absent, unavailable, planned))
@@ -86,8 +86,8 @@ def unschedulable(spec: FleetSpec, plan: Plan, nodes: Iterable[KnownNode]) -> li
 
 
 def _expected_nodes(
-    daemon: DaemonSpec, selector: Selector, view: list[KnownNode], placed: int
-) -> list[KnownNode]:
+    daemon: DaemonSpec, selector: Selector, view: list[NodeAvailability], placed: int
+) -> list[NodeAvailability]:
     """Returns the nodes that match the selector. For a unit or container, prefers the nodes that may have it."""
     matching = [node for node in view if selector.matches(node)]
     if not daemon.adopts:
@@ -95,24 +95,26 @@ def _expected_nodes(
     return [node for node in matching if _may_have_service(node, daemon, placed)] or matching
 
 
-def _may_have_service(node: KnownNode, daemon: DaemonSpec, placed: int) -> bool:
+def _may_have_service(node: NodeAvailability, daemon: DaemonSpec, placed: int) -> bool:
     """Returns True if the daemon's adopted unit or container should be expected on the node.
 
     An unavailable node may never have had the service. A drained node that does have it reports the service itself.
     """
-    if node.had is not None:
-        return daemon.name in node.had
-    return not node.bar or not placed or wanted_count(daemon) is not None
+    if node.last_daemons is not None:
+        return daemon.name in node.last_daemons
+    return not node.obstacle or not placed or wanted_count(daemon) is not None
 
 
-def daemons_missing_from(node: int, spec: FleetSpec, plan: Plan, nodes: Iterable[KnownNode]) -> set[str]:
+def daemons_missing_from(
+    node: int, spec: FleetSpec, plan: Plan, nodes: Iterable[NodeAvailability]
+) -> set[str]:
     """Returns the names of the daemons that are missing because a node is absent.
 
     These run on all matching nodes, or have too few nodes now. Daemons that have failed over are excluded.
     """
     view = list(nodes)
     lost = next((each for each in view if each.id == node), None)
-    if lost is None or lost.limited:
+    if lost is None or lost.runs_no_programs:
         return set()
     # Adopted units and containers are excluded here, because they may never have existed on the node.
     everywhere = {
@@ -125,7 +127,9 @@ def daemons_missing_from(node: int, spec: FleetSpec, plan: Plan, nodes: Iterable
     }
 
 
-def _workstation_hint(selector: Selector, matching: list[KnownNode], view: list[KnownNode]) -> str:
+def _workstation_hint(
+    selector: Selector, matching: list[NodeAvailability], view: list[NodeAvailability]
+) -> str:
     """Returns a hint if the selector matches nothing only because workstations are excluded; otherwise an empty string."""
     as_servers = [msgspec.structs.replace(node, workstation=False) for node in view if node.workstation]
     names = sorted(node.name for node in as_servers if selector.matches(node))
@@ -134,13 +138,13 @@ def _workstation_hint(selector: Selector, matching: list[KnownNode], view: list[
     return f"; specs exclude workstations; to use {names[0]}, write node={names[0]}"
 
 
-def _unavailable_nodes(matching: Iterable[KnownNode]) -> list[KnownNode]:
-    return sorted((node for node in matching if node.bar), key=lambda node: (node.gone, node.name))
+def _unavailable_nodes(matching: Iterable[NodeAvailability]) -> list[NodeAvailability]:
+    return sorted((node for node in matching if node.obstacle), key=lambda node: (node.has_left, node.name))
 
 
-def _obstacle_text(daemon: DaemonSpec, matching: list[KnownNode]) -> str:
+def _obstacle_text(daemon: DaemonSpec, matching: list[NodeAvailability]) -> str:
     unavailable = _unavailable_nodes(matching)
     if not unavailable:
         on = f" {daemon.on}" if daemon.on else ""
         return f"only {len(matching)} match{on}" if matching else f"none matches{on}"
-    return some_names((f"{node.name} {node.bar}" for node in unavailable), MAX_NAMED)
+    return some_names((f"{node.name} {node.obstacle}" for node in unavailable), MAX_NAMED)

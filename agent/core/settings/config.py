@@ -72,7 +72,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     stdin_goodbye: bool
     machine: str | None = None
     home: Path | None
-    words: dict[str, list[str]] = {}
+    restart_arguments: dict[str, list[str]] = {}
     """The command-line arguments for restarting this node, by option name. Excludes options from config.toml."""
     sources: dict[str, str] = {}
     """The source of each option that was set: `flag`, `env`, `file` or `spec`."""
@@ -111,7 +111,7 @@ def load(
         raise LocalError("mesh: not specified; set it with --mesh, QD_MESH or `mesh` in config.toml")
     values["tag"] = dict(values["tag"])
     sources = _sources(flags, config_dir, os.environ if environ is None else environ, on_command_line)
-    settings = Settings(**values, words=_restart_arguments(flags), sources=sources)
+    settings = Settings(**values, restart_arguments=_restart_arguments(flags), sources=sources)
     if settings.tag:
         _check_tags(settings)
     return settings

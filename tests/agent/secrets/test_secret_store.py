@@ -31,13 +31,13 @@ def files(folder: Path) -> list[str]:
 def test_value_outlasts_a_restart_until_it_is_replaced_or_removed(tmp_path: Path) -> None:
     first = stored(SecretStore(tmp_path, ME, holder=True), b"hunter2")
     store = SecretStore(tmp_path, ME, holder=True)
-    store.follow(first, {})
+    store.reconcile(first, {})
     assert store.secret("db") == b"hunter2"
     (path,) = tmp_path.iterdir()
     assert b"hunter2" not in path.read_bytes() and path.stat().st_mode & 0o777 == 0o600
-    store.follow(second := stored(store, b"new"), {})
+    store.reconcile(second := stored(store, b"new"), {})
     assert (store.secret("db"), files(tmp_path)) == (b"new", [second["db"].sha256])
-    store.follow({}, {})
+    store.reconcile({}, {})
     assert files(tmp_path) == [] and "qd secrets set db" in store.why_missing("db")
 
 
@@ -45,10 +45,10 @@ def test_value_whose_record_never_comes_is_deleted(tmp_path: Path) -> None:
     now_s = 0.0
     store = SecretStore(tmp_path, ME, holder=True, now_s=lambda: now_s)
     stored(store, b"hunter2")
-    store.follow({}, {})
+    store.reconcile({}, {})
     assert len(files(tmp_path)) == 1
     now_s = PENDING_RETENTION_S
-    store.follow({}, {})
+    store.reconcile({}, {})
     assert files(tmp_path) == []
 
 
@@ -56,7 +56,7 @@ def test_damaged_file_is_deleted_and_its_value_is_lacking(tmp_path: Path) -> Non
     secrets = stored(SecretStore(tmp_path, ME, holder=True), b"hunter2")
     (tmp_path / secrets["db"].sha256).write_bytes(b"\0" * 100)
     store = SecretStore(tmp_path, ME, holder=True)
-    store.follow(secrets, {})
+    store.reconcile(secrets, {})
     assert (store.missing_digests(), files(tmp_path)) == ({secrets["db"].sha256}, [])
     assert "on this host" in store.why_missing("db")
 
@@ -64,7 +64,7 @@ def test_damaged_file_is_deleted_and_its_value_is_lacking(tmp_path: Path) -> Non
 def test_host_that_became_limited_deletes_all_and_takes_none(tmp_path: Path) -> None:
     secrets = stored(SecretStore(tmp_path, ME, holder=True), b"hunter2")
     store = SecretStore(tmp_path, ME, holder=False)
-    store.follow(secrets, {})
+    store.reconcile(secrets, {})
     with pytest.raises(Refused):
         stored(store, b"new")
     assert (store.secret("db"), store.missing_digests(), files(tmp_path)) == (None, set(), [])
@@ -73,13 +73,13 @@ def test_host_that_became_limited_deletes_all_and_takes_none(tmp_path: Path) -> 
 def test_value_that_the_disk_refuses_is_usable_and_written_later(tmp_path: Path) -> None:
     store, envelope = SecretStore(tmp_path / "gone" / "secrets", ME, holder=True), seal(b"hunter2", ME.pub)
     secrets = {"db": Secret(digest_of(envelope), "ops", 1, ())}
-    store.follow(secrets, {})
+    store.reconcile(secrets, {})
     store.put(envelope)
     with pytest.raises(OSError):
         asyncio.run(store.wait_until_saved())
     assert store.secret("db") == b"hunter2"
     (tmp_path / "gone").mkdir()
-    store.follow(secrets, {})
+    store.reconcile(secrets, {})
     assert files(tmp_path / "gone" / "secrets") == [digest_of(envelope)]
 
 
@@ -93,7 +93,7 @@ def test_values_from_the_disk_and_from_a_member_are_masked(tmp_path: Path) -> No
 def test_file_with_the_value_of_another_secret_is_not_used(tmp_path: Path) -> None:
     (tmp_path / ("0" * 64)).write_bytes(seal(b"hunter2", ME.pub))
     store = SecretStore(tmp_path, ME, holder=True)
-    store.follow({"db": Secret("0" * 64, "ops", 1, ())}, {})
+    store.reconcile({"db": Secret("0" * 64, "ops", 1, ())}, {})
     assert store.secret("db") is None
 
 
@@ -104,7 +104,7 @@ def test_limit_of_unnamed_values_does_not_block_a_new_contact(tmp_path: Path, mo
     envelope = seal(b"json://a.example", ME.pub)
     assert refusal_code(store.put, envelope) == "busy"
     contacts = {"phone": Secret(digest_of(envelope), "ops", 1, ())}
-    assert store.follow({}, contacts)
+    assert store.reconcile({}, contacts)
     store.put(envelope)
-    assert not store.follow({}, contacts)
+    assert not store.reconcile({}, contacts)
     assert store.value(contacts["phone"]) == b"json://a.example"

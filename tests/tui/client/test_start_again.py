@@ -59,7 +59,7 @@ def has_run(home: Home, slot: NodeSlot, **given: Any) -> str:
     """Leaves what an agent leaves in its folder; returns the name of the node."""
     identity = identity_of(home, slot)
     settings = load({**GIVEN, "kind": slot.kind, **given}, None, {})
-    LastOptions(settings.kind, settings.words).write(home.node_dir(slot.mesh, slot.node))
+    LastOptions(settings.kind, settings.restart_arguments).write(home.node_dir(slot.mesh, slot.node))
     return slot.name or default_name(slot.mesh, slot.kind, identity.id)
 
 

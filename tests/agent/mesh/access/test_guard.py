@@ -103,7 +103,7 @@ def test_link_that_asked_for_masking_gets_no_secret_and_learns_how_many_are_unkn
     store = SecretStore(tmp_path, NODE, holder=True)
     store.put(envelope)
     missing = Secret("0" * 64, "ops", 1, ())
-    store.follow({"db": Secret(digest_of(envelope), "ops", 1, ()), "api": missing}, {"phone": missing})
+    store.reconcile({"db": Secret(digest_of(envelope), "ops", 1, ()), "api": missing}, {"phone": missing})
     guard = Guard(OWN, "web-1")
     response = {"name": "correct-horse", "rows": [{"lines": ("got correct-horse",)}]}
     handler = protected(guard, "nodes", response)
