@@ -172,7 +172,7 @@ class CommitChecks:
         # A contact that was removed since the last apply must not block `qd confirm` or `qd checks pause`.
         content = None if current is None else self._admin.spec_bytes(current)
         if content is not None:
-            active = read_spec(content.decode("utf-8", "replace"), in_force=True)
+            active = read_spec(content.decode("utf-8", "replace"), already_applied=True)
             contacts.update(to for route in active.route for to in route.to)
         problem = unknown_contact(spec.route, contacts)
         if problem:

@@ -319,7 +319,7 @@ class NodeChains:
             return  # missing content is fetched, and this runs again when it arrives
         text = content.decode("utf-8", "replace")
         try:
-            spec = read_spec(text, in_force=True)
+            spec = read_spec(text, already_applied=True)
         except LocalError as error:
             self._unreadable_spec = wanted
             self._spec_error = str(error)

@@ -84,7 +84,7 @@ class SpecBackup:
         # `alone` records the loss for later starts, until `save` replaces the backup.
         self._journal.set(SPEC, {**backup, "alone": True})
         with log_and_ignore(logger, "parsing the spec backup", LocalError):
-            return read_spec(backup["text"], in_force=True)
+            return read_spec(backup["text"], already_applied=True)
         return None
 
 

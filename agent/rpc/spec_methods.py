@@ -119,7 +119,9 @@ def stored_spec(chains: NodeChains, spec: Spec | None) -> FleetSpec | None:
         return FleetSpec()
     content = chains.admin.spec_bytes(spec)
     try:
-        return None if content is None else read_spec(content.decode("utf-8", "replace"), in_force=True)
+        return (
+            None if content is None else read_spec(content.decode("utf-8", "replace"), already_applied=True)
+        )
     except LocalError:
         logger.debug("spec %s can't be parsed by this version", spec.op_id)
         return None

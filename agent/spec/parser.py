@@ -88,10 +88,10 @@ class _InvalidKey(LocalError):
         self.key = key
 
 
-def read_spec(text: str, *, in_force: bool = False) -> FleetSpec:
+def read_spec(text: str, *, already_applied: bool = False) -> FleetSpec:
     """Parses a spec. Raises LocalError for the first error.
 
-    Set `in_force` for a spec that the mesh has already accepted. Validation rules added after version 0.1.0 are then
+    Set `already_applied` for a spec that the mesh has already accepted. Validation rules added after version 0.1.0 are then
     skipped, because rejecting the spec would stop running daemons.
     """
     try:
@@ -110,7 +110,7 @@ def read_spec(text: str, *, in_force: bool = False) -> FleetSpec:
     alerts = _parse_entries("alert", AlertSpec, tables, text)
     for number, alert in enumerate(alerts, 1):
         with _add_line_number(text, "alert", number):
-            check_alert(alert, when=not in_force)
+            check_alert(alert, when=not already_applied)
             check_complete(alert)
     artifacts = _parse_entries("artifact", ArtifactSpec, tables, text)
     checks = _parse_entries("check", CheckSpec, tables, text, _check_check_entry)
@@ -127,7 +127,7 @@ def read_spec(text: str, *, in_force: bool = False) -> FleetSpec:
         route=_parse_entries("route", RouteSpec, tables, text, partial(_check_route, alerts)),
         silence=_parse_entries("silence", SilenceSpec, tables, text, _check_silence),
     )
-    if not in_force:
+    if not already_applied:
         if not tables:
             raise LocalError(
                 "the spec has no tables, so all daemons would be stopped; if you want that, write `daemon = []`"

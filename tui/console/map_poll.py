@@ -105,5 +105,5 @@ def _parse_prerequisites(content: bytes | None) -> dict[str, list[str]]:
     from agent.spec.parser import read_spec  # slow to import
 
     text = content.decode() if isinstance(content, bytes) else str(content or "")
-    daemons = read_spec(text, in_force=True).daemon
+    daemons = read_spec(text, already_applied=True).daemon
     return {daemon.name: list(daemon.after) for daemon in daemons if daemon.after}

@@ -182,7 +182,7 @@ async def read_current(target: SpecTarget, timeout_s: float) -> CurrentSpec:
     if isinstance(content, bytes):
         text = content.decode("utf-8", "replace")
         try:
-            spec = read_spec(text, in_force=True)
+            spec = read_spec(text, already_applied=True)
         except LocalError as error:
             spec = None
             read_error = f"this version can't read the active spec ({error})"

@@ -93,7 +93,7 @@ async def _read_versions(history: SpecHistory, listed: list[ListedSpec]) -> list
                 return versions
             try:
                 text = await history.text(spec)
-                by_hash[spec.sha256] = entries_of(read_spec(text, in_force=True))
+                by_hash[spec.sha256] = entries_of(read_spec(text, already_applied=True))
             except (QuarterdeckError, TimeoutError) as error:
                 logger.debug("history ends at spec %s: %s", spec.id, type(error).__name__)
                 return versions

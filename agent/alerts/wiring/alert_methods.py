@@ -329,7 +329,7 @@ class AlertMethods:
         contact would not get. `alerts` is empty if any node doesn't respond.
         """
         try:
-            spec = read_spec(request["content"].decode("utf-8", "replace"), in_force=True)
+            spec = read_spec(request["content"].decode("utf-8", "replace"), already_applied=True)
         except LocalError as error:
             raise Refused("bad_spec", str(error)) from error
         rules = _named_rules(spec)

@@ -107,10 +107,10 @@ def test_memory_in_any_form_becomes_bytes(memory: str, size: int) -> None:
 
 def test_spec_in_force_is_not_checked_by_newer_rules() -> None:
     text = daemon("cwd='srv'") + "[[chain]]\nname='c'\n[[artifact]]\nname='c'"
-    found = read_spec(text, in_force=True)
+    found = read_spec(text, already_applied=True)
     assert found.daemon[0].cwd == "srv" and found.chain[0].name == found.artifact[0].name
     with pytest.raises(LocalError, match="`grace`"):
-        read_spec(daemon("grace=1"), in_force=True)
+        read_spec(daemon("grace=1"), already_applied=True)
 
 
 @pytest.mark.parametrize(
@@ -272,7 +272,7 @@ def test_chain_without_limits_keeps_64_mebibytes_of_any_age() -> None:
 
 
 def test_empty_spec_is_accepted_if_written_explicitly() -> None:
-    assert read_spec("daemon = []") == read_spec("", in_force=True) == FleetSpec()
+    assert read_spec("daemon = []") == read_spec("", already_applied=True) == FleetSpec()
 
 
 def test_arguments_may_be_empty() -> None:

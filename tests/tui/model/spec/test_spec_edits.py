@@ -29,7 +29,7 @@ LAYOUTS = {
 
 def edited(text: str, *changes: SpecEdit) -> str:
     for change in changes:
-        text = edited_text(text, read_spec(text, in_force=True), change)
+        text = edited_text(text, read_spec(text, already_applied=True), change)
         assert change.is_in(read_spec(text))
     return text
 

@@ -37,5 +37,5 @@ def every(minutes: int) -> str:
     ],
 )
 def test_reverts(new: str, history: list[str], expected: Revert | None) -> None:
-    wanted, *versions = (entries_of(read_spec(text, in_force=True)) for text in (new, *history))
+    wanted, *versions = (entries_of(read_spec(text, already_applied=True)) for text in (new, *history))
     assert list(find_reverts(wanted, versions)) == ([expected] if expected else [])

@@ -290,5 +290,5 @@ class IncidentCollector:
         secrets: set[str] = set()
         for text in texts:
             with log_and_ignore(logger, "parsing a spec", LocalError):
-                secrets |= secrets_of(msgspec.to_builtins(read_spec(text, in_force=True)))
+                secrets |= secrets_of(msgspec.to_builtins(read_spec(text, already_applied=True)))
         return secrets

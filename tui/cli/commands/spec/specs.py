@@ -182,7 +182,7 @@ def _spec_json(text: str) -> object:
     from agent.spec.parser import read_spec
 
     try:
-        return msgspec.to_builtins(read_spec(text, in_force=True))
+        return msgspec.to_builtins(read_spec(text, already_applied=True))
     except LocalError:
         logger.debug("this version can't parse the spec; returning only its text")
         return None
@@ -195,7 +195,9 @@ def _entry_changes(before: str, after: str) -> dict[str, object]:
 
     keys = ("added", "removed", "changed", "unchanged")
     try:
-        changes = diff_specs(read_spec(before, in_force=True), read_spec(after, in_force=True)).document()
+        changes = diff_specs(
+            read_spec(before, already_applied=True), read_spec(after, already_applied=True)
+        ).document()
     except LocalError:
         logger.debug("this version can't parse both specs; comparing only their texts")
         return dict.fromkeys(keys)
