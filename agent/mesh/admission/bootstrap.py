@@ -42,12 +42,12 @@ from discovery.sshkey import pub_fingerprint
 
 
 class BootstrapPlan(msgspec.Struct, frozen=True):
-    """Result of `create_mesh`. `made` lists the new files in the order of their creation."""
+    """Result of `create_mesh`. `new_files` lists the new files in the order of their creation."""
 
     mesh: str
     existed: bool
     """True if the configuration folder already had the mesh key."""
-    made: tuple[Path, ...]
+    new_files: tuple[Path, ...]
     operator_fingerprint: str
     """Fingerprint of the machine's operator key (`SHA256:…`); empty if `with_operator` was False."""
 
@@ -142,13 +142,13 @@ def make_join_bundle(home: Home, mesh: str, ring: bytes, seeds: Sequence[Addr]) 
 
 
 class JoinPlan(msgspec.Struct, frozen=True):
-    """Result of `join_mesh`. `made` lists the files that were created, and `changed` the files that were overwritten."""
+    """Result of `join_mesh`. `new_files` lists the files that were created, and `changed` the files that were overwritten."""
 
     mesh: str
     created: bool
     """True if the configuration folder didn't have the mesh before."""
     generation: int
-    made: tuple[Path, ...]
+    new_files: tuple[Path, ...]
     changed: tuple[Path, ...]
     seeds: tuple[Addr, ...]
     operator_fingerprint: str
@@ -252,7 +252,7 @@ def join_mesh(
         files.append(key_file)
 
     local_setup = create_mesh(home, mesh, with_operator=with_operator)
-    new_files += [path for path in local_setup.made if path not in (*new_files, *changed_files)]
+    new_files += [path for path in local_setup.new_files if path not in (*new_files, *changed_files)]
     return JoinPlan(
         mesh,
         created,

@@ -422,7 +422,7 @@ def test_joining_again_changes_nothing(homes: tuple[Home, Home]) -> None:
     join_mesh(other, "alpha", bundle(one), [("192.0.2.1", 7420)])
     before = {p: p.read_bytes() for p in other.config.rglob("*") if p.is_file()}
     joining = join_mesh(other, "alpha", bundle(one), [("192.0.2.1", 7420)])
-    assert not joining.created and not joining.made and not joining.changed
+    assert not joining.created and not joining.new_files and not joining.changed
     assert {p: p.read_bytes() for p in other.config.rglob("*") if p.is_file()} == before
 
 
@@ -569,7 +569,7 @@ def test_joining_again_keeps_the_first_operators_and_the_known_seeds(homes: tupl
 def test_existing_mesh_without_its_genesis_does_not_get_the_own_key_as_first_operator(homes) -> None:
     one, _ = homes
     one.mesh_genesis_file("alpha").unlink()
-    assert create_mesh(one, "alpha").made == ()
+    assert create_mesh(one, "alpha").new_files == ()
     with pytest.raises(LocalError, match="empty or missing"):
         bundle(one)
 

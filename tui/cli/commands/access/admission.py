@@ -281,7 +281,7 @@ def _join_json(home: Home, plan: JoinPlan, inviter: str) -> dict[str, object]:
         "home": _root(home),
         "config": str(home.config),
         "created": plan.created,
-        "made": [str(path) for path in plan.made],
+        "made": [str(path) for path in plan.new_files],
         "changed": [str(path) for path in plan.changed],
         "by": inviter,
         "generation": plan.generation,
@@ -306,7 +306,7 @@ def _join_text(home: Home, plan: JoinPlan, inviter: str) -> str:
     home_option = f" --home {shlex.quote(str(home.root))}" if home.root else ""
     outcome = "joined" if plan.created else "already existed; updated"
     lines = [f"mesh {mesh} {outcome}, invited by {inviter}, in {home.config}"]
-    lines += [f"  created {path}" for path in plan.made]
+    lines += [f"  created {path}" for path in plan.new_files]
     lines += [f"  changed {path}" for path in plan.changed]
     lines.append(
         f"  your key on this machine is {plan.operator_fingerprint}; it can control the nodes on this machine."

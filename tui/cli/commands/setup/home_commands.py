@@ -52,7 +52,7 @@ def init(scope: Scope) -> None:
                 "config": str(home.config),
                 "mesh": plan.mesh,
                 "created": not plan.existed,
-                "made": [str(path) for path in plan.made],
+                "made": [str(path) for path in plan.new_files],
                 "operator": plan.operator_fingerprint,
                 "mended": fixed_folders,
             }
@@ -69,7 +69,7 @@ def init_text(scope: Scope, plan: BootstrapPlan) -> str:
     lines = [
         f"mesh {mesh} already exists in {config}" if plan.existed else f"mesh {mesh} created in {config}"
     ]
-    lines += [f"  created {path}" for path in plan.made]
+    lines += [f"  created {path}" for path in plan.new_files]
     lines += [
         f"  your key {plan.operator_fingerprint} is its admin",
         "",
