@@ -17,7 +17,7 @@ from agent.alerts.deliver.messages import make_notification
 from agent.alerts.deliver.notifiers import notify
 from agent.alerts.records.alert_record import Alert
 from agent.alerts.route.receivers import Receiver
-from agent.core.ops.operators_file import parse_operators
+from agent.core.ops.operator_lines import parse_operators
 from agent.secrets.contact_url import url_problem
 from agent.spec.parser import read_spec
 from bench.__main__ import SUBJECTS

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from agent.core.ops.operators_file import parse_operators
+from agent.core.ops.operator_lines import parse_operators
 from agent.process.home import Home
 from discovery import sshsig
 from discovery.error_log import log_and_ignore

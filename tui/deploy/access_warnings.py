@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from agent.core.lists.operators import ListedOperator
 from agent.core.ops.message import ROLES
-from agent.core.ops.operators_file import Line, portable_line
+from agent.core.ops.operator_lines import Line, portable_line
 from agent.mesh.access.authority import fingerprints_of
 from agent.process.event_log import wall_ms
 from discovery.sshkey import blob_of

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from agent.chain.admin.genesis import initial_state
 from agent.core.lists.operators import roster_lines
 from agent.core.ops.message import ROLES
-from agent.core.ops.operators_file import Line, parse_operators
+from agent.core.ops.operator_lines import Line, parse_operators
 from agent.mesh.access.copied_lines import KnownCopies, find_copied
 from agent.mesh.access.key_policy import AcceptedKeys, accepted_keys, has_admin
 from discovery.errors import LocalError

@@ -260,7 +260,7 @@ class MeshMembership:
     async def grant(self, key: str, role: str) -> str:
         """Gives a public key a role in the mesh, as `qd operators grant` does. Returns why that failed, or an empty
         string."""
-        from agent.core.ops.operators_file import portable_line
+        from agent.core.ops.operator_lines import portable_line
 
         fields = {"line": portable_line(key, role)}
         try:

@@ -49,7 +49,8 @@ from agent.core.ops.message import (
 )
 from agent.core.ops.message import Grant as GrantLine
 from agent.core.ops.message import Silence as SilenceArgs
-from agent.core.ops.operators_file import Line, LoginSource, match_operator
+from agent.core.ops.operator_lines import Line
+from agent.core.ops.operators_file import LoginSource, match_operator
 from agent.core.ops.order_args import OrderArgs, OrderRef
 from agent.core.ops.secret_args import AddContact, SecretRef, SetSecret
 from discovery.errors import LocalError, Refused

@@ -11,7 +11,7 @@ from agent.chain.admin.secrets import Contact, Secret
 from agent.chain.hlc import BEGINNING, Position
 from agent.core.ops.exec_args import Confirm
 from agent.core.ops.job_args import JobArgs, Window
-from agent.core.ops.operators_file import Line, parse_operators
+from agent.core.ops.operator_lines import Line, parse_operators
 from discovery import levels
 from discovery.errors import LocalError
 from discovery.sshkey import PublicKey

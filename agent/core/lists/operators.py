@@ -11,7 +11,7 @@ from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId, Row
 from agent.core.ops.message import ROLES
 
 if TYPE_CHECKING:
-    from agent.core.ops.operators_file import Line
+    from agent.core.ops.operator_lines import Line
 
 MESH = "mesh"
 OWN = "own"
@@ -60,7 +60,7 @@ class ListedOperator(Listed, frozen=True, kw_only=True):
 
     @staticmethod
     def derived(row: Row) -> Row:
-        from agent.core.ops.operators_file import parse_operators  # late: loads cryptography
+        from agent.core.ops.operator_lines import parse_operators  # late: loads cryptography
 
         line = row.get("line")
         keys = parse_operators(line)[0] if isinstance(line, str) else []
@@ -75,7 +75,7 @@ class ListedOperator(Listed, frozen=True, kw_only=True):
 
 def roster_lines(keys: Iterable[ListedOperator]) -> list[Line]:
     """Returns the parsed lines of the mesh's operators among these rows."""
-    from agent.core.ops.operators_file import parse_operators  # late: loads cryptography
+    from agent.core.ops.operator_lines import parse_operators  # late: loads cryptography
 
     return parse_operators("\n".join(key.line for key in keys if key.line and key.node is None))[0]
 

@@ -9,7 +9,8 @@ from agent.chain.admin.admin_state import AdminState, Grant, parse_grant
 from agent.chain.hlc import Position
 from agent.core.api.operations import KeyRoles
 from agent.core.ops.message import role_suffices
-from agent.core.ops.operators_file import Line, LoginSource, Operator, Operators, Peer, match_operator
+from agent.core.ops.operator_lines import Line
+from agent.core.ops.operators_file import LoginSource, Operator, Operators, Peer, match_operator
 from agent.mesh.access.key_policy import AcceptedKeys, accepted_keys
 from discovery.errors import Refused, RemoteError
 from discovery.sshkey import CERT_TYPES, Certificate, PublicKey, Reader, blob_of

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from agent.chain.admin.admin_state import AdminState
-from agent.core.ops.operators_file import Line
+from agent.core.ops.operator_lines import Line
 from agent.mesh.access.authority import Authority
 from agent.mesh.access.copied_lines import CopiedLines, KnownCopies, disable_copied, find_copied
 from agent.mesh.access.key_policy import has_admin

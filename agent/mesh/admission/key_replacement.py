@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
-from agent.core.ops.operators_file import parse_operators
+from agent.core.ops.operator_lines import parse_operators
 from agent.process.home import Home, write_editable_file, write_private
 from agent.process.home.own_keys import back_up, key_fingerprint, public_file
 from agent.process.system.small_files import locked_folder

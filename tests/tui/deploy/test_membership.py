@@ -19,7 +19,7 @@ from agent.core.lists.chains import CHAINS
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.nodes import ListedNode, decode_node
 from agent.core.lists.operators import ListedOperator
-from agent.core.ops.operators_file import portable_line
+from agent.core.ops.operator_lines import portable_line
 from agent.mesh.admission.bootstrap import read_seeds
 from agent.process.home import Home, hanging
 from discovery.errors import LocalError, Refused, Unreachable

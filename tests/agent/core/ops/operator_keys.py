@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.core.ops.operators_file import match_operator, parse_operators
+from agent.core.ops.operator_lines import parse_operators
+from agent.core.ops.operators_file import match_operator
 from discovery.errors import Refused
 from discovery.identity import Identity
 from discovery.sshkey import CERT_SUFFIX, USER_CERT, PublicKey, blob_of, strings

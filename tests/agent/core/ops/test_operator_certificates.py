@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.core.ops.operators_file import match_operator, parse_operators
+from agent.core.ops.operator_lines import parse_operators
+from agent.core.ops.operators_file import match_operator
 from discovery.errors import Refused
 from discovery.sshkey import blob_of, fingerprint, strings
 from tests.agent.core.ops.operator_keys import (

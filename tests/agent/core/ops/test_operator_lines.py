@@ -11,16 +11,14 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.core.ops.operators_file import (
+from agent.core.ops.operator_lines import (
     InvalidLine,
-    LoginSource,
-    match_operator,
     parse_expiry,
     parse_operators,
     parse_sources,
     portable_line,
-    source_allowed,
 )
+from agent.core.ops.operators_file import LoginSource, match_operator, source_allowed
 from discovery.errors import Refused
 from discovery.sshkey import blob_of, fingerprint
 from tests.agent.core.ops.operator_keys import KEY, NOW_MS, OTHER, SK_KEY, line_of, role_of

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from agent.chain.admin.admin_state import AdminState, Revocation, genesis_roster
 from agent.chain.hlc import BEGINNING
-from agent.core.ops.operators_file import Operators, parse_operators
+from agent.core.ops.operator_lines import parse_operators
+from agent.core.ops.operators_file import Operators
 from agent.mesh.access.authority import Authority
 from agent.mesh.access.copied_cleanup import CopiedLineCleanup
 from agent.mesh.access.copied_lines import (

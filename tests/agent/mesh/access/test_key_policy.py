@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.core.ops.operators_file import parse_operators
+from agent.core.ops.operator_lines import parse_operators
 from agent.mesh.access.key_policy import AcceptedKeys, accepted_keys
 from discovery.sshkey import blob_of, fingerprint
 from tests.agent.core.ops.operator_keys import KEY, NOW_MS

@@ -12,8 +12,8 @@ import pytest
 
 from agent.chain import OpEntry
 from agent.core.ops.message import NAMESPACE, build_op, new_ulid
+from agent.core.ops.operator_lines import parse_operators
 from agent.core.ops.operators_file import match_operator as judge_key
-from agent.core.ops.operators_file import parse_operators
 from agent.mesh.access.authorization import AuthorizationContext, authorize
 from agent.mesh.access.processor import OpProcessor
 from discovery.errors import Refused

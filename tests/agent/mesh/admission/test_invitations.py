@@ -14,7 +14,7 @@ import pytest
 
 from agent.chain import Journal
 from agent.core.api.admission import JoinBundle, MeshPreview
-from agent.core.ops.operators_file import parse_operators
+from agent.core.ops.operator_lines import parse_operators
 from agent.mesh.admission.bootstrap import (
     add_operator,
     create_mesh,

@@ -13,7 +13,7 @@ from agent.chain.journal.journal import STANDING, Journal
 from agent.chain.replication.feed_store import FeedStore
 from agent.chain.replication.feed_writer import Draft
 from agent.context.node_folder import NodeFolder
-from agent.core.ops.operators_file import parse_operators
+from agent.core.ops.operator_lines import parse_operators
 from agent.core.settings.config import load
 from agent.mesh.admission.bootstrap import create_mesh
 from agent.mesh.admission.key_replacement import former_operator_keys

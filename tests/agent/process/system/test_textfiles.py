@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.core.ops.operators_file import parse_operators
+from agent.core.ops.operator_lines import parse_operators
 from agent.mesh.admission.bootstrap import add_operator
 from agent.process.home import Home
 from agent.process.system.textfiles import decode_text, parse_toml

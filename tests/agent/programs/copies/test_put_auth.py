@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from agent.core.ops.message import NAMESPACE
-from agent.core.ops.operators_file import parse_operators
+from agent.core.ops.operator_lines import parse_operators
 from agent.mesh.access.key_policy import AcceptedKeys
 from agent.programs.copies.put_auth import PutAuthorizer
 from discovery import sshsig

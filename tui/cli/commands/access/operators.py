@@ -250,7 +250,7 @@ def _report(
 def _grant_line(key: str, role: str) -> str:
     """Returns the `authorized_keys` line for a public key, given as a path or as text. Keeps the key's options."""
     from agent.chain.admin.admin_state import parse_grant
-    from agent.core.ops.operators_file import InvalidLine, portable_line
+    from agent.core.ops.operator_lines import InvalidLine, portable_line
     from agent.process.system.textfiles import decode_text
 
     text = key
