@@ -229,7 +229,8 @@ class PatchWindows:
     def _is_admin(self, key: bytes) -> bool:
         try:
             return role_suffices(self._chains.authority.authorize_replicated(key, wall_ms()).role, ADMIN)
-        except Refused:
+        except Refused as error:
+            logger.debug("a patch window's key is refused: %s", error.code)
             return False
 
     def _rank(self, nodes: Sequence[KnownHost]) -> int:

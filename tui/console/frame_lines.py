@@ -148,7 +148,7 @@ class FrameLines:
         return lines
 
     def _alert_gap(self, cells: int) -> list[Line]:
-        """Returns the warning that notifications may reach nobody."""
+        """Returns the warning that notifications may not reach any contact."""
         ctx = self.ctx
         is_known = ctx.fleet.unheard_ms is None
         if not is_known or not any(ctx.fleet.alert_gaps.values()):
@@ -183,12 +183,7 @@ class FrameLines:
         pinned = {
             action: self._hint(action, action.label) for action in offered if action.id in ("help", "quit")
         }
-        useful = [action for action in offered if action not in pinned and view.label(action)]
-        if not ctx.fleet.has_daemons:
-            useful = [action for action in useful if action.id != "op_drain"]
-        custom = [action for action in useful if action.id.startswith("own_")]
-        limit = WIDE_FOOTER_KEYS if cells >= WIDE_HEADER else FOOTER_KEYS
-        hints = {action: self._hint(action, view.label(action)) for action in [*useful[:limit], *custom]}
+        hints = self._view_hints([action for action in offered if action not in pinned], cells)
 
         reserved = sum(line_width(hint) + 2 for hint in pinned.values())
         line: Line = []
@@ -200,6 +195,16 @@ class FrameLines:
                 line += [("  " if line else " ", "text"), *hint]
                 self._hints.append((start, line_width(line), action))
         return [line]
+
+    def _view_hints(self, actions: list[Action], cells: int) -> dict[Action, Line]:
+        """Returns the footer hints for the current view's most useful actions, followed by custom commands."""
+        view = self._navigator.current
+        useful = [action for action in actions if view.label(action)]
+        if not self.ctx.fleet.has_daemons:
+            useful = [action for action in useful if action.id != "op_drain"]
+        custom = [action for action in useful if action.id.startswith("own_")]
+        limit = WIDE_FOOTER_KEYS if cells >= WIDE_HEADER else FOOTER_KEYS
+        return {action: self._hint(action, view.label(action)) for action in [*useful[:limit], *custom]}
 
     def _hint(self, action: Action, label: str) -> Line:
         key = key_sign(action.keys[0], self.ctx.glyphs.name == "ascii")

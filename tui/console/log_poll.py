@@ -14,7 +14,7 @@ from agent.core.formatting import date, finite_number
 from agent.core.safe_text import clean
 from agent.host.log_query import LogQuery
 from agent.views.logs import BACKLOG, LogBuffer, LogSource, is_line, run_event
-from discovery.error_log import log_and_continue, log_error
+from discovery.error_log import log_and_continue, log_and_ignore, log_error
 from discovery.errors import QuarterdeckError
 from tui.console.context import ConsoleContext
 from tui.console.log_history import read_lines
@@ -67,7 +67,7 @@ class LogPoll:
     def want(self, names: list[str]) -> bool:
         """Follows exactly the logs of these names whose nodes are known, and drops the lines of others. Returns False if
         these are followed already."""
-        sources = {source.key: source for name in names if (source := self.source(name)) is not None}
+        sources = {source.key: source for source in map(self.source, names) if source is not None}
         if [*sources] == [source.key for source in self.sources]:
             return False
         for key in self._tasks.keys() - sources.keys():
@@ -156,15 +156,15 @@ class LogPoll:
         """Reads one stream to its end. Stores any error instead of raising it."""
         reason = "the stream ended"
         backlog = self._backlogs[source.key]
-        others = [asyncio.create_task(self._look_for_older(client, source, backlog))]
+        others = [asyncio.create_task(self._check_for_older_lines(client, source, backlog))]
         if source.daemon and is_daemon(source.daemon):  # units and containers have no start and exit events
             others.append(asyncio.create_task(self._follow_runs(client, source)))
         try:
-            stream: AsyncGenerator[SentLine | Event, None] = (
-                client.daemon_log(source.node_id, source.daemon, BACKLOG, True)
-                if source.daemon
-                else client.follow(BACKLOG, source.node_id)
-            )
+            stream: AsyncGenerator[SentLine | Event, None]
+            if source.daemon:
+                stream = client.daemon_log(source.node_id, source.daemon, BACKLOG, True)
+            else:
+                stream = client.follow(BACKLOG, source.node_id)
             async with contextlib.aclosing(stream):
                 is_first = True
                 async for item in stream:
@@ -198,11 +198,11 @@ class LogPoll:
         self._ended[source.key] = self.ctx.now()
         self._on_update()
 
-    async def _look_for_older(self, client: Client, source: LogSource, backlog: _Backlog) -> None:
+    async def _check_for_older_lines(self, client: Client, source: LogSource, backlog: _Backlog) -> None:
         """Notes whether the host has older lines than those that are followed, and how many of these to expect. One of
         0.2.0 can't say."""
         expected = 1
-        with contextlib.suppress(QuarterdeckError):
+        with log_and_ignore(logger, "checking for older log lines", QuarterdeckError):
             if await read_lines(client, source, LogQuery(1, from_line=BACKLOG, oldest=True)):
                 self._buffer.truncated_sources.add(source.key)
                 expected = BACKLOG

@@ -77,25 +77,25 @@ class ServicePoll(Poll):
         self.ctx = ctx
         self._on_first_response = on_first_response
         self._rows: list[tuple[float, Row]] | None = None
-        """The rows, each with its time. Rows of a host that doesn't answer stay for a while."""
+        """The rows, each with its time. Rows of a host that doesn't respond stay for a while."""
         self._gaps = Listing()
-        self._unanswered: set[str] | None = None
+        self._missing_sources: set[str] | None = None
         """Hosts and meshes that are missing from the last response. None if the request failed."""
         self.every = False
-        """Load all units and containers, not only those in trouble."""
-        self.has_answer = False
-        """True once every mesh has answered or failed."""
+        """Load all units and containers, not only those with a problem."""
+        self.has_response = False
+        """True once every mesh has responded or failed."""
 
     def unread(self) -> list[str]:
-        """Returns the sources that gave no answer, as `systemd on web-1`, and the hosts that gave none."""
+        """Returns the unreadable sources, such as `systemd on web-1`, and the hosts that didn't respond."""
         lost = (subject_on_node(each.source, each.node) for each in self._gaps.unread if not each.is_absent)
         return [*lost, *sorted(self._gaps.missing.silent)]
 
     def is_known(self, host: NodeRow) -> bool:
         """Returns True if the host's units and containers were read."""
-        if not self.has_answer or self._unanswered is None:
+        if not self.has_response or self._missing_sources is None:
             return False
-        if host.name in self._unanswered or mesh_source(host.mesh) in self._unanswered:
+        if host.name in self._missing_sources or mesh_source(host.mesh) in self._missing_sources:
             return False
         return not any(each.node == host.name and not each.is_absent for each in self._gaps.unread)
 
@@ -105,7 +105,7 @@ class ServicePoll(Poll):
         """Returns the daemons with the services that were last reported. Asks for new ones every `every_s` seconds."""
         is_outdated = self._rows is not None and self.idle_s() > every_s + PAUSE_S
         self.run(every_s, lambda: self._ask(client, mesh))
-        if is_outdated:  # else they would be shown as the answer of now
+        if is_outdated:  # Otherwise the old rows would be shown as current.
             await self.finished()
         daemons = await client.fetch_progressively(
             DAEMONS, Query(mesh=mesh, all=True), lambda early: on_partial(self._with_services(early))
@@ -129,7 +129,7 @@ class ServicePoll(Poll):
             # After a timeout, or with an older agent, the daemons are still shown.
             log_error(logger, "listing services", error)
             self._gaps = Listing(notes=[Note(client.name, f"units and containers are not listed: {error}")])
-            self._unanswered = None
+            self._missing_sources = None
             self._gaps.unread = (
                 [] if isinstance(error, Refused) else [UnreadSource("units and containers", str(error))]
             )
@@ -139,34 +139,34 @@ class ServicePoll(Poll):
         self._gaps = gaps_of(found, with_refusals=True)
         pending = found.more.get(PENDING, ())
         silent = {*found.missing.names, *map(mesh_source, pending)}
-        self._unanswered = silent
-        answered = {row.get("node_id") for row in found.rows}
+        self._missing_sources = silent
+        responding_ids = {row.get("node_id") for row in found.rows}
 
-        def is_unanswered(row: Row) -> bool:
+        def is_source_missing(row: Row) -> bool:
             is_named = row.get("node") in silent or mesh_source(str(row.get("mesh"))) in silent
-            return is_named and row.get("node_id") not in answered
+            return is_named and row.get("node_id") not in responding_ids
 
-        self._replace_rows(found.rows, is_unanswered, is_partial=bool(pending))
+        self._replace_rows(found.rows, is_source_missing, is_partial=bool(pending))
 
     def _replace_rows(
-        self, rows: list[Row], is_unanswered: Callable[[Row], bool], *, is_partial: bool
+        self, rows: list[Row], is_source_missing: Callable[[Row], bool], *, is_partial: bool
     ) -> None:
         now = self.ctx.now()
         kept = [
             (at, row)
             for at, row in self._rows or ()
-            if (is_partial or now - at <= SILENT_RETENTION_S) and is_unanswered(row)
+            if (is_partial or now - at <= SILENT_RETENTION_S) and is_source_missing(row)
         ]
         self._rows = [*((now, row) for row in rows), *kept]
-        if not self.has_answer:
-            self.has_answer = not is_partial
+        if not self.has_response:
+            self.has_response = not is_partial
             self._on_first_response()
 
     def forget(self) -> None:
         """Discards the rows, because the query has changed."""
         self._rows = None
         self._gaps = Listing()
-        self.has_answer = False
+        self.has_response = False
         self.stop()
 
 
@@ -181,7 +181,7 @@ class ProblemPoll:
         self.daemons = Daemons()
         self.services = ServicePoll(ctx, lambda: self.poll.beat(at_once=True))
         self.poll = FleetPoll(
-            ctx, view, self.daemons, self._ask, self._on_answer, DAEMONS_INTERVAL_S, affects_overview
+            ctx, view, self.daemons, self._ask, self._on_response, DAEMONS_INTERVAL_S, affects_overview
         )
         self.alerts = Alerts()
         self._alert_poll = FleetPoll(ctx, view, self.alerts, self._ask_alerts, on_update, ALERTS_INTERVAL_S)
@@ -337,8 +337,8 @@ class ProblemPoll:
 
     @property
     def is_complete(self) -> bool:
-        """True if every node has answered for all watched lists."""
-        return self.services.has_answer and all(
+        """True if every node has responded for all watched lists."""
+        return self.services.has_response and all(
             model.answered_at is not None and not model.error and not model.silent and not model.loading
             for model in self._models.values()
         )
@@ -357,7 +357,7 @@ class ProblemPoll:
         every_s = SERVICES_INTERVAL_S + A_NODE_S * len(self.ctx.fleet.rows)
         return await self.services.ask(client, None, every_s, self.poll.show_partial)
 
-    def _on_answer(self) -> None:
+    def _on_response(self) -> None:
         ctx = self.ctx
         if ctx.daemons.answered_at is None and self.daemons.answered_at is not None:
             # The Services view then opens with rows.

@@ -23,7 +23,7 @@ FIND_EVERY_S = 1.0
 
 
 class ProbeResult(NamedTuple):
-    answered: bool
+    has_responded: bool
     at: float
 
 
@@ -79,8 +79,8 @@ class MeshSource:
         until = time.monotonic() + timeout_s
         while True:
             self._federation.backbone.greet(self._federation.watch.addrs())
-            answers = await asyncio.gather(*map(self._probe, names))
-            if any(answers) or any(map(self._is_up, names)):
+            responses = await asyncio.gather(*map(self._probe, names))
+            if any(responses) or any(map(self._is_up, names)):
                 return True
             if time.monotonic() >= until:
                 return False
@@ -105,11 +105,11 @@ class MeshSource:
         entry = self._federation.watch.table.entries.get(name)
         if entry is None or not entry.hosts.by_host:
             return False
-        answered = await self._federation.directory_client.is_publisher_reachable(
+        has_responded = await self._federation.directory_client.is_publisher_reachable(
             entry.summary, PROBE_TIMEOUT_S
         )
-        self._probes[name] = ProbeResult(answered, time.monotonic())
-        return answered
+        self._probes[name] = ProbeResult(has_responded, time.monotonic())
+        return has_responded
 
     def _is_local_fault(self, name: str) -> bool:
         federation = self._federation
@@ -118,8 +118,8 @@ class MeshSource:
             logger.debug("mesh %s: no alert, because no host of this mesh has seen it", name)
             return True
         probe = self._probes.get(name)
-        if probe is not None and probe.answered:
-            logger.debug("mesh %s: no alert, because it answers directly; the backbone has failed", name)
+        if probe is not None and probe.has_responded:
+            logger.debug("mesh %s: no alert, because it responds directly; the backbone has failed", name)
             return True
         if not entries[name].via_gateway or federation.candidates.has_gateway:
             return False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
@@ -25,6 +26,8 @@ from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import BUILTIN
 from agent.views.registry import SECOND_NAMES, VIEWS
 from discovery.errors import QuarterdeckError
+
+logger = logging.getLogger(__name__)
 
 WHOLE_EVERY_S = 30.0
 _BUILTIN_CONDITIONS = frozenset(rule.when for rule in BUILTIN.values())
@@ -127,7 +130,8 @@ class RemoteRows:
             found = await whole_list(
                 self._sources.gather, spec, Query(mesh=self._mesh, nodes=asked, all=True, units=units)
             )
-        except QuarterdeckError:
+        except QuarterdeckError as error:
+            logger.debug("reading the list %s failed: %s", spec.name, type(error).__name__)
             return WholeList(is_incomplete=True)
         unsure = {each.node for each in found.unread if not each.is_absent} | set(found.missing.names)
         return WholeList(

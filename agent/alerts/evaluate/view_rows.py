@@ -111,11 +111,9 @@ class ViewRows(Generic[RowType]):
         crash.
         """
         problem = problems_of(row, now_s)[0]
-        wait_s = (
-            self._start_timeouts_s.get(problem.subject, START_TIMEOUT_S)
-            if problem.wait_s is None
-            else problem.wait_s
-        )
+        wait_s = problem.wait_s
+        if wait_s is None:
+            wait_s = self._start_timeouts_s.get(problem.subject, START_TIMEOUT_S)
         if 0 < wait_s < inf:
             return now_s - self._waits_since_s.setdefault(row.id, now_s) < wait_s
         self._waits_since_s.pop(row.id, None)

@@ -91,7 +91,7 @@ class DaemonsView(ChartedListView[DaemonRow]):
         if wants_healthy:
             every_s += A_NODE_S * nodes
         response = await self.services.ask(client, self._mesh(), every_s, self.poll.show_partial)
-        self._response_has_services = self.services.has_answer
+        self._response_has_services = self.services.has_response
         return response
 
     def items(self) -> dict[str, DaemonRow]:

@@ -68,7 +68,7 @@ class FleetView(TableBased[NodeRow]):
         self._host_count = ""
         self._unfiltered_rows = 0
         self._counted_revision = -1
-        self._has_uncounted_news = False
+        self._needs_recount = False
 
         self._create_table()
         self.problems_panel = ProblemsPanel()
@@ -128,7 +128,7 @@ class FleetView(TableBased[NodeRow]):
         has_state_changes = change.full or change.has_state_changes
         if has_state_changes:
             self.table.items = self._all_nodes()
-            self._has_uncounted_news = True
+            self._needs_recount = True
         if change.full:
             self.table.rebuild(now)
         else:
@@ -296,10 +296,10 @@ class FleetView(TableBased[NodeRow]):
 
     def _count_hosts(self) -> None:
         table = self.table
-        if table.revision == self._counted_revision and not self._has_uncounted_news:
+        if table.revision == self._counted_revision and not self._needs_recount:
             return
         self._counted_revision = table.revision
-        self._has_uncounted_news = False
+        self._needs_recount = False
         total = sum(row.is_host for row in table.items.values())
         shows_all = len(table.order) == len(table.items)
         shown = total if shows_all else sum(table.items[node].is_host for node in table.order)
@@ -312,7 +312,7 @@ class FleetView(TableBased[NodeRow]):
         )
 
     def _update_columns(self) -> None:
-        """Places the columns again when a visible host has news for a column that may be hidden, such as STALE."""
+        """Places the columns again when a visible host has a new value for a column that may be hidden, such as STALE."""
         top = round(self.grid.scroll_y)
         needs: set[object] = set()
         for node in self.table.order[top : top + self.grid.size.height]:

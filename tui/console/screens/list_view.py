@@ -75,7 +75,7 @@ class ListView(TableBased[T]):
         self.lower_row = Horizontal()
 
     def new_model(self) -> PolledRows[T]:
-        """Returns the store for the answers."""
+        """Returns the model that stores the fetched rows."""
         return self.spec.model()
 
     def new_table(self) -> Table[T]:
@@ -139,7 +139,7 @@ class ListView(TableBased[T]):
         return dict(self.model.rows)
 
     def _fresh(self) -> None:
-        """Called when an answer or an error has come."""
+        """Called when a response or an error arrives."""
         if self._shown != self.model.version:
             self._shown = self.model.version
             self.table.items = self.items()
@@ -302,7 +302,7 @@ class ListView(TableBased[T]):
         return "Loading…" if self.ctx.session.client else "Waiting for an agent…"
 
     def nothing(self) -> list[Line]:
-        """Returns why there is nothing to show although every node has answered."""
+        """Returns why there is nothing to show although every node has responded."""
         return [
             [
                 ("   ", "text"),

@@ -79,7 +79,7 @@ class LogTable(JumpingTable[LogLine]):
         self.grid.wall_ms = ctx.wall_ms
         self.grid.glyphs = ctx.glyphs
         self.grid.find = lambda: self.find
-        self.grid.placed_anew = self._rewrap
+        self.grid.on_columns_resized = self._rewrap
 
     def on_mount(self) -> None:
         self._update_lines()
@@ -99,17 +99,16 @@ class LogTable(JumpingTable[LogLine]):
     def whole_locator(self) -> Locator:
         """Returns the filter with the selected logs."""
         rest = logs.without_sources(self._locator)
-        return (
-            replace(rest, terms=(*logs.sources_locator(self.names).terms, *rest.terms))
-            if self.names
-            else rest
-        )
+        if not self.names:
+            return rest
+        return replace(rest, terms=(*logs.sources_locator(self.names).terms, *rest.terms))
 
     def set_locator(self, locator: Locator) -> None:
         line_filter = logs.without_sources(locator).with_hosts(self.ctx.fleet.find_host)
         self.table.set_locator(line_filter, self.ctx.now())
         self._locator = locator
-        if names := logs.selected_sources(locator):
+        names = logs.selected_sources(locator)
+        if names:
             if names != self.names or not self.display:
                 self._leave_history()  # a newly opened log starts at its newest line
             self.names = names
@@ -164,22 +163,30 @@ class LogTable(JumpingTable[LogLine]):
 
     def _move(self, key: str) -> None:
         table = self.table
-        at = table.index.get(table.cursor or "", 0)
-        up = key in ("up", "page_up")
-        down = key in ("down", "page_down")
-        if key == "last" or (down and self.history and self.history.at_end and at >= len(table.order) - 1):
+        position = table.index.get(table.cursor or "", 0)
+        is_up = key in ("up", "page_up")
+        passes_top = is_up and position == 0
+        passes_bottom = key in ("down", "page_down") and position >= len(table.order) - 1
+        if key == "last" or (passes_bottom and self.history and self.history.at_end):
             self._leave_history()
             super().move("last")
-        elif up and self.history and at == 0:
+        elif passes_top and self.history:
             self._read(LogHistory.older, -1, again=False)
-        elif down and self.history and at >= len(table.order) - 1:
+        elif passes_bottom and self.history:
             self._read(LogHistory.newer, 1, again=False)
         else:
             super().move(key)
-            if up and self._gaps and not self.history:
-                _, line, count = self._gaps[-1]
-                if at == 0 or (table.current is not None and self._is_beyond_gap(table.current)):
-                    self._read(lambda history: history.above(line, count), -1, again=False)
+            if is_up:
+                self._read_gap_if_reached(passes_top)
+
+    def _read_gap_if_reached(self, passes_top: bool) -> None:
+        """Loads stored lines if the cursor has moved up past the last gap in the live log, or past its first line."""
+        if not self._gaps or self.history:
+            return
+        _, line, count = self._gaps[-1]
+        current = self.table.current
+        if passes_top or (current is not None and self._is_beyond_gap(current)):
+            self._read(lambda history: history.above(line, count), -1, again=False)
 
     def jump(self, at_ms: float) -> None:
         self._once_open(partial(self._jump, at_ms))

@@ -85,7 +85,7 @@ class MapView(ConsoleView):
         self._lower_row = Horizontal(self._node_panels, self._events)
 
         self._map_poll = MapPoll(ctx, self._redraw)
-        self._trouble_poll = ProblemPoll(ctx, self, self._on_problems_loaded)
+        self._problem_poll = ProblemPoll(ctx, self, self._on_problems_loaded)
         self._activity_poll = ActivityPoll(ctx, self, self._redraw)
         self._history_poll = HistoryPoll(ctx, on_update=self._show_charts)
         self._debouncer = Debouncer(self._poll)
@@ -103,7 +103,7 @@ class MapView(ConsoleView):
 
     def on_unmount(self) -> None:
         self.left()
-        self._trouble_poll.stop()
+        self._problem_poll.stop()
         self._activity_poll.stop()
 
     def left(self) -> None:
@@ -146,8 +146,8 @@ class MapView(ConsoleView):
 
     def _mark_problem_hosts(self) -> bool:
         """Marks the hosts that have a problem in a polled list, and sorts them first. Returns True after a change."""
-        problems = self._trouble_poll.problems((), self.locator.mesh)
-        has_changed = self._trouble_poll.mark_hosts(problems)
+        problems = self._problem_poll.problems((), self.locator.mesh)
+        has_changed = self._problem_poll.mark_hosts(problems)
         if has_changed:
             self.table.rebuild(self.ctx.now())
         return has_changed
@@ -155,7 +155,7 @@ class MapView(ConsoleView):
     def _poll(self) -> None:
         if not self.display:
             return
-        self._trouble_poll.beat()
+        self._problem_poll.beat()
         self._activity_poll.beat()
         row = self.row()
         if row is not None and self._debouncer.is_settled:
@@ -287,13 +287,13 @@ class MapView(ConsoleView):
             me=fleet.my_id,
             now=scene.now,
             meshes=fleet.directory.rows.values(),
-            daemons=list(self._trouble_poll.daemons.rows.values()),
+            daemons=list(self._problem_poll.daemons.rows.values()),
             holdings=self._map_poll.chains.recent(scene.now),
             after=self._map_poll.prerequisites,
         )
-        daemon_poll = self._trouble_poll.poll
+        daemon_poll = self._problem_poll.poll
         error = daemon_poll.error or self._map_poll.error
-        silent = self._trouble_poll.daemons.silent
+        silent = self._problem_poll.daemons.silent
         if not error and (row.name in silent or mesh_source(row.mesh) in silent):
             error = f"{row.name} didn't respond"
         is_compact = self.map_layout.cards[row.id].box.card_size is CardSize.CELL

@@ -80,7 +80,7 @@ class TableView(Sheet, Generic[T], can_focus=False, inherit_bindings=False):
             [Sequence[Column[T]], int, CellContext, Sequence[T]], list[PlacedColumn[T]]
         ]
         self.place_columns = spaced_layout
-        self.placed_anew: Callable[[], None] = lambda: None
+        self.on_columns_resized: Callable[[], None] = lambda: None
         """Called when column widths have changed, for items whose height depends on them."""
         self.glyphs: Glyphs = UNICODE
         self._painted: dict[int, tuple[Line, str]] = {}
@@ -115,7 +115,7 @@ class TableView(Sheet, Generic[T], can_focus=False, inherit_bindings=False):
         columns = self.table.chosen_columns or self.table.columns
         for _ in range(2):  # wrapped rows may add a scrollbar, which changes the width
             self.placed = self.place_columns(columns, width, self.context, rows)
-            self.placed_anew()
+            self.on_columns_resized()
             if self.cells == width:
                 break
             width = self.cells
