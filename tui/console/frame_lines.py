@@ -158,8 +158,8 @@ class FrameLines:
             return []
         return [[(" ", "text"), (part, "degraded")] for part in wrap(notes[0], cells - 2)[:2]]
 
-    def _notice(self, now: float, cells: int, most: int) -> list[Line]:
-        """Returns the fleet-wide problems, worst first, on up to `most` lines."""
+    def _notice(self, now: float, cells: int, max_lines: int) -> list[Line]:
+        """Returns the fleet-wide problems, worst first, on up to `max_lines` lines."""
         if now - self._noticed_at >= NOTICE_INTERVAL_S:
             self._noticed_at = now
             ctx = self.ctx
@@ -169,7 +169,7 @@ class FrameLines:
             piece: Line = [("! ", "warn+bold"), (shorten(text, cells - 4), "text")]
             if lines and line_width(lines[-1]) + line_width(piece) + 4 <= cells:
                 lines[-1] += [("   ", "text"), *piece]
-            elif len(lines) < most:
+            elif len(lines) < max_lines:
                 lines.append([(" ", "text"), *piece])
         return lines
 

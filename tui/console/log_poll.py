@@ -199,8 +199,10 @@ class LogPoll:
         self._on_update()
 
     async def _check_for_older_lines(self, client: Client, source: LogSource, backlog: _Backlog) -> None:
-        """Notes whether the host has older lines than those that are followed, and how many of these to expect. One of
-        0.2.0 can't say."""
+        """Records whether the host has lines older than the stream's backlog, and how many backlog lines to expect.
+
+        Agents of version 0.2.0 don't support the query.
+        """
         expected = 1
         with log_and_ignore(logger, "checking for older log lines", QuarterdeckError):
             if await read_lines(client, source, LogQuery(1, from_line=BACKLOG, oldest=True)):

@@ -40,9 +40,9 @@ BUSY_S = 20.0
 DIGEST_MAX = 30
 """Number of alerts that one message can name."""
 HANDOVER_ALL_S = 30.0
-"""Time for which all receivers of a rule must fail before the standby node takes over."""
+"""Time for which all receivers of a rule must fail before failover to the standby node."""
 HANDOVER_SOME_S = 600.0
-"""Time for which a single receiver must be unreachable before the standby node takes over."""
+"""Time for which a single receiver must be unreachable before failover to the standby node."""
 LATE_MS = 5_000
 REPORT_EVERY_S = 300.0
 PARTIAL_RETRY_FIRST_S = 5.0

@@ -20,7 +20,7 @@ POLL_EVERY_S = 1.0
 RETRY_S = 30.0
 """Seconds after a failed request until the next one, if the interval is longer."""
 HAND_OVER_S = 30.0
-"""Time of failed requests after which another host takes over, in case only this host's uplink is down."""
+"""Time of failed requests after which pings fail over to another host, in case only this host's uplink is down."""
 
 
 class Pings:

@@ -184,7 +184,7 @@ class Candidacy:
         return sum(capability in each.capabilities and not each.is_console for each in self._everybody())
 
     def step_back(self) -> bool:
-        """Ranks this node last, so that the standby takes over.
+        """Ranks this node last, which causes a failover to the standby.
 
         Returns False if this node already stepped back recently, which means that the other nodes have failed too.
         """

@@ -76,9 +76,9 @@ class Capabilities:
         self._further_bits = AssignmentBits(self.needs.keys() - of_spec)
         self._further_at = START_BYTES + HASH_BYTES + (len(of_spec) + 7) // 8
 
-    def _add(self, rule: AlertRule, most: int) -> str:
+    def _add(self, rule: AlertRule, limit: int) -> str:
         needs = needs_of(rule)
-        if not (rule.to or rule.run) or (needs.text not in self.needs and len(self.needs) >= most):
+        if not (rule.to or rule.run) or (needs.text not in self.needs and len(self.needs) >= limit):
             return DEFAULT
         self.needs[needs.text] = needs
         return needs.text

@@ -97,11 +97,11 @@ class ReportSender:
         if time.monotonic() < self._next_s:
             return
         await self._alerts.catch_up()
-        if due_ms is not None and not self._known().is_claimed(due_ms):
+        if due_ms is not None and not self._known_reports().is_claimed(due_ms):
             self._next_s = time.monotonic() + DOUBT_AGAIN_S
             if not await self._report(due_ms):
                 return
-        elif now_ms - self._known().tally(now_ms).until_ms > CARRY_MS:
+        elif now_ms - self._known_reports().tally(now_ms).until_ms > CARRY_MS:
             await self._write(ReportRecord(self._name, tally=self._tally()))
         self._next_s = time.monotonic() + CARRY_EVERY_S
         self._retry_s = 0.0
@@ -146,7 +146,7 @@ class ReportSender:
 
         async def claim() -> None:
             nonlocal is_claimed
-            if not is_claimed and not self._known().is_claimed(due_ms):
+            if not is_claimed and not self._known_reports().is_claimed(due_ms):
                 is_claimed = True
                 await self._write(ReportRecord(self._name, due_ms, is_claimed=True))
             if not is_claimed or not self._alerts.is_reporting():
@@ -165,7 +165,7 @@ class ReportSender:
                 await self._write(ReportRecord(self._name, due_ms))
             raise problems[0]
 
-    def _known(self) -> KnownReports:
+    def _known_reports(self) -> KnownReports:
         known = KnownReports(self._name)
         for stored in self._replicas.store.records(ALERTS, containing=RECORD_KIND.encode()):
             if stored.record.kind == RECORD_KIND:
@@ -184,7 +184,7 @@ class ReportSender:
         for stored in self._replicas.store.records(ALERTS):
             if stored.record.kind == alert_record.RECORD_KIND:
                 alerts.apply(Position(stored.record.emitted_at_ms, 0, 0, 0), stored.record.body or {})
-        return with_alerts(self._known().tally(now_ms), alerts.alerts.values(), now_ms)
+        return with_alerts(self._known_reports().tally(now_ms), alerts.alerts.values(), now_ms)
 
     async def _write(self, record: ReportRecord) -> None:
         try:

@@ -30,9 +30,9 @@ class ContactResults:
         return self._all().get(digest, ContactResult())
 
     def record(
-        self, digest: str, error: str | None, in_force: Container[str], *, in_part: bool = False
+        self, digest: str, error: str | None, current_hashes: Container[str], *, in_part: bool = False
     ) -> None:
-        """Stores the result of an attempt, and drops the results of URL hashes that aren't in `in_force`.
+        """Stores the result of an attempt, and drops the results of URL hashes that aren't in `current_hashes`.
 
         `in_part` means that some recipients got the message despite the error.
         """
@@ -41,7 +41,7 @@ class ContactResults:
         result = ContactResult(now_ms, error, now_ms)
         if error and not in_part:
             result = ContactResult(now_ms, error, last.sent_at_ms, last.failing_since_ms or now_ms)
-        kept = {other: each for other, each in self._all().items() if other in in_force}
+        kept = {other: each for other, each in self._all().items() if other in current_hashes}
         self._journal.set(FACT, kept | {digest: result})
 
     def _all(self) -> dict[str, ContactResult]:

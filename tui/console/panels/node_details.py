@@ -24,7 +24,7 @@ class NodeDetails:
     card: NodeCard
     unreachable_peers: Sequence[str]
     dependents: Sequence[str]
-    """What would be lost without the node."""
+    """Descriptions of everything that depends on the node."""
     is_loading: bool
     error: str
     controls: Sequence[Control]

@@ -56,9 +56,9 @@ class ProblemsPanel(LinesPanel):
         else:
             self.show_empty("No problems")
 
-    def wanted_lines(self, outer_width: int, most: int) -> int:
+    def wanted_lines(self, outer_width: int, max_lines: int) -> int:
         """Returns the number of lines that the items take with their causes wrapped."""
-        return len(problem_lines(self.items, outer_width - FRAME_CELLS, most))
+        return len(problem_lines(self.items, outer_width - FRAME_CELLS, max_lines))
 
     def build_lines(self, width: int, height: int) -> list[Line]:
         lines = problem_lines(self.items, width, height, self.look.glyphs)

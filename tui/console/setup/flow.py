@@ -1,4 +1,4 @@
-"""What the configuration forms share: the choice of a mesh, and the way to its spec."""
+"""Shared steps of the configuration forms: choosing a mesh, and accessing its spec."""
 
 from __future__ import annotations
 
