@@ -42,7 +42,7 @@ from discovery.sshkey import pub_fingerprint
 
 
 class BootstrapPlan(msgspec.Struct, frozen=True):
-    """Result of `create_mesh`. `new_files` lists the new files in the order of their creation."""
+    """Result of `create_mesh`. `new_files` is in the order of creation."""
 
     mesh: str
     existed: bool
@@ -142,7 +142,7 @@ def make_join_bundle(home: Home, mesh: str, ring: bytes, seeds: Sequence[Addr]) 
 
 
 class JoinPlan(msgspec.Struct, frozen=True):
-    """Result of `join_mesh`. `new_files` lists the files that were created, and `changed` the files that were overwritten."""
+    """Result of `join_mesh`. `new_files` lists the created files, and `changed` the overwritten files."""
 
     mesh: str
     created: bool
