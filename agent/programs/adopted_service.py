@@ -21,7 +21,6 @@ from agent.core.daemon_health import HEALTHY_CONDITION, Condition, DaemonHealth
 from agent.host.services.adoption_rules import (
     FINISHED,
     MASKED,
-    STOPPED_ON_HOST,
     TIMER_OFF,
     UP_STATES,
     AdoptionNote,
@@ -34,6 +33,7 @@ from agent.host.services.adoption_rules import (
     transition,
 )
 from agent.host.services.manager_watch import ServiceManager
+from agent.host.services.service import STOPPED_ON_HOST
 from agent.host.services.timer_jobs import OVERDUE_MS, TimerJob
 from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id

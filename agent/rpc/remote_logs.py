@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
@@ -24,7 +24,6 @@ from agent.programs.copies.log_copies import decode_lines, log_part
 from agent.programs.supervisor.former_daemons import DAEMON_NAME
 from agent.rpc.forward import Forwarder
 from agent.rpc.resolve import NodeResolver
-from agent.rpc.search_hits import Hits
 from agent.spec.unit_names import unit_name
 from discovery.errors import Refused, Unreachable
 from discovery.identity import id_text
@@ -32,6 +31,9 @@ from discovery.links import Link
 from discovery.member import Member
 from discovery.rpc import StreamMethod
 from discovery.swim import Swim
+
+if TYPE_CHECKING:
+    from agent.rpc.search_hits import Hits
 
 logger = logging.getLogger(__name__)
 

@@ -11,10 +11,9 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from agent.core.daemon_health import HEALTHY_CONDITION, Condition, DaemonHealth
-from agent.host.services.service import State
+from agent.host.services.service import STOPPED_ON_HOST, State
 from agent.host.services.timer_jobs import TimerJob
 
-STOPPED_ON_HOST = "stopped on its host, not by Quarterdeck; `qd start` starts it"
 FINISHED = "finished its work and exited"
 UNMET = "{0} is not met on this host"
 TIMER_OFF = (

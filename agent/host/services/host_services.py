@@ -21,7 +21,6 @@ from agent.core.lists.listing import CUT, Query, Report, UnreadSource
 from agent.core.lists.processes import LIMIT, LIMIT_MAX, ListedProcess
 from agent.core.ops.message import Service as ServiceArgs
 from agent.host.log_query import LogQuery, select_lines
-from agent.host.services.adoption_rules import STOPPED_ON_HOST
 from agent.host.services.containers.container_control import ContainerControl, check_not_own
 from agent.host.services.containers.container_ends import ExitTracker
 from agent.host.services.containers.container_inspection import Container
@@ -43,6 +42,7 @@ from agent.host.services.process_table import (
 from agent.host.services.service import (
     DAEMON_STATES,
     INTERNAL_FIELDS,
+    STOPPED_ON_HOST,
     FoundService,
     Outcome,
     Service,

@@ -36,6 +36,8 @@ CRASH_SHOWN_MS = 60_000
 """Time for which a crash is still shown after systemd or the container engine has restarted the service."""
 START_CHECK_S = 1.0
 """Time for which a service must stay up before its start counts as successful. Catches configuration errors."""
+STOPPED_ON_HOST = "stopped on its host, not by Quarterdeck; `qd start` starts it"
+"""Reason shown for an adopted unit or container that was stopped outside Quarterdeck."""
 EXITED = "finished its work and exited"
 """Reason shown for a unit whose processes have exited without an error."""
 
