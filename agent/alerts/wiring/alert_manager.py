@@ -6,7 +6,6 @@ Starts the alert loop if this node is elected. Nothing runs without an `[[alert]
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -19,18 +18,18 @@ from agent.alerts.deliver.pings import Pings
 from agent.alerts.election.candidacy import Candidacy
 from agent.alerts.election.notifier_election import DEFAULT, ELECTED, Capabilities
 from agent.alerts.records import holds
-from agent.alerts.records.alert_record import RECORD_KIND, Alert, KnownAlerts, merge_records, record_batches
+from agent.alerts.records.alert_record import Alert, KnownAlerts
 from agent.alerts.records.moment import Now
 from agent.alerts.reports.report_timers import Reports, Sender
 from agent.alerts.route.contact_results import ContactResults
 from agent.alerts.route.receivers import Receivers
 from agent.alerts.silence.alert_silence import silenced_alert
 from agent.alerts.wiring.alert_doctor import check_alerting, check_coverage, check_routes
+from agent.alerts.wiring.alert_store import AlertStore
 from agent.chain.admin.admin_state import Acked, AdminState
 from agent.chain.admin.secrets import Contact
-from agent.chain.hlc import Position, parse_stamp
 from agent.chain.replication import feed_server
-from agent.chain.replication.feed_server import ALERTS, Peer
+from agent.chain.replication.feed_server import ALERTS
 from agent.context.node_context import NodeContext
 from agent.core.api.alerts import AlertTestResponse
 from agent.core.api.doctor import DoctorCheck
@@ -50,9 +49,8 @@ from agent.programs.reconciler.inputs import LocalFailure
 from agent.spec.alert_rules import AlertRule, needs_of
 from agent.spec.builtin_alerts import as_applied_before_0_6, routed_rules
 from agent.spec.spec_file import FleetSpec
-from discovery.bounded_dict import BoundedDict
-from discovery.errors import QuarterdeckError, Refused, RemoteError
-from discovery.identity import node_id
+from discovery.error_log import log_and_ignore
+from discovery.errors import QuarterdeckError, Refused
 from discovery.levels import HOST_FILTERS, MESH_WATCH, REPORTS
 
 if TYPE_CHECKING:
@@ -64,10 +62,6 @@ logger = logging.getLogger(__name__)
 QUOTING_VIEWS = frozenset(name for name, spec in LISTS.items() if spec.may_quote_commands)
 
 
-COMMIT_WAIT_S = 0.5
-"""Seconds to wait until another node has the record. The notification is sent even without that."""
-WRITE_WAIT_S = 3.0
-"""Seconds to wait for the whole write of a record, including this node's disk."""
 CONTACTS_CHECK_S = 10.0
 """Interval for rereading the contact files, which an operator may have edited."""
 SETTLE_S = 4.0
@@ -76,8 +70,6 @@ UNSETTLED_S = 0.25
 """Interval for checking whether a node that has just joined may start to notify."""
 LAST_DAEMONS_S = 1.5
 """Timeout for fetching the names of a dead node's daemons. The alert is sent even without the names."""
-CATCH_UP_S = 1.0
-CATCH_UP_PEERS = 8
 ACKED_SHOWN = 8
 """Number of acked alerts that consoles name in every view."""
 
@@ -126,10 +118,8 @@ class AlertManager:
             context.home.config, ban, context.place.secrets, ContactResults(context.journal), program_ban
         )
         self.spec: dict[str, AlertRule] = {}
-        """The rules in force, by name."""
+        """The active rules, by name."""
         self._former: dict[str, AlertRule] = {}
-        self._unwritten: set[str] = set()
-        """Ids of the alerts whose latest change couldn't be written to disk."""
         self.start_timeouts_s: dict[str, float] = {}
         """Time that each daemon of the spec has to start."""
         self.capabilities = Capabilities()
@@ -137,11 +127,10 @@ class AlertManager:
         self._stored: Mapping[str, Contact] = {}
         self._pinged: list[str] = []
         self._has_reports = False
-        self._read_ids = BoundedDict[bytes, int]()
-        """Id of the last record read, by the node that wrote it."""
         self._acked: Mapping[str, Acked] = {}
         self._loop: Loop | None = None
         self._tasks = Tasks("alerts")
+        self._store = AlertStore(chains, self.known_alerts, self._tasks, self._on_write_refused)
         self._pings = Pings(self.contacts, self._tasks, self._is_pinging, self._hand_over_pings)
         self._reports = Reports(self._tasks, self.is_reporting, partial(make_sender, self))
         self._contacts_check: asyncio.Task[None] | None = None
@@ -149,8 +138,6 @@ class AlertManager:
         self._programs_lock = asyncio.Lock()
         self._created_s = time.monotonic()
         self._joined_s: float | None = None
-        self._committing = asyncio.Lock()
-        self._overdue_writes: set[asyncio.Task[None]] = set()
 
     # --- updates
 
@@ -203,7 +190,7 @@ class AlertManager:
         self.capabilities = Capabilities(rules, self._pinged)
         self._candidacy.set_capabilities(self.capabilities)
         self._tasks.spawn(self._check_programs())
-        self.read_chain()
+        self._store.read_chain()
         self.contacts_changed()
         if self._loop is not None:
             self._loop.apply_rules()
@@ -233,7 +220,7 @@ class AlertManager:
     def members_changed(self) -> None:
         """Elects again if a member's capabilities changed: the notifier may have left."""
         if self._needs_sender:
-            has_own_rank_changed = self._note_disk()
+            has_own_rank_changed = self._update_penalty()
             have_candidates_changed = self._candidacy.update_members()
             if has_own_rank_changed or have_candidates_changed:
                 self._update_role()
@@ -243,7 +230,7 @@ class AlertManager:
     def chain_changed(self) -> None:
         """Reads new alert records and wakes the loop."""
         if self.spec or self.known_alerts.alerts:
-            self.read_chain()
+            self._store.read_chain()
             if self._loop is not None:
                 self._loop.wake()
 
@@ -253,10 +240,10 @@ class AlertManager:
         self._candidacy.offer(
             [capability for capability in needs if not self.contacts.missing(needs[capability])], self._stored
         )
-        self._note_disk()
+        self._update_penalty()
         self._update_role()
 
-    def _note_disk(self) -> bool:
+    def _update_penalty(self) -> bool:
         """Updates this node's election penalty for an unwritable disk or a wrong clock. Returns True on a change."""
         return self._candidacy.set_behind(
             not self._chains.store.unwritable.isdisjoint((feed_server.ADMIN, ALERTS))
@@ -273,7 +260,7 @@ class AlertManager:
         return self._candidacy.count_able(self.capabilities.by_alert[name])
 
     def gap(self) -> AlertGap | None:
-        """Returns why alerts may reach nobody, or None if at least two hosts can notify some receiver."""
+        """Returns why alerts may go undelivered, or None if at least two hosts can notify some receiver."""
         senders = [self.count_able(name) for name, rule in self.spec.items() if rule.to or rule.run]
         if not senders:
             return AlertGap("no_contact")
@@ -354,7 +341,7 @@ class AlertManager:
         """Periodically rechecks contact files and programs, and retries failed writes of alert records."""
         while self._needs_sender or self._loop is not None:
             await tick(longer_when_idle(CONTACTS_CHECK_S))
-            await self._write_again()
+            await self._store.retry_writes()
             await self._check_programs()
 
     async def _check_programs(self) -> None:
@@ -373,110 +360,29 @@ class AlertManager:
 
     # --- the chain
 
-    def read_chain(self) -> None:
-        """Applies new alert records of the chain to the known alerts."""
-        store = self._chains.store
-        for feed in store.feeds(ALERTS):
-            after = self._read_ids.get(feed.writer, 0)
-            if after >= feed.head.id:
-                continue
-            for stored in store.records(ALERTS, feed.writer, after):
-                if stored.record.kind == RECORD_KIND and stored.record.body:
-                    try:
-                        stamp = parse_stamp(stored.record.body.get("hlc"))
-                    except RemoteError:
-                        continue
-                    self.known_alerts.apply(
-                        Position(*stamp, node_id(feed.writer), stored.record.id), stored.record.body
-                    )
-            self._read_ids[feed.writer] = feed.head.id
-        self.known_alerts.prune(wall_ms())
+    def _on_write_refused(self, alerts: list[Alert], error: Refused) -> None:
+        """Emits an event and fails over after a failed write. Without another host, this node still notifies.
 
-    async def commit(self, alerts: Iterable[Alert]) -> None:
-        """Writes alert records to the replicated log.
-
-        If the write fails, an event is emitted and another host takes over. Without another host, this node still
-        notifies. A slow disk delays the notifications by WRITE_WAIT_S at most; the records are in memory meanwhile.
+        The alerts stay in memory, except for new alerts that another notifier will fire instead.
         """
-        if not (changed := list(alerts)):
-            return
-        if self._overdue_writes:
-            self._unwritten.update(alert.id for alert in changed)
-        else:
-            writing = self._tasks.spawn(self._write_records(changed))
-            await asyncio.wait([writing], timeout=WRITE_WAIT_S)
-            if writing.done():
-                writing.result()  # raises the error of a bug
-                return
-            logger.debug("the disk is slow: continuing with %d alert records in memory", len(changed))
-            self._overdue_writes.add(writing)
-            writing.add_done_callback(self._end_overdue_write)
-        for alert in changed:
-            self._keep_in_memory(alert)
-
-    def _end_overdue_write(self, writing: asyncio.Task[None]) -> None:
-        self._overdue_writes.discard(writing)
-        if not writing.cancelled():
-            self._tasks.spawn(self._write_again())
-
-    def _keep_in_memory(self, alert: Alert) -> None:
-        self.known_alerts.put(merge_records(alert, self.known_alerts.alerts.get(alert.id, alert)))
-
-    async def _write_records(self, changed: list[Alert]) -> None:
-        async with self._committing:
-            for batch in record_batches(changed):
-                known = self.known_alerts.alerts
-                some = [merge_records(alert, known.get(alert.id, alert)) for alert in batch]
-                body = {"alerts": [msgspec.to_builtins(alert) for alert in some]}
-                try:
-                    await self._chains.replicas.commit(ALERTS, RECORD_KIND, body, timeout_s=COMMIT_WAIT_S)
-                except Refused as error:
-                    self._context.events.emit("journal.refused", reason=f"alerts: {error.sentence}")
-                    self._keep_unwritten(some)
-                self.read_chain()
-
-    async def _write_again(self) -> None:
-        """Retries failed writes once the disk is writable, so that the next notifier doesn't repeat notifications."""
-        if self._unwritten and ALERTS not in self._chains.store.unwritable:
-            ids = self._unwritten
-            self._unwritten = set()
-            await self.commit(filter(None, map(self.known_alerts.alerts.get, ids)))
-
-    def _keep_unwritten(self, alerts: list[Alert]) -> None:
-        """Keeps alerts in memory after a failed write.
-
-        New alerts are dropped if another notifier will fire them instead.
-        """
-        has_changed = self._note_disk()
+        self._context.events.emit("journal.refused", reason=f"alerts: {error.sentence}")
+        has_changed = self._update_penalty()
         for alert in alerts:
             if alert.id in self.known_alerts.alerts or self.is_notifier(alert.name):
-                self._keep_in_memory(alert)
-                self._unwritten.add(alert.id)
+                self._store.keep_for_retry(alert)
             else:
                 has_changed = True
                 self._end_loop()  # The loop wrongly assumes that the dropped alert has fired.
         if has_changed:
             self._update_role()
 
+    async def commit(self, alerts: Iterable[Alert]) -> None:
+        """Writes alert records to the replicated log."""
+        await self._store.commit(alerts)
+
     async def catch_up(self) -> None:
-        """Fetches the latest alert records from other nodes, because the previous notifier's last writes may be
-        missing here.
-        """
-        replicas = self._chains.replicas
-        others = replicas.holders(ALERTS)[:CATCH_UP_PEERS]
-
-        async def ask(member: Peer) -> None:
-            try:
-                await replicas.sync(member, ALERTS)
-            except QuarterdeckError:
-                return
-
-        if others:
-            asking = [asyncio.ensure_future(ask(member)) for member in others]
-            _, late = await asyncio.wait(asking, timeout=CATCH_UP_S)
-            for task in late:
-                task.cancel()
-        self.read_chain()
+        """Fetches the latest alert and report records from other nodes."""
+        await self._store.catch_up()
 
     async def last_daemons(self, node: str) -> list[str]:
         """Returns the daemons that a dead node last ran, plus its daemons in the spec, which maintenance may have
@@ -484,7 +390,7 @@ class AlertManager:
         """
         held = self._chains.replicas.local_postmortem(int(node, 16))
         daemons = held.daemons if held is not None else []
-        with contextlib.suppress(QuarterdeckError, TimeoutError):
+        with log_and_ignore(logger, "fetching a dead node's daemons", QuarterdeckError, TimeoutError):
             async with asyncio.timeout(LAST_DAEMONS_S):
                 daemons = (await self._chains.replicas.postmortem(int(node, 16)))["page"]["daemons"]
         last = {daemon["name"] for daemon in daemons if daemon["state"] != "stopped"}
@@ -502,11 +408,13 @@ class AlertManager:
 
     def acked(self) -> list[AckedAlert]:
         """Returns the alerts that fire and that an operator has acked, with their name and reason, for consoles."""
-        return [
-            AckedAlert(name=alert.name, subject=self._public_subject(alert), by=ack.by, reason=ack.reason)
-            for alert in self.known_alerts.all_firing()
-            if alert.name in self.spec and (ack := self._acked.get(alert.id)) is not None
-        ][:ACKED_SHOWN]
+        rows: list[AckedAlert] = []
+        for alert in self.known_alerts.all_firing():
+            ack = self._acked.get(alert.id)
+            if alert.name in self.spec and ack is not None:
+                subject = self._public_subject(alert)
+                rows.append(AckedAlert(name=alert.name, subject=subject, by=ack.by, reason=ack.reason))
+        return rows[:ACKED_SHOWN]
 
     def silences(self) -> list[ActiveSilence]:
         """Returns the active silences for consoles: what each mutes, who set it, why, and until when."""
@@ -575,7 +483,8 @@ class AlertManager:
             hold = holds.NO_RECEIVER
         elif alert.is_closed and alert.owed and self._loop.delivery.was_never_due(alert):
             found["reason"] = holds.WAS_NOT_ROUTED.why
-        if why := failures.get(alert.id):
+        why = failures.get(alert.id)
+        if why:
             found["not_sent"] = why
             hold = holds.fill_in(holds.NOT_DELIVERED, why)
         return found | (hold.fields() if hold else {})
@@ -641,7 +550,7 @@ class AlertManager:
         self._engine.publish_nowait(LocalFailure("alert", name, reason))
 
     async def close(self) -> None:
-        """Stops the loop after a short time for running notifications. Another node then takes over."""
+        """Stops the loop after a short time for running notifications. Another node is then elected."""
         if self._loop is not None:
             await self._loop.close()
         await self._tasks.close()
