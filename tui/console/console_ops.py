@@ -5,6 +5,7 @@ from __future__ import annotations
 from agent.core.ops.job_args import JobRef
 from agent.core.ops.message import VERBS, Ack, Service, Silence
 from tui.console.context import ConsoleContext
+from tui.console.export import export_refusal
 from tui.console.keymap import SETUP_VERBS, Action
 from tui.console.navigator import Navigator
 from tui.console.ops.dispatcher import OpDispatcher, SendOp, node_of_mesh
@@ -69,10 +70,10 @@ class ConsoleOps:
         if action.id in SETUP_VERBS:
             return self._offers_setup(SETUP_VERBS[action.id])
         if not action.verb:
-            return action.id != "export" or not ctx.options.visiting
+            return action.id != "export" or not export_refusal(ctx)
         selected = self._navigator.current.row()
         agent = ctx.fleet.rows.get(ctx.fleet.my_id)
-        # Roles are per mesh, so the connected agent can answer for all nodes of its own mesh.
+        # Roles are per mesh, so the connected agent can report them for all nodes of its own mesh.
         in_own_mesh = selected is None or (agent is not None and agent.mesh == selected.mesh)
         self.rights.prefetch(ctx.session.client, agent if in_own_mesh else selected)
         return not ctx.read_only and self.rights.may(action.verb, selected)

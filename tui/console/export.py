@@ -29,6 +29,14 @@ class Export(NamedTuple):
     """Monotonic time at which each document was received. None means now."""
 
 
+def export_refusal(ctx: ConsoleContext) -> str:
+    """Returns why this console may not save files, or an empty string if it may."""
+    # A user who connects over ssh must not write to this host's disk.
+    if ctx.options.visiting:
+        return "nothing can be saved here: the console runs on another host"
+    return ""
+
+
 class Exporter:
     """Asks for the format, and writes the files."""
 
@@ -45,22 +53,23 @@ class Exporter:
         """Asks for the format, then saves the current rows. `save_all` also saves rows that are not shown."""
         from tui.console.dialogs.base import Choice
 
-        if self.ctx.options.visiting:
-            self.ctx.show_status("nothing can be saved here: the console runs on another host")
+        refusal = export_refusal(self.ctx)
+        if refusal:
+            self.ctx.show_status(refusal)
             return
-        answers: list[tuple[str, str, Callable[[], None]]] = []
+        choices: list[tuple[str, str, Callable[[], None]]] = []
         if get_export() is not None:
-            answers = [
+            choices = [
                 ("c", "CSV", lambda: self._write("csv", get_export())),
                 ("j", "JSON", lambda: self._write("json", get_export())),
                 ("t", "text", lambda: self._write("txt", get_export())),
             ]
         if save_all is not None:
-            answers.append(("a", "text, the full stored log", save_all))
-        if not answers:
+            choices.append(("a", "text, the full stored log", save_all))
+        if not choices:
             self.ctx.show_status("there are no rows to save")
             return
-        self.ctx.post(OpenDialog(Choice("Save the rows shown", f"A file in {self._folder}, as", answers)))
+        self.ctx.post(OpenDialog(Choice("Save the rows shown", f"A file in {self._folder}, as", choices)))
 
     def head(self, about: str) -> str:
         """Returns the first line of a file: `about` its content, the time, the user, and the node that was asked."""
@@ -106,8 +115,14 @@ class Exporter:
         file.write(f"{self.head(export.about)}\n\n{text_table(export.titles, export.rows)}")
 
     def save(self, stem: str, kind: str, write: Callable[[TextIO], object]) -> Path | None:
-        """Writes a new file to the export folder, completely or not at all. Returns None if that failed, after a
-        message."""
+        """Writes a new file to the export folder, completely or not at all.
+
+        Shows a message and returns None if exports are forbidden or the write fails.
+        """
+        refusal = export_refusal(self.ctx)
+        if refusal:
+            self.ctx.show_status(refusal)
+            return None
         path = self._free_path(stem, kind)
         try:
             with path.open("x", encoding="utf-8", newline="") as file:

@@ -53,3 +53,10 @@ async def test_json_has_the_time_at_which_each_row_was_read(tmp_path):
     rows = json.loads((tmp_path / "quarterdeck-fleet.json").read_text())
     assert {row["id"]: row["read_at_ms"] for row in rows} == {"a": 470_000, "b": 500_000}
     assert (rows[0]["saved"]["at_ms"], rows[0]["saved"]["node"]) == (500_000, "gateway")
+
+
+def test_console_over_ssh_saves_nothing_even_without_the_format_dialog(tmp_path):
+    ctx = FakeContext(export_dir=tmp_path, visiting=True)
+    assert Exporter(ctx).save("rows", "txt", lambda file: file.write("row")) is None
+    assert "nothing can be saved here" in ctx.status
+    assert not list(tmp_path.iterdir())
