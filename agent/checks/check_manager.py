@@ -274,7 +274,7 @@ class CheckManager:
         return self._require().receive_update(link, request)
 
     async def _kept_checks(self, link: Link, query: Query) -> ChecksPage:
-        return page_of(await self._require().kept(query), query)
+        return page_of(await self._require().local_listing(query), query)
 
     async def _own_checks(self, link: Link, query: Query) -> ChecksPage:
         return page_of(await self.of_mesh(msgspec.structs.replace(query, skip=0)), query)

@@ -59,7 +59,7 @@ class CheckMethods:
 
     # --- the list
 
-    async def kept(self, query: Query) -> Listing:
+    async def local_listing(self, query: Query) -> Listing:
         """Returns the list of checks from this node's own data. Raises Refused `busy` unless this node is an
         aggregator."""
         loop = self.loop
@@ -107,7 +107,7 @@ class CheckMethods:
                 async with asyncio.timeout(self._began_s + AGGREGATOR_TIMEOUT_S - now().s):
                     await self.loop.has_met_aggregator.wait()
         if node.is_aggregator and now().s >= node.aggregator.settled_s and not node.has_wrong_clock:
-            return await self.kept(query)
+            return await self.local_listing(query)
         roster = node.aggregator.roster
         needs_history = query.recovered or query.since_ms is not None
         for member in self.loop.members(roster.history_aggregators if needs_history else roster.aggregators):
@@ -116,7 +116,7 @@ class CheckMethods:
                 return found
             logger.debug("no list of checks from aggregator %s", found.missing.names)
         if node.is_aggregator:
-            return await self.kept(query)
+            return await self.local_listing(query)
         logger.debug("no aggregator responded; all checks are unknown")
         return Listing.of(unknown_rows(node.aggregator, query))
 

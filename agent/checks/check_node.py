@@ -217,7 +217,7 @@ class CheckNode:
         return items
 
     def receive(self, sender: str, update: Update, now: Now) -> None:
-        self.answered(sender, now.s)
+        self.record_response(sender, now.s)
         if update.serial <= self._serials.get(sender, (0, 0)):
             logger.debug("dropped a duplicate or outdated update from %s", sender)
             return
@@ -235,7 +235,7 @@ class CheckNode:
         for name, history in update.histories.items():
             self.aggregator.put_history(name, history, now)
 
-    def answered(self, host: str, now_s: float) -> None:
+    def record_response(self, host: str, now_s: float) -> None:
         """Records that a host was alive at `now_s`."""
         self._responded_s[host] = now_s
 

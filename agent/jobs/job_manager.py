@@ -50,6 +50,7 @@ from agent.programs.engine import Engine
 from agent.programs.node_chains import NodeChains
 from agent.spec.spec_file import FleetSpec
 from discovery import levels
+from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
 from discovery.identity import id_text, node_id
 from discovery.lifecycle import State
@@ -246,7 +247,7 @@ class JobManager:
             for stored in store.records(JOBS, feed.writer, after):
                 body = stored.record.body or {}
                 if stored.record.kind == STEP_KIND:
-                    with contextlib.suppress(RemoteError):
+                    with log_and_ignore(logger, "reading a job record", RemoteError):
                         stamp = parse_stamp(body.get("hlc"))
                         self._known_jobs.apply(Position(*stamp, node_id(feed.writer), stored.record.id), body)
             self._read_ids[feed.writer] = feed.head.id
@@ -265,7 +266,7 @@ class JobManager:
         replicas = self._chains.replicas
 
         async def sync_from(peer: Peer) -> None:
-            with contextlib.suppress(QuarterdeckError):
+            with log_and_ignore(logger, "fetching job records", QuarterdeckError):
                 await replicas.sync(peer, JOBS)
 
         others = replicas.holders(JOBS)[:CATCH_UP_MEMBERS]
@@ -391,8 +392,8 @@ class JobManager:
                 await asyncio.sleep(BEGIN_EVERY_S)
                 latest = self.latest(job_id)
                 if latest is None or host not in next_hosts(*latest, wall_ms()):
-                    return  # the job was paused or has ended, or the host has begun after all
-            await self._report_not_begun(job_id, host, attempt, result, reason)
+                    return  # the job was paused or has ended, or the host has started after all
+            await self._report_not_started(job_id, host, attempt, result, reason)
         finally:
             self._beginning.discard((job_id, host))
 
@@ -406,7 +407,7 @@ class JobManager:
             raise Unreachable("not reachable")
         await self._router.call(member, JOB_BEGIN, JobBeginRequest(job=job_id, attempt=attempt), CALL_S)
 
-    async def _report_not_begun(
+    async def _report_not_started(
         self, job_id: str, host: str, attempt: int, result: Result, reason: str
     ) -> None:
         now_ms = wall_ms()
@@ -433,7 +434,7 @@ class JobManager:
 
         Raises Refused unless an admin signed the job, this host is next, and no other job is running here.
         """
-        # A stored attempt counts as begun, so it must start even if the caller leaves while the disk is slow.
+        # A stored attempt counts as started, so it must start even if the caller leaves while the disk is slow.
         await asyncio.shield(self._begin_turn_alone(job_id, attempt))
 
     async def _begin_turn_alone(self, job_id: str, attempt: int) -> None:
@@ -451,7 +452,7 @@ class JobManager:
         if attempt > own_attempt:
             raise Refused("too_early", f"{name} has not received the retry request yet")
         if known is not None and known.state.attempt >= own_attempt:
-            # This attempt has already begun, so the coordinator must have missed the report.
+            # This attempt has already started, so the coordinator must have missed the report.
             self._tasks.spawn(self._commit(known.step))
             return
         self._check_may_begin(job, progress)
@@ -508,7 +509,7 @@ class JobManager:
         return await self._health().unmet_since_turn(known.state, job.args.settling_ms)
 
     def _known_turn(self, job_id: str) -> HostTurn | None:
-        """Returns this host's part of a job, from memory or disk; None if this host hasn't begun the job."""
+        """Returns this host's part of a job, from memory or disk; None if this host hasn't started the job."""
         from agent.jobs.turn_state import stored_turns
 
         if self._turn is not None and self._turn.state.job == job_id:

@@ -37,7 +37,7 @@ class GossipPeers:
         node = int(node_id, 16) if node_id else 0
         return node == self._swim.local.id or node in self._swim.present
 
-    def answered_at(self, node_id: str) -> float:
+    def responded_at(self, node_id: str) -> float:
         member = self._swim.present.get(int(node_id, 16))
         if member is None:
             return math.inf if self.is_present(node_id) else -math.inf

@@ -249,7 +249,7 @@ class Inhibitor:
         Being listed as present isn't enough: the reporting node may have just failed itself.
         """
         missed = self.missed_by(alert)
-        responded_s = self._peers.answered_at(alert.node_id or "") if self.is_present(alert) else now.s
+        responded_s = self._peers.responded_at(alert.node_id or "") if self.is_present(alert) else now.s
         returns_s = [now.s - (row.since_ms(now.s) or 0.0) / 1000 for row in missed if row.present]
         return not missed or any(responded_s >= at_s for at_s in returns_s)
 

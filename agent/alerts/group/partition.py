@@ -35,7 +35,7 @@ class Peers(Protocol):
     def is_present(self, node_id: str) -> bool:
         """Returns True if a node is in the mesh now and can report its own state."""
 
-    def answered_at(self, node_id: str) -> float:
+    def responded_at(self, node_id: str) -> float:
         """Returns the time of a present node's last response, or infinity for the local node."""
 
     def last_loss_at(self) -> float:
@@ -236,4 +236,4 @@ class PartitionDetector:
 
     def _heard_since(self, since: float, present: Iterable[NodeRow]) -> set[str]:
         """Returns the ids of the present nodes that have responded after `since`, including this node."""
-        return {row.id for row in present if self._peers.answered_at(row.id) > since}
+        return {row.id for row in present if self._peers.responded_at(row.id) > since}

@@ -158,7 +158,7 @@ class Mesh:
     def is_present(self, node_id: str) -> bool:
         return self.states.get(int(node_id, 16)) not in (None, "dead", "leaving")
 
-    def answered_at(self, node_id: str) -> float:
+    def responded_at(self, node_id: str) -> float:
         return math.inf if int(node_id, 16) == ME else self._answered_s
 
     def last_loss_at(self) -> float:

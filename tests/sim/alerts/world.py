@@ -261,7 +261,7 @@ class Agent:
     def is_present(self, node_id: str) -> bool:
         return int(node_id, 16) in self.present
 
-    def answered_at(self, node_id: str) -> float:
+    def responded_at(self, node_id: str) -> float:
         return self.heard_s.get(int(node_id, 16), math.inf)
 
     def last_loss_at(self) -> float:

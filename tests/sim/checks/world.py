@@ -135,7 +135,7 @@ class World:
         assert aggregator.node is not None
         for other in self.running():
             if other.key in aggregator.node.unconfirmed_hosts() and self._reaches(aggregator, other):
-                aggregator.node.answered(other.key, self.now_s)
+                aggregator.node.record_response(other.key, self.now_s)
         return {row.name: row for row in aggregator.node.rows(query or Query(), self.now)}
 
     def cut_off_hosts(self, aggregator: Machine | None = None) -> list[str]:

@@ -33,7 +33,7 @@ def make_peers(swim, inventory):
 
 def test_own_node_always_responds_and_a_dead_one_never(swim, inventory):
     peers = make_peers(swim, inventory)
-    assert [peers.answered_at(node) for node in "123"] == [math.inf, 95, -math.inf]
+    assert [peers.responded_at(node) for node in "123"] == [math.inf, 95, -math.inf]
     assert [peers.started_ms(node) for node in "123"] == [11, None, 33]
     assert peers.last_loss_at() == 40
 

@@ -140,7 +140,7 @@ def test_absent_hosts_of_a_doubtful_alert_are_contacted_before_sending(fields, m
 )
 def test_isolated_host_has_contact_again_once_it_responds_after_a_peer_returned(n2, responded_s, has_contact):
     inhibitor, peers = make_blame(n2)
-    peers.answered_at = lambda node: responded_s
+    peers.responded_at = lambda node: responded_s
     assert (
         inhibitor.has_contact_again(
             replace(ALERT, cause=CUT_OFF, node_id=N3, causes=[host_down_key(N2)]), NOW

@@ -56,7 +56,7 @@ def test_node_has_contact_if_half_of_its_mesh_answers(
     kinds: tuple[str, ...], answers: bool, contact: bool
 ) -> None:
     answered = dict.fromkeys(range(2, len(kinds) + 1), 100.01 if answers else 0.0)
-    peers: Any = SimpleNamespace(answered_at=lambda node: answered.get(int(node, 16), math.inf))
+    peers: Any = SimpleNamespace(responded_at=lambda node: answered.get(int(node, 16), math.inf))
     sight = PartitionDetector(peers, 0.0)
     rows = [
         {"id": f"{n:016x}", "name": f"n{n}", "kind": kind, "state": "alive"}
@@ -69,7 +69,7 @@ def test_node_has_contact_if_half_of_its_mesh_answers(
 
 def test_contact_needs_half_of_the_hosts_and_its_proof_expires() -> None:
     responded = {"1": math.inf, "2": 101.0}
-    sight = PartitionDetector(SimpleNamespace(answered_at=lambda node: responded.get(node, 0.0)), 0.0)
+    sight = PartitionDetector(SimpleNamespace(responded_at=lambda node: responded.get(node, 0.0)), 0.0)
     sight.update([NodeRow({"id": node, "kind": "compute", "state": "alive"}, 100) for node in "123456"], 100)
     assert not sight.has_contact(100)
     responded["3"] = 101.0
@@ -119,7 +119,7 @@ def detector(settled_at=0.0, *, booted=False, met="", is_host=True):
 
     def update(states, now, loss_at=50):
         peers.last_loss_at = lambda: loss_at
-        peers.answered_at = lambda node: now if states[int(node) - 1] == "r" else 50
+        peers.responded_at = lambda node: now if states[int(node) - 1] == "r" else 50
         rows = [
             {
                 "id": str(node),
