@@ -307,7 +307,7 @@ class Lease:
             self._release(now, "unpublished")
         self._report_change(now)
 
-    def allow_rest(self, may_rest: bool, now: float) -> None:
+    def allow_idle(self, may_rest: bool, now: float) -> None:
         """Sets whether a stand-in holder may stop renewing, which is safe while no other mesh reads its summaries."""
         self._set_time(now)
         self._may_rest = may_rest

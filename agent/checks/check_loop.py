@@ -338,13 +338,13 @@ class CheckLoop:
     async def check_liveness(self, members: Sequence[Member]) -> bool:
         """Sends an empty request to each member, and records which are alive. Returns True if any has responded."""
         sent_s = time.monotonic()
-        responses = await self._fanout.ask(
+        responses = await self._fanout.call_all(
             members, CHECK_UPDATE, CheckUpdateRequest(), LIVENESS_TIMEOUT_S, needs=None
         )
         # "Too old" and "busy" come from the member itself. Other refusals may come from a relay.
         refusing = set(responses.missing.old)
         refusing.update(name for name, error in responses.missing.refused.items() if error.code == "busy")
-        alive = [member for member, _ in responses.given]
+        alive = [member for member, _ in responses.received]
         alive += [member for member in members if member.record.name in refusing]
         for member in alive:
             self.node.record_response(id_text(member.id), sent_s)
@@ -373,10 +373,10 @@ class CheckLoop:
     async def _send(self, key: str, outbox: Outbox, update: bytes) -> None:
         has_arrived = False
         try:
-            responses = await self._fanout.ask(
+            responses = await self._fanout.call_all(
                 self.members([key]), CHECK_UPDATE, CheckUpdateRequest(news=update), SEND_TIMEOUT_S, needs=None
             )
-            has_arrived = bool(responses.given)
+            has_arrived = bool(responses.received)
             if not has_arrived:
                 logger.debug("update to %s was not delivered; will retry", key)
         finally:

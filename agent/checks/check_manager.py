@@ -288,6 +288,8 @@ class CheckManager:
         return {"open": is_open and self._swim.local.record.is_host and me.place.secrets.holder}
 
     async def _ping_port(self, link: Link, request: Empty) -> PingPortResponse:
-        responses = await self._fanout.ask(self._fanout.live_members(), OWN_PING_PORT, Empty(), needs=None)
-        given = [await self._own_ping_port(link, request), *(response for _, response in responses.given)]
+        responses = await self._fanout.call_all(
+            self._fanout.live_members(), OWN_PING_PORT, Empty(), needs=None
+        )
+        given = [await self._own_ping_port(link, request), *(response for _, response in responses.received)]
         return {"open": any(response.get("open") is True for response in given)}

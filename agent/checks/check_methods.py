@@ -150,12 +150,12 @@ class CheckMethods:
         slowest_s = max((timeout_ms(target.check) / 1000 for target in targets), default=0.0)
         own, responses = await asyncio.gather(
             self.probe_now(request),
-            self._fanout.ask(
+            self._fanout.call_all(
                 self.loop.members(probers), PROBE_CHECKS, request, RESPONSE_TIMEOUT_S + slowest_s
             ),
         )
         results = [(self.loop.name, row) for row in own["rows"]]
-        for member, response in responses.given:
+        for member, response in responses.received:
             results += [(member.record.name, row) for row in checked_rows(response["rows"])]
         probed = {str(row.get("name")) for _, row in results}
         errors = dict.fromkeys(sorted(wanted - probed), "no host could probe it")

@@ -28,10 +28,10 @@ async def fetch_pages(
     count = 0
     while True:
         request = msgspec.structs.replace(query, skip=count)
-        responses = await fanout.ask([member], method, request, timeout_s)
-        if not responses.given:
+        responses = await fanout.call_all([member], method, request, timeout_s)
+        if not responses.received:
             return Listing(missing=responses.missing)
-        _, page = responses.given[0]
+        _, page = responses.received[0]
         pages.append(page)
         count += len(page["rows"])
         total = page.pop("total", 0)

@@ -20,7 +20,7 @@ from typing import IO, Any
 import msgspec
 
 from agent.core.ops.exec_args import AccessAddress, Witness
-from agent.process.host_text import restored_path, stored_path
+from agent.process.host_text import decode_path, encode_path
 from agent.process.system.deadline import Deadline
 from agent.process.system.file_access import FileAccess, access_of
 from agent.process.system.small_files import sync_folder, write_file
@@ -38,7 +38,7 @@ class ReplacedFile(msgspec.Struct, frozen=True):
     """Describes a file that `qd copy` has replaced or created."""
 
     path: str
-    """The file's path with symlinks resolved. `path` and `link_to` are encoded with `stored_path`."""
+    """The file's path with symlinks resolved. `path` and `link_to` are encoded with `encode_path`."""
     new_sha256: str
     link_to: str | None = None
     """Target of the symlink that the copy replaced, if any."""
@@ -115,7 +115,7 @@ class ChangeStore:
         Returns the change with `file` set. Raises OSError if the write fails.
         """
         access = access_of(path)
-        link_to = stored_path(str(path.readlink())) if path.is_symlink() else None
+        link_to = encode_path(str(path.readlink())) if path.is_symlink() else None
         if access is not None:
             folder = self.folder_of(change)
             folder.mkdir(parents=True, mode=0o700, exist_ok=True)
@@ -125,7 +125,7 @@ class ChangeStore:
                 os.fsync(backup.fileno())
 
         stored_access = None if access is None else _encode_access(access)
-        file = ReplacedFile(stored_path(str(path)), new_sha256, link_to, stored_access)
+        file = ReplacedFile(encode_path(str(path)), new_sha256, link_to, stored_access)
         change = msgspec.structs.replace(change, file=file)
         self.save(change)
         return change
@@ -138,7 +138,7 @@ class ChangeStore:
         assert change.file is not None
         file = change.file
         backup = self.folder_of(change) / BACKUP
-        target = Path(restored_path(file.path))
+        target = Path(decode_path(file.path))
         with _open_folder(target.parent) as folder:
             if folder is None:
                 return False
@@ -180,7 +180,7 @@ def _restore(path: Path, file: ReplacedFile, backup: Path) -> None:
     new = path.with_name(f".{path.name[:200]}.{secrets.token_hex(4)}.part")
     try:
         if file.access is None:
-            new.symlink_to(restored_path(str(file.link_to)))
+            new.symlink_to(decode_path(str(file.link_to)))
         else:
             _write_with_access(backup, new, _decode_access(file.access))
         new.replace(path)
@@ -191,7 +191,7 @@ def _restore(path: Path, file: ReplacedFile, backup: Path) -> None:
 def _is_original(path: Path, current_sha256: str | None, file: ReplacedFile, backup: Path) -> bool:
     """Returns True if the path is in its original state, as when the agent exited just before replacing the file."""
     if file.link_to is not None:
-        return path.is_symlink() and stored_path(str(path.readlink())) == file.link_to
+        return path.is_symlink() and encode_path(str(path.readlink())) == file.link_to
     if file.access is None:
         return not path.exists() and not path.is_symlink()
     return current_sha256 is not None and current_sha256 == _sha256(backup)
@@ -222,14 +222,12 @@ def _sha256(path: Path) -> str:
 def _encode_access(access: FileAccess) -> dict[str, Any]:
     acl = None if access.acl is None else base64.b64encode(access.acl).decode()
     attributes = {
-        stored_path(name): base64.b64encode(value).decode() for name, value in access.attributes.items()
+        encode_path(name): base64.b64encode(value).decode() for name, value in access.attributes.items()
     }
     return {**access._asdict(), "acl": acl, "attributes": attributes}
 
 
 def _decode_access(stored: dict[str, Any]) -> FileAccess:
     acl = None if stored["acl"] is None else base64.b64decode(stored["acl"])
-    attributes = {
-        restored_path(name): base64.b64decode(value) for name, value in stored["attributes"].items()
-    }
+    attributes = {decode_path(name): base64.b64decode(value) for name, value in stored["attributes"].items()}
     return FileAccess(**{**stored, "acl": acl, "attributes": attributes})

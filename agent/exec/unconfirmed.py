@@ -26,7 +26,7 @@ from agent.exec.undo_command import UNDO_WAIT_S, is_first_of_command, needs_relo
 from agent.mesh.access.authorization import AuthorizedOp
 from agent.mesh.network.banner_check import endpoints_text
 from agent.process.event_log import wall_ms
-from agent.process.host_text import host_text, stored_path
+from agent.process.host_text import encode_path, host_text
 from agent.process.system.deadline import Clocks, Deadline
 from agent.process.system.disk_threads import write_in_order, write_later, writes_done
 from agent.process.system.path_calls import call_on_path
@@ -99,7 +99,7 @@ class UnconfirmedChanges:
 
         Symlinks in the directories of `path` must already be resolved.
         """
-        encoded_path = stored_path(str(path))
+        encoded_path = encode_path(str(path))
         for change in self._pending.values():
             if change.file is not None and change.file.path == encoded_path:
                 raise Refused(

@@ -97,11 +97,11 @@ class Witnesses:
 
     async def _request_tests(self, members: Iterable[Member], ssh_port: int, *, again: bool) -> list[Witness]:
         timeout_s = (RECHECK_TIMEOUT_S if again else BASELINE_TIMEOUT_S) + CALL_MARGIN_S
-        responses = await self._fanout.ask(
+        responses = await self._fanout.call_all(
             members, CONNECT_BACK, ConnectBackRequest(ssh_port=ssh_port, again=again), timeout_s, needs="open"
         )
         witnesses = []
-        for member, response in responses.given:
+        for member, response in responses.received:
             try:
                 addresses = msgspec.convert(response["open"], tuple[AccessAddress, ...])
             except msgspec.ValidationError:

@@ -12,7 +12,7 @@ import msgspec
 from agent.core.api.logs import LogFilter, LogMessage, Position, SentLine
 from agent.mesh.network.call_params import LIMIT_MAX, checked_count
 from agent.process.host_text import host_text
-from agent.process.system.log_levels import LEVELS, is_as_loud
+from agent.process.system.log_levels import LEVELS, has_min_level
 from discovery.errors import RemoteError
 
 LINES_DEFAULT = 2048
@@ -158,7 +158,7 @@ class LogQuery(msgspec.Struct, frozen=True):
         is_case_sensitive = self.text != self.text.lower()
         if self.text not in (line if is_case_sensitive else line.lower()):
             return False
-        return not self.level or is_as_loud(line, self.level)
+        return not self.level or has_min_level(line, self.level)
 
 
 async def select_lines(lines: AsyncIterator[SentLine], query: LogQuery) -> AsyncGenerator[SentLine, None]:

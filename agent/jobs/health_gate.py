@@ -170,12 +170,12 @@ class HealthGate:
         """Requests the regressions of `hosts`, which have already finished the job. A host that doesn't respond
         counts as a regression. A 0.3.0 host doesn't support the request, so it only has to be online."""
         members = [member for member in self._fanout.live_members() if id_text(member.id) in hosts]
-        responses = await self._fanout.ask(
+        responses = await self._fanout.call_all(
             members, JOB_LACKS, JobRequest(job=job_id), REMOTE_GATE_TIMEOUT_S, needs="lacks"
         )
         found = []
         responded = set(responses.missing.old)
-        for member, response in responses.given:
+        for member, response in responses.received:
             try:
                 unmet = msgspec.convert(response["lacks"], list[UnmetCondition])
             except msgspec.ValidationError:
@@ -205,7 +205,7 @@ class HealthGate:
 
     async def _request_daemons(self, without: Collection[str]) -> Responses[OwnListResponse]:
         others = [member for member in self._fanout.live_members() if id_text(member.id) not in without]
-        return await self._fanout.ask(others, DAEMONS.own_method, Query(), LIST_DAEMONS_TIMEOUT_S)
+        return await self._fanout.call_all(others, DAEMONS.own_method, Query(), LIST_DAEMONS_TIMEOUT_S)
 
 
 def _failing_checks(errors: Mapping[str, str]) -> list[UnmetCondition]:

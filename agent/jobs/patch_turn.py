@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
 from agent.context.node_context import NodeContext
-from agent.core.lists.patches import kept_texts
+from agent.core.lists.patches import kept_back_texts
 from agent.core.ops.job_args import PatchArgs
 from agent.exec.remote_command import CommandRecord, RemoteCommand
 from agent.jobs.gate_conditions import UnmetCondition
@@ -77,7 +77,7 @@ class PatchTurn:
             state.status = 0
         # The upgrade command reuses this folder.
         await write_in_order(shutil.rmtree, self._folder / COMMAND_FOLDER, ignore_errors=True)
-        kept = kept_texts(plan.kept_back, plan.kept_fixes)
+        kept = kept_back_texts(plan.kept_back, plan.kept_fixes)
         state.output = None
         state.unread = plan.unread
         state.remark = join_messages(plan.error, plan.note, *kept)

@@ -252,6 +252,6 @@ class Exporter:
         if len(hosts) > NODES_QUERIED_MAX:
             logger.debug("not querying the daemons of %s nodes: too many", len(hosts))
             return [], {member.record.name for member in hosts}
-        responses = await self._fanout.ask(hosts, DAEMONS.own_method, Query())
+        responses = await self._fanout.call_all(hosts, DAEMONS.own_method, Query())
         rows = [{**row, "node_id": id_text(member.id)} for member, row in responses.rows()]
         return rows, set(responses.missing.names)

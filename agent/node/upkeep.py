@@ -167,9 +167,9 @@ def status_line(components: Components) -> str:
     context = components.resources.context
     others = sum(member.present for member in components.gossip.swim.members.values())
     state = components.workload.engine.loop.life.state.word
-    awaited = components.network.advertised.awaited
-    if awaited is not None:
-        return f"{context.name} of mesh {context.mesh}: waiting for its bind address, {awaited}"
+    pending_bind = components.network.advertised.pending_bind
+    if pending_bind is not None:
+        return f"{context.name} of mesh {context.mesh}: waiting for its bind address, {pending_bind}"
     return f"{context.name} of mesh {context.mesh}: {state}; sees {counted(others, 'other')}"
 
 

@@ -71,7 +71,7 @@ def _parse_finite_float(text: str) -> float | None:
     return number if math.isfinite(number) else None
 
 
-def stored_path(path: str) -> str:
+def encode_path(path: str) -> str:
     """Encodes a normalised path as valid Unicode, in a form that can be decoded exactly.
 
     A byte that is not UTF-8 becomes `///e9`, which can't occur in a normalised path. The escapes of `host_text` would
@@ -80,8 +80,8 @@ def stored_path(path: str) -> str:
     return path if path.isascii() else _BYTE.sub(lambda match: f"///{ord(match[0]) - _BYTE_BASE:02x}", path)
 
 
-def restored_path(stored: str) -> str:
-    """Decodes a path that `stored_path` has encoded."""
+def decode_path(stored: str) -> str:
+    """Decodes a path that `encode_path` has encoded."""
     if "///" not in stored:
         return stored
     return _STORED_BYTE.sub(lambda match: chr(_BYTE_BASE + int(match[1], 16)), stored)

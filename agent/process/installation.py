@@ -12,7 +12,7 @@ import msgspec
 
 from agent.process.build_id import own_version
 from agent.process.system.os_info import user_home
-from agent.process.system.path_calls import ANSWER_LIMIT_S, announce_path, call_on_path, which
+from agent.process.system.path_calls import PATH_TIMEOUT_S, announce_path, call_on_path, which
 from agent.process.systemd_unit import CODE
 
 logger = logging.getLogger(__name__)
@@ -30,7 +30,7 @@ class RunningCode(msgspec.Struct, frozen=True):
     """Folders of other copies that are installed on this host."""
 
 
-async def running_code(timeout_s: float = ANSWER_LIMIT_S) -> RunningCode:
+async def running_code(timeout_s: float = PATH_TIMEOUT_S) -> RunningCode:
     """Describes this installation, and others found in the `qd deploy` folders, PATH and `sys.path`.
 
     The other installations are omitted if the search takes longer than `timeout_s`.

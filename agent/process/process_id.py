@@ -185,7 +185,7 @@ def signal_group(leader_fd: int | None, leader: int, run: str, number: int) -> N
             _signal_if_in_run(pid, run, number)
 
 
-def any_of_groups(groups: Collection[int]) -> bool:
+def is_any_group_running(groups: Collection[int]) -> bool:
     """Returns True if any of the process groups has a member that is not a zombie."""
     stats = map(stat_of, pids())
     return any(stat is not None and stat.group in groups and stat.state != "Z" for stat in stats)

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Mapping
 
 from agent.process.event_log import without_controls
-from agent.process.ticker import due, longer_when_idle
+from agent.process.ticker import longer_when_idle, next_tick_at
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +70,7 @@ class ServiceManager:
                 lines.append(f"STATUS={status_text}")
             self.send(*lines)
             now_s = time.monotonic()
-            await asyncio.sleep(due(now_s, every_s, soonest=0.1) - now_s)
+            await asyncio.sleep(next_tick_at(now_s, every_s, soonest=0.1) - now_s)
 
 
 def abstract_address(name: str) -> str:

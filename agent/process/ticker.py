@@ -32,7 +32,7 @@ def longer_when_idle(every_s: float) -> float:
     return every_s * IDLE_MULTIPLIER if _is_idle else every_s
 
 
-def due(now: float, every_s: float, soonest: float = _SOONEST) -> float:
+def next_tick_at(now: float, every_s: float, soonest: float = _SOONEST) -> float:
     """Returns the monotonic time of the first tick that is at least `soonest` intervals after `now`."""
     return _BEGAN + ceil((now - _BEGAN) / every_s + soonest) * every_s
 
@@ -40,7 +40,7 @@ def due(now: float, every_s: float, soonest: float = _SOONEST) -> float:
 async def tick(every_s: float) -> None:
     """Sleeps until the next tick of the interval `every_s`."""
     now = asyncio.get_running_loop().time()
-    await asyncio.sleep(due(now, every_s) - now)
+    await asyncio.sleep(next_tick_at(now, every_s) - now)
 
 
 async def tick_or_event(every_s: float, event: asyncio.Event) -> bool:
@@ -49,7 +49,7 @@ async def tick_or_event(every_s: float, event: asyncio.Event) -> bool:
     The tick also sets the event, which is cheaper than a timeout, so the event is always set on return.
     """
     loop = asyncio.get_running_loop()
-    tick_at = due(loop.time(), every_s)
+    tick_at = next_tick_at(loop.time(), every_s)
     timer = loop.call_at(tick_at, event.set)
     try:
         await event.wait()

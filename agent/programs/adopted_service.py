@@ -42,7 +42,7 @@ from agent.process.system.small_files import write_file
 from agent.process.tasks import run_with_restarts
 from agent.programs.reconciler.actions import DispatchError
 from agent.programs.reconciler.inputs import DaemonLifecycle
-from agent.programs.supervisor.adopted import taken_over_text
+from agent.programs.supervisor.adopted import adoption_reason
 from agent.programs.supervisor.health_checks import run_checks
 from agent.programs.supervisor.launch import environment
 from agent.programs.supervisor.reported_health import HealthState
@@ -167,8 +167,8 @@ class AdoptedService:
         """Reason why the service must not be started; empty if there is none."""
         if self.masked:
             return MASKED.format(self._name)
-        if self.timer_trouble:
-            return self.timer_trouble
+        if self.timer_problem:
+            return self.timer_problem
         if self.stopped_on_host and self._idle_reason:
             return f"{self._idle_reason}; `qd start` tries again"
         return STOPPED_ON_HOST if self.stopped_on_host else ""
@@ -188,7 +188,7 @@ class AdoptedService:
         return self.stopped_on_host and self._idle_reason == FINISHED
 
     @property
-    def timer_trouble(self) -> str:
+    def timer_problem(self) -> str:
         """An error message if the service's systemd timer was stopped or disabled on the host; otherwise empty."""
         job = self.observed.job if self.observed is not None else None
         if job is None or job.is_scheduled:
@@ -515,7 +515,7 @@ class AdoptedService:
         logger.debug("service %s: %s", self._id, signal)
         since_ms = self.observed.since_ms if signal == "started" and self.observed is not None else None
         running_ms = max(0, since_ms or 0)
-        reason = reason or taken_over_text(running_ms)
+        reason = reason or adoption_reason(running_ms)
         self._context.send_event(
             DaemonLifecycle(self.spec.name, signal, reason=reason, running_ms=running_ms)
         )

@@ -86,11 +86,11 @@ class BuildSupport:
         """Returns the names of the live nodes that can't parse this valid spec."""
         if compat.unsupported_keys(content.decode(errors="replace")) is None:
             return []  # every version reads it
-        responses = await self._fanout.ask(
+        responses = await self._fanout.call_all(
             self._fanout.live_members(), READS_SPEC, SpecContent(content=content), needs=None
         )
         unread = [
-            member.record.name for member, response in responses.given if response.get("why") is not None
+            member.record.name for member, response in responses.received if response.get("why") is not None
         ]
         return [*responses.missing.old, *unread]
 
@@ -119,11 +119,11 @@ class BuildSupport:
         """Raises Refused `old_build` if any live host is too old to roll back a spec automatically."""
         _require_feature(self._live_hosts(), UNDOING, "roll back a spec automatically")
 
-    def refuse_without_secrets(self) -> None:
+    def require_secrets_support(self) -> None:
         """Raises Refused `old_build` if any live host is too old to store secrets and contacts."""
         _require_feature(self._live_hosts(), SECRETS, "store contacts and secrets")
 
-    def refuse_without_reports(self) -> None:
+    def require_reports_support(self) -> None:
         """Raises Refused `old_build` if any live host is too old to support contacts that receive reports."""
         _require_feature(self._live_hosts(), REPORTS, "send reports")
 
@@ -137,8 +137,8 @@ class BuildSupport:
         Raises Refused `no_answer` if a host doesn't respond, or `too_late` if one has already rolled back.
         """
         members = [member for member in self._fanout.live_members() if id_text(member.id) in hosts]
-        responses = await self._fanout.ask(members, UNCONFIRMED.own_method, Query(), CONFIRM_TIMEOUT_S)
-        answered = {id_text(member.id) for member, _ in responses.given}
+        responses = await self._fanout.call_all(members, UNCONFIRMED.own_method, Query(), CONFIRM_TIMEOUT_S)
+        answered = {id_text(member.id) for member, _ in responses.received}
         silent = {hosts[node] for node in hosts.keys() - answered} - responses.missing.old
         if silent:
             logger.debug("confirmation refused: %d hosts didn't respond", len(silent))
@@ -148,7 +148,7 @@ class BuildSupport:
                 "to the previous spec at the deadline",
             )
         awaiting = set()
-        for member, response in responses.given:
+        for member, response in responses.received:
             for change in UNCONFIRMED.typed_rows(rows_of(response)):
                 if change.id == confirm_id:
                     awaiting.add(id_text(member.id))

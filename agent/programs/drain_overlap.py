@@ -102,9 +102,9 @@ class DrainOverlap:
         nodes = set().union(*self._successors.values())
         machine = self._swim.local.record.host
         members = [member for member in self._fanout.live_members() if member.id in nodes]
-        responses = await self._fanout.ask(members, DAEMONS.own_method, Query(), POLL_TIMEOUT_S)
+        responses = await self._fanout.call_all(members, DAEMONS.own_method, Query(), POLL_TIMEOUT_S)
         ready = set()
-        for member, response in responses.given:
+        for member, response in responses.received:
             for row in DAEMONS.parse(rows_of(response)):
                 spec = self._waiting.get(row.name)
                 if spec is not None and may_stop_old_instance(

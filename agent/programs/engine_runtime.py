@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 from agent.daemons.daemon_controls import DaemonControl
-from agent.process.ticker import due
+from agent.process.ticker import next_tick_at
 from agent.programs.executor import ActionDispatcher, Executor, OutcomeWriter
 from agent.programs.loop import HealthProbe, LoopClock, LoopClosed, MeshLoop, ProbeCounts, RttProbe, Scorer
 from agent.programs.reconciler.actions import Action
@@ -84,7 +84,7 @@ class EngineRuntime:
             on_snapshot=on_snapshot,
             on_control=broadcast,
             recorder=recorder,
-            clock=LoopClock(clock, due),
+            clock=LoopClock(clock, next_tick_at),
         )
         daemons = DaemonRegistry(loop, dispatcher)
         executor = Executor(

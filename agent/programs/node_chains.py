@@ -28,7 +28,7 @@ from agent.chain.replication.feed_server import ADMIN, ALERTS, JOBS
 from agent.chain.replication.feed_store import FeedStore
 from agent.chain.replication.journal_feed import JournalFeed
 from agent.chain.replication.rendezvous import node_chain
-from agent.chain.replication.replicator import Committed, Replicator
+from agent.chain.replication.replicator import CommitResult, Replicator
 from agent.context.node_context import NodeContext
 from agent.core.api.audit import AuditRecord
 from agent.core.api.specs import SpecReach
@@ -386,7 +386,7 @@ class NodeChains:
 
     async def commit(
         self, op: Op, message: bytes, signature: str, by: str, content: bytes | None = None
-    ) -> Committed:
+    ) -> CommitResult:
         """Commits an accepted op to the admin chain, or an `append` op to its user-defined chain.
 
         Raises Refused, without writing anything, if the roster or the chain's rules forbid the record.
@@ -399,7 +399,7 @@ class NodeChains:
         async with self._apply_lock if op.verb == "apply" else contextlib.nullcontext():
             await self._checks.check(op, signer, content, self.spec_record)
             spec = content if op.verb == "apply" else None  # the value of a secret is stored apart
-            committed: Committed = await self.admin.commit_op(
+            committed: CommitResult = await self.admin.commit_op(
                 message, signature, by, spec, timeout_s=COMMIT_WAIT_S
             )
             state = await self.admin.catch_up()

@@ -89,10 +89,10 @@ class SecretSync:
             if not lacking:
                 return
             request = SecretValuesRequest(digests=random.sample(lacking, min(len(lacking), VALUES_PER_CALL)))
-            responses = await self._fanout.ask(
+            responses = await self._fanout.call_all(
                 [member], SECRET_VALUES, request, CALL_TIMEOUT_S, needs="envelopes"
             )
-            for _, response in responses.given:
+            for _, response in responses.received:
                 for envelope in response["envelopes"][:VALUES_PER_CALL]:
                     with log_and_ignore(logger, "storing a fetched secret", RemoteError, Refused):
                         self._store.put(envelope if isinstance(envelope, bytes) else b"")
@@ -109,8 +109,8 @@ class SecretSync:
         others = self._holders(PUSH_FANOUT)
         if not others:
             return True
-        responses = await self._fanout.ask(others, KEEP_SECRET, request, CALL_TIMEOUT_S, needs=None)
-        return bool(responses.given)
+        responses = await self._fanout.call_all(others, KEEP_SECRET, request, CALL_TIMEOUT_S, needs=None)
+        return bool(responses.received)
 
     def _holders(self, limit: int) -> list[Member]:
         """Returns a random sample of up to `limit` live peers that may store secrets."""

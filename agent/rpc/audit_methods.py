@@ -197,11 +197,11 @@ class AuditMethods:
         Returns them and the nodes that didn't respond.
         """
         known_ops = {(self._name_of(entry.node), entry.at_ms, entry.op_id) for entry in known}
-        responses = await self._fanout.ask(
+        responses = await self._fanout.call_all(
             self._fanout.live_members(), OWN_REFUSALS, OwnRefusalsRequest(bytes=with_bytes)
         )
         rows: list[AuditRecord] = []
-        for member, response in responses.given:
+        for member, response in responses.received:
             name = member.record.name
             for row in checked_rows(response["rows"]):
                 if _is_audit_row(row) and (name, row["at_ms"], str(row["op_id"] or "")) not in known_ops:
@@ -219,9 +219,9 @@ class AuditMethods:
         """Returns every artifact and chain of this mesh with its holders, as each live node reports them."""
         mesh = self._context.mesh
         members = self._fanout.live_members()
-        responses = await self._fanout.ask(members, OWN_CHAINS, Empty())
+        responses = await self._fanout.call_all(members, OWN_CHAINS, Empty())
         stored_by_node = {self._context.id: stored_chains(self._chains.replicas.rows())}
-        for member, response in responses.given:
+        for member, response in responses.received:
             try:
                 stored_by_node[member.id] = msgspec.convert(response["rows"], list[StoredChainRow])
             except msgspec.ValidationError:

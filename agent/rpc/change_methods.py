@@ -127,7 +127,7 @@ class ChangeMethods:
         self, members: Iterable[Member], query: Query, timeout_s: float = CHANGES.timeout_s
     ) -> Responses[OwnListResponse]:
         """Calls `own_changes` on each of the members, and returns their responses."""
-        return await self._fanout.ask(members, CHANGES.own_method, query, timeout_s)
+        return await self._fanout.call_all(members, CHANGES.own_method, query, timeout_s)
 
     async def stored_rows(self, query: Query, is_wanted: ChangeFilter = lambda change: True) -> list[Row]:
         """Returns the changes of this node, and of offline nodes whose journals it stores.

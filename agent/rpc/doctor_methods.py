@@ -87,7 +87,7 @@ class DoctorMethods:
             self._lists.gather(SERVICES, Query(mesh=mesh)),
             self._lists.gather(OPERATORS, Query(all=True)),
             self._alert_checks(),
-            self._fanout.ask(
+            self._fanout.call_all(
                 others,
                 NODE,
                 lambda member: NodeRequest(id=id_text(member.id)),
@@ -97,7 +97,7 @@ class DoctorMethods:
         )
 
         hosts = {self._swim.local.record.name: self._self_checks.host()}
-        for member, page in pages.given:
+        for member, page in pages.received:
             node = page.get("node")
             hosts[member.record.name] = {
                 "python": cast(PythonInfo | None, node.get("python")) if isinstance(node, dict) else None,

@@ -92,14 +92,14 @@ class EventCollector:
         self._cursors = {
             member.id: self._cursors[member.id] for member in members if member.id in self._cursors
         }
-        responses = await self._fanout.ask(
+        responses = await self._fanout.call_all(
             members,
             OWN_EVENTS,
             lambda member: OwnEventsRequest(place=self._cursors.get(member.id)),
             needs="events",
         )
         new_events = [
-            event for member, response in responses.given for event in self._new_events(member, response)
+            event for member, response in responses.received for event in self._new_events(member, response)
         ]
         new_events.sort(key=lambda event: event["at_ms"])
         self._events.add(new_events)

@@ -205,8 +205,8 @@ class FleetMethods:
         legacy_ids = {node["node_id"] for node, response in reports.responses if "dead" not in response}
         live = await self._fanout.live_nodes(mesh) if legacy_ids else []
         members = [member for member in live if id_text(member.id) in legacy_ids]
-        responses = await self._fanout.ask(members, DEAD_FAILURES, Empty())
-        return [(node_fields(member), {"dead": response["rows"]}) for member, response in responses.given]
+        responses = await self._fanout.call_all(members, DEAD_FAILURES, Empty())
+        return [(node_fields(member), {"dead": response["rows"]}) for member, response in responses.received]
 
     async def _selects_live_nodes(self, query: Query) -> bool:
         if query.nodes is None:
@@ -222,8 +222,8 @@ class FleetMethods:
         span = PastSpan(from_ms=request["from_ms"], to_ms=request["to_ms"], now_ms=request["now_ms"])
         mesh = request.get("mesh")
         rows = await self._past_loads.own(span) if mesh in (None, self._context.mesh) else []
-        responses = await self._fanout.ask(await self._fanout.live_nodes(mesh), OWN_PAST, span)
-        for member, response in responses.given:
+        responses = await self._fanout.call_all(await self._fanout.live_nodes(mesh), OWN_PAST, span)
+        for member, response in responses.received:
             record = member.record
             for row in checked_rows(response["rows"]):
                 if row.get("node_id") == id_text(member.id):

@@ -27,7 +27,7 @@ class GreetMethods:
     async def greet(self, link: Link, request: GreetRequest) -> Empty:
         """Makes this node and all live members contact the addresses in the request."""
         await self.own_greet(link, request)
-        await self._fanout.ask(self._fanout.live_members(), OWN_GREET, request, needs=None)
+        await self._fanout.call_all(self._fanout.live_members(), OWN_GREET, request, needs=None)
         return {}
 
     async def own_greet(self, link: Link, request: GreetRequest) -> Empty:

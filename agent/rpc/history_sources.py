@@ -60,8 +60,8 @@ class HistorySources:
         refusals: list[Refused] = []
 
         async def ask_members(members: list[Member]) -> None:
-            result = await self._fanout.ask(members, method, request, CALL_TIMEOUT_S, needs=None)
-            responses.extend(response for _, response in result.given)
+            result = await self._fanout.call_all(members, method, request, CALL_TIMEOUT_S, needs=None)
+            responses.extend(response for _, response in result.received)
             refusals.extend(result.missing.refused.values())
 
         target = self.member(node)

@@ -157,7 +157,10 @@ class Lists:
         if query.nodes is None and spec.asks != "nodes":
             # Outdated workstations aren't reported, because `qd deploy` doesn't upgrade them.
             reports.missing.old -= {member.record.name for member in members if not member.record.is_host}
-        reports.responses = [*own, *((node_fields(member), response) for member, response in responses.given)]
+        reports.responses = [
+            *own,
+            *((node_fields(member), response) for member, response in responses.received),
+        ]
         self._merge_responses(spec, query, reports, allows_copies=allows_copies)
         return reports
 
@@ -206,7 +209,7 @@ class Lists:
     async def _ask_each(
         self, spec: ListSpec, members: list[Member], request: Query, timeout_s: float
     ) -> Responses[OwnListResponse]:
-        return await self._fanout.ask(members, spec.own_method, request, timeout_s)
+        return await self._fanout.call_all(members, spec.own_method, request, timeout_s)
 
     async def _ask_changed(
         self, spec: ListSpec, members: list[Member], request: Query, timeout_s: float
@@ -216,8 +219,8 @@ class Lists:
         now_s = time.monotonic()
         due, cached = cache.lookup(members, now_s)
         responses = await self._ask_each(spec, due, request, timeout_s)
-        cache.store(responses.given, now_s)
-        responses.given += cached
+        cache.store(responses.received, now_s)
+        responses.received += cached
         return responses
 
     async def own_rows(self, spec: ListSpec, query: Query) -> list[Row]:

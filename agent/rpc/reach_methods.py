@@ -101,10 +101,10 @@ class ReachMethods:
 
     async def _remote_row(self, member: Member, request: OwnReachRequest) -> ReachRow:
         """Runs the check on another node, and returns a row with the result or with the reason why there is none."""
-        responses = await self._fanout.ask([member], OWN_REACH, request, NODE_TIMEOUT_S, needs=None)
+        responses = await self._fanout.call_all([member], OWN_REACH, request, NODE_TIMEOUT_S, needs=None)
         refusal = responses.missing.refused.get(member.record.name)
-        if responses.given:
-            _, response = responses.given[0]
+        if responses.received:
+            _, response = responses.received[0]
         elif responses.missing.old:
             response = _not_probed("old_build", too_old("this node"))
         elif refusal is not None:

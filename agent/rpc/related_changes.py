@@ -176,7 +176,7 @@ class RelatedChanges:
         healthy: dict[ChangeIdentity, set[str]] = {}
         unhealthy: dict[ChangeIdentity, set[str]] = {}
         responses = await self._changes.call(others if identities else (), request, COMPARE_TIMEOUT_S)
-        for member, response in responses.given:
+        for member, response in responses.received:
             hosts = healthy if response.get("well") is True else unhealthy
             for change in CHANGES.parse(rows_of(response)):
                 if change.node_id == id_text(member.id):

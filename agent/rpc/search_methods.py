@@ -241,10 +241,12 @@ class SearchMethods:
 
     async def _search_remote(self, member: Member, request: OwnSearchRequest) -> _Result:
         """Runs one part of the search on another node."""
-        responses = await self._fanout.ask([member], OWN_SEARCH, request, PART_TIMEOUTS_S[request["part"]])
-        if not responses.given:
+        responses = await self._fanout.call_all(
+            [member], OWN_SEARCH, request, PART_TIMEOUTS_S[request["part"]]
+        )
+        if not responses.received:
             return _Result(missing=responses.missing)
-        _, response = responses.given[0]
+        _, response = responses.received[0]
         result = _parse_response(response, member.record.name, member.record.mesh)
         if not request["service_logs"] and not supports(member.record, REDACTION):
             logger.debug(

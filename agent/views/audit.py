@@ -218,7 +218,7 @@ class Audit(PolledRows[AuditRow]):
         """Drops all rows, as before the first poll."""
         self._records = []
         self.rows = {}
-        self.answered_at = None
+        self.last_response_at = None
         self.error = ""
         self.version += 1
 
@@ -233,10 +233,10 @@ class Audit(PolledRows[AuditRow]):
         names = fields.get("names")
         names = dict(names) if isinstance(names, Mapping) else {}
 
-        is_unchanged = self.answered_at is not None and records == self._records and names == self._names
+        is_unchanged = self.last_response_at is not None and records == self._records and names == self._names
         if is_unchanged and not (fields.get("silent") or fields.get("notes") or self.missing_text()):
             # The same complete response as last time needs no new rows.
-            self.answered_at = now
+            self.last_response_at = now
             self.error = ""
             return
 
@@ -246,7 +246,7 @@ class Audit(PolledRows[AuditRow]):
 
     def is_stale(self, row: AuditRow, now: float) -> bool:
         """Returns True if the latest successful poll is too old. The age of the record doesn't matter."""
-        return self.answered_at is not None and now - self.answered_at > 2 * STALE_S
+        return self.last_response_at is not None and now - self.last_response_at > 2 * STALE_S
 
     def summary(self) -> Line:
         """Returns the number of failed, refused, void and superseded ops, and of wrong signatures."""

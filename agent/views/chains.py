@@ -162,7 +162,7 @@ class ChainRow(ReportedRow):
     def size(self) -> float | None:
         return self.fields.size
 
-    def opens(self) -> Locator | None:
+    def link_target(self) -> Locator | None:
         """Returns a locator for the fleet view that shows the holders; None if there is no holder."""
         if not self.holders:
             return None
@@ -183,7 +183,7 @@ class Chains(PolledRows[ChainRow]):
 
     def recent(self, now: float) -> list[ChainRow]:
         """Returns all rows, or an empty list if the latest poll is older than `FORECAST_FRESH_S`."""
-        if self.answered_at is None or now - self.answered_at > FORECAST_FRESH_S:
+        if self.last_response_at is None or now - self.last_response_at > FORECAST_FRESH_S:
             return []
         return list(self.rows.values())
 

@@ -44,7 +44,7 @@ class PackageRun(ChangeRow):
         self.id = first.id
         self.packages = packages
 
-    def opens(self) -> Locator:
+    def link_target(self) -> Locator:
         """Returns the locator that lists this run's individual package changes."""
         first = round(self.packages[0].at_ms or 0)
         last = round(self.packages[-1].at_ms or 0)

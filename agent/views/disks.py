@@ -43,7 +43,7 @@ class DiskRow(ListRow[ListedDisk]):
     def paragraph(self, now: float) -> str:
         return self.problems[0].text
 
-    def opens(self) -> Locator | None:
+    def link_target(self) -> Locator | None:
         return folder_locator(self.node, self.fields.mount) if self.is_mounted else None
 
 

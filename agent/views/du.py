@@ -42,7 +42,7 @@ class EntryRow(ListRow[ListedEntry]):
     def paragraph(self, now: float) -> str:
         return ", ".join(filter(None, (f"{self.name} on {self.node}: {self.size_text}", self.remark)))
 
-    def opens(self) -> Locator | None:
+    def link_target(self) -> Locator | None:
         return folder_locator(self.node, self.fields.path) if self.is_folder else None
 
 

@@ -58,7 +58,7 @@ class FailureRow(ReportedRow):
         """The host's name, or `@mesh` for a check of an external address."""
         return self.node or f"@{self.mesh}"
 
-    def opens(self) -> Locator | None:
+    def link_target(self) -> Locator | None:
         """Returns the locator of the failed check if it belongs to no host. Otherwise returns None, to open the host's
         page.
         """

@@ -69,7 +69,7 @@ class JobRow(ReportedRow):
         """The reason why the job paused or failed, or else the current steps of its hosts."""
         return self.reason or self.at_work
 
-    def opens(self) -> Locator:
+    def link_target(self) -> Locator:
         """Returns a locator for the fleet view that shows the hosts of the job."""
         names = (clean(host.get("node")) for host in self.hosts)
         return Locator("fleet", (Term("compare", "\0".join(names), "name"),))

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from agent.core import formatting
 from agent.core.lists import LISTS, WATCHED
-from agent.core.lists.alerts import END_WAITS
+from agent.core.lists.alerts import FLAPPING_REASON
 from agent.core.lists.daemons import is_healthy_service
 from agent.core.lists.problem import DAEMON, Problem, Rank, subject_on_node, worst
 from agent.core.lists.unwatched import UNWATCHED
@@ -401,8 +401,8 @@ def _rule_line(alerts: Sequence[AlertRow], now: float, for_scripts: bool) -> Pro
     if len(alerts) > 1:
         status = f"{status} ({len(alerts)} alerts)".lstrip()
         reason = name_list([alert.subject for alert in alerts], NAMES_MAX)
-    elif first.note == END_WAITS:
-        reason = f"{first.subject} is healthy again; {END_WAITS}"
+    elif first.note == FLAPPING_REASON:
+        reason = f"{first.subject} is healthy again; {FLAPPING_REASON}"
     else:
         reason = first.reason
     cases = tuple(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from agent.core.lists.patches import PATCHES, ListedPatches, kept_texts
+from agent.core.lists.patches import PATCHES, ListedPatches, kept_back_texts
 from agent.core.safe_text import shorten
 from agent.views.cells import count_line, reboot_line
 from agent.views.list_view import Fields, ListRow, list_view
@@ -44,7 +44,7 @@ class PatchRow(ListRow[ListedPatches]):
             )
         if host.restart_needed:
             remarks.append(f"to restart: {some_names(host.restart_needed, NAMES_MAX)}")
-        return [*remarks, *kept_texts(host.kept_back, host.kept_fixes or ())]
+        return [*remarks, *kept_back_texts(host.kept_back, host.kept_fixes or ())]
 
     @property
     def note(self) -> str:

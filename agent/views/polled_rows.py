@@ -73,7 +73,7 @@ class ReportedRow:
         value = self.data.get(key)
         return ", ".join(map(clean, value)) if isinstance(value, list | tuple) else clean(value)
 
-    def opens(self) -> Locator | None:
+    def link_target(self) -> Locator | None:
         """Returns the locator that Enter opens on this row, or None to open the node's page."""
         return None
 
@@ -135,7 +135,7 @@ class PolledRows(Generic[T]):
         """The latest response's missing nodes and notes, without its rows."""
         self._max_rows: int | None = ROWS_MAX
         self._omitted_rows = 0
-        self.answered_at: float | None = None
+        self.last_response_at: float | None = None
         """Time of the latest successful poll, or None before the first."""
         self.error = ""
         """Reason why the latest request failed; empty if it didn't."""
@@ -168,7 +168,7 @@ class PolledRows(Generic[T]):
         self.rows = rows
         self._omitted_rows = excess
         self.version += 1
-        self.answered_at = now
+        self.last_response_at = now
         self.error = ""
 
     def _record_gaps(self, listing: Listing, pending_meshes: list[str]) -> None:
@@ -180,7 +180,7 @@ class PolledRows(Generic[T]):
         self.silent = silent
 
         # A mesh that has responded before is only slow, and doesn't count as loading again.
-        is_first_poll = self.answered_at is None
+        is_first_poll = self.last_response_at is None
         self.loading = tuple(mesh for mesh in pending_meshes if is_first_poll or mesh in self.loading)
 
     def _retain_previous_rows(self, new_rows: dict[str, T], pending_meshes: list[str], now: float) -> None:
@@ -217,7 +217,7 @@ class PolledRows(Generic[T]):
         self.rows = {}
         self.silent = ()
         self._gaps = Listing()
-        self.answered_at = None
+        self.last_response_at = None
         self.error = ""
         self.version += 1
 
@@ -236,12 +236,12 @@ class PolledRows(Generic[T]):
     def _status_variants(self, now: float) -> Iterator[Line]:
         """Yields versions of the status line, from the most detailed to the shortest."""
         age = "asking…"
-        if self.answered_at is not None:
-            age = f"{formatting.age((now - self.answered_at) * 1000)} old"
+        if self.last_response_at is not None:
+            age = f"{formatting.age((now - self.last_response_at) * 1000)} old"
         age_suffix = (f", {age}", "soft")
 
         if self.error:
-            if self.answered_at is not None:
+            if self.last_response_at is not None:
                 yield [(f"no response: {self.error}", "hot"), age_suffix]
                 yield [("no response", "hot"), age_suffix]
             yield [("no response", "hot")]

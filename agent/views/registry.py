@@ -80,9 +80,9 @@ LIST_VIEWS: Mapping[str, PolledView[Any]] = _LazyViews(
 )
 """The view of each list that has a CLI command or can report problems. By default, a view shows every field."""
 
-SECOND_NAMES = {"services": "daemons"}
+VIEW_SYNONYMS = {"services": "daemons"}
 """Alternative view names that are valid everywhere, including in stored locators."""
-VIEWS: Mapping[str, AnyView] = _LazyViews(name for name in (*TABS, *LIST_VIEWS) if name not in SECOND_NAMES)
+VIEWS: Mapping[str, AnyView] = _LazyViews(name for name in (*TABS, *LIST_VIEWS) if name not in VIEW_SYNONYMS)
 VIEW_ALIASES = {
     **dict.fromkeys(("nodes", "node", "no", "hosts"), "fleet"),
     **dict.fromkeys(("ns", "namespaces", "ctx", "contexts", "mesh"), "meshes"),
@@ -100,9 +100,9 @@ def parse_locator(text: str, view: str = "fleet") -> Locator:
 
     def resolve(name: str | None) -> AnyView:
         name = name or view
-        return VIEWS[SECOND_NAMES.get(name, name)]
+        return VIEWS[VIEW_SYNONYMS.get(name, name)]
 
-    locator = parse(text, {*VIEWS, *SECOND_NAMES}, lambda name: resolve(name).schema)
+    locator = parse(text, {*VIEWS, *VIEW_SYNONYMS}, lambda name: resolve(name).schema)
     spec = resolve(locator.view)
     check_columns(locator, spec.schema)
     return Locator(spec.name, locator.terms, locator.sort, locator.mesh, locator.sort_pos)
@@ -122,7 +122,7 @@ def check_first_word(text: str, aliases: Container[str] = ()) -> None:
     """
     match = re.match(r"\s*([^\s\":<>=,]+)(?=\s|$)", text)
     word = match[1] if match else ""
-    is_alias = word in VIEW_ALIASES and word.endswith("s") and word not in (*VIEWS, *SECOND_NAMES)
+    is_alias = word in VIEW_ALIASES and word.endswith("s") and word not in (*VIEWS, *VIEW_SYNONYMS)
     if EVENT_KIND.fullmatch(word) or (is_alias and word not in aliases):
         advice = f"use {VIEW_ALIASES[word]}" if is_alias else f"use {', '.join(VIEWS)}"
         raise LocatorError(text.index(word), f'no view "{word}"; {advice}')

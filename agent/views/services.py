@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from agent.core import formatting
 from agent.core.lists.list_spec import Row
-from agent.core.lists.services import KINDS, SERVICES, STATES, ListedService, once_per_host
+from agent.core.lists.services import KINDS, SERVICES, STATES, ListedService, deduplicate_services
 from agent.core.lists.typed_row import typed_row
 from agent.views.glyphs import UNICODE
 from agent.views.list_view import Fields, ListRow, list_view, or_blank
@@ -45,7 +45,7 @@ def distinct_services(rows: Sequence[Row]) -> list[Row]:
     """Removes duplicate services: those reported by several agents on one host, and daemons that only adopt a listed
     unit.
     """
-    rows = once_per_host(rows)
+    rows = deduplicate_services(rows)
     services = SERVICES.typed_rows(rows)
     adopted = {(service.node, service.wanted_as) for service in services if service.wanted_as}
     return [

@@ -20,8 +20,8 @@ from discovery.directory.node_entry import (
     RemoteNode,
     decode_entries,
     encode_entries,
-    entry_of,
-    remote_of,
+    to_node_entry,
+    to_remote_node,
 )
 
 __all__ = [
@@ -44,7 +44,7 @@ __all__ = [
     "RowsChanged",
     "decode_entries",
     "encode_entries",
-    "entry_of",
     "is_material_change",
-    "remote_of",
+    "to_node_entry",
+    "to_remote_node",
 ]

@@ -82,7 +82,7 @@ class RemoteNode(Member):
         return with_later_uptime(self.machine, (now - self.machine_reported_at) * 1000)
 
 
-def entry_of(
+def to_node_entry(
     member: Member,
     now: float,
     name_of: Callable[[int], str],
@@ -181,7 +181,7 @@ def intern_strings(record: Record) -> None:
         force_setattr(record, "tags", {intern(key): intern(value) for key, value in record.tags.items()})
 
 
-def remote_of(entry: NodeEntry, record: Record, now: float) -> RemoteNode:
+def to_remote_node(entry: NodeEntry, record: Record, now: float) -> RemoteNode:
     """Creates a `RemoteNode` from a received entry and its verified record."""
     return RemoteNode(
         record=record,

@@ -17,7 +17,7 @@ from discovery.directory.node_entry import (
     RemoteNode,
     entry_refusal_code,
     intern_strings,
-    remote_of,
+    to_remote_node,
     update_row,
 )
 from discovery.errors import RemoteError
@@ -171,7 +171,7 @@ class RemoteRows:
             if self.rows >= self.config.max_rows or mesh_rows >= self.config.max_rows_of_mesh:
                 self.counters["rows_full"] += 1
                 return
-            mesh_entry.members[node] = remote_of(entry, record, now)
+            mesh_entry.members[node] = to_remote_node(entry, record, now)
             self._owners[node] = (*owners, mesh) if owners else mesh_entry.owner_tuple
             self.rows += 1
         elif not full and row.signed != entry.record and not supersedes(record, row.record):

@@ -687,13 +687,13 @@ def test_stand_in_claims_late_on_its_own_topic_and_releases_to_a_gateway() -> No
 
 def test_resting_claim_is_broadcast_and_expires_again_once_it_is_renewed() -> None:
     holder, other = (lease(index, candidate=False, ids=HOSTS) for index in (1, 2))
-    holder.allow_rest(True, 0.0)
+    holder.allow_idle(True, 0.0)
     run(holder, 100.0)
     resting = reported(holder, fx.BroadcastClaim)[-1].body
     assert opened(resting).renewal == 3
     other.merge_claim(resting, 0.0, A, 1.0)
     assert (other.deadline(), other.expires_in_s(100.0)) == (inf, CONFIG.ttl_s)
-    holder.allow_rest(False, 100.0)
+    holder.allow_idle(False, 100.0)
     run(holder, 100.0)
     other.merge_claim(reported(holder, fx.SendClaim)[0].body, 0.0, A, 100.0)
     assert other.deadline() == 100.0 + CONFIG.ttl_s

@@ -78,7 +78,7 @@ def resting(seed: int, *kinds: str) -> LeaseNet:
 
 def allow_rest(net: LeaseNet, may_rest: bool) -> None:
     for node in net.running():
-        net.lease(node).allow_rest(may_rest, node.clock(net.now))
+        net.lease(node).allow_idle(may_rest, node.clock(net.now))
         net.after(node)
 
 

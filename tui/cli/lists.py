@@ -12,7 +12,7 @@ import msgspec
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.list_spec import ListSpec, R
-from agent.core.lists.listing import AWAY, NAMED, Listing, Query
+from agent.core.lists.listing import AWAY, NOTE_NAMES_MAX, Listing, Query
 from agent.core.lists.operators import OPERATORS
 from agent.core.lists.services import SERVICES
 from agent.core.restrictions import METHOD_EFFECTS, Effect
@@ -132,13 +132,13 @@ async def fetch_daemons_and_services(
     client: Client, mesh: str | None, *, usage: bool = True, every: bool = False
 ) -> Listing:
     """Returns all daemons, and the units and containers that have a problem; with `every`, the healthy ones too."""
-    from agent.core.lists.services import gaps_of, with_services
+    from agent.core.lists.services import service_gaps, with_services
 
     listing = await client.fetch(DAEMONS, Query(mesh=mesh, all=True))
     services = Listing()
     with optional_request():  # 0.1.0 lists only daemons
         services = await client.fetch(SERVICES, Query(mesh=mesh, usage=usage, all=every))
-    return Listing.join(with_services(listing, services.rows), gaps_of(services))
+    return Listing.join(with_services(listing, services.rows), service_gaps(services))
 
 
 def sort_rows(listing: Listing[R], key: Callable[[R], float]) -> None:
@@ -183,7 +183,7 @@ def print_list(
     else:
         print_text(list_table(spec.name, listing.rows, with_mesh=_has_mesh_column(scope, spec, listing)))
     # An unnamed host could accept a key that the list of operators doesn't show.
-    max_names = len(listing.notes) if spec is OPERATORS else NAMED
+    max_names = len(listing.notes) if spec is OPERATORS else NOTE_NAMES_MAX
     return report_missing(listing, by_name=by_name, max_names=max_names)
 
 
@@ -196,7 +196,7 @@ def _has_mesh_column(scope: Scope, spec: ListSpec, listing: Listing) -> bool | N
     return True if len(meshes) > 1 else None
 
 
-def report_missing(listing: Listing, *, by_name: bool = False, max_names: int = NAMED) -> int:
+def report_missing(listing: Listing, *, by_name: bool = False, max_names: int = NOTE_NAMES_MAX) -> int:
     """Prints notices about an incomplete listing on stderr, and returns the exit status.
 
     Missing hosts are an error only with `by_name`, which means that the user selected the hosts explicitly.

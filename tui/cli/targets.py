@@ -293,7 +293,7 @@ class _Candidates:
     def no_match_hint(self, locator: Locator) -> str:
         """Returns the most specific explanation of why the filter selected no node."""
         from agent.views.registry import VIEWS
-        from tui.model.did_you_mean import suggest_correction
+        from tui.model.user_input.did_you_mean import suggest_correction
 
         rows = [target.row.data for target in self.targets if target.row is not None]
         return (

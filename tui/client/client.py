@@ -437,7 +437,9 @@ class Client:
         except Refused as error:
             if error.code != "unknown":
                 raise
-            from tui.model.did_you_mean import suggest_node  # slow to import, and needed only for this error
+            from tui.model.user_input.did_you_mean import (
+                suggest_node,  # slow to import, and needed only for this error
+            )
 
             hint = suggest_node(text, await self.nodes())
             if not hint:
@@ -590,7 +592,7 @@ def _lines(message: LogMessage) -> list[SentLine]:
 
 
 def _add_suggestion(error: Refused, requested: str, names: list[str]) -> Refused:
-    from tui.model.did_you_mean import suggest  # slow to import, and needed only for this error
+    from tui.model.user_input.did_you_mean import suggest  # slow to import, and needed only for this error
 
     lowered = requested.lower()
     in_other_case = (name for name in names if name.lower() == lowered and name != lowered)

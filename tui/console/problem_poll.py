@@ -18,7 +18,7 @@ from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import PENDING, Listing, Note, Query, UnreadSource
 from agent.core.lists.problem import Rank, subject_on_node, worst
-from agent.core.lists.services import SERVICES, gaps_of, with_services
+from agent.core.lists.services import SERVICES, service_gaps, with_services
 from agent.core.unanswered import mesh_source
 from agent.views.alerts import Alerts
 from agent.views.daemons import Daemons
@@ -136,7 +136,7 @@ class ServicePoll(Poll):
             self._replace_rows([], lambda row: True, is_partial=False)
 
     def _store(self, found: Listing) -> None:
-        self._gaps = gaps_of(found, with_refusals=True)
+        self._gaps = service_gaps(found, with_refusals=True)
         pending = found.more.get(PENDING, ())
         silent = {*found.missing.names, *map(mesh_source, pending)}
         self._missing_sources = silent
@@ -306,7 +306,7 @@ class ProblemPoll:
     def failing_services(self, host: NodeRow) -> int | None:
         """Returns the number of the host's services that have a problem; None if unknown."""
         count = self._failing_services[host.id]
-        is_loaded = self.daemons.answered_at is not None and not self.daemons.error
+        is_loaded = self.daemons.last_response_at is not None and not self.daemons.error
         return count if count or (is_loaded and self.services.is_known(host)) else None
 
     def gaps_text(self) -> str:
@@ -339,7 +339,7 @@ class ProblemPoll:
     def is_complete(self) -> bool:
         """True if every node has responded for all watched lists."""
         return self.services.has_response and all(
-            model.answered_at is not None and not model.error and not model.silent and not model.loading
+            model.last_response_at is not None and not model.error and not model.silent and not model.loading
             for model in self._models.values()
         )
 
@@ -359,10 +359,10 @@ class ProblemPoll:
 
     def _on_response(self) -> None:
         ctx = self.ctx
-        if ctx.daemons.answered_at is None and self.daemons.answered_at is not None:
+        if ctx.daemons.last_response_at is None and self.daemons.last_response_at is not None:
             # The Services view then opens with rows.
             ctx.daemons.rows = dict(self.daemons.rows)
-            ctx.daemons.answered_at = self.daemons.answered_at
+            ctx.daemons.last_response_at = self.daemons.last_response_at
             ctx.daemons.version += 1
         self._on_update()
 

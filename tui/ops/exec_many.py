@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from agent.core.api.commands import CONFIRM_CHANGE, COPY, RUN, RUN_RESUME, ExecItem, RunResumeRequest
-from agent.core.api.operations import SignedRequest, Waited
+from agent.core.api.operations import SignedRequest, WaitResult
 from agent.core.ops.message import RETRY_CODES
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused, RemoteError, Unreachable
@@ -61,7 +61,7 @@ class ExecResult(ExecItem, total=False):
 
     op_id: str | None
     confirm_id: str | None
-    wait: Waited
+    wait: WaitResult
     old_build: bool
 
 

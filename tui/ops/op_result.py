@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NotRequired
 
-from agent.core.api.operations import OpResponse, Outcome, Waited
+from agent.core.api.operations import OpResponse, Outcome, WaitResult
 from discovery.errors import QuarterdeckError, Refused, Unreachable
 from tui.exit_codes import FAILED, OK, UNREACHABLE, error_line, refusal_status
 
@@ -26,7 +26,7 @@ class OpResult(OpResponse):
     mesh: str | None
     name: NotRequired[str | None]
     """Name of the node that got the op."""
-    wait: NotRequired[Waited]
+    wait: NotRequired[WaitResult]
     well: NotRequired[bool]
     """In a rolling operation, True if the node became healthy again in time. The key is released JSON."""
     note: NotRequired[str]

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
-from agent.core.api.operations import Waited
+from agent.core.api.operations import WaitResult
 from discovery.errors import QuarterdeckError, Unreachable
 from tui.model.ops.rolling_state import (
     NOT_TRIED,
@@ -105,7 +105,7 @@ class RollingOp(Generic[T]):
         problem = await self._wait_until_healthy(target, baseline, deadline)
 
         took_ms = round((loop.time() - started_at) * 1000)
-        wait: Waited = {"state": "alive", "reached": problem is None, "ms": took_ms}
+        wait: WaitResult = {"state": "alive", "reached": problem is None, "ms": took_ms}
         if problem is not None:
             wait["reason"] = f"{target.name} {problem}"
         return {**result, "well": problem is None, "wait": wait}

@@ -53,8 +53,8 @@ class GossipPeers:
         entry = self._inventory.entry(int(node_id, 16))
         return None if entry is None or entry.card is None else entry.card.start_ms
 
-    def has_met(self, node_id: str) -> bool:
-        return self._inventory.has_met(int(node_id, 16))
+    def has_seen(self, node_id: str) -> bool:
+        return self._inventory.has_seen(int(node_id, 16))
 
     def have_all_booted(self) -> bool:
         longest_ms = max([uptime_ms(), *self._inventory.uptimes_ms()])

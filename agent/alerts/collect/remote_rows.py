@@ -24,7 +24,7 @@ from agent.process.ticker import is_node_idle
 from agent.rpc.evaluated_rows import gather_for_evaluation, whole_list
 from agent.spec.alert_rules import AlertRule
 from agent.spec.builtin_alerts import BUILTIN
-from agent.views.registry import SECOND_NAMES, VIEWS
+from agent.views.registry import VIEW_SYNONYMS, VIEWS
 from discovery.errors import QuarterdeckError
 
 logger = logging.getLogger(__name__)
@@ -83,7 +83,7 @@ class RemoteRows:
         return self._conditions(view) <= _BUILTIN_CONDITIONS
 
     def _conditions(self, view: str) -> set[str]:
-        names = [[view], *([second] for second, name in SECOND_NAMES.items() if name == view)]
+        names = [[view], *([second] for second, name in VIEW_SYNONYMS.items() if name == view)]
         return {rule.when for rule in self._rules() if rule.when.split()[:1] in names}
 
     async def rows(self, view: str, *, announced: bool = False) -> tuple[Sequence[ViewRow], set[str]]:

@@ -44,7 +44,7 @@ class Peers(Protocol):
     def started_ms(self, node_id: str) -> int | None:
         """Returns the start of a node's last known process, by its own clock."""
 
-    def has_met(self, node_id: str) -> bool:
+    def has_seen(self, node_id: str) -> bool:
         """Returns True if a host has been present at some time since this process started."""
 
     def have_all_booted(self) -> bool:
@@ -182,7 +182,7 @@ class PartitionDetector:
         if self.is_after_outage(now):
             # All hosts have just booted, as after a power failure. A host that lost power a moment before this
             # host is remembered as dead, but may be booting too.
-            unsure |= {node for node in last_seen if not self._peers.has_met(node)} - cut_off_from
+            unsure |= {node for node in last_seen if not self._peers.has_seen(node)} - cut_off_from
         return Verdict(cut_off_from, unsure)
 
     def _record_partition(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from agent.core.lists.alerts import END_WAITS
+from agent.core.lists.alerts import FLAPPING_REASON
 
 
 class Hold(NamedTuple):
@@ -58,7 +58,7 @@ OTHER_SENDER = Hold(
     "another host may have sent the resolution", "this host has been in contact again for 10 s"
 )
 AGAIN = Hold("the problem recurred before the resolution was sent", "the recurrence resolves or is reported")
-FLAPPING = Hold(END_WAITS, "the subject has been healthy for a while; 5 minutes at most")
+FLAPPING = Hold(FLAPPING_REASON, "the subject has been healthy for a while; 5 minutes at most")
 OUTSIDE_HOURS = Hold("it is outside the `hours` of a route", "those hours begin")
 NOT_ESCALATED = Hold(
     "a route escalates it later", "it has fired for the route's `after` without an ack or silence"

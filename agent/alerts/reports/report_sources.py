@@ -12,7 +12,7 @@ from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.patches import PATCHES
-from agent.core.lists.services import SERVICES, gaps_of, with_services
+from agent.core.lists.services import SERVICES, service_gaps, with_services
 from agent.core.lists.unwatched import UNWATCHED
 from agent.core.rights import OBSERVE
 from agent.process.event_log import wall_ms
@@ -73,7 +73,7 @@ class ReportSources:
         found = await self._lists.gather(spec, query)
         if spec is DAEMONS:
             services = await self._lists.gather(SERVICES, Query(mesh=self._mesh))
-            return Listing.join(with_services(found, services.rows), gaps_of(services))
+            return Listing.join(with_services(found, services.rows), service_gaps(services))
         if spec is UNWATCHED:  # A report must not reveal a contact's error message.
             found.rows = spec.for_role(found.rows, OBSERVE)
         return found

@@ -40,7 +40,7 @@ from agent.core.lists.problem import DEAD, MESH_LOST
 from agent.core.suggested_commands import command_in_mesh
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
-from agent.process.ticker import due, longer_when_idle
+from agent.process.ticker import longer_when_idle, next_tick_at
 from discovery.errors import QuarterdeckError
 
 logger = logging.getLogger(__name__)
@@ -76,7 +76,7 @@ class AlertLoop:
         self.tracker = AlertTracker(local_node, alerts.known_alerts, peers, alerts.start_timeouts_s)
         self.tracker.set_admin_state(alerts.admin_state)
         self.delivery = Delivery(self.tracker, alerts.contacts.receivers_for, local_node.name)
-        self._polls = PollSchedule(partial(due, soonest=0.5))
+        self._polls = PollSchedule(partial(next_tick_at, soonest=0.5))
         self._last_owned: set[str] = set()
         """Rules for which this node was the notifier in the previous iteration."""
         self._next_s = 0.0
@@ -131,7 +131,7 @@ class AlertLoop:
                 every_s = METRICS_EVERY_S
             else:
                 every_s = longer_when_idle(METRICS_EVERY_S)
-            self._next_s = min(await self._run_once(), due(time.monotonic(), every_s, soonest=0.1))
+            self._next_s = min(await self._run_once(), next_tick_at(time.monotonic(), every_s, soonest=0.1))
             since = self.tracker.partition.take_probe_request()
             if since is not None:
                 self._peers.ask_all(since)

@@ -198,7 +198,7 @@ class AlertMethods:
         members = self._fanout.live_members()
         notifiers = self._alerts.active_notifiers() - {self._context.id}
         asked = [member for member in members if member.id in notifiers]
-        responses = await self._fanout.ask(asked, OWN_ALERTS, _request(shown_id))
+        responses = await self._fanout.call_all(asked, OWN_ALERTS, _request(shown_id))
         found = {row["id"]: row for row in self._own_rows(shown_id)}
         for member, row in _valid(responses, shown_id):
             # Rules may have different notifiers, and only an alert's own notifier knows what is held back.
@@ -269,10 +269,10 @@ class AlertMethods:
         request["mesh"] = True
         missing = []
         for member in members:
-            found = await self._fanout.ask([member], OWN_ALERTS, request, OTHER_MESH_S)
+            found = await self._fanout.call_all([member], OWN_ALERTS, request, OTHER_MESH_S)
             denied = any(error.code in ("login", "role") for error in found.missing.refused.values())
-            if found.given or found.missing.old or denied:
-                return Responses(found.given)
+            if found.received or found.missing.old or denied:
+                return Responses(found.received)
             missing.append(found.missing.fields())
         return Responses(missing=Unanswered.read(*missing))
 
@@ -314,11 +314,11 @@ class AlertMethods:
         if notifier == self._context.id or link.login.kind == MEMBER:
             return await alerts.send_test(name)
         members = [member for member in self._fanout.live_members() if member.id == notifier]
-        responses = await self._fanout.ask(
+        responses = await self._fanout.call_all(
             members, TEST_ALERT, AlertTestRequest(name=name), TEST_RELAY_S, needs=None
         )
-        if responses.given:
-            return responses.given[0][1]
+        if responses.received:
+            return responses.received[0][1]
         cause = "".join(responses.missing.lines()) or "it is gone"
         raise Refused("nobody", f"{name}: the node that sends it doesn't respond: {cause}")
 
@@ -344,10 +344,10 @@ class AlertMethods:
         encoded = [{"name": rule.name, "when": rule.when, "to": rule.to, "run": rule.run} for rule in rules]
         request = UnsendableRequest(content=msgspec.json.encode({"alert": encoded}))
         members = self._fanout.live_members()
-        responses = await self._fanout.ask(members, OWN_UNSENDABLE, request, UNSENDABLE_S, needs=None)
+        responses = await self._fanout.call_all(members, OWN_UNSENDABLE, request, UNSENDABLE_S, needs=None)
         if responses.missing.names:
             return {}  # A node that didn't respond may be able to send.
-        for _, response in responses.given:
+        for _, response in responses.received:
             unsendable = response.get("alerts")
             if not isinstance(unsendable, dict):
                 return {}

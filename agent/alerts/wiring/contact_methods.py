@@ -143,11 +143,11 @@ class ContactMethods:
         defers_to_host = bool(others) and self._context.settings.workstation
         if self._store.holder and is_preferred and not defers_to_host:
             return await self._test_here(names)
-        responses = await self._fanout.ask(
+        responses = await self._fanout.call_all(
             others[:1], OWN_TEST_CONTACT, OwnContactTestRequest(names=names), TEST_S
         )
-        if responses.given:
-            return responses.given[0][1]
+        if responses.received:
+            return responses.received[0][1]
         why = "".join(responses.missing.lines()) or "no running host has max_role admin"
         raise Refused("nobody", f"no host sent the test: {why}")
 

@@ -28,8 +28,8 @@ from agent.chain.admin.admin_state import (
     Spec,
     parse_grant,
 )
-from agent.chain.admin.orders import Order, waiting_for, with_order, with_result
-from agent.chain.admin.secrets import Contact, Secret, past_limit
+from agent.chain.admin.orders import Order, pending_orders, with_order, with_result
+from agent.chain.admin.secrets import Contact, Secret, limit_problem
 from agent.chain.admin.windows import WINDOW, WindowRecord, window_id
 from agent.chain.hlc import FUTURE_MAX_MS, Position
 from agent.core.ops.job_args import JobArgs, JobRef
@@ -145,7 +145,7 @@ class Rules:
         is_committed_by_target = not op.mesh_wide and op.message.target == id_text(event.position.node)
         try:
             lines = [self._line(grant) for grant in state.roster.values()]
-            operator = match_operator(lines, event.signer or b"", LoginSource.JUDGED, event.dated_ms)
+            operator = match_operator(lines, event.signer or b"", LoginSource.ALREADY_CHECKED, event.dated_ms)
             operator.check_presence(event.flags)
         except Refused as error:
             if is_committed_by_target:
@@ -302,7 +302,7 @@ def _forget_node(state: FoldState, node: str, ended: Ended, by: str) -> None:
     desired = state.nodes.get(node, Desired())
     state.nodes[node] = msgspec.structs.replace(desired, stopped={}, ended=ended)
     state.jobs = {job_id: _without_node(job, node) for job_id, job in state.jobs.items()}
-    for op_id in waiting_for(state.orders, node, ended.at_ms):
+    for op_id in pending_orders(state.orders, node, ended.at_ms):
         reason = f"{by} has forgotten or replaced its host"
         state.orders = with_result(state.orders, op_id, "withdrawn", reason) or state.orders
 
@@ -452,7 +452,7 @@ def _change_secrets(state: FoldState, event: AdminEvent, op: Op, by: str) -> Non
     """Stores or removes a secret or a contact."""
     args = op.args
     at_ms = event.dated_ms
-    reason = past_limit(args, state.secrets, state.contacts)
+    reason = limit_problem(args, state.secrets, state.contacts)
     if reason:
         raise VoidRecord("too_many", reason)
 

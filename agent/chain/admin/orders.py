@@ -44,7 +44,7 @@ Orders = Mapping[str, Order]
 """Orders by op id, oldest first."""
 
 
-def waiting_for(orders: Orders, node: str, now_ms: int) -> dict[str, Order]:
+def pending_orders(orders: Orders, node: str, now_ms: int) -> dict[str, Order]:
     """Returns a node's pending orders by op id, oldest first."""
     return {
         op_id: order

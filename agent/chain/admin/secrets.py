@@ -30,7 +30,7 @@ class Contact(Secret, frozen=True):
     report: ReportTimes | None = None
 
 
-def past_limit(args: object, secrets: Collection[str], contacts: Collection[str]) -> str:
+def limit_problem(args: object, secrets: Collection[str], contacts: Collection[str]) -> str:
     """Returns an error message if an op would exceed the maximum number of secrets or contacts, and "" otherwise."""
     if isinstance(args, SetSecret) and args.name not in secrets and len(secrets) >= SECRETS_MAX:
         return f"a mesh holds {SECRETS_MAX} secrets at most; remove one with `qd secrets remove NAME`"

@@ -78,7 +78,7 @@ They are connected to it anyway. The other members sync after a gossip push/pull
 """
 
 
-class Committed(msgspec.Struct, frozen=True):
+class CommitResult(msgspec.Struct, frozen=True):
     """The result of a commit: the record's number, hash and stamp, and its replication status."""
 
     link: RecordRef
@@ -151,7 +151,7 @@ class Replicator(FeedServer):
         disposition: Disposition = DISPATCHED,
         *,
         timeout_s: float = REPLICATED_TIMEOUT_S,
-    ) -> Committed:
+    ) -> CommitResult:
         """Appends a record to this node's feed of a shared chain, with a hybrid clock stamp as `hlc` in its body.
 
         Returns when the record is on disk locally and on another present member, or after `timeout_s`. Raises the
@@ -163,7 +163,7 @@ class Replicator(FeedServer):
         link = await self.store.append(chain, kind, stamped, disposition, at_ms=stamp.wall_ms)
         others = self.holders(chain)
         if not others:
-            return Committed(link, stamp, "local")
+            return CommitResult(link, stamp, "local")
 
         confirmed: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._waiting.append((chain, link.id, confirmed))
@@ -176,10 +176,10 @@ class Replicator(FeedServer):
         except TimeoutError:
             logger.debug("chain %s: no member confirmed record %d in time", chain, link.id)
             problem = f"none of {counted(len(others), 'other node')} confirmed it within {timeout_s:g} s"
-            return Committed(link, stamp, "local", (), problem)
+            return CommitResult(link, stamp, "local", (), problem)
         finally:
             self._waiting = [each for each in self._waiting if each[2] is not confirmed]
-        return Committed(link, stamp, "replicated", tuple(sorted(self.confirmed_by(chain, link.id))))
+        return CommitResult(link, stamp, "replicated", tuple(sorted(self.confirmed_by(chain, link.id))))
 
     def confirmed_by(self, chain: str, number: int) -> list[int]:
         """Returns the members that have confirmed a record of this node's feed."""

@@ -51,7 +51,7 @@ class Outcome(TypedDict):
     code: str | None
 
 
-class OpAnswer(Outcome):
+class TargetOutcome(Outcome):
     """An op's result at its target. `recorded` is `replicated` if another node has stored the op too, else `local`."""
 
     op_id: str | None
@@ -61,7 +61,7 @@ class OpAnswer(Outcome):
     recorded: str | None
 
 
-class OpResponse(OpAnswer):
+class OpResponse(TargetOutcome):
     """The target's result, with the fields that the first node on the route adds."""
 
     route: str | None
@@ -69,7 +69,7 @@ class OpResponse(OpAnswer):
     skew_ms: int | None
 
 
-class Waited(TypedDict):
+class WaitResult(TypedDict):
     """The result of waiting for a node to reach a state after an op."""
 
     state: str

@@ -12,7 +12,7 @@ STATES = ("firing", "acked", "silenced", "pending", "over")
 """States of an alert, worst first."""
 CRITICAL = "critical"
 WARNING = "warning"
-END_WAITS = "it flaps, so its end waits"
+FLAPPING_REASON = "it flaps, so its end waits"
 """The `reason` of a flapping alert that is still firing although its subject is currently healthy."""
 
 

@@ -18,7 +18,7 @@ from discovery.wording import some_names, span_text
 
 PART_BYTES = 800_000
 """Maximum size of the rows in one response. A link's frame may not exceed 1 MiB."""
-NAMED = 3
+NOTE_NAMES_MAX = 3
 """Maximum number of node names shown for a note that several nodes share."""
 CUT: Final = "cut"
 """Note code: a node's rows were truncated."""
@@ -184,7 +184,7 @@ class Listing(Generic[R]):
             yield {"rows": rows, "silent": [], "answered_by": self.answered_by}
             sent += len(rows)
 
-    def lines(self, max_names: int = NAMED) -> list[str]:
+    def lines(self, max_names: int = NOTE_NAMES_MAX) -> list[str]:
         """Returns a message for each group of missing nodes, and for each distinct note."""
         nodes: dict[str, list[str]] = {}
         for note in self.notes:

@@ -33,7 +33,7 @@ class PlannedRestart(msgspec.Struct, frozen=True):
     """The reason why `qd patch` won't restart the unit; None if it will."""
 
 
-def kept_texts(kept_back: Sequence[str], kept_fixes: Sequence[str]) -> list[str]:
+def kept_back_texts(kept_back: Sequence[str], kept_fixes: Sequence[str]) -> list[str]:
     """Returns messages that name the packages kept back from an upgrade, with security fixes listed separately."""
     others = [name for name in kept_back if name not in kept_fixes]
     groups = {"security fixes kept back": kept_fixes, "kept back": others}

@@ -98,7 +98,7 @@ def with_services(daemons: Listing[R], services: Sequence[Row]) -> Listing[R]:
     Each daemon gets its resource usage, and the flags `failing` and `nowhere` of `AnyService` where they apply. Units and
     containers are appended, unless a daemon adopts them.
     """
-    distinct = once_per_host(services)
+    distinct = deduplicate_services(services)
     service_by_daemon, failing = _index_by_daemon(distinct)
     active = {
         (clean(row.get("mesh")), clean(row.get("name")))
@@ -162,7 +162,7 @@ def _daemon_fields(service: Row) -> Row:
     return fields
 
 
-def gaps_of(services: Listing, *, with_refusals: bool = False) -> Listing:
+def service_gaps(services: Listing, *, with_refusals: bool = False) -> Listing:
     """Returns a service listing's notes and missing nodes without its rows, for a view that also lists daemons.
 
     Refusals are omitted by default, because a node of another mesh may legitimately refuse to list its units.
@@ -174,7 +174,7 @@ def gaps_of(services: Listing, *, with_refusals: bool = False) -> Listing:
     return Listing(missing=Unanswered(silent=services.missing.silent), notes=notes, unread=services.unread)
 
 
-def once_per_host(rows: Sequence[Row]) -> list[Row]:
+def deduplicate_services(rows: Sequence[Row]) -> list[Row]:
     """Removes duplicate units and containers that several agents on one host report.
 
     Keeps the row of the agent that adopts the service, or else of an agent that runs as root and so can control it.

@@ -46,7 +46,7 @@ FILE_MAX_BYTES = 1024 * 1024
 class LoginSource(Enum):
     """Replaces the client's address when another node has already checked the key's address restrictions."""
 
-    JUDGED = "checked by the node that received it"
+    ALREADY_CHECKED = "checked by the node that received it"
 
 
 Peer = str | None | LoginSource

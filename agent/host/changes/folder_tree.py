@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from agent.host.changes.change import Change
 from agent.host.changes.files import FileState, compare_folder, is_tracked
-from agent.process.host_text import host_text, restored_path, stored_path
+from agent.process.host_text import decode_path, encode_path, host_text
 from agent.process.host_time import host_time_ms
 from agent.process.system.inotify import ATTRIBUTES, MASK, FileWatcher
 from agent.process.system.mounts import read_mounts
@@ -41,7 +41,7 @@ UNWATCHED_EVERY_S = 60.0
 SKIPPED = frozenset((".git", ".hg", ".svn", ".bzr"))
 
 Folders = dict[str, bytes]
-"""MessagePack-encoded file states, by folder. Paths and names are in the form that `stored_path` returns.
+"""MessagePack-encoded file states, by folder. Paths and names are in the form that `encode_path` returns.
 
 The states stay encoded because thousands of objects would increase the memory of an idle agent.
 """
@@ -134,7 +134,7 @@ class FolderTree:
         `since_ms` is set for the very first scan, which reports only files changed after that time. `seen_ms` is the
         time of the previous scan: older files in a newly symlinked folder aren't reported.
         """
-        stored_folders = list(map(restored_path, snapshots))
+        stored_folders = list(map(decode_path, snapshots))
         queue = deque(
             sorted(changed if changed is not None else {*self._roots, *stored_folders}, reverse=True)
         )
@@ -148,7 +148,7 @@ class FolderTree:
         links = LinkResolver(self._roots, shares)
         while queue:
             folder = queue.pop()
-            key = stored_path(folder)
+            key = encode_path(folder)
             if folder in seen:
                 continue
             is_surplus = key not in snapshots and len(snapshots) >= FOLDERS_MAX
@@ -179,7 +179,7 @@ class FolderTree:
                 continue
 
             self._is_watched = self._is_watched and is_watched
-            new_subfolders = [each for each in listing.folders if stored_path(each) not in snapshots]
+            new_subfolders = [each for each in listing.folders if encode_path(each) not in snapshots]
             # Folders behind links come last, so that they can't crowd out the others.
             if link_depth is None:
                 queue.extend(new_subfolders)
@@ -197,15 +197,15 @@ class FolderTree:
         self._skip_reasons = {
             folder: reason
             for folder, reason in self._skip_reasons.items()
-            if stored_path(folder) in snapshots
+            if encode_path(folder) in snapshots
         }
-        self._missing = [root for root in self._roots if stored_path(root) not in snapshots]
+        self._missing = [root for root in self._roots if encode_path(root) not in snapshots]
 
     def _update_snapshot(
         self, snapshots: Folders, folder: str, listing: Listing, baseline_ms: int | None
     ) -> Iterator[Change]:
         """Stores a folder's new snapshot, and yields the changes since the old one, or since `baseline_ms` if set."""
-        key = stored_path(folder)
+        key = encode_path(folder)
         if listing.is_too_large:
             logger.debug("skipping the files of a folder with over %s entries", ENTRIES_MAX)
             self._skip_reasons[folder] = (
@@ -253,11 +253,11 @@ def _announce(folder: str) -> str:
 
 
 def _encode(files: dict[str, FileState]) -> bytes:
-    return msgspec.msgpack.encode({stored_path(name): state for name, state in files.items()})
+    return msgspec.msgpack.encode({encode_path(name): state for name, state in files.items()})
 
 
 def _decode(encoded: bytes) -> dict[str, FileState]:
-    return {restored_path(name): state for name, state in _decoder.decode(encoded).items()}
+    return {decode_path(name): state for name, state in _decoder.decode(encoded).items()}
 
 
 def _compare(folder: str, before: bytes, listing: Listing) -> Iterator[Change]:

@@ -22,7 +22,7 @@ from agent.process.event_log import wall_ms
 from agent.process.machine import machine
 from agent.process.system.disk_threads import run_on_disk
 from agent.process.system.path_calls import PathHangs, call_on_path
-from agent.process.ticker import due, is_node_idle
+from agent.process.ticker import is_node_idle, next_tick_at
 
 logger = logging.getLogger(__name__)
 
@@ -73,7 +73,9 @@ class ChangeTracker:
         await asyncio.sleep(FIRST_CHECK_S)
         clock = asyncio.get_running_loop().time
         while True:
-            next_at = due(clock(), IDLE_CHECK_EVERY_S if is_node_idle() else CHECK_EVERY_S, MIN_GAP_FRACTION)
+            next_at = next_tick_at(
+                clock(), IDLE_CHECK_EVERY_S if is_node_idle() else CHECK_EVERY_S, MIN_GAP_FRACTION
+            )
             if not is_node_idle() or self._may_have_changed():
                 await self.check()
             self._checked_at = time.monotonic()

@@ -23,7 +23,7 @@ from agent.host.disks.thin_pools import DM_STATUS, parse_thin_pools
 from agent.process.machine import machine
 from agent.process.program import Program
 from agent.process.run_program import START_ERRORS, run_to_end
-from agent.process.system.path_calls import ANSWER_LIMIT_S, PathHangs, announce_path, call_on_path
+from agent.process.system.path_calls import PATH_TIMEOUT_S, PathHangs, announce_path, call_on_path
 from agent.process.tasks import Tasks
 from discovery.error_log import log_and_ignore
 
@@ -142,7 +142,7 @@ class SpaceProbes:
         }
         self._pending |= started
         if started:
-            await asyncio.wait(started.values(), timeout=ANSWER_LIMIT_S)
+            await asyncio.wait(started.values(), timeout=PATH_TIMEOUT_S)
 
         for path, task in list(self._pending.items()):
             results[path] = self._pending.pop(path).result() if task.done() else NO_RESPONSE

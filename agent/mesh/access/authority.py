@@ -80,9 +80,9 @@ class Authority:
         for revocation in filter(None, map(revocations.get, fingerprints_of(key))):
             if position is not None and revocation.held is not None and position <= revocation.upto:
                 return match_operator(
-                    [self._parse_grant(revocation.held)], key, LoginSource.JUDGED, issued_at_ms
+                    [self._parse_grant(revocation.held)], key, LoginSource.ALREADY_CHECKED, issued_at_ms
                 )
-        return self.authorize_key(key, LoginSource.JUDGED, issued_at_ms)
+        return self.authorize_key(key, LoginSource.ALREADY_CHECKED, issued_at_ms)
 
     def authorize_by_roster(self, key: bytes, now_ms: int) -> Operator:
         """Authorizes a key against the mesh's roster only, ignoring this host's operators file.
@@ -91,7 +91,7 @@ class Authority:
         `match_operator` rejects it.
         """
         _refuse_revoked(self._state(), key)
-        return match_operator(self.accepted().roster, key, LoginSource.JUDGED, now_ms)
+        return match_operator(self.accepted().roster, key, LoginSource.ALREADY_CHECKED, now_ms)
 
     def rights(self, key: str, peer_addr: str | None, now_ms: int) -> KeyRoles:
         """Returns a key's role on this host (`role`) and in the mesh's roster (`mesh`). None means no access."""

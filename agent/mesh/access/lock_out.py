@@ -143,12 +143,12 @@ class LockOutGuard:
 
     async def _request_confirmations(self, members: list[Member], op_id: str, generation: int) -> set[int]:
         """Returns the ids of the members that enforce the lock-out `op_id`. Raises Refused `superseded`."""
-        responses = await self._fanout.ask(members, OWN_LOCK_OUT, Empty(), CALL_TIMEOUT_S)
-        statuses = [self._status(), *(status for _, status in responses.given)]
+        responses = await self._fanout.call_all(members, OWN_LOCK_OUT, Empty(), CALL_TIMEOUT_S)
+        statuses = [self._status(), *(status for _, status in responses.received)]
         # The spreading ring has the generation before the requested one, and must win against every existing ring.
         if any(status.generation >= generation - 1 for status in statuses):
             raise Refused("superseded", "the mesh key was changed in the meantime")
-        return {member.id for member, status in responses.given if status.op_id == op_id}
+        return {member.id for member, status in responses.received if status.op_id == op_id}
 
     def _name_of(self, node: int) -> str:
         return self._fanout.inventory.last_name(node) or id_text(node)

@@ -19,7 +19,7 @@ from typing import TypeVar, cast
 
 from agent.chain import Gated, OpEntry
 from agent.context.node_context import NodeContext
-from agent.core.api.operations import Challenge, OpAnswer
+from agent.core.api.operations import Challenge, TargetOutcome
 from agent.core.ops.exec_args import CopyArgs, RunArgs
 from agent.core.ops.message import (
     VERBS,
@@ -72,7 +72,7 @@ def command_of(message: bytes) -> str | None:
     return str(args) if isinstance(args, RunArgs | CopyArgs) else None
 
 
-_Outcome = tuple[OpAnswer, Callable[[], None] | None]
+_Outcome = tuple[TargetOutcome, Callable[[], None] | None]
 """The response to an op, and an optional callback to run after the response is sent."""
 
 
@@ -149,7 +149,7 @@ class OpProcessor:
         carrier: Carrier | None = None,
         peer_addr: str | None = None,
         content: bytes | None = None,
-    ) -> OpAnswer:
+    ) -> TargetOutcome:
         """Processes a signed op, and returns its result. A refusal is returned too, not raised.
 
         `peer_addr` is the address that delivered the op. `content` is attached data whose hash is part of the op.
@@ -264,7 +264,7 @@ class OpProcessor:
             return self._journal.find_op(op_id)
         return OpEntry(op_id, digest, "", "", "", 0, None, None)
 
-    async def _respond_to_retry(self, authorized: AuthorizedOp, entry: OpEntry) -> OpAnswer:
+    async def _respond_to_retry(self, authorized: AuthorizedOp, entry: OpEntry) -> TargetOutcome:
         """Returns the result of an op that was received before, and waits for it if the op is still in progress."""
         logger.debug("operation %s was received before: not applied again", entry.op_id)
         self.counters["repeated"] += 1
@@ -273,7 +273,7 @@ class OpProcessor:
             response, _ = await asyncio.shield(task)
             return response
         if entry.result is not None:
-            return cast(OpAnswer, entry.result)
+            return cast(TargetOutcome, entry.result)
         reason = (
             "the node accepted the command, but stopped before the result was known; check the node's state"
         )
@@ -286,7 +286,7 @@ class OpProcessor:
         signature: str | bytes,
         carrier: Carrier | None,
         content: bytes | None,
-    ) -> OpAnswer:
+    ) -> TargetOutcome:
         """Stores and applies a new op in a task that survives the caller's cancellation, and returns the result."""
         op = authorized.op
         operator = authorized.operator
@@ -403,7 +403,7 @@ class OpProcessor:
         self._emit_result({**result, "reason": reason}, operator.comment, carrier, operator.fingerprint)
         return result, applied.after_response
 
-    async def _store_result(self, op: Op, result: OpAnswer) -> None:
+    async def _store_result(self, op: Op, result: TargetOutcome) -> None:
         """Writes an op's result to the journal, and to the admin chain if the op was committed there.
 
         If the journal write fails for an op that ends the agent process, the error is appended to `result["reason"]`.
@@ -456,7 +456,7 @@ class OpProcessor:
         carrier: Carrier | None,
         verb: str | None = None,
         target: str | None = None,
-    ) -> OpAnswer:
+    ) -> TargetOutcome:
         """Records and emits the refusal of an op, and returns the response. `signer` is None for an invalid signature."""
         op_id = None
         if signer is not None and isinstance(message, bytes):
@@ -488,7 +488,7 @@ class OpProcessor:
 
     def _record_refusal(
         self,
-        result: OpAnswer,
+        result: TargetOutcome,
         by: str | None,
         fingerprint: str | None,
         carrier: Carrier | None,
@@ -516,7 +516,7 @@ class OpProcessor:
 
     def _emit_result(
         self,
-        result: OpAnswer,
+        result: TargetOutcome,
         by: str | None,
         carrier: Carrier | None,
         fingerprint: str | None,
@@ -554,7 +554,7 @@ class OpProcessor:
         reason: str | None,
         code: str | None,
         state: str | None = None,
-    ) -> OpAnswer:
+    ) -> TargetOutcome:
         return {
             "op_id": op_id,
             "target": self._target,

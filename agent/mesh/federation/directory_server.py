@@ -24,7 +24,7 @@ from agent.mesh.federation.departures import Departures
 from agent.mesh.federation.mesh_watch import MeshWatch
 from agent.mesh.federation.missing_nodes import MISSING_MAX, MissingNodes, encode_missing, from_inventory
 from agent.mesh.inventory.inventory import Inventory
-from discovery.directory import Directory, NodeEntry, encode_entries, entry_of
+from discovery.directory import Directory, NodeEntry, encode_entries, to_node_entry
 from discovery.errors import Refused, RemoteError
 from discovery.lifecycle import Evidence
 from discovery.links import Handler, Link
@@ -261,7 +261,7 @@ class DirectoryServer:
 
     def _entry(self, member: Member, now: float) -> NodeEntry:
         machine = self._federation.inventory.machine(member.id)
-        return entry_of(member, now, self._name_of, mine=member.id == self._context.id, machine=machine)
+        return to_node_entry(member, now, self._name_of, mine=member.id == self._context.id, machine=machine)
 
     def _evidence(self, node: int) -> str:
         tombstone = self._swim.tombstones.get(node)
@@ -282,7 +282,9 @@ class DirectoryServer:
             full = True
             changed = listing.members
         members = listing.members
-        entries = tuple(entry_of(members[node], now, self._name_of) for node in changed if node in members)
+        entries = tuple(
+            to_node_entry(members[node], now, self._name_of) for node in changed if node in members
+        )
         self.remote_log.append(Delta(mesh, entries, departed, full))
 
     def _packed_summary(self, mesh: str) -> PackedSummary:

@@ -35,12 +35,12 @@ RowType = TypeVar("RowType")
 class Responses(Generic[Response]):
     """The result of a parallel call: each successful node with its response, and the names of the nodes that failed."""
 
-    given: list[tuple[Member, Response]] = field(default_factory=list)
+    received: list[tuple[Member, Response]] = field(default_factory=list)
     missing: Unanswered = field(default_factory=Unanswered)
 
     def rows(self, key: str = "rows") -> list[tuple[Member, Row]]:
         """Returns the rows of all responses in wire form, each with the node that sent it."""
-        return [(member, row) for member, response in self.given for row in rows_of(response, key)]
+        return [(member, row) for member, response in self.received for row in rows_of(response, key)]
 
 
 class Fanout:
@@ -88,7 +88,7 @@ class Fanout:
         """
         inventory = self._federation.inventory
         # Just after this node has started or joined, some hosts are absent although no departure is recorded yet.
-        records = [entry.record for entry in (*inventory.away(), *inventory.awaited())]
+        records = [entry.record for entry in (*inventory.away(), *inventory.not_yet_seen())]
         notes = []
         for record in sorted(records, key=lambda record: record.name):
             if record.workstation or mesh not in (None, record.mesh):
@@ -97,7 +97,7 @@ class Fanout:
                 notes.append(Note(record.name, f"away, so {consequence}", AWAY))
         return notes
 
-    async def ask(
+    async def call_all(
         self,
         members: Iterable[Member],
         method: Method[Request, Response],
@@ -139,7 +139,7 @@ class Fanout:
             elif result is None or not _is_complete(result, needs):
                 responses.missing.silent.add(member.record.name)
             else:
-                responses.given.append((member, result))
+                responses.received.append((member, result))
         return responses
 
 

@@ -229,7 +229,7 @@ class Federation:
         may_rest = is_idle and not self._has_other_meshes()
         if may_rest != self._may_rest:
             self._may_rest = may_rest
-            self.lease.allow_rest(may_rest, time.monotonic())
+            self.lease.allow_idle(may_rest, time.monotonic())
             self.flush_soon()
 
     def _has_other_meshes(self) -> bool:

@@ -23,8 +23,8 @@ from discovery.directory import (
     NodeEntry,
     RemoteNode,
     encode_entries,
-    entry_of,
-    remote_of,
+    to_node_entry,
+    to_remote_node,
 )
 from discovery.levels import ABSENCE, supports
 from discovery.lifecycle import Evidence, State
@@ -63,7 +63,7 @@ def from_inventory(entry: Entry) -> RemoteNode:
 def encode_missing(nodes: Iterable[RemoteNode]) -> bytes:
     """Returns these nodes as bytes for the wire."""
     now = time.monotonic()
-    return encode_entries([entry_of(member, now, str) for member in nodes])
+    return encode_entries([to_node_entry(member, now, str) for member in nodes])
 
 
 class MissingNodes:
@@ -89,7 +89,7 @@ class MissingNodes:
         for entry in entries:
             record = self._directory.verified_record(entry.record)
             if record is not None and record.mesh == mesh and entry.state in (State.DEAD, State.LEAVING):
-                missing[record.id] = remote_of(entry, record, now)
+                missing[record.id] = to_remote_node(entry, record, now)
         before = self._listed.get(mesh, {})
         old_states = [(member.id, member.signed, member.state) for member in before.values()]
         new_states = [(member.id, member.signed, member.state) for member in missing.values()]

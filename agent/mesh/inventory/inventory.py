@@ -337,7 +337,7 @@ class Inventory:
             ]
         return self._away
 
-    def awaited(self) -> list[Entry]:
+    def not_yet_seen(self) -> list[Entry]:
         """Returns the absent nodes for which no departure is recorded yet, and which `away` therefore omits.
 
         These nodes were running when this node, or the member that sent their entry, last ran.
@@ -417,7 +417,7 @@ class Inventory:
                 return False
         return self._expected <= self._present_ids()
 
-    def has_met(self, node: int) -> bool:
+    def has_seen(self, node: int) -> bool:
         """Returns True if a host has been present at some time since this process started."""
         return node in self._seen_hosts
 

@@ -49,7 +49,7 @@ class AdvertisedAddrs:
         """The most recently advertised addresses. They are kept if the host loses all its addresses."""
         self.changed = asyncio.Event()
         """Set when the addresses change; a reader clears it."""
-        self.awaited: str | None = None
+        self.pending_bind: str | None = None
         """The configured `bind` address, interface or network while the node is waiting for it to appear; otherwise None."""
         self.restarts_to_bind = False
         """True once the agent has requested its own restart, because the host name in `bind` now resolves to a local
@@ -96,7 +96,7 @@ class AdvertisedAddrs:
         self.changed.set()
 
     def _begin_waiting(self, bind: str) -> None:
-        self.awaited = bind
+        self.pending_bind = bind
         problem = f"doesn't have {bind} yet" if is_numeric((bind, 0)) else f"has no address in {bind} now"
         reason = (
             f"this host {problem}; daemons run, but this node is unreachable. If `bind` is wrong, correct it"
@@ -104,9 +104,9 @@ class AdvertisedAddrs:
         self._context.events.emit("address.awaited", reason=reason)
 
     def _end_waiting(self) -> None:
-        if self.awaited is not None:
-            self._context.events.emit("address.arrived", reason=self.awaited)
-            self.awaited = None
+        if self.pending_bind is not None:
+            self._context.events.emit("address.arrived", reason=self.pending_bind)
+            self.pending_bind = None
             self._context.topics.addrs_changed.publish(self.addrs)
             self.changed.set()
 

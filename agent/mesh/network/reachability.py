@@ -80,9 +80,9 @@ class PathChecks:
 
     async def check(self, others: Sequence[Member]) -> DoctorCheck:
         """Returns the check `others` of `qd doctor`."""
-        awaited = self._advertised.awaited
-        if awaited is not None:
-            text = f"this node is unreachable: waiting for its bind address, {awaited}"
+        pending_bind = self._advertised.pending_bind
+        if pending_bind is not None:
+            text = f"this node is unreachable: waiting for its bind address, {pending_bind}"
             return {"what": "others", "ok": False, "text": text}
         sample = random.sample(others, min(SAMPLE_SIZE, len(others)))
         paths = await asyncio.gather(*map(self._test_path, sample))

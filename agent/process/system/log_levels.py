@@ -49,7 +49,7 @@ def level_of(text: str) -> str:
     return ""
 
 
-def is_as_loud(line: str, level: str) -> bool:
+def has_min_level(line: str, level: str) -> bool:
     """Returns True if the line's level is `level` or more severe."""
     line_level = level_of(strip_colours(line))
     return bool(line_level) and LEVELS.index(line_level) >= LEVELS.index(level)

@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-ANSWER_LIMIT_S = 5.0
+PATH_TIMEOUT_S = 5.0
 """Default timeout of a call, and the minimum time after which its path is considered to hang."""
 
 
@@ -49,7 +49,7 @@ class _Call:
 
     def __init__(self, path: str, timeout_s: float) -> None:
         self.path = path
-        self.hangs_from = time.monotonic() + max(timeout_s, ANSWER_LIMIT_S)
+        self.hangs_from = time.monotonic() + max(timeout_s, PATH_TIMEOUT_S)
         self.abandoned = False
 
 
@@ -60,7 +60,7 @@ async def call_on_path(
     path: str | Path,
     work: Callable[[], T],
     *,
-    timeout_s: float = ANSWER_LIMIT_S,
+    timeout_s: float = PATH_TIMEOUT_S,
     discard: Callable[[T], object] = lambda result: None,
 ) -> T:
     """Runs the blocking function `work`, which accesses `path`, in a new thread, and returns its result.

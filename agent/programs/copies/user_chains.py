@@ -29,7 +29,7 @@ from agent.chain.hlc import Position, Stamp, parse_stamp
 from agent.chain.record import Record, decode
 from agent.chain.replication import rendezvous
 from agent.chain.replication.feed_server import ADMIN, Peer
-from agent.chain.replication.replicator import Committed, Replicator
+from agent.chain.replication.replicator import CommitResult, Replicator
 from agent.chain.verify import RecordRef
 from agent.core.api.user_chains import ChainRecord
 from agent.core.ops.message import APPEND_MAX_BYTES, NAMESPACE, Append, Op, decode_op
@@ -451,7 +451,7 @@ class UserChains:
 
     async def append(
         self, op: Op, message: bytes, signature: str, operator_name: str, content: bytes | None
-    ) -> Committed:
+    ) -> CommitResult:
         """Appends the content of an authorised operation to its chain, together with the signed message.
 
         Raises Refused `not_held`, `malformed`, `too_large`, `unsettled` or `journal_full`; nothing is written then.

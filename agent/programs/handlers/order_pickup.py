@@ -10,7 +10,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING
 
-from agent.chain.admin.orders import Order, waiting_for
+from agent.chain.admin.orders import Order, pending_orders
 from agent.chain.journal.effects import record_effect
 from agent.chain.replication.feed_server import ADMIN
 from agent.context.node_context import NodeContext
@@ -105,7 +105,7 @@ class OrderPickup:
             self._assignments.release()
 
     def _pending_orders(self, state: AdminState) -> dict[str, Order]:
-        return waiting_for(state.orders, id_text(self._context.id), wall_ms())
+        return pending_orders(state.orders, id_text(self._context.id), wall_ms())
 
     async def _apply_pending(self) -> None:
         async with self._lock:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from agent.chain.admin.secrets import past_limit
+from agent.chain.admin.secrets import limit_problem
 from agent.context.node_context import NodeContext
 from agent.core.ops.message import Op
 from agent.core.ops.secret_args import AddContact, SetSecret
@@ -52,12 +52,12 @@ class SecretHandlers:
             raise Refused(
                 "max_role", f"{self._context.name} doesn't receive secrets or contacts; use another host"
             )
-        self._build_support.refuse_without_secrets()
+        self._build_support.require_secrets_support()
         if isinstance(op.args, AddContact) and op.args.report is not None:
-            self._build_support.refuse_without_reports()
+            self._build_support.require_reports_support()
         state = self._chains.admin.state()
         # Check the limits now, before a test notification is sent to the contact.
-        reason = past_limit(op.args, state.secrets, state.contacts)
+        reason = limit_problem(op.args, state.secrets, state.contacts)
         if reason:
             raise Refused("too_many", reason)
         if isinstance(op.args, AddContact) and op.args.ping_ms is not None:

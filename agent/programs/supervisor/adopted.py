@@ -15,7 +15,7 @@ TAKEN_OVER_MS = 1_000
 """Uptime above which a newly reported daemon is considered adopted rather than started by this agent."""
 
 
-def taken_over_text(running_ms: int) -> str:
+def adoption_reason(running_ms: int) -> str:
     """Returns the reason for the start event of a daemon that was already running, or "" if it has just started."""
     if running_ms < TAKEN_OVER_MS:
         return ""
@@ -44,7 +44,7 @@ class AdoptedUnit(Protocol):
         """True if any of the unit's health checks has a result."""
 
     @property
-    def timer_trouble(self) -> str:
+    def timer_problem(self) -> str:
         """Error message if the systemd timer that should start the unit is stopped, and otherwise empty."""
 
     @property

@@ -16,8 +16,8 @@ from agent.daemons.daemon_controls import DaemonControl, Shutdown
 from agent.process.process_id import (
     ProcessEnd,
     age_s,
-    any_of_groups,
     identify,
+    is_any_group_running,
     kill_run,
     name_of,
     pidfd_of,
@@ -34,7 +34,7 @@ from agent.process.system.full_disk import FullDisk
 from agent.process.system.path_calls import call_on_path
 from agent.programs.reconciler.actions import DispatchError
 from agent.programs.reconciler.inputs import DaemonLifecycle
-from agent.programs.supervisor.adopted import taken_over_text
+from agent.programs.supervisor.adopted import adoption_reason
 from agent.programs.supervisor.control_delivery import ControlSender, hook_environment, limit_grace
 from agent.programs.supervisor.daemon_log import DaemonLog
 from agent.programs.supervisor.exec_errors import failure_hint, resource_error
@@ -313,7 +313,7 @@ class DaemonProcess:
 
     def _publish_start(self, signal: Literal["starting", "started"], running_s: float) -> None:
         running_ms = round(running_s * 1000)
-        reason = taken_over_text(running_ms)
+        reason = adoption_reason(running_ms)
         self._publish(
             DaemonLifecycle(
                 self.run.daemon, signal, reason=reason, grace_ms=self._grace_ms, running_ms=running_ms
@@ -506,7 +506,7 @@ class DaemonProcess:
         while not self._killed and not self._closed:
             # If the scan fails for lack of descriptors, assume that the group is still running.
             with log_and_ignore(logger, "scanning a process group", OSError):
-                if not await asyncio.to_thread(any_of_groups, groups):
+                if not await asyncio.to_thread(is_any_group_running, groups):
                     break
             await asyncio.sleep(GROUP_CHECK_INTERVAL_S)
         if not self._closed:

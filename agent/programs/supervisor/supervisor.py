@@ -567,7 +567,7 @@ class Supervisor:
 
 def _unit_facts(name: str, unit: AdoptedUnit) -> DaemonFacts:
     health, reason = unit.condition
-    if unit.timer_trouble and not unit.up:
+    if unit.timer_problem and not unit.up:
         return DaemonFacts(name=name, adopted=True, status=unit.status, health=DaemonHealth.UNHEALTHY)
     return DaemonFacts(
         name=name,

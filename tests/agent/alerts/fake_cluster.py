@@ -227,7 +227,7 @@ class Host:
             live_members=lambda: list(self.swim.present.values()),
             live_nodes=lambda mesh: asyncio.sleep(0, []),
             away_notes=lambda *_: [],
-            ask=self._ask,
+            call_all=self._ask,
         )
         self.methods = AlertMethods(self.context, self.alerts, fanout, None)
         self.contact_methods = ContactMethods(self.context, self.alerts, fanout, lists)
@@ -255,7 +255,7 @@ class Host:
             away=list,
             is_forgotten=lambda record: False,
             are_all_hosts_accounted_for=lambda: True,
-            has_met=lambda node: True,
+            has_seen=lambda node: True,
             uptimes_ms=lambda: [10**12],
             entry=lambda node: SimpleNamespace(record=cluster.hosts[node - 1].record, card=None),
         )
@@ -349,7 +349,7 @@ class Host:
                 answers.missing.silent.add(host.name)
             else:
                 handlers = host.methods.methods() | host.contact_methods.methods()
-                answers.given.append((host, await handlers[method.name](MEMBER_LINK, params)))
+                answers.received.append((host, await handlers[method.name](MEMBER_LINK, params)))
         return answers
 
     async def _ask_contacts(self, spec, query, members=None):

@@ -167,7 +167,7 @@ class Mesh:
     def started_ms(self, node_id: str) -> int | None:
         return self.starts.get(int(node_id, 16), 0)
 
-    def has_met(self, node_id: str) -> bool:
+    def has_seen(self, node_id: str) -> bool:
         return int(node_id, 16) not in self.unmet
 
     def have_all_booted(self) -> bool:

@@ -14,7 +14,7 @@ import pytest
 from agent.checks import command_runner
 from agent.checks.command_runner import CommandRunner
 from agent.checks.own_commands import Outcome
-from agent.process.process_id import any_of_groups
+from agent.process.process_id import is_any_group_running
 from agent.spec.spec_file import CheckSpec
 from tests.needs import PLUGINS, needs
 from tests.waiting import async_wait_until, wait_until
@@ -100,12 +100,12 @@ def test_endless_output_ends_with_the_timeout() -> None:
 
 def test_background_child_neither_delays_nor_outlives_the_run() -> None:
     group = int(run("sh", "-c", "sleep 600 & echo $$").detail)
-    wait_until(lambda: not any_of_groups([group]), "the group has ended")
+    wait_until(lambda: not is_any_group_running([group]), "the group has ended")
 
 
 def test_child_in_a_new_session_does_not_outlive_the_run() -> None:
     group = int(run("sh", "-c", "echo $(setsid sh -c 'sleep 600 >&2 & echo $$')").detail)
-    wait_until(lambda: not any_of_groups([group]), "the new session has ended")
+    wait_until(lambda: not is_any_group_running([group]), "the new session has ended")
 
 
 @pytest.mark.parametrize("prefix", ["", "setsid", "env -i setsid"])
@@ -119,7 +119,7 @@ def test_cancellation_kills_the_children(tmp_path: Path, prefix: str) -> None:
         task = asyncio.create_task(CommandRunner().run(check))
         group = int(await async_wait_until(file.read_text, "the command has started"))
         task.cancel()
-        await async_wait_until(lambda: not any_of_groups([group]), "the group has ended")
+        await async_wait_until(lambda: not is_any_group_running([group]), "the group has ended")
 
     asyncio.run(start_and_cancel())
 
@@ -131,7 +131,7 @@ def test_timeout_kills_children_outside_the_group_but_no_other_run() -> None:
         other = asyncio.create_task(CommandRunner().run(spec("sleep", "600")))
         outcome = await CommandRunner().run(spec("sh", "-c", script, timeout="1s"))
         groups = [int(word) for word in outcome.detail.split()[-2:]]
-        await async_wait_until(lambda: not any_of_groups(groups), "the children have ended")
+        await async_wait_until(lambda: not is_any_group_running(groups), "the children have ended")
         assert not other.done()
 
     asyncio.run(run_both())
@@ -148,7 +148,7 @@ command_runner._wait_for_end = crash
 run("sleep", "600")
 """
     group = int(subprocess.check_output([sys.executable, "-c", script], cwd=Path(__file__).parents[3]))
-    wait_until(lambda: not any_of_groups([group]), "the group has ended")
+    wait_until(lambda: not is_any_group_running([group]), "the group has ended")
 
 
 def test_unkillable_run_blocks_the_next_until_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:

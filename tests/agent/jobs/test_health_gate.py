@@ -78,7 +78,7 @@ def test_silent_systemd_blocks_the_gate_before_and_after_a_turn(
 )
 def test_nothing_is_noted_before_a_turn_until_all_have_answered(silent, up, text) -> None:
     services = host_with(WEB)
-    fanout = Mock(live_members=list, ask=AsyncMock(return_value=Responses(missing=Unanswered(silent))))
+    fanout = Mock(live_members=list, call_all=AsyncMock(return_value=Responses(missing=Unanswered(silent))))
     health = HealthGate(services, no_checks(up), fanout, str)
     state = TurnState(job="job", began_ms=0)
     assert unmet_text(asyncio.run(health.record_baseline(state, ()))) == text
@@ -94,7 +94,7 @@ class Peers:
     def live_members(self):
         return [SimpleNamespace(id=id_, record=SimpleNamespace(name=f"n{id_}")) for id_ in self.responses]
 
-    async def ask(self, members, *args, **options):
+    async def call_all(self, members, *args, **options):
         return Responses([(each, self.responses[each.id]) for each in members if self.responses[each.id]])
 
 
@@ -306,9 +306,9 @@ def test_remote_copy_settles_only_if_it_started_during_the_turn(monkeypatch, age
 
 def test_finished_host_with_an_old_version_only_has_to_be_online():
     responses = Responses(missing=SimpleNamespace(old={"2"}))
-    fanout = Mock(live_members=list, ask=AsyncMock(return_value=responses))
+    fanout = Mock(live_members=list, call_all=AsyncMock(return_value=responses))
     assert asyncio.run(HealthGate(None, None, fanout, str).unmet_on_done_hosts("j", [id_text(2)])) == []
-    fanout.ask.assert_awaited_once_with([], JOB_LACKS, {"job": "j"}, 10, needs="lacks")
+    fanout.call_all.assert_awaited_once_with([], JOB_LACKS, {"job": "j"}, 10, needs="lacks")
 
 
 def test_failure_names_at_most_four_wanted_copies_with_a_reason():
@@ -425,7 +425,7 @@ def test_manual_service_is_named_only_if_it_no_longer_runs(systemd):
 
 
 def test_silent_node_does_not_delay_the_baseline_of_a_host_without_daemons(systemd):
-    fanout = Mock(live_members=list, ask=AsyncMock(return_value=Responses(missing=Unanswered({"n2"}))))
+    fanout = Mock(live_members=list, call_all=AsyncMock(return_value=Responses(missing=Unanswered({"n2"}))))
     assert baseline_of(HealthGate(host_with(unit()), no_checks(), fanout, str)).services == ["unit:app"]
 
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from agent.core.safe_text import clean
 from agent.host.log_query import escape_controls
 from agent.process.event_log import without_controls
-from agent.process.host_text import host_json, host_text, is_text, restored_path, stored_path
+from agent.process.host_text import decode_path, encode_path, host_json, host_text, is_text
 from tests.agent.odd_values import assert_sendable, odd_bytes, odd_names
 
 
@@ -31,9 +31,9 @@ def test_name_and_its_bytes_give_the_same_text(data: bytes) -> None:
 @example([b"\xe9", b"e9", b"\\xe9"])
 def test_stored_path_is_text_and_comes_back(names: list[bytes]) -> None:
     path = os.fsdecode(b"/" + b"/".join(names))
-    assert_sendable(stored_path(path))
-    assert restored_path(stored_path(path)) == path
-    assert (stored_path(path) == path) == is_text(path)
+    assert_sendable(encode_path(path))
+    assert decode_path(encode_path(path)) == path
+    assert (encode_path(path) == path) == is_text(path)
 
 
 def test_json_of_the_host_has_only_text_and_numbers() -> None:

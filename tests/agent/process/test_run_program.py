@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from agent.process.process_id import any_of_groups, stat_of
+from agent.process.process_id import is_any_group_running, stat_of
 from agent.process.program import Program
 from agent.process.run_program import run_program, run_to_end
 from tests.waiting import wait_until
@@ -61,4 +61,4 @@ def test_timeout_kills_a_child_in_a_new_session(tmp_path: Path) -> None:
     file = tmp_path / "pid"
     with pytest.raises(TimeoutError):
         asyncio.run(run_program(["sh", "-c", f"setsid sleep 600 & echo $! >{file}; wait"], 1))
-    wait_until(lambda: not any_of_groups([int(file.read_text())]), "the child has ended")
+    wait_until(lambda: not is_any_group_running([int(file.read_text())]), "the child has ended")

@@ -8,26 +8,26 @@ import time
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agent.process.ticker import due, tick_or_event
+from agent.process.ticker import next_tick_at, tick_or_event
 
 
 @given(st.floats(0, 1e6), st.sampled_from([0.5, 1.0, 3.0, 5.0, 60.0]))
 def test_late_work_is_delayed_and_never_early(later: float, every_s: float) -> None:
     now = time.monotonic() + later
-    wait = due(now, every_s) - now
+    wait = next_tick_at(now, every_s) - now
     assert 0.89 * every_s < wait < 1.91 * every_s
 
 
 def test_punctual_work_keeps_its_period_and_the_common_moments() -> None:
-    at = due(time.monotonic(), 5.0)
-    assert round(due(at + 0.01, 5.0) - at, 6) == 5.0
-    assert any(abs(moment - due(at, 5.0)) < 1e-6 for moment in moments(at, 0.5, 12))
+    at = next_tick_at(time.monotonic(), 5.0)
+    assert round(next_tick_at(at + 0.01, 5.0) - at, 6) == 5.0
+    assert any(abs(moment - next_tick_at(at, 5.0)) < 1e-6 for moment in moments(at, 0.5, 12))
 
 
 def moments(at: float, every_s: float, count: int) -> list[float]:
     found = [at]
     for _ in range(count):
-        found.append(due(found[-1] + 0.001, every_s))
+        found.append(next_tick_at(found[-1] + 0.001, every_s))
     return found
 
 

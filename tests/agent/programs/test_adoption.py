@@ -502,8 +502,8 @@ def test_failed_run_and_disabled_timer_are_trouble_after_a_reboot(
         await engine.hears("started")
         backup, prune = engine.adoption.all()
         assert backup.condition == (DaemonHealth.UNHEALTHY, "its last run failed: exit status 3")
-        await async_wait_until(lambda: prune.timer_trouble, step_s=0.01)
-        assert "`systemctl enable --now prune.timer`" in prune.hold_reason and not backup.timer_trouble
+        await async_wait_until(lambda: prune.timer_problem, step_s=0.01)
+        assert "`systemctl enable --now prune.timer`" in prune.hold_reason and not backup.timer_problem
 
     run_scenario(socket_folder, monkeypatch, scenario)
 

@@ -211,8 +211,8 @@ def test_job_is_refused_for_a_limited_node_whether_local_present_or_away(max_rol
 def test_spec_is_confirmed_only_if_every_host_still_waits_for_that(waiting, code) -> None:
     member = SimpleNamespace(id=2)
     given = [(member, {"rows": [{"id": waiting, "op": "apply"}]})] if waiting else []
-    responses = SimpleNamespace(given=given, missing=SimpleNamespace(old=set()))
-    fanout = SimpleNamespace(live_members=lambda: [member], ask=AsyncMock(return_value=responses))
+    responses = SimpleNamespace(received=given, missing=SimpleNamespace(old=set()))
+    fanout = SimpleNamespace(live_members=lambda: [member], call_all=AsyncMock(return_value=responses))
     assert (
         refusal_code(BuildSupport(None, fanout, None).require_trial_active, "k3f9", {id_text(2): "web"})
         == code

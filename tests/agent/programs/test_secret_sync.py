@@ -38,13 +38,13 @@ class Host:
     def live_members(self):
         return self.peers
 
-    async def ask(self, members, method, request, timeout_s, needs):
+    async def call_all(self, members, method, request, timeout_s, needs):
         given = []
         for member in members:
             if member.is_reachable:
                 params = request(member) if callable(request) else request
                 given.append((member, await member.sync.methods()[method.name](self.link, params)))
-        return SimpleNamespace(given=given)
+        return SimpleNamespace(received=given)
 
 
 @pytest.fixture

@@ -27,7 +27,7 @@ def member(**changes: Any) -> Member:
 
 def test_a_member_arrives_as_the_row_that_its_publisher_has() -> None:
     mine = member(vitals=Vitals(cpu=5), vitals_at=98.0, addr=("10.0.0.2", 9), suspect_since=99.5)
-    one = fed(*d.decode_entries(d.encode_entries([d.entry_of(mine, 100.0, str)])), now=1_000.0)
+    one = fed(*d.decode_entries(d.encode_entries([d.to_node_entry(mine, 100.0, str)])), now=1_000.0)
     row = one.find(node_of(1))
     assert row is not None
     assert (row.since, row.last_seen, row.received, row.vitals_at) == (990.0, 999.0, 995.0, 998.0)
@@ -41,16 +41,16 @@ def test_a_member_arrives_as_the_row_that_its_publisher_has() -> None:
 
 def test_an_entry_names_who_found_it_dead_also_when_passed_on_a_second_time() -> None:
     dead = member(state=State.DEAD, evidence=Evidence.EXITED, evidence_by=(7, 8), suspect_since=1.0)
-    reported = d.entry_of(dead, 100.0, lambda node: f"n{node}")
+    reported = d.to_node_entry(dead, 100.0, lambda node: f"n{node}")
     assert (reported.by, reported.evidence, reported.suspect) == (["n7", "n8"], Evidence.EXITED, False)
     row = fed(reported, now=100.0).find(node_of(1))
     assert row is not None
-    assert d.entry_of(row, 100.0, str) == reported
+    assert d.to_node_entry(row, 100.0, str) == reported
 
 
 def test_a_publishers_own_row_is_always_just_seen() -> None:
-    assert d.entry_of(member(last_seen=0.0), 100.0, str, mine=True).seen_ms == 0
-    assert d.entry_of(member(last_seen=101.0), 100.0, str).seen_ms == 0
+    assert d.to_node_entry(member(last_seen=0.0), 100.0, str, mine=True).seen_ms == 0
+    assert d.to_node_entry(member(last_seen=101.0), 100.0, str).seen_ms == 0
 
 
 def test_the_largest_entries_of_one_call_fit_into_a_frame() -> None:
@@ -122,5 +122,7 @@ def test_entry_has_the_host_facts_a_load_as_sign_of_life_and_no_more_names_than_
         vitals=Vitals(),
         vitals_at=99.5,
     )
-    (reported,) = d.decode_entries(d.encode_entries([d.entry_of(dead, 100.0, str, machine=HostFacts("web"))]))
+    (reported,) = d.decode_entries(
+        d.encode_entries([d.to_node_entry(dead, 100.0, str, machine=HostFacts("web"))])
+    )
     assert (reported.machine, reported.seen_ms, len(reported.by)) == (HostFacts("web"), 500, 8)

@@ -265,13 +265,13 @@ def test_row_that_changes_in_one_field_is_reported_and_passed_on_with_it() -> No
         fields.update(change)
         one.merge_rows("beta", [entry(**fields)], [], 0.0, full=False)
         assert one.drain(), change
-        assert d.entry_of(beta(one).members[node_of(1)], 0.0, str) == entry(**fields)
+        assert d.to_node_entry(beta(one).members[node_of(1)], 0.0, str) == entry(**fields)
 
 
 def test_row_counts_uptime_from_the_last_report_and_a_suspicion_from_the_first() -> None:
     one = fed(entry(machine=HostFacts(up_ms=9000), suspect=True), now=1.0)
     row = beta(one).members[node_of(1)]
-    assert d.entry_of(row, 2.0, str).machine == HostFacts(up_ms=10_000)
+    assert d.to_node_entry(row, 2.0, str).machine == HostFacts(up_ms=10_000)
     one.merge_rows("beta", [entry(machine=HostFacts(up_ms=0), suspect=True)], [], 4.0, full=False)
     assert (row.machine_at(5.0), row.suspect_since, beta(one).rows_at) == (HostFacts(up_ms=1000), 1.0, 4.0)
 

@@ -271,7 +271,7 @@ class Agent:
     def started_ms(self, node_id: str) -> int | None:
         return START_MS + round(self.starts[int(node_id, 16)] * 1000)
 
-    def has_met(self, node_id: str) -> bool:
+    def has_seen(self, node_id: str) -> bool:
         return int(node_id, 16) not in self.unmet
 
     def have_all_booted(self) -> bool:

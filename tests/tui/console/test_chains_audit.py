@@ -137,7 +137,7 @@ def test_unchanged_audit_is_not_rebuilt() -> None:
     model.fold({"rows": audit()}, 0.0)
     version, rows = model.version, model.rows
     model.fold({"rows": audit()}, 9.0)
-    assert model.version == version and model.rows is rows and model.answered_at == 9.0
+    assert model.version == version and model.rows is rows and model.last_response_at == 9.0
     model.fold({"rows": [*audit(), op(5, "kill", 1)]}, 10.0)
     assert len(model.rows) == 6 and next(iter(model.rows.values())).op == "kill"
 

@@ -85,7 +85,7 @@ class AuditView(ListView[audit.AuditRow]):
     def summary(self) -> Line:
         summary = self.ctx.audit.summary()
         mesh = self._only_queried_mesh()
-        if not mesh or self.ctx.audit.answered_at is None:
+        if not mesh or self.ctx.audit.last_response_at is None:
             return summary
         return join([[(f"of {mesh}", "accent")], summary])
 

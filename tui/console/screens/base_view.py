@@ -105,14 +105,14 @@ class ConsoleView(Container, can_focus=False, inherit_bindings=False):
         row = self.row()
         return row.mesh if row else ""
 
-    def opens(self) -> Locator | None:
+    def link_target(self) -> Locator | None:
         """Returns the locator that Enter opens, unless that is a node's page."""
         return None
 
     def do_open(self) -> None:
         """Opens the details of the selected row."""
         row = self.row()
-        place = self.opens()
+        place = self.link_target()
         if place is not None:
             if place.mesh is None and place.view != "logs" and self.ctx.fleet.has_equal_names():
                 place = replace(place, mesh=self.mesh_name() or None)  # the locator selects nodes by name

@@ -34,7 +34,7 @@ class ChangesView(ChartedListView[ChangeRow]):
             return
         for row in self.table.items.values():
             if isinstance(row, PackageRun) and any(is_hit(package, hit) for package in row.packages):
-                self.set_locator(row.opens())
+                self.set_locator(row.link_target())
                 break
         super().select_sought()
 

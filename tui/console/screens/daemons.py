@@ -229,12 +229,12 @@ class DaemonsView(ChartedListView[DaemonRow]):
         super().do_everything()
         self.poll.beat(at_once=True)
 
-    def opens(self) -> Locator | None:
+    def link_target(self) -> Locator | None:
         names = self._selected_logs()
         return sources_locator(names) if names else None
 
     def do_log(self) -> None:
-        locator = self.opens()
+        locator = self.link_target()
         if locator is None:
             self.ctx.show_status("no log here: select a service on a host")
         else:

@@ -93,7 +93,7 @@ class FoldersView(ListView[EntryRow]):
         self.update_details()
 
     def do_open(self) -> None:
-        locator = self.opens()
+        locator = self.link_target()
         if locator is None:
             self.ctx.show_status("only a folder can be opened")
         else:

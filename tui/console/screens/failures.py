@@ -40,9 +40,9 @@ class FailuresView(ListView[FailureRow]):
 
     def update_details(self) -> None:
         super().update_details()
-        if self.model.answered_at is None and self.model.error:
+        if self.model.last_response_at is None and self.model.error:
             self._timeline.show_error("No response")
-        elif self.model.answered_at is not None and self._timeline_revision != self.table.revision:
+        elif self.model.last_response_at is not None and self._timeline_revision != self.table.revision:
             self._timeline_revision = self.table.revision
             self._timeline.show(self._occurrences())
 

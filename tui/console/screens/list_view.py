@@ -196,9 +196,9 @@ class ListView(TableBased[T]):
         item = self.table.current
         return "" if item is None else item.mesh
 
-    def opens(self) -> Locator | None:
+    def link_target(self) -> Locator | None:
         item = self.table.current
-        return item.opens() if isinstance(item, ReportedRow) else None
+        return item.link_target() if isinstance(item, ReportedRow) else None
 
     def chosen_nodes(self) -> list[NodeRow]:
         if not self.table.marks:
@@ -225,10 +225,10 @@ class ListView(TableBased[T]):
 
     def is_loading(self) -> bool:
         """Returns True while a part of the first response is pending, so that rows may be missing."""
-        return not self.model.error and (self.model.answered_at is None or bool(self.model.loading))
+        return not self.model.error and (self.model.last_response_at is None or bool(self.model.loading))
 
     def panel_count(self) -> Line:
-        if self.model.answered_at is None:
+        if self.model.last_response_at is None:
             return []
         repeats_title = self.spec.noun[1] == self.panel_title().lower()
         return self.count_text(("", "") if repeats_title else self.spec.noun)
@@ -244,7 +244,7 @@ class ListView(TableBased[T]):
 
     def _data_warning(self) -> str:
         """Returns why the rows are outdated or incomplete, or an empty string."""
-        if self.model.error and self.model.answered_at is not None:
+        if self.model.error and self.model.last_response_at is not None:
             return f"no response: {self.model.error}"
         return self.model.missing_text()
 

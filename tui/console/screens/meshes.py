@@ -128,7 +128,7 @@ class MeshesView(TableBased[MeshRow]):
         mesh = self.mesh()
         return mesh.name if mesh else ""
 
-    def opens(self) -> Locator | None:
+    def link_target(self) -> Locator | None:
         mesh = self.mesh()
         if mesh is None or not mesh.has_valid_name:
             return None

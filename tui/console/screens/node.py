@@ -322,18 +322,18 @@ class NodeView(ConsoleView):
     def log_names(self) -> list[str]:
         return self._logs_of(self.service())
 
-    def opens(self) -> Locator | None:
+    def link_target(self) -> Locator | None:
         selection = self._selection()
         if selection is None:
             return None
-        return selection.opens if selection.service is None else sources_locator(self.log_names())
+        return selection.link_target if selection.service is None else sources_locator(self.log_names())
 
     def label(self, action: Action) -> str:
         is_grid = self._document is None and self.row() is not None
         match action.id:
             case "engine" if self._document == node_page.ENGINE:
                 return "host"
-            case "open" if self.opens() is None:
+            case "open" if self.link_target() is None:
                 return "details" if is_grid else ""
             case "point_earlier":
                 return action.label if is_grid and self.grid.focused_name == OVERVIEW else ""
@@ -370,7 +370,7 @@ class NodeView(ConsoleView):
         self._show_all()
 
     def do_open(self) -> None:
-        if self.opens() is not None:
+        if self.link_target() is not None:
             super().do_open()
         elif self._document is None:
             self._show_document(node_page.HOST)

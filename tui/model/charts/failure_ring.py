@@ -74,7 +74,7 @@ class FleetFailures(Failures):
         return HostFailures(
             name=host.name,
             rows=self._by_host.get(host.id, ()),
-            is_loading=self.answered_at is None or mesh in self.loading,
+            is_loading=self.last_response_at is None or mesh in self.loading,
             is_offline=not host.present,
             error=error,
             warning=self._outages_warning(mesh),

@@ -27,7 +27,7 @@ class PanelRow:
     lines: Sequence[Line]
     service: DaemonRow | None = None
     check: CheckRow | None = None
-    opens: Locator | None = None
+    link_target: Locator | None = None
 
 
 @dataclass(frozen=True)
@@ -84,8 +84,8 @@ class HostState:
         return Locator(view, (Term("compare", self.row.name, "node"),))
 
 
-def text_rows(lines: Iterable[Line], opens: Locator | None = None) -> list[PanelRow]:
-    return [PanelRow(str(index), [line], opens=opens) for index, line in enumerate(lines)]
+def text_rows(lines: Iterable[Line], link_target: Locator | None = None) -> list[PanelRow]:
+    return [PanelRow(str(index), [line], link_target=link_target) for index, line in enumerate(lines)]
 
 
 def with_load_state(content: PanelContent, host: HostState, *names: str) -> PanelContent:

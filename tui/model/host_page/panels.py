@@ -196,10 +196,10 @@ def disks(host: HostState, cells: int, *, with_sizes: bool = False) -> PanelCont
             line.append((f" of {size_text(disk.fields.size_bytes)}", "soft"))
         if disk.state not in ("", "ok"):
             line.append((f"  {worst(disk.problems).status}", "warn"))
-        rows.append(PanelRow(disk.id, [line], opens=disk.opens() if host.row.present else None))
+        rows.append(PanelRow(disk.id, [line], link_target=disk.link_target() if host.row.present else None))
     drives = _drives(host) if host.row.present else []
     if drives:
-        rows.append(PanelRow("drives", [drives], opens=host.locator("hardware")))
+        rows.append(PanelRow("drives", [drives], link_target=host.locator("hardware")))
     return with_list_state(PanelContent("Disks", rows, notice="No file systems"), host, "disks", "hardware")
 
 
@@ -233,7 +233,7 @@ def checks(host: HostState, cells: int) -> PanelContent:
         ]
         if has_results:
             line.append((f"  {_check_result(check, host.now)}", "soft" if check.state == "up" else "text"))
-        rows.append(PanelRow(check.id, [line], check=check, opens=host.locator("checks")))
+        rows.append(PanelRow(check.id, [line], check=check, link_target=host.locator("checks")))
     note = "last 12h, uptime ≤30d" if rows else ""
     return with_load_state(PanelContent("Checks", rows, note=note, notice="No checks"), host, "checks")
 
@@ -287,10 +287,10 @@ def failures(host: HostState, cells: int) -> PanelContent:
         groups, failure_lines(groups, host.now, host.wall_ms, cells, host.glyphs), strict=True
     ):
         service = _failed_service(group.newest, host.services)
-        opens = None if service else host.locator("failures")
+        link_target = None if service else host.locator("failures")
         lines = _with_whole_reason(line, group.reason, cells)
         key = f"{group.newest.source} {group.newest.action} {group.subject} {group.reason}"
-        rows.append(PanelRow(key, lines, service=service, opens=opens))
+        rows.append(PanelRow(key, lines, service=service, link_target=link_target))
     content = PanelContent("Failures", rows, str(len(recent)) if recent else "", notice="No recent failures")
     return _with_page_state(content, host, "failures")
 

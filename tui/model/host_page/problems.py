@@ -139,10 +139,12 @@ def _listed_problems(host: HostState) -> Iterator[_ListedProblem]:
             yield _ListedProblem(worst(service.problems), source, PanelRow(service.id, (), service=service))
         for name in HOST_LISTS:
             for index, problem in enumerate(selection.row_problems(name, host.report.sources[name].rows)):
-                yield _ListedProblem(problem, name, PanelRow(f"{name} {index}", (), opens=host.locator(name)))
+                yield _ListedProblem(
+                    problem, name, PanelRow(f"{name} {index}", (), link_target=host.locator(name))
+                )
     for check in host.report.checks():
         if check.belongs_to(host.row.id):
-            row = PanelRow(check.id, (), check=check, opens=host.locator("checks"))
+            row = PanelRow(check.id, (), check=check, link_target=host.locator("checks"))
             yield _ListedProblem(worst(check.on_host(host.row.id).problems), "checks", row)
 
 

@@ -15,7 +15,7 @@ from difflib import get_close_matches
 from pathlib import PurePath
 from typing import Any
 
-from agent.views.registry import SECOND_NAMES
+from agent.views.registry import VIEW_SYNONYMS
 from discovery.errors import LocalError
 
 logger = logging.getLogger(__name__)
@@ -93,7 +93,7 @@ def _read_command(entry: object, fields: Fields) -> CustomCommand:
     wait = entry.get("wait", True)
     if not isinstance(wait, bool):
         raise LocalError("wait: not a boolean; use true or false")
-    views = [SECOND_NAMES.get(view, view) for view in _required_strings(entry, "views", 'views = ["fleet"]')]
+    views = [VIEW_SYNONYMS.get(view, view) for view in _required_strings(entry, "views", 'views = ["fleet"]')]
     for view in views:
         _check_choice("view", view, fields)
 

@@ -64,9 +64,9 @@ async def test_find_greets_until_the_timeout_or_the_first_response(swim, invento
 async def test_probes_are_limited_and_sent_at_once(swim):
     swim.request_loads = Mock()
     pool = Mock(swim=swim)
-    peers = GossipPeers(pool, Mock(has_met=lambda node: node == 16), None, 0)
+    peers = GossipPeers(pool, Mock(has_seen=lambda node: node == 16), None, 0)
     peers.ask_all(7)
     assert (swim.request_loads.call_args.args[1], pool.flush.call_count) == (7, 1)
     await peers.find([str(node) for node in range(10, 40)], 0.1)
     assert (swim.greet.call_count, pool.flush.call_count) == (16, 2)
-    assert [peers.has_met(node) for node in ("10", "16")] == [True, False]
+    assert [peers.has_seen(node) for node in ("10", "16")] == [True, False]

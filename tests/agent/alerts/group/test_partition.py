@@ -114,7 +114,7 @@ def detector(settled_at=0.0, *, booted=False, met="", is_host=True):
 
     Each letter of `states` is a host, from 1 on: r responds, q is quiet, d is dead, and a has been away since the start.
     """
-    peers = SimpleNamespace(have_all_booted=lambda: booted, has_met=lambda node: node in met)
+    peers = SimpleNamespace(have_all_booted=lambda: booted, has_seen=lambda node: node in met)
     partition = PartitionDetector(peers, settled_at, is_host=is_host)
 
     def update(states, now, loss_at=50):

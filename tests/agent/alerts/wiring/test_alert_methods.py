@@ -188,7 +188,7 @@ async def test_other_mesh_is_asked_through_its_gateway_and_then_through_a_host(c
             return Responses(missing=Unanswered(refused={member.name: Refused("role", "no role")}))
         return Responses([(member, {"rows": []})])
 
-    fanout = SimpleNamespace(ask=ask, live_nodes=AsyncMock(return_value=[second, third]))
+    fanout = SimpleNamespace(call_all=ask, live_nodes=AsyncMock(return_value=[second, third]))
     listing = await AlertMethods(first.context, first.alerts, fanout, None).alerts(Query(mesh="beta"))
     assert (names, set(listing.missing.names)) == (asked, silent)
 
@@ -283,7 +283,7 @@ async def test_rows_of_another_mesh_are_validated_and_labelled_with_that_mesh(cl
     other.publish(mesh="beta")
     row = alert_row(ALERT, "wrong", [], AdminState(), 9)
     ask = AsyncMock(return_value=Responses([(other, {"rows": [row, {"id": 5}]})]))
-    fanout = SimpleNamespace(ask=ask, live_nodes=AsyncMock(return_value=[own, other]))
+    fanout = SimpleNamespace(call_all=ask, live_nodes=AsyncMock(return_value=[own, other]))
     listing = await AlertMethods(own.context, own.alerts, fanout, None).alerts(Query(mesh="beta"))
     assert [(each["id"], each["mesh"]) for each in listing.rows] == [("x", "beta")]
     assert ask.call_args.args[2] == {"mesh": True}
@@ -407,9 +407,9 @@ async def test_old_host_that_sends_all_alerts_adds_only_the_requested_one(cluste
     other.publish(mesh="beta")
     rows = [alert_row(replace(ALERT, id=name), "beta", [], AdminState(), 9) for name in "xy"]
     fanout = SimpleNamespace(
-        ask=AsyncMock(return_value=Responses([(other, {"rows": rows})])),
+        call_all=AsyncMock(return_value=Responses([(other, {"rows": rows})])),
         live_nodes=AsyncMock(return_value=[other]),
     )
     listing = await AlertMethods(own.context, own.alerts, fanout, None).alerts(Query(mesh="beta", name="y"))
     assert [row["id"] for row in listing.rows] == ["y"]
-    assert fanout.ask.call_args.args[2] == {"mesh": True, "id": "y"}
+    assert fanout.call_all.call_args.args[2] == {"mesh": True, "id": "y"}

@@ -314,7 +314,7 @@ def test_line_of_any_host_means_the_same_on_every_other(monkeypatch: pytest.Monk
 
 def test_address_that_another_node_judged_is_not_judged_again() -> None:
     (line,), _ = parse_operators(f'from="10.9.0.0/16" {KEY}')
-    assert match_operator([line], blob_of(KEY), LoginSource.JUDGED, NOW_MS).role == "observe"
+    assert match_operator([line], blob_of(KEY), LoginSource.ALREADY_CHECKED, NOW_MS).role == "observe"
     with pytest.raises(Refused) as why:
         match_operator([line], blob_of(KEY), None, NOW_MS)
     assert why.value.code == "from_address"

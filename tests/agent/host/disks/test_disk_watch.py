@@ -121,7 +121,7 @@ def test_mount_whose_server_is_silent_or_gone_hangs_and_keeps_one_process(
     tmp_path: Path, watch: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     need(root=True)
-    monkeypatch.setattr(space_probes, "ANSWER_LIMIT_S", 0.2)
+    monkeypatch.setattr(space_probes, "PATH_TIMEOUT_S", 0.2)
     (share := tmp_path / "share").mkdir()
     if not Path("/dev/fuse").exists():
         pytest.skip("this kernel has no FUSE")
@@ -154,7 +154,7 @@ def test_shares_are_asked_together_and_pools_by_zfs(tmp_path: Path, monkeypatch:
     )
     zfs.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    for limit in ("BATCH_TIMEOUT_S", "ANSWER_LIMIT_S"):
+    for limit in ("BATCH_TIMEOUT_S", "PATH_TIMEOUT_S"):
         monkeypatch.setattr(space_probes, limit, 60)
     shares = [
         FileSystem((Mount(path, "nfs4", f"nas:{path}"),), True) for path in ("/", str(tmp_path), "/gone")

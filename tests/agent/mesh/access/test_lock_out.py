@@ -77,9 +77,9 @@ def finish_lock_out(*, statuses=(("op", 2),), op_id="op", own_generation=2, leve
     pending = [LockOutStatus(*status) for status in statuses]
 
     async def ask(members, *request):
-        return SimpleNamespace(given=[(member, pending.pop(0)) for member in members if pending])
+        return SimpleNamespace(received=[(member, pending.pop(0)) for member in members if pending])
 
-    fanout = SimpleNamespace(ask=ask, inventory=SimpleNamespace(last_name=lambda node: "web-2"))
+    fanout = SimpleNamespace(call_all=ask, inventory=SimpleNamespace(last_name=lambda node: "web-2"))
     guard = LockOutGuard(pool, Mock(ring=Mock(generation=own_generation)), Mock(), fanout)
 
     async def scenario():

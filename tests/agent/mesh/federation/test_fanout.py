@@ -64,10 +64,10 @@ def test_nodes_without_valid_answer_are_reported(monkeypatch: pytest.MonkeyPatch
     async def run() -> Any:
         swim, reach = SimpleNamespace(members=members, local=LOCAL), SimpleNamespace(call=call)
         asking = Fanout(cast(Any, swim), cast(Any, meshes), cast(Any, reach))
-        return await asking.ask(await asking.live_nodes(), raw("own_daemons"), {})
+        return await asking.call_all(await asking.live_nodes(), raw("own_daemons"), {})
 
     answers = asyncio.run(run())
-    assert [member.record.name for member, _ in answers.given] == ["well", "none"]
+    assert [member.record.name for member, _ in answers.received] == ["well", "none"]
     assert [row for _, row in answers.rows()] == [{"name": "web"}]
     fields = answers.missing.fields()
     assert fields["silent"] == ["away", "busy", "odd", "old", "stopped"], "all that 0.3.0 reads"
@@ -119,7 +119,7 @@ def test_failures_of_dead_nodes_need_second_call_for_old_builds_only() -> None:
     }
     following = SimpleNamespace(reading=contextlib.nullcontext, ready=ready)
     meshes = SimpleNamespace(directory_client=following, mesh_names=lambda mesh: None, remote_nodes=list)
-    meshes.inventory = SimpleNamespace(away=list, awaited=list)
+    meshes.inventory = SimpleNamespace(away=list, not_yet_seen=list)
 
     async def no_rows() -> list[Any]:
         return []

@@ -16,7 +16,7 @@ from agent.process.system.path_calls import PathHangs, announce_path, call_on_pa
 def test_path_that_hangs_keeps_one_thread_and_works_again_once_it_answers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(path_calls, "ANSWER_LIMIT_S", 0.0)
+    monkeypatch.setattr(path_calls, "PATH_TIMEOUT_S", 0.0)
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     threads: list[threading.Thread] = []

@@ -70,7 +70,7 @@ def test_summary_of_a_failed_job_says_how_to_go_on() -> None:
 
 def test_job_leads_to_its_hosts() -> None:
     job = JobRow({"id": "X", "state": "failed", "hosts": [host("a", "done"), host("b", "failed")]}, 0.0)
-    assert job.opens().text() == "fleet name=a,b"
+    assert job.link_target().text() == "fleet name=a,b"
 
 
 def test_job_has_ended_when_no_host_is_at_work() -> None:

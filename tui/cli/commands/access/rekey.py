@@ -70,7 +70,7 @@ def rekey(scope: Scope, node: str) -> None:
 
 def _find_mesh(home: Home, node: str, selected_mesh: str | None) -> str:
     """Returns the mesh of the local node with this name. Raises a usage error unless exactly one node matches."""
-    from tui.model.did_you_mean import suggest
+    from tui.model.user_input.did_you_mean import suggest
 
     nodes = _local_nodes(home)
     meshes = sorted(mesh for mesh, name in nodes if name == node and selected_mesh in (None, mesh))

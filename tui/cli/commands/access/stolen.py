@@ -33,7 +33,7 @@ from tui.client.nearby_agents import forget_host
 from tui.exit_codes import FAILED, OK, USAGE, Fail, status_of
 from tui.keys.known_hosts import KnownHosts
 from tui.keys.signers import allowed_roles
-from tui.model.did_you_mean import suggest
+from tui.model.user_input.did_you_mean import suggest
 from tui.ops.lock_out import LockOutSession, new_key_file
 from tui.ops.revocation import access_in_other_meshes, find_key, key_label
 from tui.ops.scope import Scope, format_notice, print_notice, suggest_mesh

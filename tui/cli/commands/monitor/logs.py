@@ -392,7 +392,7 @@ async def _select_programs(resolver: TargetResolver, scope: Scope, selector: str
 
 async def _listed_programs(scope: Scope, targets: Sequence[Target]) -> list[Program]:
     """Returns the programs that `qd services` lists on the targets. With --all, omits stopped programs."""
-    from agent.core.lists.services import gaps_of
+    from agent.core.lists.services import service_gaps
     from tui.cli.lists import report_missing
 
     by_id = {target.id: target for target in targets}
@@ -402,7 +402,7 @@ async def _listed_programs(scope: Scope, targets: Sequence[Target]) -> list[Prog
         ids = [target.id for target in targets if target.client is client]
         query = Query(mesh=scope.mesh, nodes=tuple(ids), all=scope.options["all"])
         listing = await client.fetch(SERVICES, query)
-        report_missing(gaps_of(listing))
+        report_missing(service_gaps(listing))
         for row in listing.typed_rows():
             if row.wanted_as:
                 continue  # The daemon that adopts this service has the same log.

@@ -133,7 +133,7 @@ async def _unknown_node_names(scope: Scope, words: Sequence[str]) -> list[str]:
 
 
 def _unknown_service(name: str, known_names: Iterable[str]) -> Refused:
-    from tui.model.did_you_mean import suggest
+    from tui.model.user_input.did_you_mean import suggest
 
     similar = suggest(name.rpartition(":")[2], known_names)
     hint = f"did you mean {similar}?" if similar else "`qd nodes` and `qd services --all` list both"
@@ -239,9 +239,9 @@ def merge_minute_samples(rows: Sequence[Row], end_ms: int) -> list[Row]:
 
 def _healthy_summary(rows: Sequence[Row]) -> str:
     """Returns a sentence that counts the running services, for use when no service has failed."""
-    from agent.core.lists.services import once_per_host
+    from agent.core.lists.services import deduplicate_services
 
-    rows = once_per_host(rows)
+    rows = deduplicate_services(rows)
     running = [service for service in SERVICES.typed_rows(rows) if service.state == "running"]
     count = len(running)
     degraded = sum(service.health == "degraded" for service in running)

@@ -339,7 +339,7 @@ async def show_view(
     from agent.views.registry import VIEW_ALIASES, VIEWS, LocatorError, check_first_word, parse_typed
     from tui.cli.host_filters import with_hosts
     from tui.cli.lists import read_list, report_missing
-    from tui.model.did_you_mean import suggest_correction
+    from tui.model.user_input.did_you_mean import suggest_correction
 
     try:
         check_first_word(text, VIEW_ALIASES)
