@@ -43,7 +43,7 @@ _PACKAGES = (
     "zeroconf",
 )
 LIBRARIES = sys.stdlib_module_names.union(_PACKAGES)
-_COMPATIBILITY_TAG = (sys.version, __file__, "optional zlib")
+_COMPATIBILITY_TAG = (sys.version, __file__, "length prefixes")
 """The Python version, installation path and file format. An archive with a different tag is ignored."""
 _LENGTH_BYTES = 4
 _COMPRESSION_LEVEL = 6
@@ -57,20 +57,27 @@ class _Archive:
     """
 
     def __init__(
-        self, fd: int, label: tuple[str, str], modules: dict[str, tuple[str, int, int]], is_compressed: bool
+        self,
+        fd: int,
+        label: tuple[str, str],
+        paths: dict[str, str],
+        offsets: dict[str, int],
+        is_compressed: bool,
     ) -> None:
         self._fd = fd
         self._is_compressed = is_compressed
         self.label = label
-        self._modules = modules
-        """Maps each module name to (source path, offset in the archive, size of the code)."""
+        self._paths = paths
+        """The source path of each module, by name."""
+        self._offsets = offsets
+        """The position of each module in the archive. Two dicts take less memory than a tuple per module."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if name not in self._modules:
+        if name not in self._paths:
             return None
-        source, _offset, _size = self._modules[name]
+        source = self._paths[name]
         # This process may have a different `sys.path` from the process that wrote the archive.
         if path is None:
             default_spec = PathFinder.find_spec(name)
@@ -89,8 +96,9 @@ class _Archive:
         """Returns None, which selects Python's default module creation."""
 
     def get_code(self, name: str) -> CodeType:
-        _, offset, size = self._modules[name]
-        data = os.pread(self._fd, size, offset)
+        offset = self._offsets[name]
+        size = int.from_bytes(os.pread(self._fd, _LENGTH_BYTES, offset), "big")
+        data = os.pread(self._fd, size, offset + _LENGTH_BYTES)
         if self._is_compressed:
             data = zlib.decompress(data)
         code: CodeType = marshal.loads(data)
@@ -124,19 +132,19 @@ def label() -> tuple[str, str] | None:
 def _install_finder(fd: int, wanted: tuple[str, str] | None = None) -> bool:
     """Adds the archive to `sys.meta_path`. Returns False if it is damaged, outdated or has the wrong label."""
     try:
-        # The file holds the modules, then the index, and then the length of the index.
+        # The file holds the modules, each preceded by its length, then the index, and then the length of the index.
         end = os.fstat(fd).st_size - _LENGTH_BYTES
         length = int.from_bytes(os.pread(fd, _LENGTH_BYTES, end), "big")
-        compatibility_tag, stored_label, stamps, modules, is_compressed = marshal.loads(
+        compatibility_tag, stored_label, stamps, paths, offsets, is_compressed = marshal.loads(
             os.pread(fd, length, end - length)
         )
         if compatibility_tag != _COMPATIBILITY_TAG or wanted not in (None, stored_label):
             return False
-        if stamps != _stamps(path for path, _, _ in modules.values()):
+        if stamps != _stamps(paths.values()):
             return False
     except (OSError, ValueError, EOFError, TypeError):
         return False
-    sys.meta_path.insert(0, _Archive(fd, stored_label, modules, is_compressed))
+    sys.meta_path.insert(0, _Archive(fd, stored_label, paths, offsets, is_compressed))
     return True
 
 
@@ -174,17 +182,17 @@ def write_archive(
 
     def write(out: IO[bytes], paths: dict[str, str]) -> bool:
         stamps = _stamps(paths.values())
-        modules: dict[str, tuple[str, int, int]] = {}
+        # Interning lets the index share these strings with the loaded modules.
+        paths = {sys.intern(name): sys.intern(path) for name, path in paths.items()}
+        offsets: dict[str, int] = {}
         for name, path in paths.items():
             code = SourceFileLoader(name, path).get_code(name)
             data = marshal.dumps(code)
             if is_compressed:
                 data = zlib.compress(data, _COMPRESSION_LEVEL)
-            offset = out.tell()
-            size = out.write(data)
-            # Interning lets the index share these strings with the loaded modules.
-            modules[sys.intern(name)] = (sys.intern(path), offset, size)
-        index = marshal.dumps((_COMPATIBILITY_TAG, label, stamps, modules, is_compressed))
+            offsets[name] = out.tell()
+            out.write(len(data).to_bytes(_LENGTH_BYTES, "big") + data)
+        index = marshal.dumps((_COMPATIBILITY_TAG, label, stamps, paths, offsets, is_compressed))
         out.write(index + len(index).to_bytes(_LENGTH_BYTES, "big"))
         out.flush()
         return is_current() and _install_finder(os.dup(out.fileno()))
