@@ -3,7 +3,7 @@
 The kernel log names each process. An agent that can't read that log, in a container or without root, only gets a count.
 """
 
-from __future__ import annotations
+# No `from __future__ import annotations`: it makes NamedTuple and TypedDict compile each field, which costs memory.
 
 import contextlib
 import re

@@ -1,6 +1,6 @@
 """Description of a program to start: its arguments, environment, directory and user."""
 
-from __future__ import annotations
+# No `from __future__ import annotations`: it makes NamedTuple and TypedDict compile each field, which costs memory.
 
 import contextlib
 import os

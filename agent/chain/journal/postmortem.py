@@ -1,6 +1,6 @@
 """Summarises the last records in a replica of a node's journal, to show its last state after it has died. Pure."""
 
-from __future__ import annotations
+# No `from __future__ import annotations`: it makes NamedTuple and TypedDict compile each field, which costs memory.
 
 import contextlib
 from collections import deque

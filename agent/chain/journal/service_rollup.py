@@ -4,7 +4,7 @@ A service's key is `KIND:NAME`, so a recreated container continues its history. 
 so a lost record or a clock jump affects no other record.
 """
 
-from __future__ import annotations
+# No `from __future__ import annotations`: it makes NamedTuple and TypedDict compile each field, which costs memory.
 
 import zlib
 from collections.abc import Iterable, Mapping

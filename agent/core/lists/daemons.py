@@ -1,6 +1,6 @@
 """The list of the programs that the spec runs."""
 
-from __future__ import annotations
+# No `from __future__ import annotations`: it makes NamedTuple and TypedDict compile each field, which costs memory.
 
 import shlex
 from collections.abc import Iterator, Mapping

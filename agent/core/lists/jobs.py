@@ -1,6 +1,6 @@
 """The list of the jobs of a mesh."""
 
-from __future__ import annotations
+# No `from __future__ import annotations`: it makes NamedTuple and TypedDict compile each field, which costs memory.
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import inf

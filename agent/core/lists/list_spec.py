@@ -1,6 +1,6 @@
 """The declaration of a list, and of the fields of its rows."""
 
-from __future__ import annotations
+# No `from __future__ import annotations`: it makes NamedTuple and TypedDict compile each field, which costs memory.
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass

@@ -1,6 +1,6 @@
 """Describes what is wrong with a row of a list, in the form that alerts, screens and commands share. Pure."""
 
-from __future__ import annotations
+# No `from __future__ import annotations`: it makes NamedTuple and TypedDict compile each field, which costs memory.
 
 import json
 from collections.abc import Callable, Iterable, Mapping
@@ -171,7 +171,7 @@ class Problem(NamedTuple):
             return ["failing", *self.worse]
         return list(self.worse)
 
-    def completed(self) -> Problem:
+    def completed(self) -> "Problem":
         """Returns the problem with defaults filled in, and with texts sanitised and truncated to fit an alert record."""
         subject = clean(self.subject)
         node = clean(self.node)

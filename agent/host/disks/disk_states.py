@@ -1,6 +1,6 @@
 """Turns readings of file systems into rows of `qd disks`. Pure."""
 
-from __future__ import annotations
+# No `from __future__ import annotations`: it makes NamedTuple and TypedDict compile each field, which costs memory.
 
 import logging
 from collections.abc import Iterable

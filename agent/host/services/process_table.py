@@ -4,7 +4,7 @@ CPU use needs two samples. The last sample is kept for repeated requests; otherw
 SAMPLE_INTERVAL_S.
 """
 
-from __future__ import annotations
+# No `from __future__ import annotations`: it makes NamedTuple and TypedDict compile each field, which costs memory.
 
 import asyncio
 import functools

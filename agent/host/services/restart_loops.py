@@ -3,7 +3,7 @@
 A worker that exits after a batch of jobs is restarted too, so only consecutive short runs count.
 """
 
-from __future__ import annotations
+# No `from __future__ import annotations`: it makes NamedTuple and TypedDict compile each field, which costs memory.
 
 from collections.abc import Mapping
 from typing import NamedTuple

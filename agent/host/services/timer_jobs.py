@@ -3,7 +3,7 @@
 Such a service exits after each run, so being inactive between runs doesn't count as stopped.
 """
 
-from __future__ import annotations
+# No `from __future__ import annotations`: it makes NamedTuple and TypedDict compile each field, which costs memory.
 
 from typing import NamedTuple
 

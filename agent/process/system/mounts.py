@@ -3,7 +3,7 @@
 `psutil.disk_partitions` isn't used, because it fails if any mount option is not UTF-8.
 """
 
-from __future__ import annotations
+# No `from __future__ import annotations`: it makes NamedTuple and TypedDict compile each field, which costs memory.
 
 import os
 import re

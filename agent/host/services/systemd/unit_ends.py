@@ -4,7 +4,7 @@ systemd has no property for this. The journal records stop jobs. If the journal 
 timestamps usually shows the cause. Both methods also work for exits while the agent was down.
 """
 
-from __future__ import annotations
+# No `from __future__ import annotations`: it makes NamedTuple and TypedDict compile each field, which costs memory.
 
 import asyncio
 import contextlib
