@@ -15,8 +15,20 @@ import agent.node.command, agent.node.node, agent.process.home.spawn
 unused = {"importlib.metadata", "agent.views", "difflib", "psutil", "statistics"}
 unused |= {"agent.programs.supervisor.daemon_process", "agent.exec.remote_command", "agent.programs.adopted_service"}
 unused |= {"agent.checks.check_loop", "agent.checks.reports", "agent.spec.check_rules", "agent.mesh.network.probe"}
+on_request = {"agent.alerts.wiring.alert_methods", "agent.alerts.wiring.contact_methods"}
+on_request |= {"agent.host.services.adoption_rules", "agent.host.services.containers.container_control"}
+on_request |= {f"agent.rpc.{name}_methods" for name in "audit chain doctor operator reach read search watch".split()}
+on_request |= {f"agent.rpc.{name}" for name in "event_collector node_page node_table past_usage service_history".split()}
+unused |= on_request
 loaded = unused & set(sys.modules)
 assert not loaded, loaded
+
+# A library that only these modules import would be missing from the code archive.
+at_start = set(sys.modules)
+for name in on_request:
+    __import__(name)
+libraries = [name for name in set(sys.modules) - at_start if not name.startswith(("agent.", "discovery."))]
+assert not libraries, libraries
 """
 
 

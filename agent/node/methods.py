@@ -2,19 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+import contextlib
+from collections.abc import AsyncIterator, Callable, Mapping
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
-from agent.alerts.wiring.alert_methods import AlertMethods
 from agent.alerts.wiring.alert_setup import make_alerts
-from agent.alerts.wiring.contact_methods import ContactMethods
+from agent.core.api.alerts import (
+    ALERT_RULES,
+    OWN_ALERTS,
+    OWN_TEST_CONTACT,
+    OWN_UNSENDABLE,
+    TEST_ALERT,
+    TEST_CONTACT,
+    UNSENDABLE,
+)
+from agent.core.api.audit import AUDIT, OWN_CHAINS, OWN_REFUSALS
 from agent.core.api.commands import SELF_TEST
 from agent.core.api.doctor import DOCTOR
+from agent.core.api.events import EVENTS, FOLLOW, OTHERS_EVENTS, OWN_EVENTS
+from agent.core.api.history import OWN_SERVICE_HISTORY, SERVICE_HISTORY
+from agent.core.api.logs import DAEMON_LOG
 from agent.core.api.masking import MASK_SECRETS
+from agent.core.api.meshes import MESHES
 from agent.core.api.node_page import LAST, NODE
-from agent.core.api.specs import READS_SPEC, SPEC_TEXT, UnconfirmedChange
-from agent.core.api.watch import WatchFrame
+from agent.core.api.nodes import NODES, RESOLVE
+from agent.core.api.reach import OWN_REACH, REACH
+from agent.core.api.search import OWN_SEARCH, SEARCH
+from agent.core.api.specs import READS_SPEC, SPEC, SPEC_TEXT, UnconfirmedChange
+from agent.core.api.user_chains import HOLDERS, TAIL
+from agent.core.api.watch import WATCH, WatchFrame
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.changes import CHANGES
@@ -53,16 +70,11 @@ from agent.node.workload import Workload
 from agent.process.build_id import CodeWatch
 from agent.programs import build_support
 from agent.programs.reconciler.inputs import LocalFailure
-from agent.rpc.audit_methods import AuditMethods
-from agent.rpc.chain_methods import ChainMethods
 from agent.rpc.change_methods import ChangeMethods
-from agent.rpc.doctor_methods import DoctorMethods, SelfChecks
-from agent.rpc.event_collector import EventCollector
 from agent.rpc.fleet_methods import FleetMethods
 from agent.rpc.forward import Forwarder
 from agent.rpc.greet_methods import GreetMethods
 from agent.rpc.history_sources import HistorySources
-from agent.rpc.host_search import HostSearch
 from agent.rpc.lists import Lists
 from agent.rpc.load_history import LoadHistory, PastLoads
 from agent.rpc.local_node import LocalNode
@@ -70,30 +82,38 @@ from agent.rpc.mask_secrets import mask_secrets
 from agent.rpc.member_methods import MemberMethods
 from agent.rpc.member_rows import MemberRows
 from agent.rpc.missing_daemons import MissingDaemons
-from agent.rpc.node_page import NodePages
-from agent.rpc.node_table import NodeTable
 from agent.rpc.op_methods import OpMethods
-from agent.rpc.operator_methods import OperatorMethods
-from agent.rpc.past_usage import PastUsage
-from agent.rpc.reach_methods import ReachMethods
-from agent.rpc.read_methods import ReadMethods
 from agent.rpc.related_changes import NodeHealth, RelatedChanges
 from agent.rpc.remote_logs import RemoteLogs
 from agent.rpc.resolve import NodeResolver
-from agent.rpc.search_methods import SearchMethods
-from agent.rpc.service_history import ServiceHistoryMethods
 from agent.rpc.service_methods import ServiceMethods
 from agent.rpc.spec_methods import SpecMethods
 from agent.rpc.sshd_methods import SshdMethods
 from agent.rpc.unwatched import Sources, Unwatched
-from agent.rpc.watch_methods import Watchers, WatchMethods
+from agent.rpc.watchers import Watchers
 from discovery.errors import Refused
 from discovery.links import Handler, Link
+from discovery.rpc import Declaration, StreamMethod
 
 if TYPE_CHECKING:
     from agent.alerts.collect.remote_rows import RemoteRows
     from agent.alerts.reports.report_sources import ReportSources
+    from agent.alerts.wiring.alert_methods import AlertMethods
+    from agent.alerts.wiring.contact_methods import ContactMethods
     from agent.metrics.exporter import Exporter
+    from agent.rpc.audit_methods import AuditMethods
+    from agent.rpc.chain_methods import ChainMethods
+    from agent.rpc.doctor_methods import DoctorMethods
+    from agent.rpc.event_collector import EventCollector
+    from agent.rpc.node_page import NodePages
+    from agent.rpc.node_table import NodeTable
+    from agent.rpc.operator_methods import OperatorMethods
+    from agent.rpc.past_usage import PastUsage
+    from agent.rpc.reach_methods import ReachMethods
+    from agent.rpc.read_methods import ReadMethods
+    from agent.rpc.search_methods import SearchMethods
+    from agent.rpc.service_history import ServiceHistoryMethods
+    from agent.rpc.watch_methods import WatchMethods
 
 
 class NodeMethods:
@@ -119,77 +139,30 @@ class NodeMethods:
         swim = gossip.swim
         federation = network.federation
         self._relay = relay
+        self._member_rows = member_rows
+        self._code_watch = code_watch
+        self._counters = counters
         self._name_of = gossip.names.name_of
         self._resolver = NodeResolver(context, swim, federation, federation.inventory)
         self._forwarder = Forwarder(context, self._resolver, federation.directory_client, network.router)
         self._fanout = self._new_fanout()
         self.lists = Lists(context, self._fanout)
-        self._table = NodeTable(context.home, swim, federation, member_rows, federation.inventory)
         self._local_node = LocalNode(context, workload.engine, workload.assignments, self._name_of)
         self._missing_daemons = MissingDaemons(
             federation.inventory, swim, workload.chains, workload.assignments
         )
         self._remote_logs = RemoteLogs(context, swim, self._resolver, self._forwarder, workload.last_copies)
-        self._make_pages(member_rows, counters)
+        self.watchers = Watchers(swim.watch_changes(vitals=True))
+        self._history_sources = HistorySources(context, self._fanout, self._resolver)
+        self._load_history = LoadHistory(context, workload.chains, self._history_sources)
         self._make_commands()
         self._make_lists()
         self._make_alerts(member_rows)
-        self._make_search()
-        self._make_doctor(code_watch)
         self._serve_lists()
 
     def _new_fanout(self) -> Fanout:
         """Returns a `Fanout` with its own concurrency limit, so that slow calls don't delay other methods."""
         return Fanout(self._gossip.swim, self._network.federation, self._network.router)
-
-    def _make_pages(self, member_rows: MemberRows, counters: RejectCounters) -> None:
-        """Creates the handlers that read nodes, node pages, logs, events and chains."""
-        context = self._context
-        swim = self._gossip.swim
-        workload = self._workload
-        federation = self._network.federation
-        chains = workload.chains
-        self._pages = pages = NodePages(
-            context,
-            swim,
-            resolver=self._resolver,
-            table=self._table,
-            local_node=self._local_node,
-            chains=chains,
-            last_copies=workload.last_copies,
-            name_of=self._name_of,
-            counters=counters.totals,
-        )
-        self._read_methods = ReadMethods(
-            context,
-            federation,
-            self._forwarder,
-            self._remote_logs,
-            resolver=self._resolver,
-            table=self._table,
-            pages=pages,
-            local_node=self._local_node,
-            engine=workload.engine,
-        )
-        self.watchers = Watchers(swim.watch_changes(vitals=True))
-        inventory = federation.inventory
-        self._watch_methods = WatchMethods(
-            context, swim, federation, self._table, member_rows, inventory, self.watchers, counters.totals
-        )
-        history_sources = HistorySources(context, self._fanout, self._resolver)
-        self._load_history = LoadHistory(context, chains, history_sources)
-        self._service_history = ServiceHistoryMethods(
-            context, chains.store, history_sources, self._workload.host_services
-        )
-        self._event_collector = EventCollector(context, self._fanout)
-        self._chain_methods = ChainMethods(
-            context,
-            swim,
-            self._forwarder,
-            chains=chains,
-            assignments=workload.assignments,
-            name_of=self._name_of,
-        )
 
     def _make_commands(self) -> None:
         """Creates the handlers for signed operations, jobs, SSH connections and remote commands."""
@@ -260,14 +233,6 @@ class NodeMethods:
             changes=self._related_changes.own_changes_if_ready,
         )
         self._spec_methods = SpecMethods(context, chains)
-        self._audit_methods = AuditMethods(
-            context,
-            fanout,
-            chains=chains,
-            data=workload.data,
-            name_of=name_of,
-            jobs=workload.jobs.rows,
-        )
         self._service_methods = ServiceMethods(
             context,
             self._forwarder,
@@ -275,10 +240,12 @@ class NodeMethods:
             workload.host_services,
             workload.engine.daemons,
         )
-        self._reach_methods = ReachMethods(context, self._new_fanout(), self._sshd_methods.caller_name)
 
     def _serve_lists(self) -> None:
-        """Registers the functions that read and gather the rows of each list."""
+        """Registers the functions that read and gather the rows of each list.
+
+        The lambdas delay the creation of a handler until its list is requested.
+        """
         serve = self.lists.serve
         fleet = self._fleet_methods
         workload = self._workload
@@ -305,33 +272,216 @@ class NodeMethods:
 
         serve(DISKS, disks)
         serve(DU, folder_entries)
-        usage = PastUsage(
-            self._context, self._gossip.swim, self._fanout, self.lists, workload.chains, self._name_of
-        )
-        serve(USAGE, usage.own, usage.gather)
+        serve(USAGE, lambda query: self._past_usage.own(query), lambda query: self._past_usage.gather(query))
         serve(HARDWARE, workload.hardware.rows)
         unwatched = Unwatched(self._context, self._gossip.swim, self._fanout, self.lists, self._sources())
         serve(UNWATCHED, unwatched.own, unwatched.gather)
-        serve(DEFECTS, self._doctor_methods.own_defects, self._doctor_methods.defects)
+        serve(
+            DEFECTS,
+            lambda query: self._doctor_methods.own_defects(query),
+            lambda query: self._doctor_methods.defects(query),
+        )
         serve(SERVICES, services, fleet.services)
         serve(PROCESSES, workload.host_services.processes)
         serve(UNCONFIRMED, unconfirmed)
         serve(DAEMONS, fleet.own_daemons, fleet.daemons)
         serve(FAILURES, fleet.own_failures, fleet.failures)
         serve(CHANGES, self.changes.own_changes, self.changes.changes)
-        serve(ALERTS, gather=self._alert_methods.alerts)
-        serve(CHAINS, gather=self._audit_methods.chains)
+        serve(ALERTS, gather=lambda query: self._alert_methods.alerts(query))
+        serve(CHAINS, gather=lambda query: self._audit_methods.chains(query))
         serve(CHECKS, gather=workload.checks.gather)
         serve(JOBS, gather=self._job_methods.jobs)
         serve(PATCHES, workload.patches.patches)
-        operators = OperatorMethods(
-            workload.chains, workload.access.copied_lines, self._fanout.inventory, self.lists
+        serve(
+            OPERATORS,
+            lambda query: self._operator_methods.own_operators(query),
+            lambda query: self._operator_methods.operators(query),
         )
-        serve(OPERATORS, operators.own_operators, operators.operators)
-        serve(ORDERS, gather=self._chain_methods.orders)
-        serve(CONTACTS, self._contact_methods.own_contacts, self._contact_methods.contacts)
-        serve(SECRETS, gather=self._chain_methods.secrets)
+        serve(ORDERS, gather=lambda query: self._chain_methods.orders(query))
+        serve(
+            CONTACTS,
+            lambda query: self._contact_methods.own_contacts(query),
+            lambda query: self._contact_methods.contacts(query),
+        )
+        serve(SECRETS, gather=lambda query: self._chain_methods.secrets(query))
         serve(SPECS, gather=self._spec_methods.specs)
+
+    # An idle agent uses none of the following handlers, so each is imported and created at its first request.
+
+    @cached_property
+    def _pages(self) -> NodePages:
+        from agent.rpc.node_page import NodePages
+
+        return NodePages(
+            self._context,
+            self._gossip.swim,
+            resolver=self._resolver,
+            table=self._table,
+            local_node=self._local_node,
+            chains=self._workload.chains,
+            last_copies=self._workload.last_copies,
+            name_of=self._name_of,
+            counters=self._counters.totals,
+        )
+
+    @cached_property
+    def _read_methods(self) -> ReadMethods:
+        from agent.rpc.read_methods import ReadMethods
+
+        return ReadMethods(
+            self._context,
+            self._network.federation,
+            self._forwarder,
+            self._remote_logs,
+            resolver=self._resolver,
+            table=self._table,
+            pages=self._pages,
+            local_node=self._local_node,
+            engine=self._workload.engine,
+        )
+
+    @cached_property
+    def _service_history(self) -> ServiceHistoryMethods:
+        from agent.rpc.service_history import ServiceHistoryMethods
+
+        return ServiceHistoryMethods(
+            self._context, self._workload.chains.store, self._history_sources, self._workload.host_services
+        )
+
+    @cached_property
+    def _event_collector(self) -> EventCollector:
+        from agent.rpc.event_collector import EventCollector
+
+        return EventCollector(self._context, self._fanout)
+
+    @cached_property
+    def _chain_methods(self) -> ChainMethods:
+        from agent.rpc.chain_methods import ChainMethods
+
+        return ChainMethods(
+            self._context,
+            self._gossip.swim,
+            self._forwarder,
+            chains=self._workload.chains,
+            assignments=self._workload.assignments,
+            name_of=self._name_of,
+        )
+
+    @cached_property
+    def _audit_methods(self) -> AuditMethods:
+        from agent.rpc.audit_methods import AuditMethods
+
+        return AuditMethods(
+            self._context,
+            self._fanout,
+            chains=self._workload.chains,
+            data=self._workload.data,
+            name_of=self._name_of,
+            jobs=self._workload.jobs.rows,
+        )
+
+    @cached_property
+    def _reach_methods(self) -> ReachMethods:
+        from agent.rpc.reach_methods import ReachMethods
+
+        return ReachMethods(self._context, self._new_fanout(), self._sshd_methods.caller_name)
+
+    @cached_property
+    def _past_usage(self) -> PastUsage:
+        from agent.rpc.past_usage import PastUsage
+
+        return PastUsage(
+            self._context, self._gossip.swim, self._fanout, self.lists, self._workload.chains, self._name_of
+        )
+
+    @cached_property
+    def _operator_methods(self) -> OperatorMethods:
+        from agent.rpc.operator_methods import OperatorMethods
+
+        return OperatorMethods(
+            self._workload.chains, self._workload.access.copied_lines, self._fanout.inventory, self.lists
+        )
+
+    @cached_property
+    def _table(self) -> NodeTable:
+        from agent.rpc.node_table import NodeTable
+
+        return NodeTable(
+            self._context.home,
+            self._gossip.swim,
+            self._network.federation,
+            self._member_rows,
+            self._network.federation.inventory,
+        )
+
+    @cached_property
+    def _watch_methods(self) -> WatchMethods:
+        from agent.rpc.watch_methods import WatchMethods
+
+        return WatchMethods(
+            self._context,
+            self._gossip.swim,
+            self._network.federation,
+            self._table,
+            self._member_rows,
+            self._network.federation.inventory,
+            self.watchers,
+            self._counters.totals,
+        )
+
+    @cached_property
+    def _alert_methods(self) -> AlertMethods:
+        from agent.alerts.wiring.alert_methods import AlertMethods
+
+        return AlertMethods(self._context, self.alerts, self._fanout, self._watch_methods.watch)
+
+    @cached_property
+    def _contact_methods(self) -> ContactMethods:
+        from agent.alerts.wiring.contact_methods import ContactMethods
+
+        return ContactMethods(self._context, self.alerts, self._fanout, self.lists)
+
+    @cached_property
+    def _search_methods(self) -> SearchMethods:
+        from agent.rpc.host_search import HostSearch
+        from agent.rpc.search_methods import SearchMethods
+
+        workload = self._workload
+        host_search = HostSearch(
+            self._context,
+            workload.engine,
+            workload.chains,
+            local_node=self._local_node,
+            host_services=workload.host_services,
+            failures=self._fleet_methods.own_failures,
+        )
+        return SearchMethods(
+            self._context,
+            self._new_fanout(),
+            host_search,
+            self._alert_methods.alerts,
+            self._name_of,
+            self.changes.stored_rows,
+            lambda hits: self._remote_logs.search(hits, self._missing_daemons.rows()),
+        )
+
+    @cached_property
+    def _doctor_methods(self) -> DoctorMethods:
+        from agent.rpc.doctor_methods import DoctorMethods, SelfChecks
+
+        network = self._network
+        chains = self._workload.chains
+        return DoctorMethods(
+            SelfChecks(self._context, network.federation, chains, self._code_watch),
+            self._gossip.swim,
+            network.paths,
+            local_node=self._local_node,
+            fanout=self._fanout,
+            chains=chains,
+            name_conflicts=network.name_conflicts,
+            alert_checks=self._contact_methods.doctor_checks,
+            lists=self.lists,
+        )
 
     @cached_property
     def _suggestion_handlers(self) -> dict[str, Any]:
@@ -411,45 +561,6 @@ class NodeMethods:
             daemons_by_spec=self._missing_daemons.assigned_to_dead_node,
             turns=self._workload.jobs.turns,
             report_sources=self._report_sources,
-        )
-        self._alert_methods = AlertMethods(
-            self._context, self.alerts, self._fanout, self._watch_methods.watch
-        )
-        self._contact_methods = ContactMethods(self._context, self.alerts, self._fanout, self.lists)
-
-    def _make_search(self) -> None:
-        workload = self._workload
-        host_search = HostSearch(
-            self._context,
-            workload.engine,
-            workload.chains,
-            local_node=self._local_node,
-            host_services=workload.host_services,
-            failures=self._fleet_methods.own_failures,
-        )
-        self._search_methods = SearchMethods(
-            self._context,
-            self._new_fanout(),
-            host_search,
-            self._alert_methods.alerts,
-            self._name_of,
-            self.changes.stored_rows,
-            lambda hits: self._remote_logs.search(hits, self._missing_daemons.rows()),
-        )
-
-    def _make_doctor(self, code_watch: CodeWatch) -> None:
-        network = self._network
-        chains = self._workload.chains
-        self._doctor_methods = DoctorMethods(
-            SelfChecks(self._context, network.federation, chains, code_watch),
-            self._gossip.swim,
-            network.paths,
-            local_node=self._local_node,
-            fanout=self._fanout,
-            chains=chains,
-            name_conflicts=network.name_conflicts,
-            alert_checks=self._contact_methods.doctor_checks,
-            lists=self.lists,
         )
 
     def _remote_rows(self) -> RemoteRows:
@@ -546,33 +657,65 @@ class NodeMethods:
 
     def _client_methods(self) -> dict[str, Handler]:
         """Returns the methods that commands and consoles call, and the `own_*` methods that supply each node's share."""
-        reads = self._read_methods
+        with_changes = self._related_changes.with_changes
         return {
             **self._op_methods.methods(),
             **self._fleet_methods.methods(),
-            **reads.methods(),
-            **NODE.serve(self._related_changes.with_changes(reads.node)),
-            **LAST.serve(self._related_changes.with_changes(reads.last)),
-            **self._event_collector.methods(),
-            **self._chain_methods.methods(),
+            **_lazy_methods(
+                lambda: self._read_methods.methods(), NODES, MESHES, EVENTS, FOLLOW, DAEMON_LOG, RESOLVE
+            ),
+            **NODE.serve(with_changes(lambda link, request: self._read_methods.node(link, request))),
+            **LAST.serve(with_changes(lambda link, request: self._read_methods.last(link, request))),
+            **_lazy_methods(lambda: self._event_collector.methods(), OWN_EVENTS, OTHERS_EVENTS),
+            **_lazy_methods(lambda: self._chain_methods.methods(), SPEC, HOLDERS, TAIL),
             **SPEC_TEXT.serve(self._spec_methods.spec_text),
-            **self._audit_methods.methods(),
+            **_lazy_methods(lambda: self._audit_methods.methods(), AUDIT, OWN_REFUSALS, OWN_CHAINS),
             **_lazy_list("suggestions", lambda: self._suggestion_handlers),
             **_lazy_list("config", lambda: self._config_handlers),
-            **DOCTOR.serve(self._doctor_methods.doctor),
+            **DOCTOR.serve(lambda link, request: self._doctor_methods.doctor(link, request)),
             **SELF_TEST.serve(SelfTest(self._context).run),
             **self._load_history.methods(),
-            **self._service_history.methods(),
+            **_lazy_methods(lambda: self._service_history.methods(), SERVICE_HISTORY, OWN_SERVICE_HISTORY),
             **self.lists.methods(),
             **self._job_methods.methods(),
-            **self._reach_methods.methods(),
+            **_lazy_methods(lambda: self._reach_methods.methods(), REACH, OWN_REACH),
             **self._service_methods.methods(),
             **self._sshd_methods.methods(),
             **self.exec_sessions.methods(),
-            **self._alert_methods.methods(),
-            **self._contact_methods.methods(),
-            **self._search_methods.methods(),
+            **_lazy_methods(
+                lambda: self._alert_methods.methods(),
+                UNSENDABLE,
+                OWN_UNSENDABLE,
+                ALERT_RULES,
+                WATCH,
+                OWN_ALERTS,
+                TEST_ALERT,
+            ),
+            **_lazy_methods(lambda: self._contact_methods.methods(), TEST_CONTACT, OWN_TEST_CONTACT),
+            **_lazy_methods(lambda: self._search_methods.methods(), SEARCH, OWN_SEARCH),
         }
+
+
+def _lazy_methods(
+    handlers: Callable[[], Mapping[str, Any]], *methods: Declaration[Any, Any]
+) -> dict[str, Handler]:
+    """Returns a handler for each call or stream in `methods`, which delegates to the entry in `handlers()`.
+
+    `handlers` isn't called until a request arrives, so it can import the code that serves the methods.
+    """
+
+    def delegate(method: Declaration[Any, Any]) -> Handler:
+        async def call(link: Link, params: object) -> object:
+            return await handlers()[method.name](link, params)
+
+        async def stream(link: Link, params: object) -> AsyncIterator[object]:
+            async with contextlib.aclosing(handlers()[method.name](link, params)) as items:
+                async for item in items:
+                    yield item
+
+        return stream if isinstance(method, StreamMethod) else call
+
+    return {method.name: delegate(method) for method in methods}
 
 
 def _lazy_list(name: str, handlers: Callable[[], dict[str, Any]]) -> dict[str, Handler]:

@@ -7,10 +7,8 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from itertools import islice
-
-import msgspec
 
 from agent.context.node_context import NodeContext
 from agent.core.api.lists import Row
@@ -23,6 +21,7 @@ from agent.process.event import Event
 from agent.process.event_log import wall_ms
 from agent.rpc.member_rows import MemberRows, row_version
 from agent.rpc.node_table import NodeTable
+from agent.rpc.watchers import Watcher, Watchers
 from discovery.directory import RemoteNode
 from discovery.identity import id_text
 from discovery.lifecycle import Evidence
@@ -37,29 +36,6 @@ KEEPALIVE_S = 1.0
 EVENTS_DEFAULT = 200
 UNHEARD_PROBES = 4
 """Number of probe intervals without a packet from any host after which a console reports that its data is stale."""
-
-
-class Watchers(set["_Watcher"]):
-    """The open `watch` streams of this node.
-
-    The set depends on no other component, so that every component can report changes to it.
-    """
-
-    def __init__(self, changed_members: set[int]) -> None:
-        self.changed_members = changed_members
-        """Ids of the members whose changes haven't been queued for the watchers yet."""
-
-    def is_open_since(self, at_s: float) -> bool:
-        """Returns True if any current stream was opened at or before the monotonic time `at_s`."""
-        return any(watcher.began_s <= at_s for watcher in self)
-
-    def changed(self, remotes: Iterable[int] = ()) -> None:
-        """Wakes all watchers after a row or event has changed. `remotes` has the ids of changed nodes in other meshes."""
-        if not self:
-            self.changed_members.clear()  # a new watcher begins with all members
-        for watcher in self:
-            watcher.remotes.update(remotes)
-            watcher.wake.set()
 
 
 class WatchMethods:
@@ -97,7 +73,7 @@ class WatchMethods:
         `all` includes the rows of offline nodes.
         """
         federation = self._federation
-        watcher = _Watcher(with_missing=request.get("all", False))
+        watcher = Watcher(with_missing=request.get("all", False))
         past_events = checked_count("events", request.get("events", EVENTS_DEFAULT))
         try:
             with (
@@ -132,9 +108,9 @@ class WatchMethods:
         """Returns a single frame with all rows, regardless of the frame size limit, and without events."""
         with self._federation.directory_client.reading():
             await asyncio.gather(self._federation.directory_client.ready(), self._table.refresh_vitals())
-            return {**self._frame(_Watcher(), [], full=True), "rows": self._table.rows(away=True)}
+            return {**self._frame(Watcher(), [], full=True), "rows": self._table.rows(away=True)}
 
-    def _frame(self, watcher: _Watcher, events: list[Event], *, full: bool) -> WatchFrame:
+    def _frame(self, watcher: Watcher, events: list[Event], *, full: bool) -> WatchFrame:
         """Builds a watcher's next frame, and marks its contents as sent."""
         federation = self._federation
         table = self._table
@@ -219,7 +195,7 @@ class WatchMethods:
             watcher.changed.update(dict.fromkeys(self._changed_members))
         self._changed_members.clear()
 
-    def _own_rows(self, watcher: _Watcher, now: float) -> tuple[list[Row], set[int]]:
+    def _own_rows(self, watcher: Watcher, now: float) -> tuple[list[Row], set[int]]:
         """Returns changed rows of this mesh, as many as fit into a frame, and the ids of departed members."""
         swim = self._swim
         changed = watcher.changed
@@ -248,7 +224,7 @@ class WatchMethods:
             return None
         return member
 
-    def _add_missing_rows(self, watcher: _Watcher, rows: list[Row]) -> set[int]:
+    def _add_missing_rows(self, watcher: Watcher, rows: list[Row]) -> set[int]:
         """Appends the new or changed rows of offline nodes to `rows`, as many as fit into the frame.
 
         Returns the ids of the previously sent offline nodes that the watcher should remove.
@@ -299,7 +275,7 @@ class WatchMethods:
                 rows.append(self._member_rows.remote_missing_row(remote[node], now))
         return True
 
-    def _add_remote_rows(self, watcher: _Watcher, rows: list[Row], now: float) -> set[int]:
+    def _add_remote_rows(self, watcher: Watcher, rows: list[Row], now: float) -> set[int]:
         """Adds changed rows of other meshes, as many as fit. Returns the ids of departed nodes."""
         gone: set[int] = set()
         for member_id in list(watcher.remotes):
@@ -318,24 +294,3 @@ class WatchMethods:
         return gone
 
 
-class _Watcher(msgspec.Struct, eq=False):
-    """The state of one `watch` stream: the data already sent, and the rows still to send."""
-
-    with_missing: bool = False
-    """True if the stream includes offline nodes."""
-    began_s: float = msgspec.field(default_factory=time.monotonic)
-    sent_missing: dict[int, object] = msgspec.field(default_factory=dict)
-    """The version of each offline node's row that was last sent, by node id."""
-    missing_version: object = None
-    wake: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
-    changed: dict[int, None] = msgspec.field(default_factory=dict)
-    """Ordered set of the member ids whose rows still have to be sent."""
-    sent: dict[int, bytes | None] = msgspec.field(default_factory=dict)
-    """The CPU history that was last sent, by id, for each member whose row was sent."""
-    counters: dict[str, int] = msgspec.field(default_factory=dict)
-    remotes: set[int] = msgspec.field(default_factory=set)
-    """Ids of the nodes in other meshes whose rows still have to be sent."""
-    sent_remotes: dict[int, object] = msgspec.field(default_factory=dict)
-    """The state that was last sent for each node in another mesh, by id."""
-    meshes_version: int = -1
-    meshes_sent_at: float = 0.0

@@ -37,7 +37,7 @@ BROKEN = {
     "agent.mesh.network.clock_skew:ClockSkew.note": "clock",
     "agent.node.group_socket:GroupSocket.begin": "group socket",
     "agent.process.build_id:CodeWatch.check": "upkeep",
-    "agent.rpc.watch_methods:Watchers.changed": "views",
+    "agent.rpc.watchers:Watchers.changed": "views",
 }
 BROKEN_ONCE = {
     "agent.programs.assignments:Assignments.apply_spec": "placement",

@@ -9,7 +9,8 @@ import os
 import re
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
-from typing import Any
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -21,7 +22,6 @@ from agent.core.lists.listing import CUT, Query, Report, UnreadSource
 from agent.core.lists.processes import LIMIT, LIMIT_MAX, ListedProcess
 from agent.core.ops.message import Service as ServiceArgs
 from agent.host.log_query import LogQuery, select_lines
-from agent.host.services.containers.container_control import ContainerControl, check_not_own
 from agent.host.services.containers.container_ends import ExitTracker
 from agent.host.services.containers.container_inspection import Container
 from agent.host.services.containers.container_services import Containers, LookupResult
@@ -60,6 +60,9 @@ from agent.process.process_id import boot_id
 from agent.process.system.os_info import host_name
 from agent.spec.unit_names import possible_names
 from discovery.errors import Refused
+
+if TYPE_CHECKING:
+    from agent.host.services.containers.container_control import ContainerControl
 
 logger = logging.getLogger(__name__)
 
@@ -113,7 +116,6 @@ class HostServices:
             ends,
             self._expectations,
         )
-        self.container_control = ContainerControl(self._containers, self._node, self._control_unit)
         self._processes = ProcessTable()
         self._failing = FailingServices(ignored)
         self.ports = PortOwners()
@@ -428,7 +430,16 @@ class HostServices:
             return
         container = await self._containers.find(service.name)
         if container is not None:
+            from agent.host.services.containers.container_control import check_not_own
+
             check_not_own(container)
+
+    @cached_property
+    def container_control(self) -> ContainerControl:
+        """Starts and stops containers. Imported at first use, because most agents only monitor them."""
+        from agent.host.services.containers.container_control import ContainerControl
+
+        return ContainerControl(self._containers, self._node, self._control_unit)
 
     async def control(self, verb: str, service: FoundService) -> Outcome:
         """Starts, stops or restarts a service and returns (result, state, reason)."""
