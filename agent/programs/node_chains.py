@@ -14,13 +14,12 @@ import logging
 import re
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from agent.chain.admin import audit_rows
 from agent.chain.admin.admin_chain import AdminChain
 from agent.chain.admin.admin_state import AdminState
 from agent.chain.admin.admin_state import Spec as SpecRecord
-from agent.chain.admin.audit_reader import AuditReader
 from agent.chain.admin.unstored_access import UnstoredAccess
 from agent.chain.hlc import Position
 from agent.chain.journal.effects import record_effect
@@ -64,6 +63,9 @@ from discovery.member import addr_text
 from discovery.sshsig import SignerKey
 from discovery.swim import Swim
 from discovery.wording import some_names
+
+if TYPE_CHECKING:
+    from agent.chain.admin.audit_reader import AuditReader
 
 logger = logging.getLogger(__name__)
 
@@ -152,9 +154,7 @@ class NodeChains:
             WatchedFingerprint(context.home.operator_key_file),
         )
         """Authorizes keys against this host's operators file and the mesh's roster."""
-        self.audit = AuditReader(
-            self.admin, self.store, context.journal, own=node_chain(context.id), me=context.id
-        )
+        self._audit: AuditReader | None = None
         self.spec = FleetSpec()
         """The spec that is active on this node."""
         self.spec_record: SpecRecord | None = None
@@ -220,7 +220,8 @@ class NodeChains:
             self._topics.admin_state_changed.publish(state)
             self._apply_spec(state)
             await self._restore.apply()
-            self.audit.drop_idle_index()
+            if self._audit is not None:
+                self._audit.drop_idle_index()
             if time.monotonic() - saved_at >= SAVE_EVERY_S:
                 saved_at = time.monotonic()
                 await self.admin.save()
@@ -432,6 +433,18 @@ class NodeChains:
         return task
 
     # --- views
+
+    @property
+    def audit(self) -> AuditReader:
+        """The reader of the audit log. Imported at first use, because an idle agent doesn't need it."""
+        if self._audit is None:
+            from agent.chain.admin.audit_reader import AuditReader
+
+            context = self._context
+            self._audit = AuditReader(
+                self.admin, self.store, context.journal, own=node_chain(context.id), me=context.id
+            )
+        return self._audit
 
     def with_names(self, row: AuditRecord) -> AuditRecord:
         """Returns an audit row with node names in place of node ids."""
