@@ -8,7 +8,8 @@ import logging
 from agent.chain.admin.admin_chain import AdminChain
 from agent.chain.admin.admin_state import Spec, parse_grant
 from agent.core.ops.job_args import JobArgs
-from agent.core.ops.message import ApplySpec, Forget, Grant, Op, Revoke
+from agent.core.ops.message import Op
+from agent.core.ops.op_args import ApplySpec, Forget, Grant, Revoke
 from agent.core.ops.operator_lines import Line
 from agent.core.ops.order_args import OrderArgs
 from agent.core.restrictions import Effect

@@ -12,7 +12,8 @@ import msgspec
 
 from agent.chain.journal.journal import TAGS
 from agent.context.node_context import NodeContext
-from agent.core.ops.message import Op, Tags, role_suffices
+from agent.core.ops.message import Op, role_suffices
+from agent.core.ops.op_args import Tags
 from agent.core.rights import ADMIN
 from agent.spec.spec_file import FleetSpec
 from agent.spec.tag_rights import newly_matching_entries

@@ -21,7 +21,7 @@ from agent.core.api.history import (
     ServiceHistoryQuery,
     ServiceHour,
 )
-from agent.core.ops.message import Service
+from agent.core.ops.op_args import Service
 from agent.host.services.host_services import HostServices
 from agent.host.services.service import KINDS, FoundService
 from agent.rpc.history_sources import HistorySources, clock_shift_ms, copied_feed

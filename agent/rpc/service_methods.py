@@ -21,7 +21,7 @@ from agent.core.api.logs import (
     ServiceNamedResponse,
 )
 from agent.core.formatting import finite_number
-from agent.core.ops.message import Service
+from agent.core.ops.op_args import Service
 from agent.host.log_query import LogQuery, messages, select_lines
 from agent.host.services.containers.container_ends import CONTAINER_EXITS_KEY, ExitTracker
 from agent.host.services.expectations import EXPECTATIONS_KEY, Expectations, StoredExpectations

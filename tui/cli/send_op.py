@@ -29,7 +29,7 @@ UnresolvedNames = list[tuple[str, int, OpResult]]
 
 def reason_field(verb: str, reason: str | None) -> dict[str, object]:
     """Returns the argument for `--reason`, if one was given."""
-    from agent.core.ops.message import REASON_MAX
+    from agent.core.ops.op_args import REASON_MAX
 
     if reason is None:
         return {}

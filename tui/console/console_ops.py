@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from agent.core.ops.job_args import JobRef
-from agent.core.ops.message import VERBS, Ack, Service, Silence
+from agent.core.ops.message import VERBS
+from agent.core.ops.op_args import Ack, Service, Silence
 from tui.console.context import ConsoleContext
 from tui.console.export import export_refusal
 from tui.console.keymap import SETUP_VERBS, Action

@@ -14,7 +14,7 @@ from agent.core.api.nodes import HELLO
 from agent.core.lists.listing import Query
 from agent.core.lists.nodes import ListedNode
 from agent.core.lists.operators import OPERATORS, ListedOperator
-from agent.core.ops.message import RETIRE_MIN_MS
+from agent.core.ops.op_args import RETIRE_MIN_MS
 from agent.core.ops.operator_lines import portable_line
 from agent.mesh.access.authority import fingerprints_of
 from agent.mesh.admission.bootstrap import key_comment

@@ -17,7 +17,8 @@ import msgspec
 
 from agent.chain.hlc import Position, Stamp, order_stamp, parse_stamp
 from agent.chain.record import Record
-from agent.core.ops.message import NAMESPACE, VERBS, ApplySpec, Op, decode_op
+from agent.core.ops.message import NAMESPACE, VERBS, Op, decode_op
+from agent.core.ops.op_args import ApplySpec
 from discovery import sshsig
 from discovery.errors import QuarterdeckError, Refused, RemoteError
 from discovery.identity import id_text, node_id

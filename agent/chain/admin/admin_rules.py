@@ -34,21 +34,10 @@ from agent.chain.admin.windows import WINDOW, WindowRecord, window_id
 from agent.chain.hlc import FUTURE_MAX_MS, Position
 from agent.core.ops.job_args import JobArgs, JobRef
 from agent.core.ops.lock_out_args import FinishLockOutArgs, LockOutArgs
-from agent.core.ops.message import (
-    VERBS,
-    Ack,
-    ApplySpec,
-    Forget,
-    ForgetMesh,
-    Op,
-    Revoke,
-    Service,
-    Verb,
-    role_suffices,
-    signed_ms,
-)
-from agent.core.ops.message import Grant as GrantLine
-from agent.core.ops.message import Silence as SilenceArgs
+from agent.core.ops.message import VERBS, Op, Verb, role_suffices, signed_ms
+from agent.core.ops.op_args import Ack, ApplySpec, Forget, ForgetMesh, Revoke, Service
+from agent.core.ops.op_args import Grant as GrantLine
+from agent.core.ops.op_args import Silence as SilenceArgs
 from agent.core.ops.operator_lines import Line
 from agent.core.ops.operators_file import LoginSource, match_operator
 from agent.core.ops.order_args import OrderArgs, OrderRef

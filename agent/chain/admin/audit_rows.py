@@ -26,18 +26,8 @@ from agent.core.api.audit import AuditRecord
 from agent.core.lists.list_spec import Row
 from agent.core.ops.job_args import JobArgs, JobRef
 from agent.core.ops.lock_out_args import LockOutArgs
-from agent.core.ops.message import (
-    NAMESPACE,
-    Ack,
-    Args,
-    Chains,
-    ForgetMesh,
-    Grant,
-    Revoke,
-    Silence,
-    is_op_id,
-    signed_ms,
-)
+from agent.core.ops.message import NAMESPACE, is_op_id, signed_ms
+from agent.core.ops.op_args import Ack, Args, Chains, ForgetMesh, Grant, Revoke, Silence
 from agent.core.ops.order_args import OrderArgs, OrderRef
 from agent.core.ops.secret_args import AddContact, SecretRef, SetSecret
 from discovery import sshsig

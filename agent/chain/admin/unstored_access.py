@@ -16,7 +16,7 @@ from agent.chain.admin.admin_state import AdminState, Revocation, parse_grant
 from agent.chain.record import decode, record_hash
 from agent.chain.replication.feed_reader import FeedReader
 from agent.chain.verify import RecordRun
-from agent.core.ops.message import Grant, Revoke
+from agent.core.ops.op_args import Grant, Revoke
 from discovery.errors import LocalError, RemoteError
 
 logger = logging.getLogger(__name__)

@@ -10,17 +10,38 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 from msgspec import Meta
 
-from agent.core.ops.exec_args import SIZE_MAX_BYTES, Confirm, ConfirmArgs, CopyArgs, RunArgs
+from agent.core.ops.exec_args import ConfirmArgs, CopyArgs, RunArgs
 from agent.core.ops.job_args import JobArgs, JobRef
 from agent.core.ops.lock_out_args import FinishLockOutArgs, LockOutArgs
+from agent.core.ops.op_args import (
+    Ack,
+    Append,
+    ApplySpec,
+    Args,
+    Chains,
+    Cordon,
+    Deadline,
+    Forget,
+    ForgetMesh,
+    Grant,
+    Invite,
+    NoArgs,
+    Put,
+    Retire,
+    Revoke,
+    Service,
+    SetState,
+    Silence,
+    Tags,
+    Time,
+)
 from agent.core.ops.order_args import OrderArgs, OrderRef
 from agent.core.ops.secret_args import AddContact, SecretRef, SetSecret
-from agent.core.quantities import DEADLINE_MAX_MS, YEAR_MS
 from agent.core.restrictions import RESTRICTIONS
 from discovery.errors import LocalError, Refused
 
@@ -30,14 +51,6 @@ NAMESPACE = "quarterdeck-op"
 VERSION = 1
 MESSAGE_MAX_BYTES = 16 * 1024
 LIFETIME_MAX_MS = 120_000
-RETIRE_MIN_MS = 1000
-CHAINS_MAX = 256
-ALERTS_MAX = 256
-"""Maximum number of alerts in one `ack`."""
-TAGS_MAX = 16
-SILENCE_MAX_MS = YEAR_MS
-APPEND_MAX_BYTES = 192 * 1024
-"""Maximum size of one record of a user's chain, limited by the frames between members."""
 
 ROLE_RIGHTS: dict[str, frozenset[str]] = {
     "append": frozenset({"append"}),
@@ -74,21 +87,6 @@ RETRY_CODES = frozenset({"in_update"})
 _ULID_ALPHABET = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 _ULID_SHAPE = re.compile(r"[0-7][0-9A-HJKMNP-TV-Z]{25}")
 
-Time = Annotated[int, Meta(ge=0, le=2**53)]
-ChainName = Annotated[str, Meta(max_length=128, pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]+\Z")]
-Duration = Annotated[int, Meta(ge=0, le=DEADLINE_MAX_MS)]
-REASON_MAX = 200
-Reason = Annotated[
-    str, Meta(min_length=1, max_length=REASON_MAX, pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]+\Z")
-]
-"""An operator's explanation for an op. Versions 0.1.0 and 0.2.0 refuse ops that have one."""
-PlannedTime = Annotated[int, Meta(ge=1, le=YEAR_MS)]
-"""The time for which a node is expected to be out of service.
-
-Afterwards the node is reported as a problem, but doesn't resume by itself. Versions 0.1.0 and 0.2.0 refuse ops that
-have this argument.
-"""
-
 
 class OpMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The fields of the signed object. Times are Unix milliseconds by the target's clock."""
@@ -102,189 +100,6 @@ class OpMessage(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     issued_at_ms: Time
     expires_at_ms: Time
     nonce: Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
-
-
-class NoArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """For ops without arguments."""
-
-
-class SetState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    state: Literal["alive", "updating", "draining"]
-    deadline_ms: Duration | None = None
-    """Maximum duration of a drain; not a timestamp."""
-    reason: Reason | None = None
-    """The operator's explanation. Only allowed for `draining`."""
-    for_ms: PlannedTime | None = None
-    """The expected time out of service. Only allowed for `draining`."""
-
-
-class Deadline(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    deadline_ms: Duration | None = None
-    """Maximum duration of entering maintenance; not a timestamp."""
-    reason: Reason | None = None
-    for_ms: PlannedTime | None = None
-
-
-class Cordon(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    reason: Reason | None = None
-    for_ms: PlannedTime | None = None
-
-
-class Chains(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    chains: Annotated[list[ChainName], Meta(max_length=CHAINS_MAX)]
-
-
-class Retire(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    retire_ms: Annotated[int, Meta(ge=RETIRE_MIN_MS, le=DEADLINE_MAX_MS)] | None = None
-    """Time for which nodes still accept packets encrypted with the old mesh key."""
-
-
-class Invite(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    ttl_ms: Duration
-    """Time for which the invitation admits one host. The op omits the token, because any reader of the chain sees ops."""
-
-
-class Grant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    line: Annotated[str, Meta(min_length=1, max_length=8192, pattern=r"^[^\x00-\x1f\x7f]+\Z")]
-    """A line of `authorized_keys` that includes the role."""
-
-
-class Revoke(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    fingerprint: Annotated[str, Meta(pattern=r"^SHA256:[A-Za-z0-9+/]{43}\Z")]
-    last: tuple[Time, Time, Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")], Time] | None = None
-    """Position in the admin chain of the last record that the revoked key validly signed.
-
-    The tuple is (wall_ms, counter, node, number). None means the position of the revocation itself.
-    """
-
-
-class ApplySpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    sha256: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
-    """Hash of the spec, which is sent beside the message."""
-    base: Annotated[str, Meta(pattern=r"^([0-7][0-9A-HJKMNP-TV-Z]{25})?\Z")] | None = None
-    """Op id of the spec that the operator's diff was based on; empty if the mesh had no spec.
-
-    The op is refused if a different spec is active by now.
-    """
-    confirm: Confirm | None = None
-    """If set, the mesh rolls back unless the same spec is applied again in time, without `confirm`.
-
-    Version 0.2.0 rejects such an op as malformed.
-    """
-
-
-class Append(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    chain: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,63}\Z")]
-    sha256: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
-    """Hash of the record, which is sent beside the message."""
-
-
-class Forget(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    node: Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
-    """The absent node to forget. The op's target is the node that commits it to the admin chain."""
-    name: Annotated[str, Meta(min_length=1, max_length=128, pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]+\Z")]
-    """The forgotten node's name, for the audit log."""
-    incarnation: Annotated[int, Meta(ge=0, le=2**62)]
-    """The forgotten node's last known incarnation. A node that returns later is an ordinary member again."""
-
-
-class ForgetMesh(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,63}\Z")]
-    """The other mesh, which is no longer watched until it is seen again."""
-
-
-class Service(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    name: Annotated[
-        str, Meta(pattern=r"^((daemon|unit|container):)?[^\s:/\x00-\x1f\x7f\ud800-\udfff]{1,255}\Z")
-    ]
-    """The service on the target: `web`, or `KIND:NAME` for anything but a daemon."""
-
-    @property
-    def kind(self) -> str:
-        return self.name.rpartition(":")[0] or "daemon"
-
-    @property
-    def plain(self) -> str:
-        """The canonical name, without the optional `daemon:` prefix."""
-        return self.name.removeprefix("daemon:")
-
-
-class Ack(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    ids: Annotated[
-        list[Annotated[str, Meta(pattern=r"^[0-9a-z]{1,32}\Z")]], Meta(min_length=1, max_length=ALERTS_MAX)
-    ]
-    """Ids of the alerts to acknowledge, which stops their further notifications."""
-    reason: Reason | None = None
-
-
-class Silence(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    locator: Annotated[str, Meta(min_length=1, max_length=1024, pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]+\Z")]
-    """A view locator; no notifications are sent for its rows."""
-    for_ms: Annotated[int, Meta(ge=0, le=SILENCE_MAX_MS)]
-    """Duration of the silence from now on; 0 ends the silence of the same locator."""
-    reason: Reason | None = None
-
-
-TagKey = Annotated[str, Meta(pattern=r"^[^=\x00-\x1f\x7f\ud800-\udfff]{1,64}\Z")]
-
-
-class Tags(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    add: Annotated[
-        dict[TagKey, Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]{0,64}\Z")]],
-        Meta(max_length=TAGS_MAX),
-    ] = {}
-    """The tags to add or overwrite."""
-    remove: Annotated[list[TagKey], Meta(max_length=TAGS_MAX)] = []
-    """The keys of the tags to remove."""
-
-
-class Put(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Arguments of `put`, which stores a file (an artifact) under a name.
-
-    `hash` is the hash of the content, and `list` the hash of its list of chunk hashes
-    (`agent.programs.copies.chunks.list_digest`).
-    """
-
-    name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,63}\Z")]
-    hash: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
-    list: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
-    size: Annotated[int, Meta(ge=0, le=SIZE_MAX_BYTES)]
-    replicas: Annotated[int, Meta(ge=0, le=64)]
-    """Number of replicas to maintain. With 0, only the first node stores the file, and hands it over when drained."""
-
-
-Args = (
-    NoArgs
-    | SetState
-    | Deadline
-    | Cordon
-    | Chains
-    | Retire
-    | Invite
-    | Grant
-    | Revoke
-    | ApplySpec
-    | Append
-    | Put
-    | Service
-    | Forget
-    | ForgetMesh
-    | Ack
-    | Silence
-    | Tags
-    | RunArgs
-    | CopyArgs
-    | ConfirmArgs
-    | OrderArgs
-    | OrderRef
-    | JobArgs
-    | JobRef
-    | SetSecret
-    | AddContact
-    | SecretRef
-    | LockOutArgs
-    | FinishLockOutArgs
-)
 
 
 class Verb(msgspec.Struct, frozen=True):

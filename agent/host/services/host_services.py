@@ -20,7 +20,7 @@ from agent.core.lists.daemons import OwnDaemon
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import CUT, Query, Report, UnreadSource
 from agent.core.lists.processes import LIMIT, LIMIT_MAX, ListedProcess
-from agent.core.ops.message import Service as ServiceArgs
+from agent.core.ops.op_args import Service as ServiceArgs
 from agent.host.log_query import LogQuery, select_lines
 from agent.host.services.containers.container_ends import ExitTracker
 from agent.host.services.containers.container_inspection import Container

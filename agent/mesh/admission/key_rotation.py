@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from agent.core.api.admission import KEYS, KeysResponse, MemberKeyStatus
 from agent.core.api.gossip import KEYRING, KeyringMessage
-from agent.core.ops.message import RETIRE_MIN_MS
+from agent.core.ops.op_args import RETIRE_MIN_MS
 from agent.mesh.admission.keyring import (
     RETIRE_MAX_MS,
     KeyFile,

@@ -30,7 +30,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from agent.core.ops.message import RETIRE_MIN_MS
+from agent.core.ops.op_args import RETIRE_MIN_MS
 from agent.core.quantities import DEADLINE_MAX_MS
 from agent.process.home import read_private, write_private
 from agent.process.home.own_keys import file_version

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from agent.core.ops import message as control
+from agent.core.ops import op_args
 from agent.core.ops.message import Op, OpMessage, decode_op
 from discovery.errors import Refused
 
@@ -16,7 +16,7 @@ class Put(msgspec.Struct, frozen=True):
     """Decoded put operation."""
 
     message: OpMessage
-    args: control.Put
+    args: op_args.Put
 
 
 class AuthorizedPut(msgspec.Struct, frozen=True):
@@ -29,7 +29,7 @@ class AuthorizedPut(msgspec.Struct, frozen=True):
 
 def put_from_op(op: Op) -> Put:
     """Converts an operation to a put. Raises Refused `unknown_op` if it is another operation."""
-    if not isinstance(op.args, control.Put):
+    if not isinstance(op.args, op_args.Put):
         raise Refused("unknown_op", f"{op.verb} does not store an artifact")
     return Put(op.message, op.args)
 

@@ -32,7 +32,8 @@ from agent.chain.replication.feed_server import ADMIN, Peer
 from agent.chain.replication.replicator import CommitResult, Replicator
 from agent.chain.verify import RecordRef
 from agent.core.api.user_chains import ChainRecord
-from agent.core.ops.message import APPEND_MAX_BYTES, NAMESPACE, Append, Op, decode_op
+from agent.core.ops.message import NAMESPACE, Op, decode_op
+from agent.core.ops.op_args import APPEND_MAX_BYTES, Append
 from agent.process.ticker import tick
 from agent.programs.copies.data_service import DataService
 from agent.programs.copies.holder_score import HolderCandidate, placement_obstacle

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from typing import cast
 
 from agent.context.node_context import NodeContext
-from agent.core.ops.message import Op, Service
+from agent.core.ops.message import Op
+from agent.core.ops.op_args import Service
 from agent.mesh.access.op_interfaces import ApplyResult
 from agent.programs.assignments import Assignments
 from agent.programs.engine import Engine

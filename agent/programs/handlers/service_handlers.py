@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from agent.core.ops.message import Op, Service
+from agent.core.ops.message import Op
+from agent.core.ops.op_args import Service
 from agent.host.services.host_services import HostServices, UnknownService
 from agent.host.services.service import FoundService
 from agent.mesh.access.op_interfaces import ApplyResult

@@ -10,7 +10,8 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 
-from agent.core.ops.message import Op, Tags
+from agent.core.ops.message import Op
+from agent.core.ops.op_args import Tags
 from agent.programs.node_tags import NodeTags
 from agent.spec.parser import read_spec
 from discovery.errors import Refused

@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import replace
 from unittest.mock import Mock, call
 
-from agent.core.ops.message import REASON_MAX
+from agent.core.ops.op_args import REASON_MAX
 from tests.tui.console.bare_app import in_bare_app, opened, plain, press
 from tests.tui.console.fake_context import tick
 from tui.console.dialogs.base import Command

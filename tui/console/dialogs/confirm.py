@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-from agent.core.ops.message import REASON_MAX
+from agent.core.ops.op_args import REASON_MAX
 from agent.core.quantities import YEAR_MS, duration_ms
 from agent.core.safe_text import elide, pad, width
 from agent.views.spans import Line

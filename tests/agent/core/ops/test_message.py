@@ -12,7 +12,6 @@ from agent.core.ops.message import (
     MESSAGE_MAX_BYTES,
     ROLES,
     VERBS,
-    Service,
     build_op,
     decode_op,
     is_op_id,
@@ -20,6 +19,7 @@ from agent.core.ops.message import (
     peek_op,
     role_suffices,
 )
+from agent.core.ops.op_args import Service
 from agent.core.ops.order_op import check_order
 from agent.core.quantities import DEADLINE_MAX_MS
 from discovery.errors import LocalError, Refused

@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from agent.core.ops.message import Service
+from agent.core.ops.op_args import Service
 from agent.host.log_query import LogQuery
 from agent.host.services.failed_services import FailedServices
 from agent.host.services.host_services import HIDEPID_NOTE, HostServices, visibility_notes

@@ -18,7 +18,8 @@ from agent.chain.replication import rendezvous, replicator
 from agent.chain.replication.feed_store import FeedStore
 from agent.chain.replication.feed_writer import Draft
 from agent.chain.replication.replicator import Replicator
-from agent.core.ops.message import APPEND_MAX_BYTES, NAMESPACE, build_op, decode_op, new_ulid
+from agent.core.ops.message import NAMESPACE, build_op, decode_op, new_ulid
+from agent.core.ops.op_args import APPEND_MAX_BYTES
 from agent.programs.copies import user_chains
 from agent.programs.copies.holder_score import HolderCandidate
 from agent.programs.copies.user_chains import UserChains, is_user_chain

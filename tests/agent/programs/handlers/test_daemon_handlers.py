@@ -8,7 +8,8 @@ from typing import Any, cast
 
 import pytest
 
-from agent.core.ops.message import Op, Service
+from agent.core.ops.message import Op
+from agent.core.ops.op_args import Service
 from agent.programs.handlers.daemon_handlers import DaemonHandlers
 from agent.programs.loop import MeshLoop
 from agent.programs.reconciler.inputs import (

@@ -11,7 +11,8 @@ from unittest.mock import AsyncMock, Mock, call
 import pytest
 
 import agent.programs.handlers.node_handlers
-from agent.core.ops.message import RETRY_CODES, NoArgs, Op, decode_op
+from agent.core.ops.message import RETRY_CODES, Op, decode_op
+from agent.core.ops.op_args import NoArgs
 from agent.jobs.job_handlers import JobHandlers
 from agent.process.shutdown import Shutdown
 from agent.programs.handlers.node_handlers import NodeHandlers

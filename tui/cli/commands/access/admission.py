@@ -421,7 +421,7 @@ def _away_names(away_summary: AwaySummary | None, dead: Sequence[str]) -> str:
 
 
 def _check_retire(retire_ms: int) -> None:
-    from agent.core.ops.message import RETIRE_MIN_MS
+    from agent.core.ops.op_args import RETIRE_MIN_MS
     from agent.core.quantities import DEADLINE_MAX_MS
 
     if not RETIRE_MIN_MS <= retire_ms <= DEADLINE_MAX_MS:

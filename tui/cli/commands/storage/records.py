@@ -60,7 +60,7 @@ def _checked_chain_name(chain: str) -> str:
 
 
 def _read_record(file: str) -> bytes:
-    from agent.core.ops.message import APPEND_MAX_BYTES
+    from agent.core.ops.op_args import APPEND_MAX_BYTES
 
     too_large = ", the limit for a record; store larger files with `qd put`"
     return read_input(file, APPEND_MAX_BYTES, "file", too_large)

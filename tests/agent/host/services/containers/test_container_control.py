@@ -12,7 +12,7 @@ import pytest
 
 from agent.core.lists.listing import Listing
 from agent.core.lists.services import with_services
-from agent.core.ops.message import Service
+from agent.core.ops.op_args import Service
 from agent.host.services.containers import container_control, container_owner
 from agent.host.services.host_services import HostServices
 from agent.host.services.service import FoundService

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from agent.core.ops.message import Service as ServiceArgs
+from agent.core.ops.op_args import Service as ServiceArgs
 from agent.host.services.expectations import Boot, Expectations, Observation, TrackedService
 from agent.host.services.host_services import HostServices
 from agent.host.services.systemd import journalctl, unit_ends, user_manager, user_units

@@ -14,7 +14,8 @@ from typing import Any
 
 import pytest
 
-from agent.core.ops.message import APPEND_MAX_BYTES, Append, decode_op
+from agent.core.ops.message import decode_op
+from agent.core.ops.op_args import APPEND_MAX_BYTES, Append
 from agent.process.home import Home
 from discovery import sshsig
 from discovery.errors import Refused
