@@ -83,7 +83,7 @@ def _is_command_output(params: Mapping[str, object]) -> bool:
 def _list_rights(spec: ListSpec[Any]) -> dict[str, Right]:
     """Returns the rights of a list's method, and of the method that returns one node's rows if the list has one."""
     rights = {spec.name: Right(READERS, spec.role)}
-    if spec.asks != "nobody":
+    if spec.fan_out != "none":
         logins = FORWARDERS if spec.other_meshes else MEMBERS
         rights[spec.own_method.name] = Right(logins, spec.other_meshes or OBSERVE, max_role=spec.role)
     return rights

@@ -82,7 +82,7 @@ class ProblemAnnouncer:
         """Returns a comparable key for each problem of this node, and the name of each list that can't be read."""
         keys = set[object]()
         for spec in LISTS.values():
-            if not spec.watch or spec.asks == "nobody":
+            if not spec.watch or spec.fan_out == "none":
                 continue
             if spec.name in WATCHED and not spec.for_alerts:  # only screens read this list
                 continue

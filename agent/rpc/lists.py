@@ -88,7 +88,7 @@ class Lists:
             handlers.update(spec.method.serve(partial(self._respond, spec)))
         else:
             handlers.update(spec.stream_method.serve(partial(self._stream, spec)))
-        if spec.asks != "nobody":
+        if spec.fan_out != "none":
             handlers.update(spec.own_method.serve(partial(self._respond_own, spec, self._readers[spec.name])))
         return handlers
 
@@ -104,7 +104,7 @@ class Lists:
                 f"{context.name} is a node of mesh {context.mesh} and knows only its {spec.name}",
             )
         listing = await self._gatherers[spec.name](query)
-        if spec.asks == "nobody" and self._fanout.is_cut_off():
+        if spec.fan_out == "none" and self._fanout.is_cut_off():
             listing.notes.append(
                 Note(context.name, "sees no other hosts, so their recent records may be missing")
             )
@@ -154,7 +154,7 @@ class Lists:
         reports = Reports(missing=responses.missing, row_type=spec.row)
         if own_refusal is not None:
             reports.missing.refused[context.name] = own_refusal
-        if query.nodes is None and spec.asks != "nodes":
+        if query.nodes is None and spec.fan_out != "nodes":
             # Outdated workstations aren't reported, because `qd deploy` doesn't upgrade them.
             reports.missing.old -= {member.record.name for member in members if not member.record.is_host}
         reports.responses = [
@@ -258,7 +258,7 @@ class Lists:
         context = self._context
         listing = await self.gather(spec, query)
         listing.rows = spec.for_role(listing.rows, role_of(link.login))
-        if spec.asks == "nobody":
+        if spec.fan_out == "none":
             return listing
 
         # Other nodes have applied their `max_role` in `_respond_own`, but this node's rows were read directly.
@@ -294,7 +294,7 @@ def _is_selected(spec: ListSpec, query: Query, node: int, kind: str) -> bool:
     if query.nodes is not None:
         return id_text(node) in query.nodes
     # Lists about hosts skip consoles by default, because a console's host may also run an agent.
-    return spec.asks == "nodes" or kind != "console"
+    return spec.fan_out == "nodes" or kind != "console"
 
 
 def _timeout_s(spec: ListSpec, query: Query) -> float:

@@ -177,7 +177,7 @@ def _listed_subjects(
 
 def _problem_node(list_name: str, problem: Problem) -> str:
     """Returns the name of the problem's node. Empty for a mesh-wide list, whose rows aren't collected from each node."""
-    if LISTS[list_name].asks == "nobody":
+    if LISTS[list_name].fan_out == "none":
         return ""
     return problem.node or ""
 

@@ -58,7 +58,7 @@ async def read_list(
         effect = METHOD_EFFECTS.get(spec.own_method.name)
         return await _fetch_for_nodes(scope, nodes, fetch, own_mesh=spec.other_meshes is None, effect=effect)
     if spec.other_meshes is not None:
-        return await collect(scope, nodes, fetch, base_query.mesh, retry_missing=spec.asks == "hosts")
+        return await collect(scope, nodes, fetch, base_query.mesh, retry_missing=spec.fan_out == "hosts")
     has_one_mesh = base_query.mesh is not None or (spec.name in ONE_MESH_FOR_SCRIPTS and is_for_script(scope))
     async with await (connect_to_mesh(scope, base_query.mesh) if has_one_mesh else scope.attach()) as client:
         return await fetch(client, None)

@@ -124,7 +124,7 @@ class RemoteRows:
 
     async def _read_whole(self, spec: ListSpec, alerts: Collection[Alert | Problem]) -> WholeList:
         nodes = {each.node_id or "" for each in alerts}
-        asked = tuple(sorted(nodes)) if spec.asks != "nobody" and all(nodes) else None
+        asked = tuple(sorted(nodes)) if spec.fan_out != "none" and all(nodes) else None
         try:
             units = tuple({each.subject for each in alerts}) if spec is DAEMONS else None
             found = await whole_list(

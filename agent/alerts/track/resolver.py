@@ -117,7 +117,7 @@ class Resolver:
         if view.view == "meshes":
             return {}  # a mesh that is no longer listed has not recovered
         rule_names = {alert.name for alert in view.alerts}
-        is_mesh_wide_list = LISTS[view.view].asks == "nobody"
+        is_mesh_wide_list = LISTS[view.view].fan_out == "none"
         # An alert about a network partition resolves by renewed contact, and not by a missing row.
         alerts = (each for each in self._known.all_firing() if each.cause != CUT_OFF)
         unmatched: dict[AlertKey, Alert | Problem] = {

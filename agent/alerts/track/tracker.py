@@ -341,7 +341,7 @@ class AlertTracker:
     def _is_observed_remotely(self, alert: Alert) -> bool:
         """Returns True if the alert's data doesn't come from the affected node, as with a check."""
         matcher = self._matchers.get(alert.name)
-        return matcher is not None and matcher.view in LISTS and LISTS[matcher.view].asks == "nobody"
+        return matcher is not None and matcher.view in LISTS and LISTS[matcher.view].fan_out == "none"
 
     @property
     def may_notify(self) -> bool:

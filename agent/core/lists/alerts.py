@@ -103,5 +103,5 @@ class ListedAlert(Listed, frozen=True, kw_only=True):
 
 
 ALERTS = ListSpec(
-    "alerts", ListedAlert, "alerts: what is firing, since when, and who was notified", asks="nobody"
+    "alerts", ListedAlert, "alerts: what is firing, since when, and who was notified", fan_out="none"
 )

@@ -63,7 +63,7 @@ CHAINS = ListSpec(
     "chains",
     ListedChain,
     "chains and stored files, and which nodes have copies",
-    asks="nobody",
+    fan_out="none",
     other_meshes=None,
     for_alerts=True,
     watch=Watch(chain_problems, noun="files", every_s=20),

@@ -54,7 +54,7 @@ CHANGES = ListSpec(
     ListedChange,
     "what changed on hosts: packages, files, units, images, commands",
     identity=("node_id", "at_ms", "kind", "subject", "to"),
-    asks="nodes",
+    fan_out="nodes",
     other_meshes=None,
     rest="`qd changes {node} --skip {count}` lists earlier ones",
 )

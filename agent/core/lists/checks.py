@@ -580,7 +580,7 @@ CHECKS = ListSpec(
     ListedCheck,
     "checks of web sites, ports, certificates and scheduled jobs",
     identity=("mesh", "name"),
-    asks="nobody",
+    fan_out="none",
     for_alerts=True,
     watch=Watch(
         check_problems,

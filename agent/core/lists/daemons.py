@@ -359,7 +359,7 @@ DAEMONS = ListSpec(
     ListedDaemon,
     "daemons, systemd units and containers: where they run, and their state",
     identity=("mesh", "node_id", "name"),
-    asks="nodes",
+    fan_out="nodes",
     other_meshes="observe",
     timeout_s=1.0,
     for_alerts=True,

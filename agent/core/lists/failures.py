@@ -175,7 +175,7 @@ FAILURES = ListSpec(
     ListedFailure,
     "recent failures, including those of dead nodes",
     identity=("node_id", "at_ms", "source", "action", "target", "reason"),
-    asks="nodes",
+    fan_out="nodes",
     other_meshes="observe",
     redact=_hide_exception_message,
     timeout_s=1.0,

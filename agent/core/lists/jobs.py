@@ -308,7 +308,7 @@ JOBS = ListSpec(
     "jobs",
     ListedJob,
     "jobs: rolling commands, upgrades and reboots",
-    asks="nobody",
+    fan_out="none",
     other_meshes=None,
     for_alerts=True,
     announces_changes=False,  # Job steps aren't announced, but no job runs in an idle mesh.

@@ -104,7 +104,7 @@ class ListSpec(Generic[R]):
     about: str
     identity: tuple[str, ...] = ()
     """The keys that together identify a row. A row that several nodes report is listed once."""
-    asks: Literal["hosts", "nodes", "nobody"] = "hosts"
+    fan_out: Literal["hosts", "nodes", "none"] = "hosts"
     """The nodes to query: all except consoles (`hosts`), all (`nodes`), or none because each has the whole list."""
     role: str = "observe"
     other_meshes: str | None = "operate"

@@ -85,7 +85,7 @@ OPERATORS = ListSpec(
     ListedOperator,
     "the operator keys of a mesh, including revoked ones",
     identity=("mesh", "fingerprint", "node_id", "line"),
-    asks="nodes",
+    fan_out="nodes",
     other_meshes=None,
     single_key="operators",
 )

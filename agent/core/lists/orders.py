@@ -27,7 +27,7 @@ ORDERS = ListSpec(
     ListedOrder,
     "commands queued for offline hosts, including completed ones",
     identity=("id",),
-    asks="nobody",
+    fan_out="none",
     other_meshes=None,
     single_key="rows",
 )

@@ -48,7 +48,7 @@ USAGE = ListSpec(
     ListedUsage,
     "the services that used the most CPU and memory in the minute at `Query.at_ms`",
     identity=("node_id", "at_ms", "service", "command"),
-    asks="nodes",
+    fan_out="nodes",
     role="operate",
     other_meshes=None,
     command="",

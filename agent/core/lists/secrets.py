@@ -24,6 +24,6 @@ SECRETS = ListSpec(
     ListedSecret,
     "the names of the secrets that a mesh keeps for its programs",
     identity=("mesh", "name"),
-    asks="nobody",
+    fan_out="none",
     other_meshes=None,
 )

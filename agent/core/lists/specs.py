@@ -25,7 +25,7 @@ SPECS = ListSpec(
     ListedSpec,
     "the specs that were applied, and what each changed",
     identity=("id",),
-    asks="nobody",
+    fan_out="none",
     other_meshes=None,
     single_key="specs",
 )

@@ -30,7 +30,7 @@ UNCONFIRMED = ListSpec(
     ListedUnconfirmed,
     "changes that are undone unless they are confirmed",
     identity=("node_id", "id", "op", "what", "age_ms"),
-    asks="nodes",
+    fan_out="nodes",
     other_meshes=None,
     timeout_s=1.0,
     command="",

@@ -30,7 +30,7 @@ def declarations():
         found.update(value for value in vars(module).values() if isinstance(value, Declaration))
     for spec in (*LISTS.values(), SUGGESTIONS, CONFIG):
         found.add(spec.method if spec.single_key else spec.stream_method)
-        if spec.asks != "nobody":
+        if spec.fan_out != "none":
             found.add(spec.own_method)
     return found
 

@@ -17,7 +17,7 @@ from tui.model.ops.service_ref import as_last_known
 
 PAGE = "daemons"
 """Source name of the request for the node's page, which has the daemons, failures and events."""
-HOST_LISTS = tuple(name for name in WATCHED if LISTS[name].asks == "hosts")
+HOST_LISTS = tuple(name for name in WATCHED if LISTS[name].fan_out == "hosts")
 PROBLEM_SOURCES = (PAGE, "services", "checks", *HOST_LISTS)
 SOURCES = (*PROBLEM_SOURCES, "failures", "patches", "processes")
 

@@ -183,7 +183,7 @@ async def _read_page(resolver: TargetResolver, text: str) -> NodePage:
 
 async def _read_page_lists(resolver: TargetResolver, node: ListedNode) -> dict[str, list[Row]]:
     """Returns the node's rows of each list that its page shows, by the list's name."""
-    names = [name for name in WATCHED if LISTS[name].asks == "hosts"] + ["services", "checks"]
+    names = [name for name in WATCHED if LISTS[name].fan_out == "hosts"] + ["services", "checks"]
     if is_terminal(sys.stdout):
         names.append(FAILURES.name)
     rows = await asyncio.gather(*(_read_node_list(resolver, LISTS[name], node) for name in names))

@@ -25,7 +25,7 @@ def list_command(
     spec: ListSpec, about: str = "", *, refresh: str = "", arguments: ListArguments | None = None
 ) -> click.Command:
     """Builds the click command for a simple list. A non-empty `refresh` adds a `--refresh` flag with that help text."""
-    hosts_of = whole_mesh if spec.asks == "nobody" else None
+    hosts_of = whole_mesh if spec.fan_out == "none" else None
     time_key = "at_ms" if "at_ms" in spec.fields else ""
     noun = spec.name if spec.name.endswith("s") else "rows"
     arguments = arguments or ListArguments(spec.name, hosts_of, time_key, noun=noun)
