@@ -43,7 +43,7 @@ def _of_list(spec: ListSpec) -> Answer:
         commands += "; `qd view services` adds units and containers with problems"
     if spec is ALERTS:
         commands += "; `qd alerts show ID` prints one such object"
-    keys = {key: field.described(UNITS.get(field.kind, "")) for key, field in spec.fields.items()}
+    keys = {key: field.describe(UNITS.get(field.kind, "")) for key, field in spec.fields.items()}
     return Answer(commands, MANY, keys)
 
 
@@ -177,7 +177,7 @@ ANSWERS: dict[str, Answer] = {
             "warnings": "likely mistakes",
         },
     ),
-    "config": Answer("`qd config`", MANY, {key: CONFIG.fields[key].described() for key in JSON_KEYS}),
+    "config": Answer("`qd config`", MANY, {key: CONFIG.fields[key].describe() for key in JSON_KEYS}),
     **{spec.command_name: _of_list(spec) for spec in LISTS.values() if spec.command_name},
     "events": Answer(
         "`qd events`, `qd view events`; `qd logs NODE`, one per line",

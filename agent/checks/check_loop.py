@@ -88,7 +88,7 @@ class CheckLoop:
         self.name = context.name
         self.mesh = context.mesh
         self.node = CheckNode(self.me, context.start_ms)
-        self.files = CheckFiles(context.place.path / "checks")
+        self.files = CheckFiles(context.folder.path / "checks")
         self._tasks = Tasks("checks")
         self._commands: CommandTasks | None = None
         self._wake = asyncio.Event()
@@ -283,7 +283,7 @@ class CheckLoop:
         from agent.mesh.network.probe import probe  # late: only hosts that probe need it
 
         check = target.check
-        secrets = self._context.place.secrets
+        secrets = self._context.folder.secrets
         headers = []
         for header, secret in check.secrets.items():
             value = secrets.secret(secret)

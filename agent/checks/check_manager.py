@@ -125,7 +125,7 @@ class CheckManager:
         from agent.checks.ping_inbox import PingInbox
 
         if self.pings is None:
-            self.pings = PingInbox(self._require().loop, self._context.place.secrets, self._tasks)
+            self.pings = PingInbox(self._require().loop, self._context.folder.secrets, self._tasks)
         self.pings.set_checks(with_token, is_host=self._swim.local.record.is_host)
 
     def unread(self) -> list[UnreadSource]:
@@ -285,7 +285,7 @@ class CheckManager:
     async def _own_ping_port(self, link: Link, request: Empty) -> PingPortResponse:
         me = self._context
         is_open = me.settings.metrics is not None and not is_loopback_host(me.settings.metrics[0])
-        return {"open": is_open and self._swim.local.record.is_host and me.place.secrets.holder}
+        return {"open": is_open and self._swim.local.record.is_host and me.folder.secrets.holder}
 
     async def _ping_port(self, link: Link, request: Empty) -> PingPortResponse:
         responses = await self._fanout.call_all(

@@ -76,7 +76,7 @@ class HeartbeatInbox:
         """Starts listening once `removal`, the task in which a previous inbox deletes the same folder, has finished."""
         self._store = store
         self._with_lines = context.settings.max_role != OBSERVE
-        self._folder = heartbeat_folder(context.home, context.place.path)
+        self._folder = heartbeat_folder(context.home, context.folder.path)
         self._bound: os.stat_result | None = None
         self._taking = asyncio.Lock()
         self._retry: asyncio.Task[None] | None = None

@@ -25,7 +25,7 @@ class NodeContext(msgspec.Struct, frozen=True):
     host_settings: HostSettings
     """The settings after the spec's `[[host]]` entries, which can change while the node runs."""
     home: Home
-    place: NodeFolder
+    folder: NodeFolder
     """The node's state folder, which holds its key, journal and secrets."""
     events: EventLog
     build: str
@@ -46,15 +46,15 @@ class NodeContext(msgspec.Struct, frozen=True):
 
     @property
     def id(self) -> int:
-        return self.place.identity.id
+        return self.folder.identity.id
 
     @property
     def identity(self) -> Identity:
-        return self.place.identity
+        return self.folder.identity
 
     @property
     def name(self) -> str:
-        return self.place.name
+        return self.folder.name
 
     @property
     def mesh(self) -> str:
@@ -66,4 +66,4 @@ class NodeContext(msgspec.Struct, frozen=True):
 
     @property
     def journal(self) -> Journal:
-        return self.place.journal
+        return self.folder.journal

@@ -177,7 +177,7 @@ class ExecSessions:
 
     def resume_unconfirmed_changes(self) -> None:
         """Loads the unconfirmed changes that the previous agent process stored, and resumes their timers."""
-        if (self._context.place.path / UNCONFIRMED).exists():
+        if (self._context.folder.path / UNCONFIRMED).exists():
             self.changes.begin()
 
     @property
@@ -189,7 +189,7 @@ class ExecSessions:
             context = self._context
             self._unconfirmed = UnconfirmedChanges(
                 context,
-                context.place.path / UNCONFIRMED,
+                context.folder.path / UNCONFIRMED,
                 variables=node_variables(context),
                 end_command=self._commands.end,
                 closed_addresses=self._witnesses.closed_addresses,

@@ -54,7 +54,7 @@ class RunningCommands:
         self._context = context
         self._processor = processor
         self._shutdown = shutdown
-        self._folder = context.place.path / FOLDER
+        self._folder = context.folder.path / FOLDER
         self._spare_folder = context.spare_folder
         self._tasks = Tasks("commands", expected=(Refused,))
         self._commands: dict[str, RemoteCommand] = {}
@@ -103,7 +103,7 @@ class RunningCommands:
 
         context = self._context
         folder = self._folder
-        if self._spare_folder and await context.place.is_low_on_space():
+        if self._spare_folder and await context.folder.is_low_on_space():
             logger.debug("command %s uses the folder in memory, because the disk is full", op.op_id)
             folder = self._spare_folder
         running = sum(command.ending is None for command in self._commands.values())
@@ -229,7 +229,7 @@ class RunningCommands:
 def command_folders(context: NodeContext) -> list[Path]:
     """Returns the folders of this node's running and retained commands. Blocks."""
     spare = context.spare_folder.glob("*") if context.spare_folder else ()
-    return sorted([*(context.place.path / FOLDER).glob("*"), *spare])
+    return sorted([*(context.folder.path / FOLDER).glob("*"), *spare])
 
 
 def save_failed_output(context: NodeContext, command: RemoteCommand) -> None:
@@ -237,7 +237,7 @@ def save_failed_output(context: NodeContext, command: RemoteCommand) -> None:
     with log_and_ignore(logger, "storing a failed command's output", OSError):
         from agent.exec.remote_command import last_output
 
-        save_output(context.place.path, command.record.op_id, last_output(command.folder, BYTES_MAX))
+        save_output(context.folder.path, command.record.op_id, last_output(command.folder, BYTES_MAX))
 
 
 def spare_folder(node_id: int) -> Path | None:

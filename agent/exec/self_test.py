@@ -37,7 +37,7 @@ class SelfTest:
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context
-        self._folder = context.place.path / FOLDER
+        self._folder = context.folder.path / FOLDER
         self._lock = asyncio.Lock()
 
     async def run(self, link: Link, request: Empty) -> SelfTestResult:
@@ -58,7 +58,7 @@ class SelfTest:
             # `qd doctor` reports a full disk separately, and the caller still gets the result.
             with log_and_ignore(logger, "storing the self-test result", OSError):
                 await write_in_order(
-                    write_private, self._context.place.path / SELF_TEST_FILE, msgspec.json.encode(result)
+                    write_private, self._context.folder.path / SELF_TEST_FILE, msgspec.json.encode(result)
                 )
             return result
 

@@ -112,7 +112,7 @@ class JobManager:
         self._chains = chains
         self._health = health
         self._name_of = name_of
-        self.folder = context.place.path / "jobs"
+        self.folder = context.folder.path / "jobs"
         self._known_jobs = KnownJobs()
         self._read_ids: dict[bytes, int] = {}
         self._turn: HostTurn | None = None

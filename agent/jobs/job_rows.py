@@ -9,7 +9,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from agent.chain.admin.admin_state import Job
-from agent.core.lists.jobs import WINDOW_CLOSED, JobHost, ListedJob, at_work, left_out_text
+from agent.core.lists.jobs import WINDOW_CLOSED, JobHost, ListedJob, busy_hosts_text, left_out_text
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing
 from agent.jobs.job_state import (
@@ -158,7 +158,7 @@ def _overdue_text(hosts: list[JobHost]) -> str | None:
         return None
     names = some_names(host["node"] for host in overdue)
     duration = span_text(max(host["turn_ms"] or 0 for host in overdue))
-    return f"it still runs on {names} after {duration}: {at_work(overdue)}"
+    return f"it still runs on {names} after {duration}: {busy_hosts_text(overdue)}"
 
 
 def _steps(job: Job, progress: Progress) -> list[HostStep]:

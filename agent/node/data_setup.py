@@ -83,7 +83,7 @@ def make_data_service(
         emit=context.events.emit,
     )
     puts = NodePutPolicy(context, engine, chains.authority, ops)
-    return DataService(context.place.path / "artifacts", data, puts, RecordFlags(swim), chains=chains.users)
+    return DataService(context.folder.path / "artifacts", data, puts, RecordFlags(swim), chains=chains.users)
 
 
 class RecordFlags:

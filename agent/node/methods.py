@@ -622,7 +622,7 @@ class NodeMethods:
             self._workload.access.lock_outs.is_expelled,
             context.settings.restriction,
         )
-        masking = MASK_SECRETS.serve(partial(mask_secrets, guard, context.place.secrets))
+        masking = MASK_SECRETS.serve(partial(mask_secrets, guard, context.folder.secrets))
         return guard.protect({**self._peer_methods(), **self._client_methods(), **masking})
 
     def _record_refusal(self, refusal: Refused, method: str, link: Link, target: str) -> None:

@@ -130,7 +130,7 @@ async def say_goodbye(components: Components, request: ShutdownRequest) -> None:
 
     if is_update:
         federation.backbone.announce_update(UPDATE_DEADLINE_MS)
-        await write_in_order(context.place.save_events, list(context.events.recent()))
+        await write_in_order(context.folder.save_events, list(context.events.recent()))
         return
     await _leave(components)
 
@@ -140,7 +140,7 @@ async def _hand_over_daemons(components: Components) -> None:
     components.workload.assignments.hand_over()
     # A node also restarts itself, when its disk becomes writable or its bind address appears.
     is_self_restart = (
-        components.resources.context.place.read_only or components.network.advertised.restarts_to_bind
+        components.resources.context.folder.read_only or components.network.advertised.restarts_to_bind
     )
     if not is_self_restart:
         await components.workload.engine.hand_over_daemons()

@@ -82,12 +82,12 @@ class RunFiles:
         options = LastOptions(context.settings.kind, context.settings.restart_arguments)
         # A full disk is reported below.
         with log_and_ignore(logger, "saving the start options", OSError):
-            options.write(context.place.path)
+            options.write(context.folder.path)
         for path in self._home.run_files(self._mesh, context.name):
             try:
                 write_private(path, msgspec.json.encode(entry) + b"\n")
             except OSError as error:
-                if context.place.read_only:
+                if context.folder.read_only:
                     logger.debug("skipping a run file in read-only mode: %s", type(error).__name__)
                     continue  # other hosts can still use the node
                 raise LocalError(
@@ -173,7 +173,7 @@ async def open_resources(
         settings=settings,
         host_settings=host_settings,
         home=home,
-        place=folder,
+        folder=folder,
         events=events,
         build=build,
         start_ms=folder.journal.next_start_ms(wall_ms()),

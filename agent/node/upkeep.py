@@ -154,7 +154,7 @@ async def _greet_new_nodes(components: Components) -> None:
 
 async def _maintain_disk(components: Components) -> None:
     """Refills the reserved disk space, or restarts a read-only node once its disk is writable. Daemons keep running."""
-    place = components.resources.context.place
+    place = components.resources.context.folder
     if await place.is_writable_again():
         logger.debug("restarting, because the disk is writable again")
         components.resources.shutdown.request_stop("update")
@@ -204,7 +204,7 @@ async def delete_expired(components: Components) -> None:
     workload = components.workload
     chains = components.workload.chains
     steps: list[Callable[[], object]] = [
-        lambda: write_in_order(failed_commands.delete_old, components.resources.context.place.path),
+        lambda: write_in_order(failed_commands.delete_old, components.resources.context.folder.path),
         workload.jobs.forget_unlisted,
         workload.last_copies.delete_old,
         lambda: write_in_order(workload.data.store.delete_abandoned, time.time()),

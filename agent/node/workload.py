@@ -112,7 +112,7 @@ def make_workload(
     stack.add(chains)
 
     own_snapshots = LocalSnapshots(engine.daemons, context.id)
-    snapshot_files = SnapshotFiles(context.place.path / "snapshots", context.identity)
+    snapshot_files = SnapshotFiles(context.folder.path / "snapshots", context.identity)
     snapshots = SnapshotCopies(own_snapshots, snapshot_files, swim, router)
     stack.add(snapshots)
     restore = SnapshotRestore(own_snapshots, snapshots, name_of)
@@ -122,7 +122,7 @@ def make_workload(
     assignments = Assignments(context, swim, shutdown, engine, chains, restore, overlap)
 
     host_services = make_host_services(context, engine, assignments, name_of)
-    last_copies = LastCopies(context.place.path / "last_copies", context.id, swim, router)
+    last_copies = LastCopies(context.folder.path / "last_copies", context.id, swim, router)
     shares_logs = context.settings.max_role != OBSERVE
     log_copies = LogCopies(last_copies, engine.daemons.copied_log if shares_logs else lambda program: None)
     stack.add(log_copies)
@@ -260,7 +260,7 @@ def _make_hardware(
         if swim.local.record.is_host:
             engine.set_host_fault(Cause(CauseCode.HARDWARE), text)
 
-    file = context.place.path / "hardware.json"
+    file = context.folder.path / "hardware.json"
     settings = context.settings
     monitor = HardwareMonitor(
         file,

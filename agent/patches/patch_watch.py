@@ -69,7 +69,7 @@ COUNT_MAX = 65535
 
 def state_folder(context: NodeContext) -> Path:
     """Returns the folder of the cached package state, which nodes of one mesh with the same data directory share."""
-    return context.place.path.parent
+    return context.folder.path.parent
 
 
 def patch_command(context: NodeContext, step: str, *options: str) -> list[str]:
@@ -358,7 +358,7 @@ class PatchWatch:
         if os.geteuid() != 0:
             logger.debug("not refreshing the package lists: the agent isn't root")
             return "package lists were not fetched, because the agent does not run as root"
-        folder = self._context.place.path / "refresh"
+        folder = self._context.folder.path / "refresh"
         now_ms = wall_ms()
         previous = RemoteCommand.find(folder)  # started before an agent restart
         if previous is not None:

@@ -478,7 +478,7 @@ class Assignments:
         """Returns the daemons that can't start because a secret is missing, each with the reason. Skips running
         daemons.
         """
-        why_missing = self._context.place.secrets.why_missing
+        why_missing = self._context.folder.secrets.why_missing
         reasons = {}
         for name in wanted.keys() - running:
             for secret in wanted[name].secrets.values():

@@ -126,7 +126,7 @@ class Engine:
         self._replicas: ReplicaDispatcher
         self.op_lock = asyncio.Lock()
         """Serialises ops. Held from the check of the node's state until the op is applied."""
-        place = context.place.path / "daemons"
+        place = context.folder.path / "daemons"
         self.adoption = ServiceAdoption(
             place,
             manager=ServiceManagers(context.name).get,
@@ -143,8 +143,8 @@ class Engine:
             on_failure=self._on_daemon_failure,
             admit=self._admit_class,
             adopted_units=self.adoption,
-            find_full_disk=partial(find_full_disk, self._context.place.path),
-            secret=context.place.secrets.secret,
+            find_full_disk=partial(find_full_disk, self._context.folder.path),
+            secret=context.folder.secrets.secret,
         )
         self._disk_checks = Tasks("vitals")
         self._published_counts = (0, 0, 0)
@@ -302,7 +302,7 @@ class Engine:
         folders = full_folders(self.loop.state)
         if folders and not self._disk_checks:
             self._disk_checks.spawn(self._publish_freed_disks(folders))
-        problem = self._context.place.problem() or replaced_python_warning()
+        problem = self._context.folder.problem() or replaced_python_warning()
         disk_full = self._context.host_settings.tolerated_disk_permille
         self.publish_nowait(
             SelfHealth(cpu=vitals.cpu, mem=vitals.mem, disk=vitals.disk, problem=problem, disk_full=disk_full)
@@ -326,7 +326,7 @@ class Engine:
         if event.signal in ("starting", "started"):
             event = msgspec.structs.replace(event, version=self.daemons.fingerprint(str(event.daemon)))
         elif event.signal == "crashed" and not event.full_disk:
-            event = with_full_disk(event, full_disk_among([self._context.place.path], test_write=False))
+            event = with_full_disk(event, full_disk_among([self._context.folder.path], test_write=False))
         self.publish_nowait(event)
         if event.signal == "started" and str(event.daemon) in self._awaiting_drain_finish:
             self._send_drain_finish(str(event.daemon))

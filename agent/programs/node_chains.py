@@ -106,11 +106,11 @@ class NodeChains:
         self._name_of = name_of
         self._topics = context.topics
         self.store = FeedStore(
-            context.place.path / "chains.db",
+            context.folder.path / "chains.db",
             context.identity,
             context.mesh,
-            wrote_before=context.place.ran_before,
-            read_only=context.place.read_only,
+            wrote_before=context.folder.ran_before,
+            read_only=context.folder.read_only,
         )
         self.journal = JournalFeed(context.journal, context.identity.pub, node_chain(context.id))
         self.replicas = Replicator(
@@ -176,7 +176,7 @@ class NodeChains:
 
     async def _release_reserve(self) -> bool:
         """Frees a piece of the disk reserve, unless the write failed for another reason than a full disk."""
-        if is_stalled() or not await self._context.place.is_low_on_space():
+        if is_stalled() or not await self._context.folder.is_low_on_space():
             return False
         return await self._context.journal.release_reserve()
 

@@ -133,9 +133,9 @@ class OperatorStateRestore:
     async def report_former_nodes(self) -> None:
         """Warns that a renamed node is a new node, and doesn't inherit its former drain, cordon or maintenance."""
         context = self._context
-        if not context.place.fresh:
+        if not context.folder.fresh:
             return
-        others = await run_on_disk(former_nodes, context.place.path)
+        others = await run_on_disk(former_nodes, context.folder.path)
         if others:
             problem = (
                 f"{', '.join(others)} ran in this configuration folder before; {context.name} is a new node "

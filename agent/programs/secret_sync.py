@@ -46,7 +46,7 @@ class SecretSync:
     """Synchronises this node's secret store with the admin chain."""
 
     def __init__(self, context: NodeContext, fanout: Fanout) -> None:
-        self._store = context.place.secrets
+        self._store = context.folder.secrets
         self._own_id = id_text(context.id)
         self._changed = context.topics.secrets_changed
         self._fanout = fanout

@@ -238,20 +238,20 @@ class SelfChecks:
         """Runs all checks of the local node, and returns their results."""
         return [
             *self._rows(await running_code()),
-            await run_on_disk(disk_check, self._context.place.path),
+            await run_on_disk(disk_check, self._context.folder.path),
         ]
 
     def host(self) -> HostRuntime:
         """Returns this node's Python interpreter and last self-test result, in the format of the node page."""
         return {
             "python": with_host_text(msgspec.to_builtins(running_python())),
-            "self_test": with_host_text(msgspec.to_builtins(last_self_test(self._context.place.path))),
+            "self_test": with_host_text(msgspec.to_builtins(last_self_test(self._context.folder.path))),
         }
 
     def defect_checks(self) -> list[DoctorCheck]:
         """Returns the checks for the list `defects`: those that are cheap, and whose problems no other list shows."""
         chains = self._chains
-        test = last_self_test(self._context.place.path)
+        test = last_self_test(self._context.folder.path)
         damage = [problem for problem in chains.problems() if problem not in chains.duplicates.problems()]
         has_failed = test is not None and not test.ok and test.build == self._context.build
         problems = {

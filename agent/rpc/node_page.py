@@ -139,7 +139,7 @@ class NodePages:
         page["local"] = snapshot["local"]
         page["backpressure"] = snapshot["local"]["backpressure"]
         page["counters"] = dict(self._counters())
-        page["self_test"] = msgspec.to_builtins(last_self_test(context.place.path))
+        page["self_test"] = msgspec.to_builtins(last_self_test(context.folder.path))
 
     async def page_with_code(self, member: Member) -> NodePage:
         """Returns a node's page. This node's own page also shows where its code is installed."""

@@ -146,7 +146,7 @@ class ServiceMethods:
     async def _failed_command_lines(self, name: str) -> AsyncGenerator[SentLine, None]:
         context = self._context
         lines = failed_commands.read_saved_output(
-            context.place.path, name.removeprefix(failed_commands.LOG_PREFIX)
+            context.folder.path, name.removeprefix(failed_commands.LOG_PREFIX)
         )
         if not lines:
             raise Refused(

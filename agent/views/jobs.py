@@ -10,7 +10,7 @@ from agent.core.lists.decode_row import decode_row
 from agent.core.lists.jobs import (
     JOBS,
     ListedJob,
-    at_work,
+    busy_hosts_text,
     host_outcome,
     job_name,
     output_lines,
@@ -62,7 +62,7 @@ class JobRow(ReportedRow):
     @property
     def at_work(self) -> str:
         """The current step of each active host, such as `web-2 rebooting`."""
-        return at_work(self.hosts)
+        return busy_hosts_text(self.hosts)
 
     @property
     def note(self) -> str:

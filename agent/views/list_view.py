@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Generic, TypedDict, TypeVar, Unpack
 
 from agent.core import formatting
-from agent.core.lists.list_spec import NAMES, FieldKind, Listed, ListField, ListSpec
+from agent.core.lists.list_spec import NAME_FIELDS, FieldKind, Listed, ListField, ListSpec
 from agent.core.lists.problem import Rank
 from agent.core.lists.typed_row import typed_row
 from agent.core.safe_text import clean, elide
@@ -45,7 +45,7 @@ class ListRow(ReportedRow, Generic[R]):
         super().__init__(data, now)
         self.spec = spec
         self.id = clean(spec.id_of(data))
-        self.name = next(filter(None, map(self.text, (*NAMES, *spec.identity[-1:]))), "")
+        self.name = next(filter(None, map(self.text, (*NAME_FIELDS, *spec.identity[-1:]))), "")
         self.at_ms = self.number("at_ms")
         self._fields: R | None = None
 
@@ -129,7 +129,7 @@ class Fields(Generic[T]):
         """Returns the column of the field `name`. By default `key` and `about` follow from its declaration."""
         field = self.spec.fields[name]
         key = key or column_key(field)
-        about = about or field.described()
+        about = about or field.describe()
         value = partial(value_of, field)
         title = title or column_key(field).upper().replace("_", " ")
         if field.kind in ("text", "word", "nested"):

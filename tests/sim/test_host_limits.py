@@ -91,7 +91,7 @@ def test_chains_get_no_secret_value_no_record_of_a_local_key_and_no_unchecked_op
         identity = client.components.resources.context.identity
         envelope = seal(b"hunter2", identity.pub)
         assert client.send("set_secret", content=envelope, name="db", sha256=digest_of(envelope)) is None
-        assert client.components.resources.context.place.secrets.secret("db") == b"hunter2"
+        assert client.components.resources.context.folder.secrets.secret("db") == b"hunter2"
         stored = client.components.workload.chains.store.tail("admin", identity.pub, 10)
         assert {each.record.body.get("content") for each in stored} == {None}
         digest = hashlib.sha256(b"line").hexdigest()

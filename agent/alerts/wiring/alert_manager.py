@@ -115,7 +115,7 @@ class AlertManager:
         ban = "" if max_role == ADMIN else f'max_role = "{max_role}" allows no alerts to be sent'
         program_ban = refusal_reason(context.name, context.settings.restriction, Effect.RUN_PROGRAMS)
         self.contacts = Receivers(
-            context.home.config, ban, context.place.secrets, ContactResults(context.journal), program_ban
+            context.home.config, ban, context.folder.secrets, ContactResults(context.journal), program_ban
         )
         self.spec: dict[str, AlertRule] = {}
         """The active rules, by name."""

@@ -51,7 +51,7 @@ class ContactMethods:
 
     def __init__(self, context: NodeContext, alerts: AlertManager, fanout: Fanout, lists: Lists) -> None:
         self._context = context
-        self._store = context.place.secrets
+        self._store = context.folder.secrets
         self._alerts = alerts
         self._fanout = fanout
         self._lists = lists

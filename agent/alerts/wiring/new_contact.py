@@ -39,5 +39,5 @@ async def check_new_contact(context: NodeContext, args: AddContact, value: bytes
         code = UNREACHED if error.never_connected else "not_accepted"
         raise Refused(code, f"{context.name} could not send the test: {error}; {fix}") from error
     if args.test:
-        current_hashes = {contact.sha256 for contact in context.place.secrets.contacts.values()}
+        current_hashes = {contact.sha256 for contact in context.folder.secrets.contacts.values()}
         ContactResults(context.journal).record(args.sha256, None, current_hashes)

@@ -127,7 +127,7 @@ def is_busy(host: JobHost) -> bool:
     return host.get("stage") not in (None, "done", "failed")
 
 
-def at_work(hosts: Sequence[JobHost]) -> str:
+def busy_hosts_text(hosts: Sequence[JobHost]) -> str:
     """Describes what each busy host of a job is doing or waiting for, such as `web-2 rebooting`."""
     return ", ".join(
         with_reason(f"{clean(host.get('node'))} {stage_text(host)}", clean(host.get("reason")))
@@ -206,7 +206,9 @@ def _alert_text(job: ListedJob, overdue: list[JobHost], progress: str) -> str:
     parts = (
         f"{shorten(name, COMMAND_CHARS)}: {job.state}, {progress}",
         job.reason,
-        at_work([host for host in hosts if host not in overdue]),  # the job's reason names the overdue hosts
+        busy_hosts_text(
+            [host for host in hosts if host not in overdue]
+        ),  # the job's reason names the overdue hosts
         f"not started: {', '.join(not_started)}" if not_started else None,
         f"started by {job.by} at {formatting.date(job.started_at_ms)}; job {job.id}",
     )

@@ -16,7 +16,7 @@ from agent.core.lists.problem import Problem, Rank, Watch
 from agent.core.ops.message import role_suffices
 from discovery.rpc import Method, StreamMethod
 
-NAMES = ("name", "subject", "comment", "id", "mount")
+NAME_FIELDS = ("name", "subject", "comment", "id", "mount")
 """The fields that can provide a row's name, in order of preference."""
 FieldKind = Literal["text", "word", "number", "share", "size", "duration", "time", "flag", "nested"]
 
@@ -76,7 +76,7 @@ class ListField(NamedTuple):
     for_admins: tuple[str, ...] = ()
     instead: str | None = None
 
-    def described(self, unit: str = "") -> str:
+    def describe(self, unit: str = "") -> str:
         """Returns the field's documentation, including its unit, its possible values and the role needed to read it."""
         summary, semicolon, details = self.about.partition("; ")
         text = summary + unit
@@ -181,7 +181,7 @@ class ListSpec(Generic[R]):
 
     def problems(self, row: Mapping[str, object]) -> list[Problem]:
         """Returns the problems of a row; at least one, which may have the rank HEALTHY."""
-        subject = next(filter(None, map(row.get, NAMES)), "")
+        subject = next(filter(None, map(row.get, NAME_FIELDS)), "")
         healthy = Problem(str(subject), str(row.get("node") or ""), str(row.get("node_id") or ""))
         problems: list[Problem] = []
         if self.watch:

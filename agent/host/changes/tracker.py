@@ -101,7 +101,7 @@ class ChangeTracker:
             if self._watch is None:
                 logger.debug("starting to track changes, with a full scan")
                 context = self._context
-                file = context.place.path.parent / "host.state"
+                file = context.folder.path.parent / "host.state"
                 version = version_text(context.build)
                 self._watch = await self._run_in_thread(
                     partial(HostWatch, file, agent=version, started_ms=context.start_ms)

@@ -54,14 +54,14 @@ async def refuse_duplicate(context: NodeContext, addrs: Sequence[Addr], own_call
     identity = context.identity
     journal = context.journal
     name = context.name
-    marker = context.place.path / REFUSED_COPY
+    marker = context.folder.path / REFUSED_COPY
     fix = (
         f"it can't join the mesh until `qd rekey {name}` gives it a new key or, if the original no longer exists, "
         "until `qd deploy` of this host finds no other node with its key"
     )
     # The marker exists only if an earlier start found the original.
     with contextlib.suppress(OSError):
-        if context.place.fresh:
+        if context.folder.fresh:
             marker.unlink()
         original_addr = marker.read_text(errors="replace").strip()[:80]
         raise LocalError(

@@ -48,7 +48,7 @@ class SecretHandlers:
         }
 
     def _check(self, op: Op) -> None:
-        if not self._context.place.secrets.holder:
+        if not self._context.folder.secrets.holder:
             raise Refused(
                 "max_role", f"{self._context.name} doesn't receive secrets or contacts; use another host"
             )
@@ -83,8 +83,8 @@ class SecretHandlers:
             await self._check_contact(args, value)
 
         try:
-            context.place.secrets.put(content)
-            await context.place.secrets.wait_until_saved()
+            context.folder.secrets.put(content)
+            await context.folder.secrets.wait_until_saved()
         except OSError as error:
             raise Refused(
                 "disk", f"{context.name} can't store it: {error.strerror}; check its disk"

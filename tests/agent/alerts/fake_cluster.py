@@ -241,7 +241,7 @@ class Host:
             start_ms=wall_ms() - 60_000 + self.id * 1000,
             settings=SimpleNamespace(max_role="admin", restriction="", back_within_s=1, workstation=False),
             home=SimpleNamespace(config=self.config),
-            place=SimpleNamespace(secrets=self.secrets),
+            folder=SimpleNamespace(secrets=self.secrets),
             journal=SimpleNamespace(
                 get=lambda key, default, kind: facts.get(key, default), set=facts.__setitem__
             ),

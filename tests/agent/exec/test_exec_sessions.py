@@ -21,7 +21,7 @@ def test_stopping_node_forwards_no_command(method, fields, tmp_path):
         return object()
 
     async def ask():
-        context = SimpleNamespace(id=1, spare_folder=None, place=SimpleNamespace(path=tmp_path))
+        context = SimpleNamespace(id=1, spare_folder=None, folder=SimpleNamespace(path=tmp_path))
         forwarder = SimpleNamespace(resolve_target=found, link_to=found)
         sessions = ExecSessions(context, forwarder, None, None, Witnesses(None, None, 1))
         await sessions.close()

@@ -58,7 +58,7 @@ class Node:
             id=1,
             name="web",
             mesh="lab",
-            place=self.place,
+            folder=self.place,
             spare_folder=folder / "spare",
             journal=Fake(find_op=self.journal.get),
         )

@@ -154,7 +154,7 @@ class FakeHost:
             name=self.name,
             mesh="lab",
             start_ms=0,
-            place=Fake(path=folder),
+            folder=Fake(path=folder),
             settings=Fake(max_role="admin", restriction="", reboot_command=("fake-reboot",)),
             journal=Fake(append=lambda kind, body, at_ms: self.journal.append(body)),
             events=Fake(emit=lambda kind, **fields: self.events.append((kind, fields))),

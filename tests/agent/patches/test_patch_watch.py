@@ -32,7 +32,7 @@ def make_watch(tmp_path, monkeypatch):
         )
         settings, place = load({"mesh": "lab"}, tmp_path, {}), SimpleNamespace(path=tmp_path / "node")
         return PatchWatch(
-            SimpleNamespace(settings=settings, host_settings=SimpleNamespace(current=settings), place=place),
+            SimpleNamespace(settings=settings, host_settings=SimpleNamespace(current=settings), folder=place),
             lambda: True,
         )
 

@@ -65,7 +65,7 @@ class Host:
             name="web-1",
             settings=self.settings,
             host_settings=SimpleNamespace(current=self.settings),
-            place=SimpleNamespace(path=self.folder / "node"),
+            folder=SimpleNamespace(path=self.folder / "node"),
         )
         self.watch = patch_watch.PatchWatch(context, lambda: self.is_reporter, lambda: ["adopted.service"])
         self.watch._reading.clock = self.watch._units.clock = self.monotonic

@@ -82,7 +82,7 @@ class Host:
         )
         place = SimpleNamespace(secrets=SimpleNamespace(why_missing=lambda name: ""))
         self.wanted = Assignments(
-            cast(Any, SimpleNamespace(id=ME.id, journal=journal, topics=NodeTopics(), place=place)),
+            cast(Any, SimpleNamespace(id=ME.id, journal=journal, topics=NodeTopics(), folder=place)),
             cast(Any, self.swim),
             Shutdown(),
             cast(Any, self.engine),

@@ -31,7 +31,7 @@ class Host:
         self.store = SecretStore(folder, identity, holder=True)
         self.peers = []
         self.is_reachable = True
-        context = Mock(id=self.id, place=SimpleNamespace(secrets=self.store))
+        context = Mock(id=self.id, folder=SimpleNamespace(secrets=self.store))
         self.announce = context.topics.secrets_changed.publish
         self.sync = SecretSync(context, self)
 

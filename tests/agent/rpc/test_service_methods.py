@@ -22,7 +22,7 @@ from discovery.errors import Refused
 def test_output_of_failed_commands_is_for_admins(
     kind: str, role: str | None, code: str, tmp_path: Path
 ) -> None:
-    me: Any = SimpleNamespace(name="web-1", place=SimpleNamespace(path=tmp_path))
+    me: Any = SimpleNamespace(name="web-1", folder=SimpleNamespace(path=tmp_path))
     near: Any = SimpleNamespace(is_remote=lambda params: False)
     nobody: Any = None
     methods: Any = Guard(1, "web-1").protect(ServiceMethods(me, nobody, near, nobody, nobody).methods())

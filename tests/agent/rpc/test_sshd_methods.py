@@ -70,7 +70,7 @@ def test_exec_over_mesh_login_needs_role_operate(tmp_path: Path) -> None:
     async def here(link: Any, text: str) -> None: ...
 
     desk: Any = Desk()
-    context: Any = SimpleNamespace(id=1, spare_folder=None, place=SimpleNamespace(path=tmp_path))
+    context: Any = SimpleNamespace(id=1, spare_folder=None, folder=SimpleNamespace(path=tmp_path))
     forwarder: Any = SimpleNamespace(resolve_target=here)
     life: Any = None
     methods = ExecSessions(context, forwarder, desk, life, Witnesses(life, life, 1))

@@ -121,7 +121,7 @@ class RunningNode:
             settings=settings,
             host_settings=HostSettings(settings),
             home=home,
-            place=folder,
+            folder=folder,
             events=events,
             build="simulated",
             start_ms=folder.journal.next_start_ms(wall_ms()),

@@ -40,7 +40,7 @@ def test_daemons_of_a_dead_host_include_those_that_maintenance_had_stopped(tmp_p
         name="a",
         settings=SimpleNamespace(max_role="admin", restriction=""),
         home=SimpleNamespace(config=tmp_path),
-        place=SimpleNamespace(secrets=None),
+        folder=SimpleNamespace(secrets=None),
         journal=SimpleNamespace(get=lambda key, default=None: default),
     )
     chains: Any = SimpleNamespace(replicas=replicas)

@@ -28,7 +28,7 @@ async def add_contact(
 ):
     """Runs the steps of the op in a mesh whose other hosts are away, and whose spec sends an alert to `phone`."""
     store = SecretStore(folder, HOST, holder=holder)
-    context = SimpleNamespace(name="web-1", identity=HOST, place=SimpleNamespace(secrets=store))
+    context = SimpleNamespace(name="web-1", identity=HOST, folder=SimpleNamespace(secrets=store))
     chains = SimpleNamespace(
         admin=SimpleNamespace(state=lambda: AdminState(contacts=dict.fromkeys(range(contacts)))),
         spec=SimpleNamespace(alert=[SimpleNamespace(name="down", to=["phone"])]),
