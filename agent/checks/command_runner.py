@@ -135,7 +135,7 @@ class _OutputPipe:
         self._read()
         if len(self._head) == KEPT_BYTES:
             # A larger pipe lets a verbose command finish in time.
-            with log_and_ignore(logger, "enlarging a command's output pipe", OSError):
+            with contextlib.suppress(OSError):  # not logged, because it would repeat on every read
                 fcntl.fcntl(self._read_fd, fcntl.F_SETPIPE_SZ, BURST_BYTES)
         self._loop.remove_reader(self._read_fd)
         self._pause = self._loop.call_later(READ_PAUSE_S, self._listen)
