@@ -117,7 +117,7 @@ def decode_report(copy: Copy) -> HostReport | None:
     try:
         return msgspec.json.decode(copy.data, type=HostReport)
     except msgspec.DecodeError as error:
-        logger.debug("ignoring a damaged report on %s: %s", copy.kept_by, type(error).__name__)
+        logger.debug("ignoring a damaged report on %s: %s", copy.kept_by, error)
         return None
 
 

@@ -94,7 +94,7 @@ class ServiceHistoryMethods:
         except (Refused, TimeoutError) as error:
             if isinstance(error, Refused) and error.code == "ambiguous":
                 raise
-            logger.debug("looking for the service among the recorded names: %s", type(error).__name__)
+            logger.debug("looking for the service among the recorded names: %r", error)
             return None
 
 
@@ -145,7 +145,7 @@ async def _read_hours(
         try:
             period = unpack(packed, keys)
         except ValueError as error:
-            logger.debug("skipping a record of hour %d: %s", hour, type(error).__name__)
+            logger.debug("skipping a record of hour %d: %s", hour, error)
             continue
         if period.services:
             by_hour[hour] = merge_periods(by_hour[hour], period) if hour in by_hour else period

@@ -50,7 +50,7 @@ async def _fetch_outages(client: Client, query: Query) -> Listing:
         async with asyncio.timeout(OUTAGES_TIMEOUT_S):
             checks = await client.fetch(CHECKS, request)
     except (QuarterdeckError, TimeoutError) as error:
-        logger.debug("the outages of checks can't be listed: %s", type(error).__name__)
+        logger.debug("the outages of checks can't be listed: %r", error)
         if isinstance(error, Refused) and error.code in ("unknown_method", "old_build"):
             return Listing()  # that version has no checks
         return Listing(notes=[_omission_note(client.name, str(error) or "no response")])

@@ -40,7 +40,7 @@ async def find_project(client: Client, node_id: str, name: str) -> list[ListedSe
     except LinkClosed:
         raise
     except QuarterdeckError as error:  # the request that uses the name reports its own error
-        logger.debug("can't look for a project %s: %s", name, type(error).__name__)
+        logger.debug("can't look for a project %s: %s", name, error)
         return []
     services = listing.typed_rows()
     members = project_containers(services, name)
@@ -73,7 +73,7 @@ async def find_container(client: Client, node_id: str, node: str, name: str) -> 
     try:
         listing = await _list_services(client, node_id)
     except QuarterdeckError as error:
-        logger.debug("can't look up container %s: %s", name, type(error).__name__)
+        logger.debug("can't look up container %s: %s", name, error)
         return name, None
     matches = _matching_containers(listing, name)
     if len(matches) > 1:

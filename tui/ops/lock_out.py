@@ -106,7 +106,7 @@ class LockOutSession:
         try:
             return await attach_any(scope.home, trusted, scope.operator_key, {scope.mesh})
         except Unreachable as error:
-            logger.debug("no other known host responds: %s", type(error).__name__)
+            logger.debug("no other known host responds: %s", error)
             return None
 
     async def _connect_elsewhere(self, client: Client) -> Client | None:
@@ -258,7 +258,7 @@ class LockOutSession:
                 is_temporary = isinstance(error, Unreachable) or error.code in RETRIED_CODES
                 if not is_temporary or attempt == ATTEMPTS:
                     raise
-                logger.debug("attempt %d failed: %s", attempt, type(error).__name__)
+                logger.debug("attempt %d failed: %s", attempt, error)
             remaining &= await self._running_nodes()
         await fetch_rotated_key(self.scope, await self.client())
         return remaining & await self._running_nodes()

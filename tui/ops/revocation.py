@@ -187,7 +187,7 @@ async def access_in_other_meshes(
             async with await attach.attach(scope.home, None, other, scope.operator_key) as client:
                 keys = (await client.fetch(OPERATORS, Query(mesh=other))).typed_rows()
         except QuarterdeckError as error:
-            logger.debug("listing the operators of mesh %s failed: %s", other, type(error).__name__)
+            logger.debug("listing the operators of mesh %s failed: %s", other, error)
             access += [(key, other, "may still have a role") for key in unrevoked]
             continue
         for key in keys:

@@ -63,7 +63,7 @@ async def _find_coordinator(target: SpecTarget, current: CurrentSpec) -> SpecTar
             async with asyncio.timeout(TIMEOUT_S):
                 responder = await _catch_up(candidate, target, current)
         except (QuarterdeckError, TimeoutError) as error:
-            logger.debug("%s can't commit the spec: %s", host.name, type(error).__name__)
+            logger.debug("%s can't commit the spec: %r", host.name, error)
             continue
         if responder == host.name:
             logger.debug("%s commits the spec", responder)

@@ -110,6 +110,6 @@ async def _fingerprints(find_signer: Callable[[], Awaitable[Signer]] | None) -> 
     try:
         signer = await find_signer()
     except QuarterdeckError as error:  # a dry run needs no signing key
-        logger.debug("no signing key: %s", type(error).__name__)
+        logger.debug("no signing key: %s", error)
         return set()
     return {key.fingerprint for key in (signer, *getattr(signer, "others", ()))}

@@ -64,4 +64,4 @@ def periods_in(records: Iterable[Record]) -> Iterator[PackedPeriod]:
         try:
             yield msgspec.convert(record.body, PackedPeriod)
         except msgspec.ValidationError as error:
-            logger.debug("skipping record %d: %s", record.id, type(error).__name__)
+            logger.debug("skipping record %d: %s", record.id, error)

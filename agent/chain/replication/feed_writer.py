@@ -200,7 +200,7 @@ class FeedWriter(FeedReader):
     def _fail_jobs(self, jobs: list[Job], error: Exception) -> None:
         """Refuses the jobs of a failed transaction, and replaces the file if it is damaged."""
         self.counters["commit_failed"] += 1
-        logger.debug("writing chains failed: %s", getattr(error, "sqlite_errorname", type(error).__name__))
+        logger.debug("writing chains failed: %s", error)
         if not isinstance(error, sqlite3.Error):  # a full or damaged disk isn't a bug
             log_error(logger, "writing chains", error)
         if isinstance(error, _FileDamaged) or is_damaged(error):

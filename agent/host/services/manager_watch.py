@@ -75,7 +75,7 @@ class ManagerWatch:
             try:
                 await self._receive_changes()
             except (QuarterdeckError, OSError) as error:
-                logger.debug("%s: connection failed: %s", type(self).__name__, type(error).__name__)
+                logger.debug("%s: connection failed: %s", type(self).__name__, error)
             if time.monotonic() - started_at > RETRY_BACKOFF_S.maximum:
                 wait_s = RETRY_BACKOFF_S.initial
             self._notify_all()

@@ -82,7 +82,7 @@ class CopiedLineCleanup:
         try:
             disabled, backup = await run_on_disk(_rewrite, self._home, own_key, self._known_copies())
         except (OSError, LocalError) as error:
-            logger.debug("copied lines stay in effect: %s", type(error).__name__)
+            logger.debug("copied lines stay in effect: %s", error)
             self.obstacle = f"the file can't be changed: {error}"
             return
         if disabled:

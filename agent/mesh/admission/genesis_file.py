@@ -86,7 +86,7 @@ def _first_state(home: Home, mesh: str) -> FoldState:
     try:
         return initial_state(load_genesis(home, mesh))
     except LocalError as error:
-        logger.debug("mesh %s: first operators unknown: %s", mesh, type(error).__name__)
+        logger.debug("mesh %s: first operators unknown: %s", mesh, error)
         return FoldState()
 
 

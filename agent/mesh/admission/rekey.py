@@ -127,7 +127,7 @@ async def _is_listed(home: Home, mesh: str, fingerprint: str) -> bool:
             identity = read_identity(chains.with_name("identity_ed25519"), "node key")
             state = await read_stored_state(chains, identity, mesh, genesis)
         except (LocalError, sqlite3.Error) as error:
-            logger.debug("%s: not read, so its grants are unknown: %s", chains, type(error).__name__)
+            logger.debug("%s: not read, so its grants are unknown: %s", chains, error)
             continue
         granted.update(state.roster)
         revoked.update(state.cuts)

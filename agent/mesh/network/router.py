@@ -182,7 +182,7 @@ class Router:
         try:
             link, _ = await self.link_to(target)
         except QuarterdeckError as error:
-            logger.debug("%s: no other route: %s", target.record.name, type(error).__name__)
+            logger.debug("%s: no other route: %s", target.record.name, error)
             return None
         return None if link is silent_link else link
 

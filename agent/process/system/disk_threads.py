@@ -63,7 +63,7 @@ def write_later(
         try:
             work()
         except OSError as error:
-            logger.debug("a write in the background failed: %s", type(error).__name__)
+            logger.debug("a write in the background failed: %s", error)
             if on_error is None:
                 return
             if loop is None:

@@ -119,7 +119,7 @@ class DaemonLog:
                 self._appended_marks = None
                 self._save_timestamps()
         except OSError as error:
-            logger.debug("removing the hole in %s failed: %s", self.path, type(error).__name__)
+            logger.debug("removing the hole in %s failed: %s", self.path, error)
         finally:
             self._rotation = None
 

@@ -108,7 +108,7 @@ class _DetailReader:
             async with asyncio.timeout(TIMEOUT_S):
                 await read()
         except (QuarterdeckError, TimeoutError) as error:
-            logger.debug("a request for the preview failed: %s", type(error).__name__)
+            logger.debug("a request for the preview failed: %r", error)
             # A version without that list also lacks the feature that the warning is about.
             is_unsupported = isinstance(error, Refused) and error.code in ("unknown_method", "old_build")
             if subject and not is_unsupported:

@@ -205,7 +205,7 @@ async def _inspect_others(container: Container) -> list[Container] | None:
         async with asyncio.timeout(INSPECT_TIMEOUT_S):
             listed = await inspect_all(container.engine)
     except (Refused, Unreachable, TimeoutError) as error:
-        logger.debug("%s: can't list containers: %s", container.engine.name, type(error).__name__)
+        logger.debug("%s: can't list containers: %r", container.engine.name, error)
         return None
     return [each for each in listed if each.id != container.id]
 

@@ -39,7 +39,7 @@ async def find_managing_unit(container: Container, others: Sequence[Container]) 
         async with open_systemd(bus) as manager:
             return await _search_units(manager, container)
     except (Refused, Unreachable) as error:
-        logger.debug("%s: can't look for its unit: %s", container.name, type(error).__name__)
+        logger.debug("%s: can't look for its unit: %s", container.name, error)
         if label:
             raise Refused(
                 "no_answer", f"{container.name} is managed by {label}, which can't be read: {error}"

@@ -218,7 +218,7 @@ class Containers:
                 raise Unreachable(f"{reading.source}: it has stopped; {status_hint(socket)}")
             containers = await inspect_all(engine)
         except Unreachable as error:
-            logger.debug("%s: can't list containers: %s", reading.source, type(error).__name__)
+            logger.debug("%s: can't list containers: %s", reading.source, error)
             if await self._handle_unreachable(socket, reading, error, has_socket=engine is not None):
                 return
             raise

@@ -179,7 +179,7 @@ class Swarm:
         try:
             info = mapping(await engine.get("/info"))
         except Refused as error:  # a proxy of the socket may allow only requests for containers
-            logger.debug("can't read the role in a swarm: %s", type(error).__name__)
+            logger.debug("can't read the role in a swarm: %s", error)
             info = {}
         self._role_read_at = time.monotonic()
         return bool(mapping(info.get("Swarm")).get("ControlAvailable"))

@@ -99,7 +99,7 @@ async def _has_link(root: Path, folders: str, name: str) -> bool:
     try:
         return await call_on_path(root, lambda: any(root.glob(pattern)))
     except OSError as error:
-        logger.debug("can't search %s for links to %s: %s", root, name, type(error).__name__)
+        logger.debug("can't search %s for links to %s: %s", root, name, error)
         return False
 
 

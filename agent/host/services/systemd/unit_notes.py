@@ -52,7 +52,7 @@ async def _read_note(manager: SystemdConnection, unit: UnitRow, now_us: int) -> 
             return RUNS_MISSED if await _has_missed_a_run(manager, unit, now_us) else None
         (result,) = await manager.get_all(unit.path, "Service.ReloadResult")
     except Refused as error:
-        logger.debug("can't read %s: %s", unit.name, type(error).__name__)
+        logger.debug("can't read %s: %s", unit.name, error)
         return None
     return None if result == "success" else RELOAD_FAILED
 

@@ -52,7 +52,7 @@ class UnitObserver:
             observation = await self._classify(name, path, unit, tracked)
             (changed_us,) = await self._manager.get_all(path, "Unit.StateChangeTimestampMonotonic")
         except Refused as error:
-            logger.debug("can't observe %s: %s", name, type(error).__name__)
+            logger.debug("can't observe %s: %s", name, error)
             return Observation("unknown")
         # If the unit changed meanwhile, the readings may mix two states, such as both halves of a restart.
         return observation if changed_us == unit.changed_us else Observation("unknown")

@@ -192,7 +192,7 @@ class UnitWatch:
                 "Service.RestartUSec",
             )
         except Refused as error:
-            logger.debug("can't read the restarts of %s: %s", name, type(error).__name__)
+            logger.debug("can't read the restarts of %s: %s", name, error)
             return None
 
         has_stopped = active in ("inactive", "failed") and not job_id
@@ -215,7 +215,7 @@ async def _read_uptime_ms(manager: SystemdConnection, unit: UnitRow) -> int:
     try:
         (ready_us,) = await manager.get_all(unit.path, "Unit.ActiveEnterTimestampMonotonic")
     except Refused as error:
-        logger.debug("can't read the uptime of %s: %s", unit.name, type(error).__name__)
+        logger.debug("can't read the uptime of %s: %s", unit.name, error)
         return 0
     return (monotonic_us() - ready_us) // 1000 if ready_us else 0
 

@@ -135,7 +135,7 @@ async def find_named_buses() -> list[tuple[str, Bus]]:
     try:
         return buses + [(user + USER_SEPARATOR, bus) for user, bus in (await find_user_buses()).items()]
     except OSError as error:
-        logger.debug("can't list the lingering users: %s", type(error).__name__)
+        logger.debug("can't list the lingering users: %s", error)
         return buses
 
 
