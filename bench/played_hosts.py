@@ -21,6 +21,7 @@ from agent.checks.outbox import Update
 from agent.checks.reports import HostView, Probed
 from agent.core.api.checks import CHECK_UPDATE
 from agent.core.api.specs import READS_SPEC
+from agent.node.methods import method_table
 from discovery import levels, wire
 from discovery.errors import Refused
 from discovery.identity import id_text
@@ -38,7 +39,7 @@ class PlayedHosts:
 
     def __init__(self, mesh: FakeMesh) -> None:
         self._mesh = mesh
-        self._methods: dict[str, Any] = mesh.node.api.methods.table()
+        self._methods: dict[str, Any] = method_table(mesh.node.api.handlers)
         self._link: Any = SimpleNamespace(login=Login("member", mesh.members[0].key.id, None, "", None, ""))
         self._answers: dict[tuple[str, bytes], tuple[float, asyncio.Task[bytes]]] = {}
         network: Any = mesh.node.network

@@ -7,11 +7,12 @@ import msgspec
 from agent.mesh.network.relay import Relay
 from agent.node.component_stack import ComponentStack
 from agent.node.gossip import Gossip, make_gossip
+from agent.node.handlers import NodeHandlers
 from agent.node.link_auth import LinkAuth
-from agent.node.methods import NodeMethods
 from agent.node.network import Network, make_network
 from agent.node.reject_counters import RejectCounters
 from agent.node.resources import NodeResources
+from agent.node.served_lists import serve_lists
 from agent.node.workload import Workload, make_workload
 from agent.process.build_id import CodeWatch
 from agent.rpc.member_rows import MemberRows
@@ -28,7 +29,7 @@ class Api(msgspec.Struct, frozen=True):
     link_auth: LinkAuth
     listener: Listener
     relay: Relay
-    methods: NodeMethods
+    handlers: NodeHandlers
 
 
 def make_api(resources: NodeResources, gossip: Gossip, network: Network, workload: Workload) -> Api:
@@ -80,7 +81,7 @@ def make_api(resources: NodeResources, gossip: Gossip, network: Network, workloa
         accept_socket=listener.accept_socket,
     )
     counters = RejectCounters(resources, gossip, network, workload, listener, relay, link_auth)
-    methods = NodeMethods(
+    handlers = NodeHandlers(
         resources,
         gossip,
         network,
@@ -90,7 +91,8 @@ def make_api(resources: NodeResources, gossip: Gossip, network: Network, workloa
         relay=relay,
         counters=counters,
     )
-    return Api(rows, code, link_auth, listener, relay, methods)
+    serve_lists(handlers)
+    return Api(rows, code, link_auth, listener, relay, handlers)
 
 
 class Components(msgspec.Struct, frozen=True):

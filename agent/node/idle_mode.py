@@ -73,7 +73,7 @@ class IdleMode:
 
     def _announce_watchers(self, now: float) -> None:
         """Sets `watched` in this node's record while a console is attached, which keeps the whole mesh out of idle mode."""
-        is_watched = self._components.api.methods.watchers.is_open_since(now - WATCHED_AFTER_S)
+        is_watched = self._components.api.handlers.watchers.is_open_since(now - WATCHED_AFTER_S)
         record = self._swim.local.record
         if (
             is_watched != record.watched

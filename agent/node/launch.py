@@ -14,6 +14,7 @@ from agent.node.component_stack import ComponentStack
 from agent.node.components import Components
 from agent.node.group_socket import GroupSocket
 from agent.node.member_events import MemberEvents
+from agent.node.methods import method_table
 from agent.node.subscriptions import subscribe
 from agent.node.upkeep import stop_at_end_of_stdin, upkeep_loops
 from agent.process.tasks import Tasks, report_errors
@@ -76,7 +77,7 @@ async def launch(components: Components, stack: ComponentStack) -> None:
     if metrics_addr is not None:
         metrics = Tasks("metrics")
         stack.add(metrics)
-        metrics.keep_running(lambda: components.api.methods.exporter().serve(metrics_addr))
+        metrics.keep_running(lambda: components.api.handlers.exporter().serve(metrics_addr))
     if context.settings.stdin_goodbye:
         stop_at_end_of_stdin(resources.shutdown)
     context.events.emit(
@@ -106,7 +107,7 @@ def _start_background_tasks(components: Components, member_events: MemberEvents)
         ("services", workload.failed_services.run),
         ("patches", workload.patches.run),
         ("disks", workload.disks.run),
-        ("changes", components.api.methods.changes.tracker.run),
+        ("changes", components.api.handlers.changes.tracker.run),
     ):
         resources.tasks.of(name).keep_running(work)
     # Consoles and workstations read their hardware only on request.
@@ -119,7 +120,7 @@ def _listen(components: Components, stack: ComponentStack) -> None:
     network = components.network
     workload = components.workload
     api = components.api
-    methods = api.methods.table()
+    methods = method_table(api.handlers)
     clock = ClockSkew(
         lambda: components.gossip.swim.present,
         workload.engine.set_clock_problem,
@@ -134,7 +135,7 @@ def _listen(components: Components, stack: ComponentStack) -> None:
         "clock": GuardedSyncNotes("clock", clock),
     }
 
-    sessions = api.methods.exec_sessions
+    sessions = api.handlers.exec_sessions
     tasks = components.resources.tasks
     tasks.of("commands").guard(sessions.begin)()
     tasks.of("undo").retrying(sessions.resume_unconfirmed_changes)()
@@ -171,7 +172,7 @@ async def _begin_work(components: Components, stack: ComponentStack) -> None:
         engine,
         data,
         assignments,
-        components.api.methods.alerts,
+        components.api.handlers.alerts,
         workload.checks,
         workload.jobs,
     ):

@@ -111,7 +111,7 @@ async def say_goodbye(components: Components, request: ShutdownRequest) -> None:
     with report_errors("federation"):
         await federation.resign(leaving=not is_update)
     with report_errors("alerts"):
-        await components.api.methods.alerts.close()
+        await components.api.handlers.alerts.close()
 
     if is_update:
         await _hand_over_daemons(components)

@@ -51,7 +51,7 @@ def _subscribe_to_membership(components: Components, member_events: MemberEvents
         tasks.of("federation").retrying(network.federation.members_changed),
         tasks.of("placement").retrying(workload.assignments.members_changed),
         tasks.of("copies").retrying(workload.data.members_changed),
-        tasks.of("alerts").retrying(components.api.methods.alerts.members_changed),
+        tasks.of("alerts").retrying(components.api.handlers.alerts.members_changed),
         tasks.of("placement").retrying(wake_engine),
         tasks.of("chains").retrying(workload.chains.replicas.members_changed),
         tasks.of("secrets").retrying(workload.secrets.members_changed),
@@ -62,7 +62,7 @@ def _subscribe_to_membership(components: Components, member_events: MemberEvents
         tasks.of("upkeep").retrying(lambda: _update_host_settings(components)),
         tasks.of("checks").retrying(workload.checks.members_changed),
     )
-    topics.view_changed.subscribe(tasks.of("views").guard(components.api.methods.watchers.changed))
+    topics.view_changed.subscribe(tasks.of("views").guard(components.api.handlers.watchers.changed))
 
 
 def _subscribe_to_joining(components: Components, orders: OrderPickup) -> None:
@@ -116,7 +116,7 @@ def _subscribe_to_admin_state(components: Components, orders: OrderPickup) -> No
     tasks = components.resources.tasks
     federation = components.network.federation
     workload = components.workload
-    alerts = components.api.methods.alerts
+    alerts = components.api.handlers.alerts
 
     def update_forgotten_nodes(state: AdminState) -> None:
         if federation.inventory.update_ended(state):
@@ -151,7 +151,7 @@ def _subscribe_to_spec(components: Components) -> None:
         tasks.of("copies").retrying(workload.snapshots.apply_spec),
         tasks.of("placement").retrying(workload.assignments.apply_spec),
         tasks.of("jobs").retrying(workload.jobs.apply_spec),
-        tasks.of("alerts").retrying(components.api.methods.alerts.apply_spec),
+        tasks.of("alerts").retrying(components.api.handlers.alerts.apply_spec),
         tasks.of("checks").retrying(workload.checks.apply_spec),
     )
     topics.replica_counts_changed.subscribe(tasks.of("copies").retrying(workload.data.set_replica_counts))
@@ -192,7 +192,7 @@ def _subscribe_to_storage(components: Components) -> None:
     context = components.resources.context
     topics = context.topics
     tasks = components.resources.tasks
-    alerts = components.api.methods.alerts
+    alerts = components.api.handlers.alerts
 
     def report_refused_write(refusal: Refused) -> None:
         components.gossip.pool.counters[refusal.code] += 1

@@ -57,7 +57,7 @@ class ProblemAnnouncer:
         """Sends an announcement if this node's problems have changed and any alert rule is active."""
         components = self._components
         now = time.monotonic()
-        alerts = components.api.methods.alerts
+        alerts = components.api.handlers.alerts
         if (
             not alerts.spec
             or components.resources.shutdown.stopping
@@ -87,7 +87,7 @@ class ProblemAnnouncer:
             if spec.name in WATCHED and not spec.for_alerts:  # only screens read this list
                 continue
             try:
-                rows = await self._components.api.methods.lists.own_rows(spec, Query(brief=True))
+                rows = await self._components.api.handlers.lists.own_rows(spec, Query(brief=True))
             except QuarterdeckError as error:
                 logger.debug("reading the list %s failed: %s", spec.name, type(error).__name__)
                 keys.add(spec.name)

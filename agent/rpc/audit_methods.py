@@ -14,7 +14,6 @@ from agent.chain.replication.rendezvous import REPLICAS_PER_CHAIN
 from agent.chain.verify import NODE_CHAIN
 from agent.context.node_context import NodeContext
 from agent.core.api.audit import (
-    AUDIT,
     OWN_CHAINS,
     OWN_REFUSALS,
     AuditRecord,
@@ -38,7 +37,7 @@ from agent.programs.copies.data_service import DataService
 from agent.programs.copies.user_chains import is_user_chain
 from agent.programs.node_chains import NodeChains
 from agent.rpc.lists import ONLY_COPIES
-from discovery.links import Handler, Link
+from discovery.links import Link
 from discovery.rpc import Empty
 
 logger = logging.getLogger(__name__)
@@ -143,13 +142,6 @@ class AuditMethods:
         self._jobs = jobs
         self._open_audits = WeakKeyDictionary[Link, tuple[list[AuditEntry | AuditRecord], bool, Unanswered]]()
         """The audit that each link is paging through, as (rows, include signed bytes, nodes that didn't respond)."""
-
-    def methods(self) -> dict[str, Handler]:
-        return {
-            **AUDIT.serve(self.audit),
-            **OWN_REFUSALS.serve(self.own_refusals),
-            **OWN_CHAINS.serve(self.own_chains),
-        }
 
     async def audit(self, link: Link, request: AuditRequest) -> AuditResponse:
         """Returns one page of the audit log from `offset`, and the nodes whose entries may be missing.

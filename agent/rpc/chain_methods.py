@@ -8,7 +8,6 @@ from collections.abc import AsyncGenerator, Callable
 from agent.context.node_context import NodeContext
 from agent.core.api.specs import SPEC, SpecRequest, SpecResponse
 from agent.core.api.user_chains import (
-    HOLDERS,
     TAIL,
     ChainRecord,
     HoldersRequest,
@@ -27,7 +26,7 @@ from agent.programs.node_chains import NodeChains
 from agent.rpc.forward import Forwarder
 from discovery.errors import QuarterdeckError
 from discovery.identity import id_text
-from discovery.links import Handler, Link
+from discovery.links import Link
 from discovery.swim import Swim
 
 logger = logging.getLogger(__name__)
@@ -55,9 +54,6 @@ class ChainMethods:
         self._chains = chains
         self._assignments = assignments
         self._name_of = name_of
-
-    def methods(self) -> dict[str, Handler]:
-        return {**SPEC.serve(self.spec), **HOLDERS.serve(self.holders), **TAIL.serve(self.tail)}
 
     async def spec(self, link: Link, request: SpecRequest) -> SpecResponse:
         """Returns the active spec of this node, or of the node `target`.

@@ -13,7 +13,6 @@ import msgspec
 
 from agent.context.node_context import NodeContext
 from agent.core.api.events import (
-    OTHERS_EVENTS,
     OWN_EVENTS,
     EventCursor,
     OthersEventsRequest,
@@ -27,7 +26,7 @@ from agent.process.event import blank_event
 from agent.process.event_log import Event, wall_ms
 from agent.process.event_ring import EventRing
 from discovery.identity import id_text
-from discovery.links import Handler, Link
+from discovery.links import Link
 from discovery.member import Member
 
 logger = logging.getLogger(__name__)
@@ -58,9 +57,6 @@ class EventCollector:
         self._cursors: dict[int, EventCursor] = {}
         """The cursor up to which each node's events have been fetched, by node id."""
         self._collect_task: asyncio.Task[Unanswered] | None = None
-
-    def methods(self) -> dict[str, Handler]:
-        return {**OWN_EVENTS.serve(self.own_events), **OTHERS_EVENTS.serve(self.others_events)}
 
     async def own_events(self, link: Link, request: OwnEventsRequest) -> OwnEventsResponse:
         """Returns this node's local events after the request's cursor (`place`), and the next cursor."""

@@ -14,7 +14,6 @@ from agent.chain.admin import audit_rows
 from agent.context.node_context import NodeContext
 from agent.core.api.reach import (
     OWN_REACH,
-    REACH,
     OwnReachRequest,
     ReachFrame,
     ReachRequest,
@@ -28,7 +27,7 @@ from agent.mesh.federation.fanout import Fanout
 from discovery.errors import LocalError, Refused, RemoteError
 from discovery.identity import id_text
 from discovery.levels import too_old
-from discovery.links import Handler, Link, Login
+from discovery.links import Link, Login
 from discovery.member import Member
 
 logger = logging.getLogger(__name__)
@@ -49,12 +48,6 @@ class ReachMethods:
         self._fanout = fanout
         self._caller_name = caller_name
         self._running = 0
-
-    def methods(self) -> dict[str, Handler]:
-        return {
-            **REACH.serve(self.reach),
-            **OWN_REACH.serve(self.own_reach),
-        }
 
     async def own_reach(self, link: Link, request: OwnReachRequest) -> ReachResult:
         by = request.get("by")

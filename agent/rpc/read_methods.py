@@ -14,9 +14,9 @@ from agent.context.node_context import NodeContext
 from agent.core.api.events import EVENTS, FOLLOW, EventsRequest, EventsResponse
 from agent.core.api.lists import Row
 from agent.core.api.logs import DAEMON_LOG, DaemonLogRequest, LogMessage
-from agent.core.api.meshes import MESHES, MeshesResponse
+from agent.core.api.meshes import MeshesResponse
 from agent.core.api.node_page import NODE, LastRequest, NodePage, NodeRequest
-from agent.core.api.nodes import NODES, RESOLVE, NodesRequest, NodesResponse, ResolvedNode, ResolveRequest
+from agent.core.api.nodes import NodesRequest, NodesResponse, ResolvedNode, ResolveRequest
 from agent.host.log_query import LogQuery, messages
 from agent.mesh.federation.federation import Federation
 from agent.mesh.network.call_params import (
@@ -36,7 +36,7 @@ from agent.rpc.resolve import NodeResolver
 from discovery.errors import QuarterdeckError, Refused
 from discovery.identity import id_text
 from discovery.lifecycle import State
-from discovery.links import Handler, Link
+from discovery.links import Link
 from discovery.rpc import Empty
 
 if TYPE_CHECKING:
@@ -78,17 +78,6 @@ class ReadMethods:
         self._pages = pages
         self._local_node = local_node
         self._engine = engine
-
-    def methods(self) -> dict[str, Handler]:
-        """Returns the handlers by name, except for `node` and `last`, which `RelatedChanges` has to wrap first."""
-        return {
-            **NODES.serve(self.nodes),
-            **MESHES.serve(self.meshes),
-            **EVENTS.serve(self.events),
-            **FOLLOW.serve(self.follow),
-            **DAEMON_LOG.serve(self.daemon_log),
-            **RESOLVE.serve(self.resolve),
-        }
 
     async def nodes(self, link: Link, request: NodesRequest) -> AsyncGenerator[NodesResponse, None]:
         """Yields the rows of all visible nodes, ROWS_PER_FRAME at a time. `all` includes offline nodes."""

@@ -13,7 +13,6 @@ from agent.core.api.logs import LogFilter
 from agent.core.api.notes import NoteFields
 from agent.core.api.search import (
     OWN_SEARCH,
-    SEARCH,
     Hit,
     OwnSearchRequest,
     OwnSearchResponse,
@@ -41,7 +40,7 @@ from agent.rpc.search_hits import Hits, newest_hits
 from discovery.errors import RemoteError
 from discovery.identity import id_text
 from discovery.levels import REDACTION, supports
-from discovery.links import Handler, Link
+from discovery.links import Link
 from discovery.member import Member
 
 logger = logging.getLogger(__name__)
@@ -254,12 +253,6 @@ class SearchMethods:
             )
             result.rows = [row for row in result.rows if row["where"] not in ("log", "audit", "change")]
         return result
-
-    def methods(self) -> dict[str, Handler]:
-        return {
-            **SEARCH.serve(self.search),
-            **OWN_SEARCH.serve(self.own_search),
-        }
 
 
 class _MergedHits:

@@ -15,7 +15,6 @@ from agent.chain.replication.feed_store import FeedStore
 from agent.context.node_context import NodeContext
 from agent.core.api.history import (
     OWN_SERVICE_HISTORY,
-    SERVICE_HISTORY,
     SERVICE_HISTORY_DAYS,
     ServiceHistory,
     ServiceHistoryQuery,
@@ -29,7 +28,7 @@ from agent.spec.unit_names import possible_names
 from discovery.errors import Refused, RemoteError
 from discovery.identity import id_text
 from discovery.levels import SERVICE_USAGE, supports, too_old
-from discovery.links import Handler, Link
+from discovery.links import Link
 
 logger = logging.getLogger(__name__)
 
@@ -47,9 +46,6 @@ class ServiceHistoryMethods:
         self._store = store
         self._sources = sources
         self._host_services = host_services
-
-    def methods(self) -> dict[str, Handler]:
-        return {**SERVICE_HISTORY.serve(self.history), **OWN_SERVICE_HISTORY.serve(self.own)}
 
     async def history(self, link: Link, query: ServiceHistoryQuery) -> ServiceHistory:
         """Returns the history from the service's node, or else from the newest copy of that node's journal."""

@@ -62,7 +62,7 @@ async def read_toys(query):
 }
 NEW_LINES = {
     "agent/core/lists/__init__.py": ("        DAEMONS,\n", "        TOYS,\n"),
-    "agent/node/methods.py": ("        serve(DAEMONS", "        serve(TOYS, read_toys)\n"),
+    "agent/node/served_lists.py": ("    serve(DAEMONS", "    serve(TOYS, read_toys)\n"),
     "tui/cli/commands/monitor/simple_lists.py": ("hardware = list_command(", "toys = list_command(TOYS)\n"),
     "tui/cli/program.py": (
         '    "top": (',

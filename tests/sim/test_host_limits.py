@@ -9,6 +9,7 @@ import pytest
 
 from agent.core.ops.message import NAMESPACE, build_op
 from agent.mesh.admission.bootstrap import add_operator, create_mesh
+from agent.node.methods import method_table
 from agent.process.home import Home, write_private
 from agent.secrets.envelope import digest_of, seal
 from discovery import sshsig
@@ -27,7 +28,7 @@ class Client:
     def __init__(self, loop, components):
         self.components = components
         self._loop = loop
-        self._methods = components.api.methods.table()
+        self._methods = method_table(components.api.handlers)
         self._link = Mock(login=Login("op", None, None, "SHA256:x", "admin", ""), addr=ADDR)
         self._sent = 0
 

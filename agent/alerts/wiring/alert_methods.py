@@ -15,11 +15,9 @@ from agent.alerts.wiring.alert_manager import AlertManager
 from agent.chain.admin.admin_state import Acked, AdminState, Silence
 from agent.context.node_context import NodeContext
 from agent.core.api.alerts import (
-    ALERT_RULES,
     OWN_ALERTS,
     OWN_UNSENDABLE,
     TEST_ALERT,
-    UNSENDABLE,
     AlertRulesResponse,
     AlertTestRequest,
     AlertTestResponse,
@@ -28,7 +26,7 @@ from agent.core.api.alerts import (
     UnsendableResponse,
 )
 from agent.core.api.lists import OwnListResponse
-from agent.core.api.watch import WATCH, WatchFrame, WatchRequest
+from agent.core.api.watch import WatchFrame, WatchRequest
 from agent.core.lists.alerts import ALERTS, ListedAlert
 from agent.core.lists.contacts import GAP
 from agent.core.lists.decode_row import decode_row
@@ -43,7 +41,7 @@ from agent.spec.builtin_alerts import active_rules, omitted_contact_warnings
 from agent.spec.parser import read_spec
 from agent.spec.spec_file import FleetSpec
 from discovery.errors import LocalError, Refused
-from discovery.links import Handler, Link
+from discovery.links import Link
 from discovery.member import Member
 from discovery.rpc import Empty
 
@@ -370,13 +368,3 @@ class AlertMethods:
     async def rules(self, link: Link, request: Empty) -> AlertRulesResponse:
         """Returns the active rules."""
         return {"rules": msgspec.to_builtins([rule.as_declared() for rule in self._alerts.spec.values()])}
-
-    def methods(self) -> dict[str, Handler]:
-        return {
-            **UNSENDABLE.serve(self.unsendable),
-            **OWN_UNSENDABLE.serve(self.own_unsendable),
-            **ALERT_RULES.serve(self.rules),
-            **WATCH.serve(self.watch),
-            **OWN_ALERTS.serve(self.own_alerts),
-            **TEST_ALERT.serve(self.test),
-        }

@@ -12,7 +12,6 @@ from agent.alerts.wiring.alert_manager import AlertManager
 from agent.context.node_context import NodeContext
 from agent.core.api.alerts import (
     OWN_TEST_CONTACT,
-    TEST_CONTACT,
     ContactTestRequest,
     ContactTestResponse,
     ContactTestResult,
@@ -28,7 +27,7 @@ from agent.rpc.lists import Lists
 from agent.secrets.secret_store import may_hold_secrets
 from discovery.errors import Refused
 from discovery.levels import SECRETS, supports
-from discovery.links import Handler, Link
+from discovery.links import Link
 from discovery.member import Member
 from discovery.wording import some_names
 
@@ -160,7 +159,7 @@ class ContactMethods:
         available = ", ".join(known) or "no contacts; add one with `qd contacts add NAME URL`"
         raise Refused("unknown", f"{prefix}mesh {self._context.mesh} has {available}")
 
-    async def _own_test(self, link: Link, request: OwnContactTestRequest) -> ContactTestResponse:
+    async def own_test(self, link: Link, request: OwnContactTestRequest) -> ContactTestResponse:
         return await self._test_here(request.get("names", []))
 
     async def _test_here(self, names: Sequence[str]) -> ContactTestResponse:
@@ -185,6 +184,3 @@ class ContactMethods:
                 *(test(each) for name in known for each in contacts.receivers_of(name))
             )
         }
-
-    def methods(self) -> dict[str, Handler]:
-        return {**TEST_CONTACT.serve(self.test), **OWN_TEST_CONTACT.serve(self._own_test)}

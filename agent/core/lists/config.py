@@ -1,4 +1,4 @@
-"""The effective settings of each node. The list is not in `LISTS`, so agents load it only for `qd config`."""
+"""The effective settings of each node. The list is not in `LISTS`, because only `qd config` reads it."""
 
 from __future__ import annotations
 

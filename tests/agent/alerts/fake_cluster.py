@@ -27,6 +27,7 @@ from agent.core.lists.listing import Listing, Query
 from agent.core.unanswered import Unanswered
 from agent.jobs.job_state import Turns
 from agent.mesh.federation.fanout import Responses
+from agent.node.methods import lazy_methods
 from agent.process.event_log import wall_ms
 from agent.spec.parser import read_spec
 from discovery.errors import Refused, Unreachable
@@ -342,14 +343,16 @@ class Host:
         rows = [row for row in cluster.rows[spec.name] if row.get("node") not in cluster.silent]
         return Listing(Listing.of(spec.parse(rows)).rows, Unanswered(set(cluster.silent)))
 
+    def method_table(self):
+        return lazy_methods(SimpleNamespace(alert_methods=self.methods, contact_methods=self.contact_methods))
+
     async def _ask(self, members, method, params, timeout_s=None, needs=None):
         answers = Responses()
         for host in members:
             if host.name in self.cluster.silent:
                 answers.missing.silent.add(host.name)
             else:
-                handlers = host.methods.methods() | host.contact_methods.methods()
-                answers.received.append((host, await handlers[method.name](MEMBER_LINK, params)))
+                answers.received.append((host, await host.method_table()[method.name](MEMBER_LINK, params)))
         return answers
 
     async def _ask_contacts(self, spec, query, members=None):

@@ -29,6 +29,7 @@ from agent.mesh.access.authority import Authority
 from agent.mesh.access.authorization import AuthorizationContext, authorize
 from agent.mesh.access.guard import Guard
 from agent.mesh.admission.bootstrap import create_mesh
+from agent.node.methods import method_table
 from agent.node.node import Node
 from agent.process.home import Home
 from discovery import sshsig
@@ -201,7 +202,7 @@ def test_every_method_lets_in_whom_it_is_for_and_nobody_else(tmp_path: Path) -> 
         while node.components is None:
             assert not life.done(), life.exception()
             await asyncio.sleep(0.01)
-        methods, me = node.components.api.methods.table(), node.components.resources.context.identity
+        methods, me = method_table(node.components.api.handlers), node.components.resources.context.identity
         found: dict[str, set[str]] = {name: set() for name in methods}
         for name, handler in methods.items():
             for who, kind, role in LOGINS:
@@ -215,7 +216,9 @@ def test_every_method_lets_in_whom_it_is_for_and_nobody_else(tmp_path: Path) -> 
         for stored in (Path(__file__).parents[2] / "stored").glob("*/surface.json"):
             for name, was in json.loads(stored.read_text())["methods"].items():
                 handler = methods[name]
-                streams = callable(handler) and inspect.isasyncgenfunction(inspect.unwrap(handler))
+                streams = callable(handler) and inspect.isasyncgenfunction(
+                    inspect.unwrap(handler, stop=inspect.isasyncgenfunction)
+                )
                 assert was in (None, "streams" if streams else "calls"), name
         return found, appender
 

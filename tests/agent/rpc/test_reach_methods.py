@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from agent.mesh.network import probe
+from agent.node.methods import lazy_methods
 from agent.rpc import reach_methods
 from agent.rpc.reach_methods import CHECKS_MAX, ReachMethods
 
@@ -28,7 +29,8 @@ def methods_of_node() -> ReachMethods:
 
 async def ask(methods: ReachMethods, method: str, kind: str, role: str | None, endpoint: str) -> Any:
     link: Any = SimpleNamespace(login=SimpleNamespace(kind=kind, role=role))
-    answer: Any = methods.methods()[method](link, {"endpoint": endpoint})  # type: ignore[operator]
+    handlers: Any = SimpleNamespace(reach_methods=methods)
+    answer: Any = lazy_methods(handlers)[method](link, {"endpoint": endpoint})  # type: ignore[operator]
     return await (anext(answer) if method == "reach" else answer)
 
 

@@ -40,7 +40,7 @@ def test_watcher_gets_all_rows_once_and_then_changes(tmp_path: Path) -> None:
             stopped(there)
             there.swim.request_loads = lambda now: None  # type: ignore[method-assign]
             await there.node.workload.vitals.close()
-            frames = there.node.api.methods._watch_methods.watch(None, {"events": 0})  # type: ignore[arg-type]
+            frames = there.node.api.handlers._watch_methods.watch(None, {"events": 0})  # type: ignore[arg-type]
             rows, _ = await until_quiet(frames)
             assert len(rows) == SIZE + 1
             before = {member.key.id for member in there.members}
@@ -61,7 +61,7 @@ def test_watcher_gets_all_rows_once_and_then_changes(tmp_path: Path) -> None:
 def test_watcher_gets_present_and_past_loads(tmp_path: Path) -> None:
     async def run() -> None:
         async with fake_mesh(tmp_path, 20) as there:
-            frames = there.node.api.methods._watch_methods.watch(None, {"events": 0})  # type: ignore[arg-type]
+            frames = there.node.api.handlers._watch_methods.watch(None, {"events": 0})  # type: ignore[arg-type]
             known: dict[str, Any] = {}
             while len([row for row in known.values() if row["cpu"] is not None and row["history"]]) < 21:
                 frame = await anext(frames)

@@ -293,7 +293,7 @@ async def test_rows_of_another_mesh_are_validated_and_labelled_with_that_mesh(cl
 @virtual_time
 async def test_invalid_spec_is_refused(cluster, method):
     with pytest.raises(Refused) as refusal:
-        await Host(cluster, 1).methods.methods()[method](OPERATOR_LINK, {"content": b"["})
+        await Host(cluster, 1).method_table()[method](OPERATOR_LINK, {"content": b"["})
     assert refusal.value.code == "bad_spec"
 
 

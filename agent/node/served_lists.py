@@ -1,0 +1,145 @@
+"""Binds each list that a node serves to the functions that supply its rows."""
+
+from __future__ import annotations
+
+from agent.core.api.specs import UnconfirmedChange
+from agent.core.lists.alerts import ALERTS
+from agent.core.lists.chains import CHAINS
+from agent.core.lists.changes import CHANGES
+from agent.core.lists.checks import CHECKS
+from agent.core.lists.config import CONFIG, ListedSetting
+from agent.core.lists.contacts import CONTACTS
+from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.defects import DEFECTS
+from agent.core.lists.disks import DISKS, DU, ListedDisk, ListedEntry
+from agent.core.lists.failures import FAILURES
+from agent.core.lists.hardware import HARDWARE
+from agent.core.lists.jobs import JOBS
+from agent.core.lists.list_spec import Row
+from agent.core.lists.listing import Query, Report, UnreadSource
+from agent.core.lists.operators import OPERATORS
+from agent.core.lists.orders import ORDERS
+from agent.core.lists.patches import PATCHES
+from agent.core.lists.processes import PROCESSES, USAGE
+from agent.core.lists.secrets import SECRETS
+from agent.core.lists.services import SERVICES
+from agent.core.lists.specs import SPECS
+from agent.core.lists.suggestions import SUGGESTIONS
+from agent.core.lists.unconfirmed import UNCONFIRMED
+from agent.core.lists.unwatched import UNWATCHED
+from agent.host.disks.folder_walks import with_containers
+from agent.node.handlers import NodeHandlers, lazy
+from agent.rpc.unwatched import Sources, Unwatched
+
+
+def serve_lists(handlers: NodeHandlers) -> None:
+    """Registers the functions that read and gather the rows of each list. Must run before `method_table`."""
+    serve = handlers.lists.serve
+    fleet = handlers.fleet_methods
+    workload = handlers.workload
+
+    async def unconfirmed(query: Query) -> Report[UnconfirmedChange]:
+        return Report([*handlers.exec_sessions.unconfirmed_rows(), *workload.chains.trial.rows()])
+
+    async def services(query: Query) -> Report[Row]:
+        if query.brief and query.all:
+            return await workload.host_services.states()
+        if query.brief:
+            return workload.host_services.brief(await workload.failed_services.services())
+        return await workload.host_services.services(query.all, query.units, usage=query.usage)
+
+    async def disks(query: Query) -> Report[ListedDisk]:
+        report = await workload.disks.report(query)
+        workload.folders.prepare_alerts()
+        return report
+
+    async def folder_entries(query: Query) -> Report[ListedEntry]:
+        return await with_containers(
+            await workload.folders.report(query), workload.host_services.container_at
+        )
+
+    async def settings(query: Query) -> Report[ListedSetting]:
+        from agent.rpc.setting_rows import setting_rows  # late: only `qd config` needs it
+
+        context = handlers.context
+        tags = handlers.gossip.swim.local.record.tags
+        actual = {"name": context.name, "port": context.local_addr[1], "tag": tags}
+        return Report(setting_rows(context.host_settings, actual))
+
+    serve(DISKS, disks)
+    serve(DU, folder_entries)
+    serve(USAGE, lazy(lambda: handlers.past_usage.own), lazy(lambda: handlers.past_usage.gather))
+    serve(HARDWARE, workload.hardware.rows)
+    unwatched = Unwatched(
+        handlers.context, handlers.gossip.swim, handlers.fanout, handlers.lists, _sources(handlers)
+    )
+    serve(UNWATCHED, unwatched.own, unwatched.gather)
+    serve(
+        DEFECTS,
+        lazy(lambda: handlers.doctor_methods.own_defects),
+        lazy(lambda: handlers.doctor_methods.defects),
+    )
+    serve(SERVICES, services, fleet.services)
+    serve(PROCESSES, workload.host_services.processes)
+    serve(UNCONFIRMED, unconfirmed)
+    serve(DAEMONS, fleet.own_daemons, fleet.daemons)
+    serve(FAILURES, fleet.own_failures, fleet.failures)
+    serve(CHANGES, handlers.changes.own_changes, handlers.changes.changes)
+    serve(ALERTS, gather=lazy(lambda: handlers.alert_methods.alerts))
+    serve(CHAINS, gather=lazy(lambda: handlers.audit_methods.chains))
+    serve(CHECKS, gather=workload.checks.gather)
+    serve(JOBS, gather=handlers.job_methods.jobs)
+    serve(PATCHES, workload.patches.patches)
+    serve(
+        OPERATORS,
+        lazy(lambda: handlers.operator_methods.own_operators),
+        lazy(lambda: handlers.operator_methods.operators),
+    )
+    serve(ORDERS, gather=lazy(lambda: handlers.chain_methods.orders))
+    serve(
+        CONTACTS,
+        lazy(lambda: handlers.contact_methods.own_contacts),
+        lazy(lambda: handlers.contact_methods.contacts),
+    )
+    serve(SECRETS, gather=lazy(lambda: handlers.chain_methods.secrets))
+    serve(SPECS, gather=handlers.spec_methods.specs)
+    serve(CONFIG, settings)
+    serve(SUGGESTIONS, lazy(lambda: handlers.suggester.report))
+
+
+def _sources(handlers: NodeHandlers) -> Sources:
+    """Returns the callbacks from which the list `unwatched` reads the state of this agent's monitoring."""
+    workload = handlers.workload
+    readers = (
+        workload.disks,
+        workload.hardware,
+        workload.patches,
+        workload.checks,
+        handlers.changes.tracker,
+        handlers.resources.failures,
+    )
+
+    def unread_sources() -> list[UnreadSource]:
+        unread = list(workload.failed_services.unwatched())
+        for reader in readers:
+            unread += reader.unread()
+        return unread
+
+    def source_names() -> list[str]:
+        return [
+            *workload.host_services.sources(),
+            *workload.hardware.names(),
+            *workload.patches.names(),
+            *(disk.row.mount for disk in workload.disks.disks),
+        ]
+
+    def duplicate_keys() -> dict[str, str]:
+        return {text.partition(" at ")[0]: text for text in workload.chains.duplicates.problems()}
+
+    return Sources(
+        unread_sources,
+        source_names,
+        workload.host_services.states,
+        duplicate_keys,
+        handlers.alerts.waiting_contacts,
+    )
