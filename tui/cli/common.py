@@ -86,7 +86,10 @@ def scoped(
 
 
 def _fall_back_to_host_home(home: Home) -> Home:
-    """Falls back to the home of the host's installed agent if root has no home. Never does so in a session over ssh."""
+    """Returns the configuration folder of this host's installed agent if the user hasn't set up their own.
+
+    Otherwise returns `home`. A session that an agent serves over ssh never gets the agent's folder.
+    """
     from agent.process.home.host_home import host_home
 
     agent_home = host_home(home)
@@ -228,7 +231,8 @@ def is_terminal(stream: Any) -> bool:
 def on_terminal() -> bool:
     """Returns True if stdin and stderr are terminals, so that the user can be prompted.
 
-    Otherwise it marks the command, which then ends with a notice that the confirmation was skipped.
+    If they aren't, also sets a flag in the click context, so that the command ends with a notice that the confirmation
+    was skipped.
     """
     if is_terminal(sys.stdin) and is_terminal(sys.stderr):
         return True
@@ -244,7 +248,7 @@ def must_confirm(yes: bool, as_json: bool) -> bool:
 
 
 def complete_node_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
-    """Completes a NODE with the names of this home's running nodes and known hosts, without a network request."""
+    """Returns shell completions for a NODE argument: local nodes and stored hosts. Makes no network request."""
     from tui.keys.known_hosts import KnownHosts
 
     try:

@@ -28,7 +28,7 @@ class QdCommand(click.Command):
         _write_section(ctx, formatter, "Common options", [option for option in options if is_common(option)])
 
     def format_choices(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Lists the words that can follow the command, such as subcommands. A plain command has none."""
+        """Hook for subclasses to list in `--help` the words that can follow the command, such as subcommands."""
 
 
 class QdGroup(QdCommand, click.Group):

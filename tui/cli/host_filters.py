@@ -22,7 +22,10 @@ if TYPE_CHECKING:
 
 
 async def with_hosts(scope: Scope, locator: Locator, schema: Schema) -> Locator:
-    """Returns the locator with the tags and kinds of all hosts, if its conditions need them."""
+    """Fetches the host data that the filter `locator` needs, and returns the filter with that data attached.
+
+    Only conditions on the tags or kind of a row's host need the data. Other filters are returned unchanged.
+    """
     if not needs_hosts(locator, schema):
         return locator
     async with await scope.attach() as client:

@@ -83,7 +83,10 @@ class ListGroup(QdGroup):
         return super().get_command(ctx, self.aliases.get(cmd_name, cmd_name))
 
     def names_subcommand(self, ctx: click.Context, positional: Sequence[str], args: Sequence[str]) -> bool:
-        """Returns True for a subcommand, and also for a misspelt one, whose arguments must not be looked up as hosts."""
+        """Returns True if the first positional argument is meant as a subcommand rather than a host name.
+
+        A misspelt subcommand counts too, so that its arguments aren't looked up as hosts.
+        """
         if not positional:
             return False
         word = positional[0]

@@ -61,7 +61,12 @@ def _without_sorting(view: AnyView, words: Sequence[str]) -> list[str]:
 
 
 async def _row_terms(scope: Scope, declared: ListArguments, view: AnyView, terms: Sequence[str]) -> list[str]:
-    """Returns the conditions that filter rows. The others select hosts."""
+    """Returns the filter terms that apply to the rows of a list, as opposed to selecting its hosts.
+
+    Each term is parsed twice: against the list's columns, and against the columns of the host table. If only one parse
+    succeeds, that decides. Raises a usage error if both fail. A term that fits both normally filters rows, except where
+    version 0.6.0 used it to select hosts.
+    """
     row_terms = []
     host_attributes = []
     selected_hosts_in_0_6 = declared.hosts_of is None and not declared.prefers_rows
@@ -94,7 +99,7 @@ def _command_name() -> str:
 
 
 def _parse_for(view: AnyView, text: str) -> Locator | LocatorError:
-    """Returns the conditions as a filter of this view, or the reason why no row of the view could match them."""
+    """Parses `text` as a filter on the columns of `view`. Returns, rather than raises, any LocatorError."""
     try:
         parsed = parse(text)
         if parsed.sort and view.name != "fleet":

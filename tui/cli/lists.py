@@ -103,10 +103,10 @@ async def _fetch_for_nodes(
     own_mesh: bool = False,
     effect: Effect | None = None,
 ) -> Listing[R]:
-    """Fetches a list for the selected nodes, each through an agent of its own mesh if possible.
+    """Fetches a list for the selected nodes, querying each node through an agent of its own mesh if possible.
 
-    `own_mesh` means that only such an agent has the data, which then also covers nodes that have left. Filters skip
-    nodes whose restriction forbids `effect`.
+    Set `own_mesh` for data that agents of other meshes don't have. `nodes` may then also name nodes that have left the
+    mesh. `effect` is what the query needs a node to allow, such as showing logs; filters skip nodes that forbid it.
     """
     from tui.cli.targets import select_for_reading
 

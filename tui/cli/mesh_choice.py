@@ -26,9 +26,10 @@ def mesh_choices(scope: Scope) -> list[str]:
 
 
 def choose_mesh(scope: Scope) -> Scope:
-    """Returns the scope with a mesh chosen for a mesh-wide change. Prompts on a terminal, and otherwise uses the default.
+    """Returns a copy of the command's options (`scope`) with the mesh to change filled in, if there is a choice.
 
-    The default doesn't depend on which meshes respond, so an outage can't send a change to another site.
+    Prompts on a terminal, and otherwise uses the default mesh. The default doesn't depend on which meshes respond, so
+    an outage can't send a change to another site.
     """
     meshes = mesh_choices(scope)
     if not meshes:

@@ -76,9 +76,10 @@ async def attach_to_meshes(scope: Scope) -> Client:
 
 
 async def attach_to_storage_host(scope: Scope) -> Client:
-    """Connects to a host that can store a file. Raises Unreachable if the mesh's hosts can't.
+    """Connects to a host that can store a file. Raises Unreachable if the mesh has hosts, but none can.
 
-    Uses the default node if it qualifies or was named with --via, and otherwise another host of its mesh.
+    Keeps the node that commands connect to by default if it qualifies or was named with --via. Otherwise connects to
+    another host of the same mesh.
     """
     from tui.client import attach
     from tui.client.all_nodes import list_all_nodes
@@ -144,9 +145,10 @@ def _is_silent(row: ListedNode) -> bool:
 
 
 async def warn_of_partition(scope: Scope, client: Client, mesh: str) -> None:
-    """Warns that a newer spec may be active on hosts on the other side of a network partition.
+    """Warns if the agent can't reach some hosts, as they may have a newer spec after a network partition.
 
-    These are hosts that went silent, and locally known hosts that are missing from the agent's node list.
+    A host counts as unreachable if it stopped responding, or if it is stored on this machine but missing from the
+    agent's node list.
     """
     from tui.client.all_nodes import list_all_nodes
     from tui.keys.known_hosts import KnownHosts

@@ -102,7 +102,10 @@ def terminal_columns(rows: list[NodeRow]) -> dict[str, list[str]]:
 
 
 def _main_keys(rows: list[NodeRow], facts: frozenset[str]) -> list[str]:
-    """Returns `TERMINAL_ORDER` without the columns in which every host has an ordinary value."""
+    """Returns the keys of the columns worth showing on a terminal, in display order.
+
+    For example, `mesh` is omitted if there is only one mesh, and `build` if all hosts run the same, current build.
+    """
     hosts = [row for row in rows if row.is_host]
     is_useful = {
         "mesh": "meshes" in facts,

@@ -26,7 +26,10 @@ async def prepare_for(
     targets: Sequence[Target],
     host_filter: Locator | None = None,
 ) -> Prepared:
-    """Fetches the fleet data for an operation's targets and prepares it. Prints a notice about hosts that are left out."""
+    """Fetches data about the targets, and returns the operation's plan with its predicted effects.
+
+    Doesn't send the operation. Prints a notice about hosts that the operation will skip.
+    """
     from agent.views.meshes import MeshRow
     from agent.views.node_row import NodeRow
     from tui.ops.prepare import FleetView, HostChoice, prepare, read_details

@@ -342,7 +342,7 @@ def _unknown_command_error(word: str) -> Fail:
 
 
 def all_sections() -> dict[str, tuple[str, ...]]:
-    """Returns all commands by their groups."""
+    """Returns the names of all commands, by the title of their section in the help."""
     named = {name for names in SECTIONS.values() for name in names}
     return {**SECTIONS, OTHER: tuple(sorted(set(COMMANDS) - named))}
 
@@ -387,7 +387,10 @@ def is_locator(word: str) -> bool:
 
 
 def is_view_alias(word: str) -> bool:
-    """Returns True if the word is an alias of a console view. A command prefix such as `log` counts as a typo instead."""
+    """Returns True if the word is an alias of a console view, and doesn't look like a command.
+
+    For example, `log` is the start of a command name, so it is treated as a mistyped command.
+    """
     from agent.views.registry import VIEW_ALIASES
     from tui.cli.guesses import COMMAND_HINTS
 

@@ -19,7 +19,7 @@ def own_node(row: Mapping[str, Any]) -> list[object]:
 
 
 def whole_mesh(row: Mapping[str, Any]) -> None:
-    """A `hosts_of` function for lists whose rows apply to the whole mesh rather than to specific hosts."""
+    """Returns None, which means that a row concerns the whole mesh. For use as `ListArguments.hosts_of`."""
 
 
 @dataclass(frozen=True)

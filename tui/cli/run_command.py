@@ -125,7 +125,7 @@ def _print_error(text: str, status: int, command: str | None) -> int:
 
 
 def _flush() -> None:
-    """Writes buffered output while an error can still be reported."""
+    """Flushes stdout now, so that a write error can be reported before the interpreter exits."""
     if sys.stdout is not None:
         sys.stdout.flush()
 

@@ -28,7 +28,7 @@ UnresolvedNames = list[tuple[str, int, OpResult]]
 
 
 def reason_field(verb: str, reason: str | None) -> dict[str, object]:
-    """Returns the argument for `--reason`, if one was given."""
+    """Validates the value of `--reason`, and returns it as `{"reason": ...}`, or `{}` if it wasn't given."""
     from agent.core.ops.op_args import REASON_MAX
 
     if reason is None:

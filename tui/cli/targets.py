@@ -53,7 +53,7 @@ class Selection:
 
 
 def is_term(word: str) -> bool:
-    """Returns True if a word is a filter term; all others are names and addresses."""
+    """Returns True if an argument is a filter term, such as `state:dead`, rather than a name or address."""
     return word[:1] in ("!", "/", '"', "@") or (
         any(mark in word for mark in FILTER_OPERATORS) and not _is_ipv6(word)
     )
@@ -74,7 +74,7 @@ def _is_ipv6(word: str) -> bool:
 
 
 def require_names(verb: str, words: Sequence[str]) -> None:
-    """Raises a usage error if a word is a filter. For commands that can't be undone."""
+    """Raises a usage error if an argument is a filter, because irreversible commands accept only node names."""
     for word in filter(is_term, words):
         text = f"{verb} {word}: takes node names, not filters; `qd view 'fleet {word}'` lists the names"
         raise Fail(USAGE, text)
@@ -95,12 +95,13 @@ async def select_targets(
 ) -> Selection:
     """Returns the nodes that the names and filters in `words` select. Prints an error for each unresolved name.
 
-    `acts` is False for a read-only command, whose filters match all kinds of nodes in all meshes.
-    `in_all_meshes` extends the filters of any other command to all meshes.
-    `away_hint` is appended to the error about an offline node.
-    `confirm_with` is the scope of a command that makes changes, and enables the checks of `host_filters`.
-    `effect` makes filters skip the nodes whose restriction forbids that effect.
-    `can_queue` makes `all` include offline hosts, for a command that can be queued.
+    - `acts`: True if the command makes changes. If False, filters match all kinds of nodes in all meshes.
+    - `in_all_meshes`: applies filters to all meshes even if the command makes changes.
+    - `away_hint`: text to append to the error about an offline node.
+    - `confirm_with`: the command's options. If given, the user is warned or prompted when a filter may select
+      unintended hosts.
+    - `effect`: what the command does on a node, such as running programs. Filters skip nodes that forbid it.
+    - `can_queue`: makes `all` include offline hosts, for a command that can be queued.
     """
     names, terms, selects_all = await _split_arguments(resolver, verb, words, mesh, acts=acts)
     if names and not selects_all:
@@ -182,7 +183,10 @@ async def _check_selection(
     locator: Locator,
     confirm_with: Scope | None,
 ) -> None:
-    """Prints the warnings about a filtered selection. Raises Fail if it is empty, or lacks a required confirmation."""
+    """Prints warnings about the nodes that a filter selected or skipped, such as offline hosts.
+
+    Raises Fail if no node is selected, or if the user doesn't give a required confirmation.
+    """
     from tui.cli.host_filters import confirm_added_hosts, warn_of_unknown_exclusions
 
     if not selection.targets and not selection.missed:
@@ -264,7 +268,7 @@ def _parse_filter(verb: str, terms: Sequence[str]) -> Locator:
 
 @dataclass
 class _Candidates:
-    """The nodes that a filter chooses from, and the matching nodes that it can't select."""
+    """The nodes that a filter may select, plus hints about matching nodes that are excluded, e.g. as offline."""
 
     targets: list[Target]
     offline: Sequence[Target] = ()
@@ -359,7 +363,7 @@ def _matching_hosts(
 
 
 def without_restricted(targets: Sequence[Target], effect: Effect | None) -> list[Target]:
-    """Returns the targets whose restriction allows the effect."""
+    """Returns `targets` without the restricted nodes that refuse `effect`, such as running programs."""
     allowed = []
     for target in targets:
         if target.row is None or allows(target.row.restriction, effect):
@@ -417,7 +421,10 @@ def _excluded_nodes_hint(rows: Sequence[ListedNode], locator: Locator) -> str:
 async def _offline_rows(
     client: Client, meshes: Sequence[str], members: Sequence[ListedNode]
 ) -> list[ListedNode]:
-    """Returns the offline nodes of `meshes` that are no longer in the member list, so that no filter selects them."""
+    """Returns the offline nodes of `meshes` that have already been dropped from the member list `members`.
+
+    Filters select only members, so the caller must handle these nodes separately.
+    """
     member_ids = {row.id for row in members}
     rows = await list_all_nodes(client, meshes[0] if len(meshes) == 1 else None)
     offline = [row for row in rows if row.away and row.mesh in meshes]

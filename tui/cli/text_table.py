@@ -125,7 +125,7 @@ def first_lines(text: str, max_lines: int) -> str:
 
 
 def row_note(row: NodeRow) -> str:
-    """Returns the details that no column shows, such as the evidence of a death, a reason or a deadline."""
+    """Returns the note below a node's table row, such as why it is considered dead, or a maintenance deadline."""
     node = row.fields
     notes = _state_notes(row)
     if node.cordoned and node.state != "draining":

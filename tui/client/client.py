@@ -124,9 +124,9 @@ class Client:
         """Retries all failed mesh connections immediately."""
 
     def check_name(self, name: str) -> None:
-        """Raises if `name` is a host of an unreachable mesh.
+        """Hook for multi-mesh clients, which raise if `name` is a host of an unreachable mesh.
 
-        Otherwise a command could act on a similarly named host in another mesh.
+        Without this check, a command could act on a similarly named host in another mesh.
         """
 
     async def fetch_progressively(

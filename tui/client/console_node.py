@@ -50,10 +50,10 @@ class ConsoleNode:
         """True once the node's process has responded. After that, a timeout means a hang and not a slow start."""
 
     def start(self) -> None:
-        """Starts the node's process with the same network options as the other local nodes, and its stderr in
-        `self.log`. The node leaves the mesh when its stdin closes.
+        """Starts the node's process, with the same network options as the other local nodes.
 
-        A node of kind `console` with such a pipe runs in restricted mode (see `Settings.restriction`).
+        Its stderr goes to `self.log`. Its stdin is a pipe from the console, and the node leaves the mesh when the pipe
+        closes. A console node that is started this way runs in restricted mode (see `Settings.restriction`).
         """
         args = ["--mesh", self.mesh, "--kind", "console", "--port", "0"]
         shared = shared_options(self.home, self.mesh).not_in_environment()

@@ -60,7 +60,11 @@ class Agent(NamedTuple):
 
 
 def find_agents(home: str | None, mesh: str | None, node: str | None) -> list[Agent]:
-    """Returns the agents on this host that the current user may report to. Each argument that is set narrows the search."""
+    """Returns the agents on this host to which the current user may send heartbeat reports.
+
+    `home` (a configuration folder), `mesh` and `node` each narrow the search if set. If any matching agent already has
+    a folder for heartbeat reports, the agents without such a folder are omitted.
+    """
     by_folder: dict[Path, Agent] = {}
     homes = [Home.open(home)] if home else _candidate_homes()
     for candidate in homes:
@@ -111,9 +115,9 @@ def _candidate_homes() -> list[Home]:
 
 
 def deliver(report: Report, agents: list[Agent]) -> Fail | None:
-    """Sends a heartbeat report to each agent.
+    """Sends a heartbeat report to each agent. Returns None on success, otherwise the error to show.
 
-    Returns None if it was accepted or spooled for later, otherwise the error.
+    Success means that an agent accepted the report, or that it was spooled: saved to disk for an agent to read later.
     """
     if not NAME.fullmatch(report.name):
         return _unknown_name_error(report.name)
@@ -209,9 +213,10 @@ def _not_authorised_error(name: str) -> Fail:
 
 
 def _no_agent_error(name: str) -> Fail:
-    """Returns the error for a report for which no agent was found.
+    """Returns the error to show when no agent was found to receive the heartbeat `name`.
 
-    A system-wide agent may still be installed: only root can see that agent until a heartbeat is configured.
+    Until a heartbeat is configured, only root can find the system-wide agent. So if that agent is installed, other
+    users get an error about an unknown name or a missing permission, instead of a missing agent.
     """
     if os.geteuid() != 0 and Path(CODE, "current").is_symlink():
         with contextlib.suppress(KeyError):

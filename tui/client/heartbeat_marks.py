@@ -22,9 +22,9 @@ SOCKETS = Path("/proc/net/unix")
 
 
 class RunMarks:
-    """Tracks which runs of one job are in progress.
+    """Tracks which executions of one monitored job, such as a cron job, are in progress.
 
-    The `job` values identify the job on this host. Never raises OSError.
+    The constructor's arguments together identify the job on this host. No method raises OSError.
     """
 
     def __init__(self, *job: str | None) -> None:

@@ -79,8 +79,7 @@ class MeshDialer:
         return await self._connect_to_hosts(mesh, known_hosts or _hosts_of_rows(mesh, rows), list)
 
     async def _connect_by_directory(self, mesh: str, open_clients: OpenClients) -> Client:
-        """Looks up the nodes of `mesh` at the connected agents of other meshes, and connects to one of
-        those nodes."""
+        """Connects to `mesh` at an address obtained from the already connected agents of other meshes."""
         names: set[str] = set()
         for client in open_clients():
             try:

@@ -286,8 +286,10 @@ class MultiMeshClient(Client):
         return len(await self.mesh_names()) > 1
 
     async def _covered_meshes(self) -> list[str]:
-        """Returns the meshes that a forwardable request goes to: this client's own meshes, and all that publish their
-        node lists."""
+        """Returns the meshes to query if agents can forward the request to other meshes, as with a search.
+
+        These are this client's own meshes, plus all meshes that publish their node lists.
+        """
         return list(dict.fromkeys([*await self.mesh_names(), *await self._listed_meshes()]))
 
     async def _request_followed(self, request: Callable[[Client], Awaitable[T]]) -> MeshResponses[T]:

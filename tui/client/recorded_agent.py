@@ -155,7 +155,7 @@ class RecordedLink:
         self.closed = True
 
     async def _frames(self) -> AsyncIterator[WatchFrame]:
-        """Yields the recorded node table every second, so that the ages that the console shows don't advance."""
+        """Yields the same recorded node table every second, so that the console never shows the data as ageing."""
         frame: WatchFrame = {
             **self._incident.frame,
             "full": True,

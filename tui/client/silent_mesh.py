@@ -55,8 +55,9 @@ async def _wait_until_silent(connections: MeshConnections, mesh: str) -> None:
 
 
 async def _is_overdue(connections: MeshConnections, mesh: str) -> bool:
-    """Returns True if the latest summary of `mesh` is too old, according to the first connected agent that lists the
-    mesh.
+    """Returns True if the status summary that `mesh` periodically sends to other meshes is overdue.
+
+    Uses the answer of the first connected agent that lists `mesh`.
     """
     for client in connections.open_clients():
         try:

@@ -154,9 +154,9 @@ class WatchStreams:
             await asyncio.sleep(RECONNECT_POLL_S)
 
     async def _follow_agent(self, agent: Client) -> None:
-        """Feeds one agent's updates to the merger until its connection fails.
+        """Adds one agent's node table updates to the merged stream, until the agent's connection fails.
 
-        Raises only if no other configured mesh is connected.
+        Raises the connection error only if no other configured mesh is connected.
         """
         started_at = time.monotonic()
         has_sent_frame = False

@@ -1,4 +1,7 @@
-"""Adapts footer and menu to the selected row. An empty label hides an action there; the help lists all."""
+"""Chooses each action's label in the footer and menu, depending on the selected row.
+
+An empty label hides the action from both. The help still lists all actions.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +17,11 @@ UP = frozenset({"starting", "running"})
 
 
 def of_service(action: Action, daemon: DaemonRow) -> str:
-    """Returns the label for a daemon: a resting one is retried, a running one needs no start, and a daemon without a
-    node takes no op."""
+    """Returns an action's menu label for a service, or an empty string if the action doesn't apply.
+
+    For example, "start" is hidden for a running service, and reads "try now" for a service that is waiting to be
+    retried. A daemon that is on no node accepts no operation.
+    """
     if action.id == "ignore" and daemon.kind == "daemon":
         return ""
     if not action.verb:
@@ -28,7 +34,10 @@ def of_service(action: Action, daemon: DaemonRow) -> str:
 
 
 def of_services(action: Action, services: Sequence[DaemonRow]) -> str:
-    """Returns the label for the first of these services that the action applies to; empty if it applies to none."""
+    """Returns an action's menu label for several services, or an empty string if it applies to none.
+
+    The first service that the action applies to determines the label.
+    """
     labels = (of_service(action, service) for service in services)
     return next(filter(None, labels), "")
 
@@ -41,7 +50,10 @@ def _redundant_verbs(row: NodeRow) -> tuple[str, str]:
 
 
 def of_node(action: Action, row: NodeRow | None) -> str:
-    """Returns the label for a node. A dead node can be started or silenced, and accepts no other operation."""
+    """Returns an action's menu label for a node, or an empty string if the action doesn't apply.
+
+    A dead node can be started or silenced, and accepts no other operation.
+    """
     if row is not None and action.verb in _redundant_verbs(row):
         return ""
     is_gone = row is not None and not row.present and row.state != UNSEEN

@@ -37,7 +37,10 @@ REPORT_RETRY_S = 15.0
 
 
 class ActivityPoll:
-    """Polls slowly, and sooner when gossip shows a new failure. Moving the cursor sends no request."""
+    """Polls the failures and events of the whole fleet for a dashboard.
+
+    Polls rarely, but sooner when a node's gossiped failure count changes. Moving the cursor sends no request.
+    """
 
     def __init__(self, ctx: ConsoleContext, view: Widget, on_update: Callable[[], None]) -> None:
         self.ctx = ctx
@@ -50,7 +53,7 @@ class ActivityPoll:
         self._beats_since_scan = 0
 
     def beat(self) -> None:
-        """Sends the requests that are due. Called every second."""
+        """Requests the failures and the events if their polling intervals have passed. Called every second."""
         nodes = len(self.ctx.fleet.rows)
         self._beats_since_scan += 1
         if self._beats_since_scan * SCANNED_NODES_PER_S >= nodes:
@@ -88,7 +91,10 @@ class LastReportPoll:
         self._debouncer = Debouncer(on_update)
 
     def follow(self, row: NodeRow | None) -> None:
-        """Called with the selected host at each cursor move, tick and update."""
+        """Sets the selected host. If it is dead, loads the last data that it sent, once the cursor stops moving.
+
+        Call this at each cursor move, timer tick and data update.
+        """
         dead_host = row if row is not None and row.state == "dead" else None
         if self._debouncer.select(dead_host.id if dead_host else None):
             self._poll.stop()

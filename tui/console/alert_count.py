@@ -17,7 +17,10 @@ INTERVAL_S = 5.0
 
 
 class AlertCount:
-    """A mesh's stream carries its count. Meshes that are only seen through another mesh's directory are polled."""
+    """Counts the firing alerts of all meshes.
+
+    Directly connected meshes include their count in their live updates. The other reachable meshes are polled.
+    """
 
     def __init__(self, ctx: ConsoleContext) -> None:
         self.ctx = ctx
@@ -29,7 +32,7 @@ class AlertCount:
         return self.ctx.fleet.firing + sum(self._counts.values())
 
     def beat(self) -> None:
-        """Sends the requests that are due. Called every second."""
+        """Polls the alert count of each mesh that sends no live updates, when due. Called every second."""
         meshes = self._meshes_without_stream()
         for mesh in self._polls.keys() - meshes:
             self._polls.pop(mesh).stop()

@@ -60,7 +60,10 @@ class MainScreen(Screen[None], inherit_bindings=False):
 
 
 class QuarterdeckApp(ThemedApp, inherit_bindings=False):
-    """Shows a fleet through one agent and sends ops. All input and output goes through `connect` and `send_op`."""
+    """The console's Textual application, which shows the fleet and sends the user's operations.
+
+    It reaches agents only through the constructor's callbacks `connect` and `send_op`.
+    """
 
     ENABLE_COMMAND_PALETTE = False
     ALLOW_SELECT = False
@@ -106,7 +109,10 @@ class QuarterdeckApp(ThemedApp, inherit_bindings=False):
         super()._display(screen, renderable)
 
     def draw(self, strokes: Strokes) -> None:
-        """Writes finished text to the terminal, or schedules a full repaint where that has to wait."""
+        """Writes pre-rendered text straight to the terminal.
+
+        While Textual is batching screen updates, schedules a full repaint instead.
+        """
         if self._batch_count:
             self.screen.refresh()
         super()._display(self.screen, cast(RenderableType, strokes))
@@ -264,7 +270,10 @@ class QuarterdeckApp(ThemedApp, inherit_bindings=False):
             await super().on_event(event)
 
     def press(self, key: str, character: str | None, *, is_blind: bool = False) -> None:
-        """Handles a key, then updates the bars and the open overlay."""
+        """Handles a key press, then redraws the header, footer and any open dialog.
+
+        `is_blind` means that the key followed Esc too quickly for the user to have seen the resulting screen.
+        """
         if self.return_code is not None:  # no view can be mounted while the console exits
             return
         self._keys.press(key, character, is_blind=is_blind, is_tiny=self.bars.is_tiny())

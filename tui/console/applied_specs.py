@@ -32,7 +32,10 @@ class SpecApplier(Protocol):
 
 
 class AppliedSpecs:
-    """The history of specs in the console. A rollback is an apply like any other, reviewed by the `SpecEditor`."""
+    """Lets the user browse the specs that were applied to a mesh, and roll back to one.
+
+    A rollback goes through the same preview and confirmation as any new spec (see `SpecEditor`).
+    """
 
     def __init__(self, ctx: ConsoleContext, overlays: Overlays, editor: SpecApplier) -> None:
         self.ctx = ctx
@@ -50,7 +53,7 @@ class AppliedSpecs:
         self._request(self._show(mesh, op_id))
 
     def back(self, mesh: str) -> None:
-        """Offers the spec that was applied before the current spec."""
+        """Offers to roll `mesh` back to the spec that was applied before the current spec."""
         self._request(self._back(mesh))
 
     def _request(self, work: Coroutine[Any, Any, None]) -> None:
@@ -62,7 +65,7 @@ class AppliedSpecs:
         self._editor.run_in_background(self._close_on_error(work))
 
     async def _close_on_error(self, work: Coroutine[Any, Any, None]) -> None:
-        """Closes the requesting dialog after a failure, so that the error is visible."""
+        """Awaits `work`. If it fails, closes the dialog that started it, so that the error message is visible."""
         try:
             await work
         except Exception:
@@ -75,7 +78,10 @@ class AppliedSpecs:
         self._requester = None
 
     def _may_open(self, what: str) -> bool:
-        """Returns True if the response may take over the screen."""
+        """Closes the dialog that requested spec data, and returns True if a dialog with the result may open.
+
+        If another dialog or prompt is open, returns False and shows `what`, such as "spec loaded", as a status message.
+        """
         self._close_requester()
         return self._overlays.may_open("spec", what)
 
@@ -114,7 +120,7 @@ class AppliedSpecs:
         await self._open(history, spec, None)
 
     async def _open(self, history: SpecHistory, spec: ListedSpec, go_back: Callable[[], None] | None) -> None:
-        """Shows one spec. `go_back` is called at Escape."""
+        """Opens a dialog with the changes that `spec` made. Pressing Esc there calls `go_back`."""
         from tui.console.dialogs.base import Command
         from tui.console.dialogs.spec_dialogs import AppliedSpec
 

@@ -1,4 +1,4 @@
-"""The columns of each view and their order, as the user chose them, stored for the next console."""
+"""Stores which columns the user chose for each view, and in which order, across console sessions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ Keys = Sequence[str]
 
 
 class ColumnOrder:
-    """The choices, stored in a file of this home: a line for each view, `fleet name state cpu`."""
+    """The columns that the user chose for each view.
+
+    They are saved in a file with one line per view: the view's name and then its columns, as in `fleet name state cpu`.
+    """
 
     def __init__(self, ctx: ConsoleContext) -> None:
         self.ctx = ctx
@@ -36,7 +39,7 @@ class ColumnOrder:
             table.chosen_columns = select_columns(table.columns, self._chosen[view.view]) or None
 
     def ask(self, view: ConsoleView) -> None:
-        """Opens the list of columns for the current view, which changes at once."""
+        """Opens the dialog for choosing the columns of `view`. Each change is previewed in the view."""
         from tui.console.dialogs.checklists import ColumnList
 
         grid: TableView[object] | None = getattr(view, "grid", None)
@@ -67,6 +70,9 @@ class ColumnOrder:
         self.ctx.post(OpenDialog(ColumnList(view.view, known, now, usual, show, keep, undo)))
 
     def _save(self) -> str:
-        """Writes the file, and returns for how long the choices apply."""
+        """Saves the chosen columns, and returns the end of the status message "columns ... saved".
+
+        That is "as the default" on success, or a caveat such as "for this session" if no file was written.
+        """
         lines = [" ".join([view_name, *columns]) for view_name, columns in self._chosen.items()]
         return write_lines(self._path, lines) or "as the default"

@@ -38,7 +38,7 @@ class CommandLine:
         self.bookmarks = Bookmarks(ctx.options.bookmarks)
 
     def open_first(self, text: str) -> None:
-        """Opens the locator that the console was started with, or reports why it is invalid."""
+        """Opens the view and filter given on the console's command line, or shows why `text` is invalid."""
         try:
             locator = parse_typed(text, self._navigator.view_name)
             self.ctx.scope = locator.mesh or self.ctx.scope
@@ -184,7 +184,7 @@ class CommandLine:
         self.ctx.show_status(f"{result}: {locator}   (: and Tab lists them)")
 
     def name_bookmark(self) -> None:
-        """Asks for a name under which `:` opens the current view."""
+        """Prompts for a name, and bookmarks the current view so that typing `:NAME` opens it."""
         locator = self._navigator.current.whole_locator().text()
 
         def save(text: str) -> None:

@@ -1,4 +1,4 @@
-"""The entry point for operations: decides which are offered, and starts the flow for each kind of target."""
+"""Decides which operations the console offers, and opens the confirmation dialog for each kind of target."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ from tui.ops.permissions import Permissions
 
 
 class ConsoleOps:
-    """Refuses operations in read-only mode and without an agent. The dispatcher checks both again."""
+    """Starts the operations that the user requests in the console, such as draining a node.
+
+    Refuses them in read-only mode, or while no agent is connected. `OpDispatcher` checks both again before sending.
+    """
 
     def __init__(
         self, ctx: ConsoleContext, navigator: Navigator, overlays: Overlays, send_op: SendOp
@@ -30,7 +33,10 @@ class ConsoleOps:
         self.runs = RunOps(ctx)
 
     def ask(self, verb: str, action_id: str = "") -> None:
-        """Opens the confirmation for the marked rows, or the selected one. Several actions can share a verb."""
+        """Asks the user to confirm the operation `verb` on the marked rows, or else on the row under the cursor.
+
+        `action_id` distinguishes actions with the same verb: `patch` and `reboot` both have the verb `job`.
+        """
         from tui.console.ops import alert_ops, job_ops, node_ops, service_ops
 
         refusal = self.refusal()

@@ -37,7 +37,10 @@ def _view_keys() -> Iterator[tuple[str, str, str]]:
 
 
 class ConsoleContext:
-    """Models, session, clock, keymap and options. Holds no widgets: changes to the screen go through `post`."""
+    """The state that all parts of the console share: data models, connection, clock, keymap and options.
+
+    It contains no widgets. To change the screen, send a message with `post`.
+    """
 
     def __init__(
         self,

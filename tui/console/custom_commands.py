@@ -26,7 +26,7 @@ FIRST_FOOTER_POSITION = 30
 
 
 def fields_of(view: str) -> tuple[str, ...]:
-    """Returns the field names that a command can use in a view."""
+    """Returns the placeholder names that a user-defined command can use in `view`, such as its column keys."""
     spec = VIEWS["fleet" if view in FLEET_LIKE_VIEWS else view]
     column_keys = [column.key for column in (*spec.columns, *spec.hidden)]
     return (*column_keys, *NODE_FIELDS)
@@ -63,7 +63,10 @@ class CustomCommands:
             self.handlers[action.id] = partial(self.run, command)
 
     def _claim_key(self, key: str, views: frozenset[str]) -> str:
-        """Frees a key if possible. Returns the label of the action that still uses the key, or an empty string."""
+        """Tries to unbind `key` from built-in actions in `views`, so that a user-defined command can use it.
+
+        Returns an empty string if the key is now free, or else the label of the action that keeps the key.
+        """
         self.ctx.keymap.free(key)
         if "logs" in views:
             self.ctx.keymap.free_in_logs([key])
@@ -122,7 +125,7 @@ class CustomCommands:
         return rows
 
     def _fields(self, item: object, node: NodeRow | None, view_name: str) -> dict[str, str]:
-        """Returns the fields of a row and of its node."""
+        """Returns the values for a user-defined command's placeholders, from the table row `item` and its node."""
         if item is None:
             return {}
         spec = VIEWS[view_name]

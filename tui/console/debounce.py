@@ -1,4 +1,4 @@
-"""Delays requests that follow the cursor until the cursor stops."""
+"""Delays loading data about the selected row until the cursor stops moving."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Debouncer:
 
     @property
     def is_settled(self) -> bool:
-        """True if something is selected and the delay has passed. Periodic refreshes check this first."""
+        """True if something is selected and has stayed selected for the whole delay, so its data may be loaded."""
         return self._selection is not None and self._timer is None
 
     def select(self, selection: Hashable | None) -> bool:

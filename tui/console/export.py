@@ -38,7 +38,7 @@ def export_refusal(ctx: ConsoleContext) -> str:
 
 
 class Exporter:
-    """Asks for the format, and writes the files."""
+    """Saves a view's rows to a file, after asking the user to choose CSV, JSON or text."""
 
     def __init__(self, ctx: ConsoleContext) -> None:
         self.ctx = ctx
@@ -50,7 +50,10 @@ class Exporter:
     def ask(
         self, get_export: Callable[[], Export | None], save_all: Callable[[], None] | None = None
     ) -> None:
-        """Asks for the format, then saves the current rows. `save_all` also saves rows that are not shown."""
+        """Asks for a file format, then saves the rows that `get_export` returns.
+
+        If `save_all` is given, the dialog also offers to call it, to save a whole log instead of the lines shown.
+        """
         from tui.console.dialogs.base import Choice
 
         refusal = export_refusal(self.ctx)
@@ -72,7 +75,7 @@ class Exporter:
         self.ctx.post(OpenDialog(Choice("Save the rows shown", f"A file in {self._folder}, as", choices)))
 
     def head(self, about: str) -> str:
-        """Returns the first line of a file: `about` its content, the time, the user, and the node that was asked."""
+        """Returns an exported file's header: the description `about`, the time, the user and the connected agent."""
         from agent.mesh.admission.bootstrap import key_comment
 
         ctx = self.ctx

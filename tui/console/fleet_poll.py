@@ -34,7 +34,7 @@ BATCH_PAUSE_S = 0.001
 
 
 class LoadState(Enum):
-    """How much of its data a poll has. A periodic refresh keeps the previous state until it finishes."""
+    """The loading state of polled data. During a periodic refresh, the previous state is kept."""
 
     LOADING = auto()
     PARTIAL = auto()
@@ -80,7 +80,7 @@ Response_contra = TypeVar("Response_contra", contravariant=True)
 
 
 class PolledModel(Protocol[Response_contra]):
-    """Stores the responses."""
+    """The interface of a data model that `FleetPoll` updates: `fold` takes a response, and `failed` an error."""
 
     def fold(self, response: Response_contra, now: float, /) -> None: ...
 
@@ -88,9 +88,10 @@ class PolledModel(Protocol[Response_contra]):
 
 
 class FleetPoll(Poll, Generic[Response]):
-    """Keeps `model` up to date for `view`. Calls `fetch` for each request and `on_update` after each response.
+    """Periodically calls `fetch` while `view` is on screen, stores the response in `model`, and calls `on_update`.
 
-    Polls every `beats` times EVERY_S. `prepare` runs for each row of a large list, to fill caches that `on_update` reads.
+    The interval is `beats * EVERY_S` seconds. `prepare` runs for each row of a large response, to fill caches that
+    `on_update` reads.
     """
 
     def __init__(

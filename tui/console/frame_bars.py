@@ -12,7 +12,7 @@ from tui.console.widgets.lines import Lines
 
 
 class FrameBars:
-    """A widget for each part of `FrameLines`."""
+    """The widgets above and below the current view, such as header and footer. `FrameLines` supplies their text."""
 
     def __init__(self, ctx: ConsoleContext, app: App[int], overlays: Overlays, lines: FrameLines) -> None:
         self.ctx = ctx
@@ -33,7 +33,7 @@ class FrameBars:
         self._was_tiny: bool | None = None
 
     def is_tiny(self) -> bool:
-        """Returns True if the terminal has room for nothing but a sentence that says so."""
+        """Returns True if the terminal is smaller than the minimum size that the console needs."""
         return self._app.size.width < MIN_WIDTH or self._app.size.height < MIN_HEIGHT
 
     def fit(self) -> None:
@@ -50,7 +50,7 @@ class FrameBars:
         self._overlays.display = not tiny
 
     def remake(self) -> None:
-        """Draws the bars and the open panel again where they have changed."""
+        """Redraws the header, footer, other bars and any open dialog, if their content has changed."""
         self.fit()
         if self.is_tiny():
             self._small.remake()
@@ -67,7 +67,7 @@ class FrameBars:
             self.ctx.post(SwitchTab(name))
 
     def _pick_hint(self, x: int, _y: int) -> None:
-        """Treats a click on a key in the footer as that key."""
+        """Runs the action whose keyboard shortcut was clicked in the footer, at column `x`."""
         action = self._lines.hint_at(x)
         if action is not None and self._overlays.current is None:
             self.ctx.post(RunAction(action.id))

@@ -174,7 +174,10 @@ class FrameLines:
         return lines
 
     def footer(self, cells: int) -> list[Line]:
-        """Returns the most useful keys, never cut; help and quit are always there."""
+        """Returns the footer: as many whole shortcut hints as fit in `cells` columns, the most useful first.
+
+        Room is reserved at the end for help and quit. Also records each hint's position, for mouse clicks.
+        """
         ctx = self.ctx
         if self._status.is_quit_armed():
             return [[(" Ctrl+C", "key"), (" again quits the console", "text")]]

@@ -108,12 +108,12 @@ class GlobalActions:
         )
 
     def do_view_logs(self) -> None:
-        """Shows the logs of the marked rows; without marks, reopens the previous logs."""
+        """Opens the Logs view for the rows that the user has marked, or with its previous logs if none are marked."""
         names = self._navigator.current.log_names()
         self._navigator.open("logs", sources_locator(names) if names else None)
 
     def do_log(self) -> None:
-        """Shows the log of the selected row, whatever is marked."""
+        """Opens the log of the row under the cursor, ignoring any multi-row selection."""
         name = self._navigator.current.log_here()
         if name:
             self._navigator.open("logs", sources_locator([name]))
@@ -144,7 +144,16 @@ class GlobalActions:
             self.ctx.show_status("there is no previous view")
 
     def do_escape(self) -> None:
-        """Dismisses one thing: a hint, the page, the filter, the marks, the messages or the mesh scope, in this order."""
+        """Handles Esc by taking only the first of these steps that applies.
+
+        1. Close the guided tour's notice.
+        2. Close the view's details.
+        3. Go back from a page, such as a node's, to the previous view.
+        4. Clear the filter.
+        5. Unmark the marked rows.
+        6. Dismiss the status message and the notices of failed operations.
+        7. Show all meshes instead of one.
+        """
         guide = self.ctx.options.guide
         if guide is not None and guide.dismiss():
             self.ctx.request_repaint()
@@ -260,7 +269,10 @@ class GlobalActions:
             self.ctx.show_status("nothing is selected")
 
     def _run_from_menu(self, title: str, selection_ids: set[str], action: Action) -> None:
-        """Runs the action, unless the menu's row has disappeared and the cursor is now on another one."""
+        """Runs an action chosen from a row's menu, unless the selection has changed since the menu opened.
+
+        That happens if the row disappears, and the action would then affect the wrong row.
+        """
         if self._navigator.current.selection_ids() == selection_ids:
             self.run(action)
         else:

@@ -37,7 +37,7 @@ SEEK_TIMEOUT_S = 4.0
 
 
 class GlobalSearch:
-    """Holds the last search, so that the panel shows its hits again."""
+    """Runs searches across all nodes, and keeps the last results for when the search dialog is reopened."""
 
     def __init__(self, ctx: ConsoleContext, navigator: Navigator) -> None:
         self.ctx = ctx
@@ -48,7 +48,7 @@ class GlobalSearch:
         self._task: asyncio.Task[None] | None = None
 
     def open(self) -> None:
-        """Shows the panel."""
+        """Opens the search dialog."""
         from tui.console.dialogs.search_dialog import SearchDialog
 
         self.ctx.post(OpenDialog(SearchDialog(self)))
@@ -112,7 +112,10 @@ class GlobalSearch:
         start_timer(view, SEEK_TIMEOUT_S, lambda: self._report_if_missing(view, hit))
 
     def _report_if_missing(self, view: ConsoleView, hit: Hit) -> None:
-        """Shows the hit as a status message if its row never loaded. Views list fewer rows than the nodes store."""
+        """Shows a search result as a status message if `view` has no row for it.
+
+        A search can find such entries because nodes store more than the views list.
+        """
         if view.display and view.is_seeking():
             text = f"{date(hit['at_ms'])} {clean(hit['node'])}: {clean(hit['text'])}"
             self.ctx.show_status(f"no longer listed here: {text}", "hot", 3 * SEEK_TIMEOUT_S)

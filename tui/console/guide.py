@@ -12,7 +12,7 @@ from tui.console.keymap import Action
 
 @dataclass(frozen=True)
 class Hint:
-    """One suggestion. In `text`, an action id in braces stands for the action's key."""
+    """A tip in the guided tour. An action id in braces in `text` is displayed as the action's keyboard shortcut."""
 
     label: str
     text: str
@@ -43,7 +43,7 @@ class GuideState:
 
 @dataclass(frozen=True)
 class Selection:
-    """The marked nodes or the selected one, and the id of the node that the console is connected to."""
+    """The input of a guided tour's action: the selected nodes, and the id of the node that serves the console."""
 
     nodes: Sequence[NodeRow]
     connected_id: str
@@ -51,7 +51,7 @@ class Selection:
 
 @dataclass(frozen=True)
 class GuideAction:
-    """An action that only a console with this guide has. `run` returns a status message, or raises LocalError."""
+    """An extra action that a guided tour adds to the console. `run` returns a status message or raises LocalError."""
 
     action: Action
     run: Callable[[Selection], str]
@@ -65,7 +65,10 @@ class Guide(Protocol):
     def actions(self) -> Sequence[GuideAction]: ...
 
     def record(self, achievement: str) -> None:
-        """Takes the name of a view that is shown, or of an operation or guide action that has succeeded."""
+        """Records the user's progress in the guided tour.
+
+        `achievement` is the name of a view that was shown, or of an operation or tour action that succeeded.
+        """
 
     def dismiss(self) -> bool:
         """Closes the notice. Returns False if none is shown."""

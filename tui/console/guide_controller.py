@@ -15,7 +15,7 @@ from tui.console.widgets.guide_bar import GuideBar
 
 
 class GuideController:
-    """Reports the user's progress to the guide, runs the guide's actions, and feeds its bar."""
+    """Reports the user's progress to the guided tour, runs the tour's actions, and updates the bar with its tips."""
 
     def __init__(self, ctx: ConsoleContext, navigator: Navigator, guide: Guide) -> None:
         self._ctx = ctx
@@ -24,7 +24,10 @@ class GuideController:
         self.bar = GuideBar(guide.state(), ctx.key_of)
 
     def register_actions(self) -> dict[str, Callable[[], None]]:
-        """Adds the guide's actions to the keymap, and returns their handlers by id. The user's own keys win."""
+        """Adds the guided tour's actions to the keymap, and returns their handlers by action id.
+
+        Keys that are already bound keep their existing action.
+        """
         keymap = self._ctx.keymap
         handlers: dict[str, Callable[[], None]] = {}
         for offered in self._guide.actions():

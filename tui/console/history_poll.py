@@ -65,7 +65,7 @@ class HistoryPoll:
         return self._charts(row)
 
     def history(self, node_id: str) -> LoadSeries | None:
-        """Returns the cached response, which also has the metrics without a chart."""
+        """Returns a node's cached metric history, including metrics that aren't charted, or None if not loaded."""
         entry = self._cache.get((node_id, self.span_ms))
         return entry.history if entry else None
 

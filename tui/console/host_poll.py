@@ -1,4 +1,7 @@
-"""The requests of the host page. Each list has its own request, so that a slow one delays no other panel."""
+"""Polls the data for the page about one host.
+
+Each list, such as services or processes, is requested separately, so that a slow response delays no other panel.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +51,10 @@ LOG_REPAINT_S = 0.1
 
 
 class HostPoll:
-    """Keeps `report` up to date. Calls `on_update` when a source has loaded, failed or recovered."""
+    """Polls one host's details and lists, such as its processes, and stores them in `report`.
+
+    Calls `on_update` when one of them first loads, fails or recovers.
+    """
 
     def __init__(self, ctx: ConsoleContext, on_update: Callable[[], None]) -> None:
         self.ctx = ctx
@@ -62,7 +68,7 @@ class HostPoll:
         self.report = HostReport(node_id)
 
     def beat(self, row: NodeRow, *, at_once: bool = False) -> None:
-        """Starts the requests that are due."""
+        """Requests each kind of data about the host whose polling interval has passed, or all kinds if `at_once`."""
         client = self.ctx.session.client
         if row.present and self._was_offline:
             for name in KEPT_OFFLINE:
@@ -79,7 +85,10 @@ class HostPoll:
                 self.report.update(name, self._last_known(name))
 
     def _last_known(self, name: str) -> Source:
-        """Returns what the console saw of a list before the host went offline."""
+        """Returns the cached rows of the list `name` to show for an offline host.
+
+        Only services and failures are kept. Other lists are empty, because their old rows would look current.
+        """
         source = self.report.sources[name]
         if name not in KEPT_OFFLINE:  # the rows would look current
             return Source()
@@ -143,7 +152,7 @@ class HostPoll:
 
 
 async def _request_page(client: Client, row: NodeRow) -> NodePage:
-    """Returns the node's page. The page of a node that is out of view comes from copies on other nodes."""
+    """Fetches a node's details. If it has left the member list, falls back to what other nodes stored about it."""
     try:
         return await client.node(row.id)
     except Refused as error:
@@ -164,7 +173,7 @@ def _error_text(error: Exception, row: NodeRow) -> str:
 
 
 class UsagePoll:
-    """Loads the busiest services at the charts' cursor, once the cursor has stopped."""
+    """Loads which services were busiest at the time selected in a host's charts, once the cursor stops moving."""
 
     def __init__(self, ctx: ConsoleContext, on_update: Callable[[], None]) -> None:
         self.ctx = ctx
@@ -227,7 +236,7 @@ class LogTail:
             self._update_timer = None
 
     def content(self, service: DaemonRow | None) -> PanelContent:
-        """Returns the Log panel of the followed service, or of the host's events."""
+        """Returns the content of the Log panel: the lines of `service`, or the host's events if `service` is None."""
         subject = "host events" if service is None else service.name.removesuffix(".service")
         rows = log_rows(self._buffer.newest(), service, self.ctx.wall_ms())
         content = PanelContent("Log", rows, subject, "follows the selection", starts_at_end=True)

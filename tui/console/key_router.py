@@ -1,4 +1,4 @@
-"""Routes keys and pasted text to the open overlay or to an action, each completely before the next."""
+"""Routes key presses and pasted text to the open dialog or to an action, strictly in order of arrival."""
 
 from __future__ import annotations
 
@@ -37,7 +37,11 @@ class KeyRouter:
         self._status = status
 
     def press(self, key: str, character: str | None, *, is_blind: bool, is_tiny: bool) -> None:
-        """Handles a key. `is_blind` marks a `BlindKey`, and `is_tiny` a terminal too small to show anything."""
+        """Passes a key press to the open dialog or prompt, or else runs the action bound to the key.
+
+        `is_blind` means that the key followed Esc too quickly for the user to have seen the resulting screen. `is_tiny`
+        means that the terminal is too small to show the console, so only quitting works.
+        """
         self.ctx.last_used.pressed()
         overlay = self._overlays.current
         action = self._find_action(key, character)

@@ -25,7 +25,10 @@ MARKED = CARDS | {"daemons", "alerts"}
 
 @dataclass(frozen=True)
 class Action:
-    """Something that the user can do. The current view implements it as `do_ID`, else `global_actions` does."""
+    """Something that the user can do in the console, with its keyboard shortcuts and labels.
+
+    Its handler is the method `do_<id>` of the current view, or else of `GlobalActions`.
+    """
 
     id: str
     keys: tuple[str, ...]
@@ -469,7 +472,7 @@ def row_actions(actions: Iterable[Action]) -> list[Action]:
 
 
 class Keymap:
-    """Actions by key, with the user's own keys."""
+    """Maps keyboard keys to console actions: the default bindings, with the user's overrides applied."""
 
     def __init__(
         self,
@@ -511,7 +514,11 @@ class Keymap:
                     self._reject_conflict(action, other)
 
     def free_in_logs(self, keys: Sequence[str]) -> None:
-        """Removes the actions of `NEW_IN_LOGS` that have one of these keys from the Logs view."""
+        """Disables built-in actions in the Logs view if their shortcuts conflict with `keys`.
+
+        Affects only the actions added to that view after 0.5.0 (`NEW_IN_LOGS`), so that users' existing bindings still
+        work.
+        """
         actions = list(self.actions)
         for index, action in enumerate(actions):
             if action.id in NEW_IN_LOGS and action.views and not set(keys).isdisjoint(action.keys):
@@ -519,7 +526,7 @@ class Keymap:
         self.actions = tuple(actions)
 
     def free(self, key: str) -> None:
-        """Unbinds `key` from the actions in `YIELDING`, because the user's settings use that key."""
+        """Makes `key` available for a user's binding, by removing it from the overridable actions (`YIELDING`)."""
         actions = list(self.actions)
         for index, action in enumerate(actions):
             if action.id in self._yielding:
@@ -546,7 +553,7 @@ class Keymap:
         return next(action for action in self.actions if action.id == name)
 
     def hints(self, view: str) -> list[Action]:
-        """Returns the actions for the footer of a view, most useful first."""
+        """Returns the actions whose shortcuts a view's footer may show, most useful (lowest `Action.hint`) first."""
         found = [a for a in self.actions if a.hint is not None and a.works_in(view) and a.keys]
         if view not in PAGE and view not in ("logs", "output"):
             found = [a for a in found if a.id != "escape"]
@@ -555,7 +562,7 @@ class Keymap:
         return sorted(found, key=lambda a: a.hint or 0)
 
     def of(self, view: str) -> list[Action]:
-        """Returns the actions that work in a view, by group."""
+        """Returns the actions that are available in a view, sorted by their section in the help."""
         return sorted((a for a in self.actions if a.works_in(view)), key=lambda a: GROUPS.index(a.group))
 
 

@@ -16,7 +16,7 @@ SAVE_INTERVAL_MS = 60_000
 
 
 class LastUsed:
-    """The end of the user's previous visit. Persisted as the modification time of a file."""
+    """Tracks when the user last worked in the console. The time is persisted as a file's modification time."""
 
     def __init__(self, file: Path | None, now_ms: Callable[[], float] = lambda: time.time() * 1000) -> None:
         self._file = file
@@ -27,7 +27,7 @@ class LastUsed:
 
     @property
     def ago_ms(self) -> float | None:
-        """The time since the previous visit. None during the first one."""
+        """The time since the user's previous period of activity in the console ended, or None if there was none."""
         if self._previous_visit_ms is None:
             return None
         return max(0.0, self._now_ms() - self._previous_visit_ms)

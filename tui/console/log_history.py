@@ -36,7 +36,7 @@ FIRST_SEARCH_PAGE = 500
 
 
 async def all_lines(client: Client, source: LogSource) -> AsyncGenerator[SentLine | Event, None]:
-    """Yields every line of a log, or every event that a node keeps."""
+    """Yields every line of a service's log, or every stored event of the node if `source` names no service."""
     if source.daemon:
         query = LogQuery(limit=None).params()
         async with contextlib.aclosing(client.log(source.node_id, source.daemon, query)) as lines:
@@ -78,7 +78,7 @@ class LineSearch(msgspec.Struct, frozen=True):
         return self.text.lower() in line.text.lower() and self.accepts(line)
 
     def text_for(self, source: LogSource) -> str:
-        """Returns the text by which the host selects lines, so that few are sent."""
+        """Returns a substring by which the host can pre-filter the log `source`, so that it sends fewer lines."""
         word = "" if self.word.lower() in source.name.lower() else self.word
         return (self.text or word).lower()
 
@@ -101,7 +101,10 @@ class _Part(msgspec.Struct):
             self.times.append(last)
 
     def position(self, index: int) -> Position:
-        """Returns the position in the log of a loaded line, or the position after the last one."""
+        """Converts an index into the loaded lines to a position in the whole log.
+
+        An index past the end gives the position after the last loaded line.
+        """
         if index < len(self.items):
             return self.items[index]["number"]
         return next_position(self.items[-1]["number"]) if self.items else 0
@@ -117,9 +120,10 @@ class _Match(NamedTuple):
 
 
 class LogHistory:
-    """A window over several logs, merged by time.
+    """Pages through several logs, merged by time. Only a range of lines, the window, is loaded at once.
 
-    Methods that move the window return the id of the line to select, or None. A `step` is -1 for older and 1 for newer.
+    Methods that move the window return the id of the line to select, or None. Their argument `step` is the direction:
+    -1 for older lines and 1 for newer lines.
     """
 
     def __init__(self, client: Client, sources: Sequence[LogSource]) -> None:
@@ -132,12 +136,12 @@ class LogHistory:
 
     @property
     def at_end(self) -> bool:
-        """True if no log has newer lines than these."""
+        """True if the newest line of every log is loaded."""
         return all(part.at_end for part in self._parts.values())
 
     @property
     def numbers(self) -> tuple[int, int] | None:
-        """Numbers of the first and the last line, counted from 1; None for several logs, and for journals."""
+        """The 1-based numbers of the first and last loaded line. None for merged logs and for the systemd journal."""
         parts = [part for part in self._parts.values() if part.items]
         if len(self._parts) != 1 or not parts:
             return None
@@ -152,7 +156,7 @@ class LogHistory:
         return self.lines[0].id if self.lines else None
 
     async def to_time(self, at_ms: float) -> str | None:
-        """Moves to the first line from a time on."""
+        """Loads the log lines around `at_ms`, and returns the id of the first line at or after that time."""
         starts = await self._positions_at(at_ms, self._sources)
         await self._load(starts)
         ids = {_line_id(key, position) for key, position in starts.items()}
@@ -168,7 +172,7 @@ class LogHistory:
         return _line_id(source.key, position)
 
     async def _estimate_time(self, source: LogSource, position: Position) -> float | None:
-        """Returns the time of the nearest line that has one."""
+        """Estimates when the log line at `position` was written, from the nearest line with a timestamp."""
         part = await self._read_around(source, position, WINDOW // 2)
         origin = part.index_of(position, 0)
         timed = [index for index, item in enumerate(part.items) if item["at_ms"] is not None]
@@ -178,7 +182,11 @@ class LogHistory:
         return part.items[nearest]["at_ms"]
 
     async def above(self, line: LogLine, followed: int) -> str | None:
-        """Moves to the line before `line`, the oldest of `followed` streamed lines. Those have no position."""
+        """Loads the stored lines that precede a live log stream, and returns the id of the line before `line`.
+
+        `line` is the oldest streamed line, and `followed` is the number of streamed lines. Streamed lines carry no
+        position in the log, so the position is estimated, and then corrected by looking for the same text.
+        """
         guess = await self._end(line.source)
         if isinstance(guess, int):
             guess = max(0, guess - followed)  # too high if lines have come since
@@ -192,7 +200,7 @@ class LogHistory:
         return _line_id(line.source.key, part.position(max(0, found - 1)))
 
     async def run_before(self, line: LogLine) -> str | None:
-        """Moves to the service's last exit before a line."""
+        """Loads the log around the service's last exit before `line`. Returns the exit line's id, or None."""
         exits = []
         for event in await self._run_events(line.source):
             at_ms = number_of(event.get("at_ms"))
@@ -205,7 +213,7 @@ class LogHistory:
         return _line_id(line.source.key, f"{kind} {at_ms}")
 
     async def older(self) -> str | None:
-        """Moves towards the oldest line. Returns the line before the previous window."""
+        """Loads older log lines, and returns the id of the line just before the previously loaded ones."""
         return await self._step(self.lines[0], -1) if self.lines else await self.to_first()
 
     async def newer(self) -> str | None:
@@ -222,7 +230,7 @@ class LogHistory:
         return self.lines[max(0, min(len(self.lines) - 1, index + step))].id
 
     async def _positions_at(self, at_ms: float, sources: Sequence[LogSource]) -> dict[str, Position]:
-        """Returns the position of the first line from a time on, for each log."""
+        """Returns the position of the first line at or after `at_ms` in each log, by the log's key."""
 
         async def position(source: LogSource) -> Position:
             query = LogQuery(1, since_ms=int(at_ms), from_line=0, oldest=True)
@@ -242,7 +250,10 @@ class LogHistory:
     # -- searching
 
     async def find(self, search: LineSearch, step: int, begin: str | None = None) -> str | None:
-        """Moves to the next match. Starts with the line `begin`, or else outside the window."""
+        """Returns the id of the next older (`step` -1) or newer (1) matching line, loading it if needed, or None.
+
+        If `begin` is the id of a loaded line, the search starts there. Otherwise it skips all loaded lines.
+        """
         start = next((index for index, line in enumerate(self.lines) if line.id == begin), None)
         if start is not None:
             for line in self.lines[start::step]:
@@ -261,7 +272,7 @@ class LogHistory:
         return await self.to_line(nearest.source, nearest.position, nearest.at_ms)
 
     async def _find_on_host(self, source: LogSource, search: LineSearch, step: int) -> _Match | None:
-        """Returns a log's nearest match outside the window."""
+        """Searches a log on its host for the nearest match before (`step` -1) or after (1) the loaded lines."""
         first, end = self._range_outside(source, step)
         text = search.text_for(source)
         limit = FIRST_SEARCH_PAGE
@@ -292,7 +303,10 @@ class LogHistory:
         return self._runs[source.key]
 
     def _range_outside(self, source: LogSource, step: int) -> tuple[Position, Position | None]:
-        """Returns the range of positions before or after the window."""
+        """Returns the (start, end) positions of the part of a log before (`step` -1) or after (1) the loaded lines.
+
+        An `end` of None means the end of the log.
+        """
         part = self._parts.get(source.key)
         if part is None or not self.lines:
             return 0, None
@@ -303,7 +317,7 @@ class LogHistory:
     # -- loading
 
     async def _read_around(self, source: LogSource, position: Position, half: int) -> _Part:
-        """Reads the lines before and after a position."""
+        """Reads up to `2 * half` lines of a log, centred on `position`."""
         if isinstance(position, int):
             first = max(0, position - half)
             query = LogQuery(2 * half, from_line=first, to_line=first + 2 * half, oldest=True)
@@ -329,7 +343,10 @@ class LogHistory:
         self.lines = self._merge(parts)
 
     def _merge(self, parts: Sequence[_Part]) -> list[LogLine]:
-        """Returns the lines of the period that all parts cover. Outside of it, one log's lines would be missing."""
+        """Merges excerpts of several logs, and their services' start and exit events, into one list sorted by time.
+
+        Keeps only the period that all excerpts cover. Outside that period, the lines of some log would be missing.
+        """
         from_ms = max((part.times[0] for part in parts if not part.at_start and part.times), default=-inf)
         to_ms = min((part.times[-1] for part in parts if not part.at_end), default=inf)
         entries: list[tuple[float, LogSource, SentLine | Event]] = []

@@ -48,8 +48,7 @@ class _Backlog(msgspec.Struct):
 
 
 class LogPoll:
-    """One stream for each source, all written to one buffer. Calls `on_update` when lines came, or a stream began or
-    ended."""
+    """Streams several logs into one buffer. Calls `on_update` when lines arrive, or a stream starts or ends."""
 
     def __init__(self, ctx: ConsoleContext, buffer: LogBuffer, on_update: Callable[[], None]) -> None:
         self.ctx = ctx
@@ -65,8 +64,10 @@ class LogPoll:
         self._backlogs: dict[str, _Backlog] = {}
 
     def want(self, names: list[str]) -> bool:
-        """Follows exactly the logs of these names whose nodes are known, and drops the lines of others. Returns False if
-        these are followed already."""
+        """Sets the logs to stream, as NODE or NODE/SERVICE. Returns True if the selection has changed.
+
+        Ignores unknown nodes, and discards the buffered lines of logs that are no longer selected.
+        """
         sources = {source.key: source for source in map(self.source, names) if source is not None}
         if [*sources] == [source.key for source in self.sources]:
             return False
@@ -80,8 +81,10 @@ class LogPoll:
         return True
 
     def source(self, name: str) -> LogSource | None:
-        """Returns the log that NODE or NODE/DAEMON names; None for an unknown node. Others have copies of the logs of one
-        that is away."""
+        """Resolves NODE or NODE/DAEMON to a log. Returns None if the node is unknown.
+
+        Offline nodes are resolved too, because other nodes store copies of their logs.
+        """
         node, _, daemon = name.partition("/")
         fleet = self.ctx.fleet
         named = (row for row in (*fleet.rows.values(), *fleet.away.values()) if node in (row.name, row.id))
@@ -91,7 +94,7 @@ class LogPoll:
         return None if row is None else LogSource(row.id, row.name, row.mesh, daemon)
 
     def labels(self, names: list[str]) -> list[str]:
-        """Returns these names for display. A node that is given by its id is shown by name and mesh."""
+        """Returns the display form of each log name (NODE or NODE/SERVICE). A node id is replaced by NAME@MESH."""
         labels = []
         for name in names:
             node, slash, service = name.partition("/")
@@ -100,7 +103,7 @@ class LogPoll:
         return labels
 
     def errors(self, names: list[str]) -> list[str]:
-        """Returns a sentence for each log of these names that isn't followed now."""
+        """Returns an explanation for each of the named logs that can't be streamed live at the moment."""
         found = []
         for name in names:
             source = self.source(name)
@@ -114,7 +117,7 @@ class LogPoll:
         return found
 
     def beat(self) -> None:
-        """Opens missing streams if an agent is attached."""
+        """Opens a stream for each selected log that has none, if an agent is connected. Called periodically."""
         client = self.ctx.session.client
         now = self.ctx.now()
         for source in self.sources:
@@ -128,7 +131,7 @@ class LogPoll:
             self._tasks[source.key] = asyncio.create_task(self._follow(client, source))
 
     def stop(self) -> None:
-        """Closes all streams until the next beat and keeps their lines."""
+        """Closes all log streams, but keeps the received lines. The next call of `beat` reopens the streams."""
         for task in self._tasks.values():
             task.cancel()
         self._tasks = {}
@@ -136,7 +139,7 @@ class LogPoll:
         self._backlogs = {}
 
     def is_opening(self) -> bool:
-        """Returns True while lines are still to come that were written before the logs were opened."""
+        """Returns True while newly opened log streams are still delivering the lines that already existed."""
         now = self.ctx.now()
         return self.ctx.session.client is not None and any(
             self._backlogs.get(source.key, _Backlog(now)).is_pending(now)
@@ -145,7 +148,10 @@ class LogPoll:
         )
 
     def lacks_backlog(self) -> bool:
-        """Returns True if earlier lines of a service are still missing, however long ago its log was opened."""
+        """Returns True if a service's log stream hasn't delivered all the pre-existing lines that are expected.
+
+        Unlike `is_opening`, this has no time limit.
+        """
         backlogs = (self._backlogs.get(source.key) for source in self.sources if source.daemon)
         return any(
             each is None or each.received < (1 if each.expected is None else each.expected)
@@ -153,7 +159,11 @@ class LogPoll:
         )
 
     async def _follow(self, client: Client, source: LogSource) -> None:
-        """Reads one stream to its end. Stores any error instead of raising it."""
+        """Streams one log into the buffer: its latest existing lines (the backlog), and then each new line.
+
+        A `source` without a service stands for the node's events. When the stream ends or fails, stores the reason for
+        display instead of raising.
+        """
         reason = "the stream ended"
         backlog = self._backlogs[source.key]
         others = [asyncio.create_task(self._check_for_older_lines(client, source, backlog))]
@@ -199,9 +209,10 @@ class LogPoll:
         self._on_update()
 
     async def _check_for_older_lines(self, client: Client, source: LogSource, backlog: _Backlog) -> None:
-        """Records whether the host has lines older than the stream's backlog, and how many backlog lines to expect.
+        """Records whether a log is longer than the BACKLOG existing lines with which its stream begins.
 
-        Agents of version 0.2.0 don't support the query.
+        Also sets `backlog.expected`, the number of existing lines to wait for. Errors are ignored, because agents of
+        version 0.2.0 don't support the query.
         """
         expected = 1
         with log_and_ignore(logger, "checking for older log lines", QuarterdeckError):
@@ -216,7 +227,7 @@ class LogPoll:
         self._on_update()
 
     async def _follow_runs(self, client: Client, source: LogSource) -> None:
-        """Adds marks where the daemon started and ended. A log without them is shown all the same."""
+        """Streams a daemon's start and exit events into its displayed log. A failure doesn't affect the log lines."""
         with log_and_continue(logger, "following daemon events"):
             async with contextlib.aclosing(client.follow(RUNS, source.node_id)) as events:
                 async for event in events:

@@ -29,7 +29,7 @@ MAX_AGE_S = 3 * EVERY_S
 
 
 class LogServices(Poll):
-    """Maps open logs to rows of the Services view."""
+    """Polls the state of the services whose logs are open."""
 
     def __init__(self, ctx: ConsoleContext, on_update: Callable[[], None]) -> None:
         super().__init__(ctx.now)
@@ -40,7 +40,7 @@ class LogServices(Poll):
         """By the key of their log."""
 
     def follow(self, sources: Sequence[LogSource]) -> None:
-        """Selects the logs, and refreshes their services when that is due."""
+        """Sets which logs are open, and polls the state of their services if the polling interval has passed."""
         sources = [source for source in sources if source.daemon and not source.daemon.startswith("run:")]
         if sources != self._sources:
             self.stop()
@@ -52,14 +52,17 @@ class LogServices(Poll):
             self.run(EVERY_S, lambda: self._refresh(client))
 
     def find(self, source: LogSource) -> DaemonRow | None:
-        """Returns the service or Compose project of a log, if it was reported recently."""
+        """Returns the service or Compose project that writes a log, or None if there is no recent data about it."""
         service = self._services.get(source.key)
         if service is None or self._ctx.now() - service.received > MAX_AGE_S:
             return None
         return service
 
     def targets(self) -> list[DaemonRow]:
-        """Returns the services of all logs on live hosts. A service that hasn't been reported has no state."""
+        """Returns the services that an operation in the Logs view acts on: those with an open log, on live hosts.
+
+        A service without recent data gets a placeholder row that has no state.
+        """
         targets = []
         for source in self._sources:
             host = self._ctx.fleet.rows.get(source.node_id)
@@ -104,7 +107,7 @@ def _writes(service: DaemonRow, source: LogSource) -> bool:
 
 
 def _precedence(service: DaemonRow) -> tuple[bool, bool]:
-    """Sort key among services of one name: a daemon comes first and a project last, as in commands."""
+    """Sort key for services with the same name: Quarterdeck daemons first, Compose projects last, as in the CLI."""
     return isinstance(service, ProjectRow), service.kind != "daemon"
 
 

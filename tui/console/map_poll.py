@@ -28,7 +28,7 @@ MAX_PARALLEL_REQUESTS = 8
 
 
 class MapPoll(Poll):
-    """Polls one mesh at a time, and calls `on_update` after each round."""
+    """Polls the connections and dependencies of one mesh for the Map view, and calls `on_update` after each poll."""
 
     def __init__(self, ctx: ConsoleContext, on_update: Callable[[], None]) -> None:
         super().__init__(ctx.now)
@@ -46,7 +46,7 @@ class MapPoll(Poll):
         self._spec_due_at = float("-inf")
 
     def beat(self, selected: NodeRow) -> None:
-        """Starts a round if one is due, or if the selection has moved to another mesh."""
+        """Polls the selected node's mesh if the interval has passed, or at once if it is a different mesh."""
         client = self._ctx.session.client
         if client is None:
             return

@@ -23,7 +23,7 @@ class ConsoleMessage(Message):
 
 @dataclass
 class OpenView(ConsoleMessage):
-    """Opens a view. Without a locator, the view keeps its filter."""
+    """Opens a view with the filter and sort order in `locator`. If that is None, the view keeps its filter."""
 
     view: str
     locator: Locator | None = None
@@ -31,7 +31,7 @@ class OpenView(ConsoleMessage):
 
 @dataclass
 class DrillDown(ConsoleMessage):
-    """Opens a view with a temporary filter, which `SwitchTab` removes."""
+    """Opens a view with a temporary filter, which is removed when the user next opens the view by its tab."""
 
     view: str
     locator: Locator
@@ -39,7 +39,10 @@ class DrillDown(ConsoleMessage):
 
 @dataclass
 class SwitchTab(ConsoleMessage):
-    """Opens a view as its tab does, and selects the first of `row_ids`. If the view is open, selects the next one."""
+    """Opens a view as if its tab had been clicked, and moves the cursor to the first of `row_ids`.
+
+    If the view is already open, the cursor moves on to the next of `row_ids`.
+    """
 
     view: str
     row_ids: Sequence[str] = ()

@@ -27,7 +27,7 @@ SCOPED_VIEWS = VIEWS.keys() - {"meshes", "logs"}
 
 @dataclass(frozen=True)
 class HistoryEntry:
-    """The state that going back restores."""
+    """A previously shown view with its filter, cursor and scroll position, to restore when the user goes back."""
 
     view: str
     node_id: str
@@ -38,7 +38,7 @@ class HistoryEntry:
 
 @dataclass(frozen=True)
 class TemporaryFilter:
-    """The locator that a drill-down applied, and the user's own locator that it replaced."""
+    """A filter that the console applied to show related rows, and the user's own filter to restore afterwards."""
 
     applied: Locator
     previous: Locator
@@ -89,11 +89,15 @@ class Navigator:
         return names
 
     def default_locator(self, name: str) -> Locator:
-        """Returns a view's locator with no filter other than the mesh scope."""
+        """Returns a view's default filter, which at most limits it to the mesh that the console is set to show."""
         return Locator(name, mesh=self.ctx.scope if name in SCOPED_VIEWS else None)
 
     def open(self, name: str, locator: Locator | None = None, node: str = "", remember: bool = True) -> None:
-        """Opens a view, or a node's page on top of it. An invalid locator raises LocatorError and changes nothing."""
+        """Opens the view `name`, with the page of `node` on top if given.
+
+        `locator` sets the view's filter; if it is invalid, raises LocatorError and changes nothing. `remember` adds the
+        previous view to the history for going back.
+        """
         previous = self._history_entry()
         view = self.get_view(name)
         if locator is not None:
@@ -111,7 +115,7 @@ class Navigator:
         self.open(self.view_name, node=node_id)
 
     def drill_down(self, name: str, locator: Locator) -> None:
-        """Opens a view with a temporary filter, which `switch_tab` removes."""
+        """Opens a view with a temporary filter, which is removed when the user next opens the view by its tab."""
         view = self.get_view(name)
         previous = self._pop_temporary_filter(name) or view.locator
         if name == "fleet" and not locator.sort:
@@ -120,7 +124,10 @@ class Navigator:
         self._temporary_filters[name] = TemporaryFilter(view.locator, previous)
 
     def switch_tab(self, name: str, row_ids: Sequence[str] = ()) -> None:
-        """Opens a view with the user's own filter and selects the first of `row_ids`. Repeating cycles through them."""
+        """Opens a view, removes any temporary filter, and moves the cursor to the first of `row_ids`.
+
+        Repeated calls move the cursor through `row_ids` in a cycle.
+        """
         view = self.get_view(name)
         own_locator = self._pop_temporary_filter(name)
         if row_ids and view is self.current and own_locator is None:
@@ -152,7 +159,7 @@ class Navigator:
         return True
 
     def show_all_meshes(self) -> None:
-        """Removes the mesh scope from all views, and any mesh filter from the current view."""
+        """Stops limiting the console's views to one mesh, and also clears any mesh filter of the current view."""
         scope = self.ctx.scope
         self.ctx.scope = None
         for name, view in self.views.items():
@@ -162,7 +169,7 @@ class Navigator:
         self.reload_current()
 
     def apply_change(self, change: FleetChange) -> None:
-        """Passes a full change to all views, and an incremental one to the current view."""
+        """Passes a fleet data update to the views: a full snapshot to all, an incremental one only to the current."""
         if change.full:
             for view in self.views.values():
                 view.folded(change)
@@ -198,7 +205,10 @@ class Navigator:
         return HistoryEntry(self.view_name, self.ctx.node_id, view.whole_locator().text(), cursor, scroll)
 
     def _pop_temporary_filter(self, name: str) -> Locator | None:
-        """Returns the locator from before a drill-down, unless the user has changed the filter since."""
+        """Forgets that a view's filter is temporary, and returns the user's earlier filter to restore.
+
+        Returns None if the view has no temporary filter, or if the user has edited it since.
+        """
         temporary = self._temporary_filters.pop(name, None)
         if temporary is None:
             return None

@@ -8,7 +8,7 @@ from tui.console.prompt import Prompt
 
 
 class Overlays(OverlayHost):
-    """Connects the overlay layer to the console's context."""
+    """The container for the console's open dialog or prompt. Repaints the console when that closes."""
 
     def __init__(self, ctx: ConsoleContext) -> None:
         super().__init__(on_close=ctx.request_repaint)
@@ -20,7 +20,11 @@ class Overlays(OverlayHost):
         self.open(PromptBar(prompt))
 
     def may_open(self, action_id: str, what: str) -> bool:
-        """Returns True if a late response may take over the screen. If the user is typing, shows a hint instead."""
+        """Returns True if no dialog or prompt is open, so that data loaded in the background may open a dialog.
+
+        Otherwise shows `what`, such as "spec loaded", as a status message, with advice to repeat the action
+        `action_id`.
+        """
         if self.current is None:
             return True
         self.ctx.show_status(f"{what}, but you were typing: press {self.ctx.key_of(action_id)} again")

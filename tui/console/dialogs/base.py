@@ -137,7 +137,7 @@ class Dialog(Overlay):
         return [Command("escape", "close", self.close)]
 
     def handle_other_key(self, key: str, character: str | None) -> None:
-        """Handles a key that belongs to no command."""
+        """Hook for subclasses to handle a key press that isn't the shortcut of one of the dialog's buttons."""
 
     def compose(self) -> ComposeResult:
         yield from self.compose_body()
@@ -194,8 +194,11 @@ class Dialog(Overlay):
         self._fit_height()
 
     def _fit_height(self) -> None:
-        """Requests the height at which nothing scrolls. With `height: auto`, Textual would either stretch the
-        scrolling part over the screen, or cut off the buttons on a small one."""
+        """Sets the dialog's height to that of its content, so that nothing scrolls if the screen has room.
+
+        With `height: auto`, Textual would either stretch the scrolling part over the whole screen, or cut off the
+        buttons on a small screen.
+        """
         cells = self.outer_width - self.styles.gutter.width
         screen = self.app.size
         height = self.styles.gutter.height

@@ -90,7 +90,11 @@ class ColumnList(Checklist):
         save: Callable[[Sequence[str]], None],
         undo: Callable[[], None],
     ) -> None:
-        """`preview` and `save` get the chosen column keys, or an empty list for the defaults."""
+        """Creates the dialog from the (key, description) of each available column.
+
+        `preview` is called after each change and `save` on Enter, with the chosen column keys, or an empty list for the
+        defaults. `undo` reverts the preview if the user cancels.
+        """
         super().__init__(f"Columns of {view}", columns)
         self._defaults = list(defaults)
         self._preview = preview

@@ -52,7 +52,10 @@ def _check_reason(text: str) -> None:
 
 
 class Confirm(Form):
-    """Sends an operation after Enter. For a risky one, the user first types the number of targets."""
+    """The dialog in which the user confirms an operation with Enter.
+
+    For a risky operation, the user must first type the number of targets.
+    """
 
     preferred_width = 88
 
@@ -68,9 +71,15 @@ class Confirm(Form):
         alternatives: Sequence[Command] = (),
         is_complete: Callable[[], bool] = lambda: True,
     ) -> None:
-        """`send` gets the deadline in milliseconds and the reason. `deadline` is the default of that field; None
-        omits the field. `hidden_targets` counts the marked rows that the filter hides. Each of the
-        `alternatives` closes the dialog without sending. Nothing can be sent until the forecast `is_complete`."""
+        """Creates the dialog that confirms an operation.
+
+        - `make_forecast` returns the operation's predicted effects. Sending is blocked until `is_complete` returns
+          True.
+        - `send` is called on confirmation, with the entered deadline in milliseconds and the entered reason.
+        - `hidden_targets` is the number of targets whose rows the view's filter hides.
+        - `deadline` is the initial text of the Deadline field. None omits the field.
+        - `alternatives` are extra buttons, which close the dialog without calling `send`.
+        """
         fields = []
         if deadline is not None:
             hint = "such as 30s, 5m, 2h, 1d"
@@ -182,7 +191,7 @@ class Confirm(Form):
         return [*lines, *provenance, [], *targets]
 
     def _provenance(self) -> str:
-        """Returns the route to the targets, the age of the data and the signer."""
+        """Returns sentences that say how the targets are reached, how old the data is, and which key signs."""
         sentences = []
         if self.forecast.path_text:
             sentences.append(f"Reached: {self.forecast.path_text}.")

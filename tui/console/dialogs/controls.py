@@ -1,4 +1,7 @@
-"""Stock widgets in the console's style, which take their keys by direct call. `overlay` explains why."""
+"""Text, input and list widgets for dialogs, in the console's style.
+
+They receive key presses as method calls instead of Textual messages, to keep fast input in order (see `overlay`).
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,10 @@ def paragraph(text: str, cells: int, role: str = "text", lead: Line | None = Non
 
 
 class TextBlock(Themed):
-    """Styled lines that depend on the width. Only visible lines are rendered, as a spec can have thousands."""
+    """A widget that shows styled text, which a callback lays out for the current width.
+
+    Only visible lines are rendered, because a spec file can have thousands.
+    """
 
     DEFAULT_CSS = "TextBlock { height: auto; }"
 
@@ -48,7 +54,7 @@ class TextBlock(Themed):
         self._lines: Sequence[Line] = []
 
     def reload(self) -> None:
-        """Reads the source again, and repaints if the lines have changed."""
+        """Gets the lines from the widget's callback again, and repaints if they have changed."""
         if not self._cells:
             return
         lines = self._source(self._cells)
@@ -129,7 +135,10 @@ class TextInput(Input):
         self.replace(clean(text)[: self._room()], *self.selection)
 
     def paste(self, text: str) -> None:
-        """Inserts one pasted line. Raises LocalError if only a joined or cut text would fit, which has another meaning."""
+        """Inserts pasted text. Raises LocalError if the text has several lines or is too long.
+
+        Joining or truncating the text instead could change its meaning.
+        """
         lines = [line for line in text.splitlines() if line.strip()]
         if len(lines) > 1:
             raise LocalError(f"not pasted: the text has {len(lines)} lines; paste one line at a time")
@@ -224,9 +233,10 @@ class RowList(OptionList, Themed, can_focus=False):
         return self.option_count
 
     def navigate(self, key: str) -> bool:
-        """Moves the cursor by a movement key. Returns False for any other key.
+        """Moves the cursor for a key such as Up or Page Down. Returns False if `key` isn't a movement key.
 
-        Textual's own paging needs a layout, which the list lacks during a burst of keys."""
+        Textual's own paging isn't used, because fast key presses can arrive before the list has been laid out.
+        """
         page = self.container_size.height or DEFAULT_PAGE_ROWS
         total = self.option_count
         steps = {"up": -1, "shift+tab": -1, "down": 1, "tab": 1}

@@ -100,7 +100,10 @@ class FieldRow(VerticalGroup):
 
 
 class Form(Dialog):
-    """Enter validates all fields, closes the form and passes the values to `on_submit`, by field name."""
+    """A dialog with input fields.
+
+    Enter validates all fields, closes the dialog, and passes the values to `on_submit`, by field name.
+    """
 
     DEFAULT_CSS = "Form > FieldRow.-below-text { margin-top: 1; }"
 

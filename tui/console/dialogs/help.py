@@ -28,7 +28,7 @@ Sections = dict[str, list[Line]]
 
 
 class Help(TextDialog):
-    """`/` searches the help. Esc ends the search first, then closes the dialog."""
+    """The help dialog. `/` starts a search in it. Esc ends the search, or else closes the dialog."""
 
     DEFAULT_CSS = "Help { min-height: 90%; } Help > TextInput { margin-bottom: 1; }"
 
@@ -101,7 +101,7 @@ class Help(TextDialog):
         return [list(chain(*entries[start : start + per_row])) for start in range(0, len(entries), per_row)]
 
     def _reference(self, cells: int) -> Sections:
-        """Returns the descriptions that match the search."""
+        """Returns the help sections on actions, filters, symbols and columns, narrowed by any search text."""
         sections: Sections = {group: [] for group in GROUPS}
         for action in self._actions:
             keys = " ".join(self._key_names(action)) or "–"

@@ -11,7 +11,10 @@ from tui.model.ops.op_list import SentOps
 
 
 class OpHistory(TextDialog):
-    """Opens at the newest operation. `export` saves the list to a file."""
+    """A dialog that lists the operations sent in this session, scrolled to the newest.
+
+    The callback `export` saves the list to a file.
+    """
 
     def __init__(
         self,

@@ -38,7 +38,7 @@ class Overlay(Themed):
             self.close_callback()
 
     def press(self, key: str, character: str | None) -> None:
-        """Handles a key completely before it returns."""
+        """Handles a key press. Subclasses must do so synchronously, so that the next key sees the result."""
         raise NotImplementedError
 
     def press_blind_enter(self) -> None:
@@ -53,10 +53,10 @@ class Overlay(Themed):
         return None
 
     def update_content(self) -> None:
-        """Shows the current data. Called after each key, on model changes and every second."""
+        """Hook for subclasses to redraw their data. Called after each key press, on data changes and every second."""
 
     def sync(self) -> None:
-        """Updates content and focus."""
+        """If the overlay is open, refreshes its content and focuses its active input field."""
         if not self.is_open:
             return
         self.update_content()
@@ -107,7 +107,7 @@ class OverlayHost(Widget):
         self._on_close()
 
     async def _mount_current(self) -> None:
-        """Makes the current overlay the only child. The message queue runs these calls one at a time."""
+        """Mounts the current overlay and removes earlier ones. Runs from the message queue, so calls never overlap."""
         await self.remove_children([child for child in self.children if child is not self.current])
         if not self.is_attached:  # the console is exiting
             return

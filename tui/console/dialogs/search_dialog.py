@@ -26,7 +26,7 @@ INTRO = "Finds text in events, failures, commands, alerts, services, logs and sp
 
 
 class Search(Protocol):
-    """The search whose hits the dialog shows."""
+    """The interface through which the search dialog starts a search, reads its results and opens one."""
 
     text: str
     results: SearchResults
@@ -38,7 +38,7 @@ class Search(Protocol):
 
 
 class SearchDialog(ListDialog):
-    """Enter searches if the text is new, and otherwise opens the selected hit."""
+    """The dialog that searches all nodes. Enter starts a search for new text, or else opens the selected result."""
 
     DEFAULT_CSS = "SearchDialog { min-height: 70%; } SearchDialog > TextInput { margin-bottom: 1; }"
 

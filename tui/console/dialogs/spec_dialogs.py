@@ -35,7 +35,10 @@ class SpecText(TextDialog):
 
 
 class SpecChange(Form):
-    """Confirms a new spec. If several daemons stop, the user types their number."""
+    """The dialog that previews a new spec and asks for confirmation.
+
+    If the spec would stop several daemons, the user must type how many.
+    """
 
     preferred_width = SPEC_WIDTH
 
@@ -49,7 +52,7 @@ class SpecChange(Form):
         send: Callable[[], None],
         edit: Callable[[], None] | None,
     ) -> None:
-        """`edit` reopens the draft, if the new spec is one."""
+        """Creates the dialog. `send` applies the spec. `edit` returns to the editor, and is None without a draft."""
         fields = []
         if stopped.count > 1:
             label = f"Type {stopped.count} to confirm"
@@ -94,7 +97,10 @@ class SpecChange(Form):
 
 
 class AppliedSpecList(ListDialog):
-    """The specs of a mesh, newest first. The list stays open until `open_spec` replaces it."""
+    """A dialog that lists the specs applied to a mesh, newest first.
+
+    Choosing a row calls `open_spec` with its index. The list stays open until that callback opens another dialog.
+    """
 
     preferred_width = 114
     closes_on_outside_click = True

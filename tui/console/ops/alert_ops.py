@@ -17,7 +17,7 @@ from tui.ops.prepare.alerts import DEFAULT_SILENCE, own_locator
 
 
 def confirm_alert_op(flow: OpFlow) -> None:
-    """Confirms `ack` or `silence` for the selected alerts that still fire."""
+    """Opens the dialog that confirms acknowledging or silencing the selected alerts that are still firing."""
     verb = flow.verb
     alerts = [alert for alert in selected_rows(flow.view, AlertRow) if alert.state != "over"]
     if not alerts:
@@ -41,7 +41,7 @@ def confirm_alert_op(flow: OpFlow) -> None:
 
 
 def confirm_silence(flow: OpFlow) -> None:
-    """Confirms a silence for the selected checks or hosts."""
+    """Opens the dialog that confirms silencing the alerts of the selected checks or hosts."""
     checks = flow.view.check_targets()
     rows: Sequence[CheckRow | NodeRow] = checks or flow.view.chosen_nodes()
     if not rows:
@@ -86,7 +86,7 @@ def ops_of(
 
 
 def _ends_silences(verb: str, alerts: Sequence[AlertRow]) -> bool:
-    """Returns True if the silence key acts as a toggle, because all these alerts are silenced."""
+    """Returns True if a `silence` action should unsilence the alerts, because all are already silenced."""
     return verb == "silence" and all(alert.silence for alert in alerts)
 
 

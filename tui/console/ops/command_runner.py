@@ -28,7 +28,10 @@ OUTPUT_BYTES_PER_S = 500_000
 
 
 class CommandRunner:
-    """Starts one run. Stopping the run closes its streams, which makes the agents terminate the command."""
+    """Runs one shell command on several hosts, starting as soon as it is created.
+
+    `stop` closes the output streams, which makes the agents terminate the command.
+    """
 
     def __init__(self, ctx: ConsoleContext, command: str, nodes: Sequence[NodeRow]) -> None:
         self.ctx = ctx

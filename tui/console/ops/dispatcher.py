@@ -69,12 +69,15 @@ class OpDispatcher:
         after: Sequence[asyncio.Task[None]] = (),
         key: str = "",
     ) -> asyncio.Task[None]:
-        """Sends an operation to a node once the tasks in `after` are done. `name` and `key` label its entry."""
+        """Sends an operation to a node in the background, once the tasks in `after` are done.
+
+        The target's `name` and the keyboard shortcut `key` are only for display in the list of sent operations.
+        """
         entry = self._add_entry(verb, node_id, name, key)
         return self.spawn(self._run(entry, args, after))
 
     def send_stages(self, verb: str, stages: Sequence[Sequence[DaemonRow]]) -> None:
-        """Sends an operation to services, one stage after the other."""
+        """Sends an operation to groups of services (`stages`). Each group waits until the earlier ones have finished."""
         tasks: list[asyncio.Task[None]] = []
         entries_by_project: dict[str | None, list[OpEntry]] = {}
         for stage in stages:
@@ -184,7 +187,7 @@ class OpDispatcher:
 
 
 def _with_health(result: OpResult) -> OpResult:
-    """Returns the result of a rolling step, with the node's health afterwards as its outcome."""
+    """Rewrites one node's result in a rolling operation to show whether the node was healthy afterwards."""
     result = {**result, "took_ms": None}
     if result.get("well") is False and "wait" in result:
         return {**result, "result": "failed", "reason": result["wait"]["reason"]}

@@ -33,7 +33,7 @@ MAX_QUERIED_TARGETS = 8
 
 
 class OpFlow:
-    """One request for an operation on the selection of a view."""
+    """Takes one operation on a view's selected rows through the permission check and the confirmation dialog."""
 
     def __init__(
         self,
@@ -55,12 +55,12 @@ class OpFlow:
         return OpFlow(verb, self.ctx, self.view, self.overlays, self._rights, self.dispatcher)
 
     def nodes(self, node_ids: Iterable[str | None]) -> list[NodeRow]:
-        """Returns the rows of the known nodes among these, each once."""
+        """Returns the table rows for `node_ids`, skipping duplicates and unknown ids."""
         rows = self.ctx.fleet.rows
         return [rows[node_id] for node_id in dict.fromkeys(node_ids) if node_id and node_id in rows]
 
     def receivers(self, meshes: Iterable[str]) -> list[NodeRow]:
-        """Returns the nodes that receive operations on these meshes."""
+        """Returns, for each reachable mesh, the node to which mesh-wide operations such as silences are sent."""
         return self.nodes(node_of_mesh(self.ctx, mesh) for mesh in meshes)
 
     def confirm_operation(

@@ -25,7 +25,10 @@ JOB_DEFAULTS: dict[str, tuple[Mapping[str, object], JobOptions]] = {
 def confirm_new_job(
     flow: OpFlow, action: str, hosts: Sequence[NodeRow], fields: Mapping[str, object] | None = None
 ) -> None:
-    """Confirms a patch, a reboot or a command as a rolling job. `fields` replaces the action's defaults."""
+    """Opens the dialog that confirms a rolling job: patching, rebooting or running a command in batches of hosts.
+
+    `fields` replaces the default arguments of `action`.
+    """
     ctx = flow.ctx
     if not hosts:
         ctx.show_status(f"{action}: put the cursor on a host", "error")
@@ -53,7 +56,7 @@ def confirm_new_job(
 
 
 def confirm_job_control(flow: OpFlow) -> None:
-    """Confirms pausing, resuming or cancelling the selected jobs that are unfinished."""
+    """Opens the dialog that confirms pausing, resuming or cancelling the selected unfinished rolling jobs."""
     jobs = [job for job in selected_rows(flow.view, JobRow) if job.state not in ("done", "cancelled")]
     if not jobs:
         flow.ctx.show_status("no unfinished job is selected", "error")

@@ -32,7 +32,10 @@ def confirm_node_op(flow: OpFlow) -> None:
 
 
 class NodeOp:
-    """Confirms one operation, and sends it in a safe order."""
+    """Asks the user to confirm an operation on nodes, such as drain, and then sends it.
+
+    Nodes that relay the console's requests get the operation last, so that the other nodes' results still arrive.
+    """
 
     def __init__(self, flow: OpFlow, targets: Sequence[NodeRow]) -> None:
         self.ctx = flow.ctx
@@ -88,7 +91,7 @@ class NodeOp:
             flow.dispatcher.send(flow.verb, row.id, row.name, args, after=tasks)
 
     async def _pick_chains(self, row: NodeRow) -> None:
-        """Asks which of a node's copies to drop."""
+        """Asks the user which of the replicated logs stored on a node should be dropped from that node."""
         ctx = self.ctx
         try:
             page = await ctx.session.connected.node(row.id)

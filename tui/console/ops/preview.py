@@ -17,7 +17,10 @@ logger = logging.getLogger(__name__)
 
 
 class LivePreview:
-    """Prepares an operation again from the console's newest data. Raises a QuarterdeckError if it can't start at all."""
+    """Recomputes an operation's predicted effects from the newest data while its confirmation dialog is open.
+
+    The constructor raises a QuarterdeckError if the operation is impossible from the start.
+    """
 
     def __init__(
         self, ctx: ConsoleContext, make_operation: Callable[[], Operation], choice: HostChoice

@@ -1,4 +1,4 @@
-"""`$`: asks for a shell command, confirms it, and runs it in parallel or as a rolling job."""
+"""The `$` key: prompts for a shell command, and runs it on the selected hosts, in parallel or in batches."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class RunOps:
-    """Keeps the command history and the current run. Only one run is active at a time."""
+    """Prompts for shell commands to run on hosts, and keeps their history. Only one command runs at a time."""
 
     def __init__(self, ctx: ConsoleContext) -> None:
         self.ctx = ctx

@@ -15,7 +15,7 @@ COMMAND_CELLS_MIN = 24
 
 
 class RunHostsPanel(LinesPanel):
-    """Lists the hosts of a run. Row 0 stands for all hosts."""
+    """Lists the hosts on which a shell command runs. The first row is "All hosts"."""
 
     _run: CommandRun | None = None
     _cursor = 0

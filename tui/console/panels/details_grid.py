@@ -43,7 +43,7 @@ class DetailsGrid(PanelGrid):
     def show(
         self, host: HostState, part: str, size: Size, live: HostCharts, history: LoadSeries | None
     ) -> None:
-        """Fills and places the panels of `part`, which is `node_page.HOST` or `node_page.ENGINE`."""
+        """Fills and lays out the panels about the host (`part` is `node_page.HOST`) or its agent (`node_page.ENGINE`)."""
         charts = metric_charts(host, live, history)
         omitted = details.omitted_panels(host) | (CHART_TITLES.keys() - charts.keys())
         layout = DetailsLayout(Layout(size.width, size.height, self.focused_name), part, omitted)

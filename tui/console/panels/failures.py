@@ -1,4 +1,4 @@
-"""The panel with the failure ring of one host."""
+"""The panel that lists the recent failures of one host."""
 
 from __future__ import annotations
 

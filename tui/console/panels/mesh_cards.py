@@ -126,7 +126,11 @@ class CardGrid(Themed, can_focus=False, inherit_bindings=False):
 
 
 class MeshPanel(TitledPanel):
-    """The frame around a mesh's cards, with the mesh's size, lease and build freshness."""
+    """The frame around one mesh's node cards in the Map view.
+
+    Its border shows the mesh's size, which node has the lease to publish the mesh to others, and whether the agents'
+    builds are up to date.
+    """
 
     DEFAULT_CSS = "MeshPanel { position: absolute; }"
 
@@ -150,7 +154,7 @@ class MeshPanel(TitledPanel):
 
 
 class LinkLayer(Themed, can_focus=False, inherit_bindings=False):
-    """The background of the map, with the links."""
+    """The background of the Map view, which draws the connecting lines between meshes."""
 
     DEFAULT_CSS = "LinkLayer { width: 1fr; height: 0; }"
     paints_directly = False  # the panels cover parts of it

@@ -79,7 +79,7 @@ class NodeDetailsPanel(LinesPanel):
 
 
 def _sections(details: NodeDetails) -> dict[str, list[Span]]:
-    """Returns the entries by their label, the most urgent first."""
+    """Returns the texts of the node details panel by section heading, such as "State", the most urgent first."""
     card = details.card
     row = card.row
     sections: dict[str, list[Span]] = {}

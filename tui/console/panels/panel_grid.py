@@ -15,7 +15,10 @@ from tui.model.host_page.layout import OVERVIEW
 
 
 class PanelGrid(Vertical):
-    """A subclass places `panels` and `_tab_bar`, and calls `set_navigation` whenever its layout changes."""
+    """Base class for a page of panels with a tab bar. Tracks the focused panel and moves the cursor between panels.
+
+    A subclass lays out `panels` and `_tab_bar`, and calls `set_navigation` whenever its layout changes.
+    """
 
     class Selected(Message):
         """The mouse has changed the focus or the selected row."""
@@ -36,14 +39,17 @@ class PanelGrid(Vertical):
 
     @property
     def current(self) -> PanelRow | None:
-        """The selected row of the focused panel; None while the host itself is selected."""
+        """The selected row of the focused panel; None while the focus is on the host's overview instead of a panel."""
         panel = self.panels.get(self.focused_name)
         return None if panel is None else panel.current
 
     def set_navigation(
         self, focus_order: tuple[str, ...], tab_targets: Mapping[str, str], current_tab: str
     ) -> None:
-        """`tab_targets` maps the title of each tab to what a click on it focuses."""
+        """Sets the order in which panels get the focus, and the tabs to show.
+
+        `tab_targets` maps each tab's title to the name of the panel that a click on the tab focuses.
+        """
         self._focus_order = focus_order
         self._tab_targets = tab_targets
         self._current_tab = current_tab

@@ -16,7 +16,7 @@ FRAME_CELLS = 4
 
 
 class ProblemsPanel(LinesPanel):
-    """Lists problems, the worst first. The line under the mouse is highlighted if it leads somewhere."""
+    """Lists problems, the worst first. The line under the mouse is highlighted if it is clickable."""
 
     class Selected(Message):
         """A problem was clicked."""
@@ -41,7 +41,7 @@ class ProblemsPanel(LinesPanel):
         is_loading: bool = False,
         gaps: str = "",
     ) -> None:
-        """Shows these problems, dimmed if the data is stale. `gaps` says why further ones may be missing."""
+        """Shows the problems, dimmed if the data is stale. `gaps` is a warning about why the list may be incomplete."""
         self.items = items
         self._is_stale = is_stale
         self.set_title("Problems", count_label(items))

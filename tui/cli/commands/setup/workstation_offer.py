@@ -38,7 +38,11 @@ class NeedlessNode(NamedTuple):
 
 
 async def needless_nodes(home: Home, mesh: str | None) -> list[NeedlessNode]:
-    """Returns the workstations of this home that run no daemon, if commands can find a host without them."""
+    """Returns the agents on the operator's own machine that are running but no longer needed.
+
+    An agent is unneeded if it runs no daemon, and `home` stores the address of a host of its mesh, to which commands
+    can connect instead. Each result also names the user-defined replicated logs (chains) that only this agent stores.
+    """
     nodes = []
     for entry in home.running():
         if mesh not in (None, entry.mesh) or entry.kind == "console":

@@ -184,7 +184,11 @@ async def _apply(scope: Scope, proposal: Proposal) -> int:
 async def review_and_send(
     scope: Scope, target: SpecTarget, current: CurrentSpec, proposal: Proposal
 ) -> ApplyResult | None:
-    """Shows the changes, asks for confirmation and sends the spec. Returns None after a dry run."""
+    """Shows what a proposed spec changes, asks for confirmation, and sends the spec to the mesh.
+
+    Returns the result, or None after a dry run. Refuses without sending if the proposal is based on a spec that is no
+    longer active, or if an earlier change still awaits `qd confirm`.
+    """
     from tui.keys.signers import choose_signer
     from tui.ops.spec_coordinator import send_in_order
     from tui.ops.stale_spec import is_active, revert_warnings
@@ -221,7 +225,10 @@ async def review_and_send(
 
 
 async def _require_acceptable(target: SpecTarget, current: CurrentSpec, proposal: Proposal) -> None:
-    """Raises a usage error if the spec adds an invalid entry or route. A rollback is always accepted."""
+    """Raises a usage error if the proposed spec adds an invalid entry or notification route.
+
+    A rollback to an earlier spec is always accepted.
+    """
     if proposal.is_earlier:
         return
     refusal = spec_error(proposal.spec, current)

@@ -161,7 +161,10 @@ async def _fetch_active(scope: Scope) -> tuple[SpecTarget, CurrentSpec]:
 
 
 def _new_draft(scope: Scope, mesh: str, text: str) -> Path:
-    """Creates a private file with a unique name, so that two sessions never share a draft."""
+    """Writes spec text to a new private file for the user to edit, and returns the path.
+
+    The file name is unique, so that concurrent edits never share a draft.
+    """
     folder = drafts_folder(scope.home)
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     descriptor, name = tempfile.mkstemp(".toml", f"{mesh}.", folder)

@@ -67,9 +67,10 @@ def _read_record(file: str) -> bytes:
 
 
 async def _send_record(scope: Scope, client: Client, chain: str, content: bytes) -> OpResult:
-    """Tries each node that stores the chain until one accepts the record, and returns the last result.
+    """Appends a record to the replicated log `chain`, and returns the result of the last attempt.
 
-    If a node is being updated, repeats the attempts until --timeout.
+    Tries each node that stores the log until one accepts the record. If a node is being updated, repeats the attempts
+    until --timeout.
     """
     from agent.core.ops.message import RETRY_CODES
     from tui.ops.sender import OpSender
