@@ -161,7 +161,7 @@ async def follow_events(scope: Scope, selection: RowSelection, limit: int | None
     from tui.cli.text_table import event_line
 
     seen = SeenEvents()
-    last_ms: int | None = None
+    last_printed_ms: int | None = None  # None until the first event is printed
     is_fleet_wide = scope.via is None
 
     def should_print(event: Event) -> bool:
@@ -169,14 +169,15 @@ async def follow_events(scope: Scope, selection: RowSelection, limit: int | None
         return is_new and is_event_visible(scope, event) and bool(selection.keep([event]))
 
     async def events(client: Client) -> AsyncIterator[Event]:
+        """Yields past and then live events, without duplicates. Runs again after each reconnect."""
         seen.next_stream()
         history = await (fleet_events(client) if is_fleet_wide else client.events(EVENT_HISTORY_MAX))
         backlog = list(filter(should_print, history))
-        if last_ms is None and limit is not None:
+        if last_printed_ms is None and limit is not None:
             backlog = backlog[max(0, len(backlog) - limit) :]
         for event in backlog:
             # After a reconnect, skip the new agent's history from before the last printed event.
-            if last_ms is None or _at_ms(event) >= last_ms - SAME_EVENT_MS:
+            if last_printed_ms is None or _at_ms(event) >= last_printed_ms - SAME_EVENT_MS:
                 yield event
 
         seen.next_stream()
@@ -186,7 +187,7 @@ async def follow_events(scope: Scope, selection: RowSelection, limit: int | None
                     yield event
 
     async for event in reconnecting(lambda: agent_connection(scope), events):
-        last_ms = max(last_ms or 0, _at_ms(event))
+        last_printed_ms = max(last_printed_ms or 0, _at_ms(event))
         if scope.json:
             print_json_line(event)
         else:

@@ -69,7 +69,8 @@ async def _row_terms(scope: Scope, declared: ListArguments, view: AnyView, terms
     """
     row_terms = []
     host_attributes = []
-    selected_hosts_in_0_6 = declared.hosts_of is None and not declared.prefers_rows
+    # In 0.6.0, the terms of these commands selected hosts. Ambiguous terms keep that meaning.
+    prefers_hosts = declared.hosts_of is None and not declared.prefers_rows
     for term in terms:
         locator = _parse_for(view, term)
         host_locator = _parse_for(VIEWS["fleet"], term)
@@ -80,17 +81,18 @@ async def _row_terms(scope: Scope, declared: ListArguments, view: AnyView, terms
         elif isinstance(host_locator, LocatorError):
             row_terms.append(term)
         elif needs_hosts(locator, view.schema):
-            host_attributes.append(term)
-        elif selected_hosts_in_0_6 and _names_hosts(locator):
+            host_attributes.append(term)  # a condition on the tags or kind of the row's host
+        elif prefers_hosts and _names_hosts(locator):
             logger.debug("%s selects hosts by their name or mesh", term)
-        elif selected_hosts_in_0_6 and await _matches_a_host(scope, host_locator):
+        elif prefers_hosts and await _matches_a_host(scope, host_locator):
             # The condition fits both hosts and rows, so it keeps the meaning that it had in 0.6.0.
             if not scope.json:
                 print_notice(f"`{term}` selects hosts here; `qd view '{view.name} {term}'` filters the rows")
         else:
             row_terms.append(term)
-    if row_terms and not selected_hosts_in_0_6:
-        row_terms += host_attributes  # as in `qd view`
+    if row_terms and not prefers_hosts:
+        # Alone, conditions on tags or kind select hosts. With other row terms they filter rows, as in `qd view`.
+        row_terms += host_attributes
     return row_terms
 
 

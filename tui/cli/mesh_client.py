@@ -76,7 +76,7 @@ async def attach_to_meshes(scope: Scope) -> Client:
 
 
 async def attach_to_storage_host(scope: Scope) -> Client:
-    """Connects to a host that can store a file. Raises Unreachable if the mesh has hosts, but none can.
+    """Connects to a host that can store a file. Raises Unreachable if it must switch to one and finds none.
 
     Keeps the node that commands connect to by default if it qualifies or was named with --via. Otherwise connects to
     another host of the same mesh.
@@ -94,9 +94,10 @@ async def attach_to_storage_host(scope: Scope) -> Client:
             raise Unreachable(client.read_only_reason)
         hosts = [row for row in await list_all_nodes(client, client.mesh) if row.is_host]
         storage_hosts = [row for row in hosts if _can_store_files(row)]
+        # If no host can store files now, a connection to any host is kept.
         is_suitable = any(row.id == client.id for row in storage_hosts or hosts)
         if is_suitable or not hosts:
-            cleanup.pop_all()
+            cleanup.pop_all()  # keeps the connection open for the caller
             return client
     if not storage_hosts:
         raise Unreachable(f"mesh {client.mesh}: no host can store a file now; `qd nodes --all` shows why")

@@ -34,10 +34,12 @@ async def prepare_for(
     from agent.views.node_row import NodeRow
     from tui.ops.prepare import FleetView, HostChoice, prepare, read_details
 
+    # Targets can share a connection. Query each connection only once.
     clients = {id(target.client): target.client for target in targets}.values()
     nodes = [row for client in clients for row in await resolver.rows(client)]
     nodes += [target.row for target in targets if target.row is not None]
     meshes = [MeshRow(row, 0.0) for client in clients for row in await client.meshes()]
+    # The operation is first sent to a connected agent: one that is itself a target, or else the first target's agent.
     receiver = next((target for target in targets if target.is_agent), next(iter(targets), None))
     view = FleetView(
         {row.id: NodeRow(row.data, 0.0) for row in nodes},

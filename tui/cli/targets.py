@@ -319,6 +319,11 @@ async def _find_candidates(
     hosts_only: bool,
     in_all_meshes: bool,
 ) -> _Candidates:
+    """Returns the nodes to which the filter `locator` will be applied, with hints about matches that are excluded.
+
+    A match is excluded if it is offline, in a mesh that isn't searched, or, with `hosts_only`, a console or
+    workstation. `named_ids` are the nodes that the user also selected by name.
+    """
     from tui.ops.sender import target_of
 
     client = await resolver.client_for_mesh(locator.mesh)
@@ -329,7 +334,7 @@ async def _find_candidates(
     selectable = _selectable_rows(resolver, rows, locator, hosts_only)
 
     offline = []
-    away = response.get("away")
+    away = response.get("away")  # the count and names of offline nodes
     if hosts_only and away and away["count"]:
         offline_rows = await _offline_rows(client, meshes, rows)
         offline = _matching_hosts(resolver, client, offline_rows, locator)

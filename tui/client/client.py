@@ -225,7 +225,9 @@ class Client:
             raise Refused("old_build", too_old(self.name, to="skip rows"))
 
         parts = await self._request_list(spec, query)
+        # The extra, empty chunk records which agent responded.
         listing = _join_parts([*parts, {"rows": [], "answered_by": self.name}])
+        # An older agent can't collect the operator keys from each host, so note that they are missing.
         if spec.name == "operators" and query.all and not supports(self.hello, LOCK_OUTS):
             listing.notes.append(Note(self.name, too_old(to="ask the hosts for their keys")))
 

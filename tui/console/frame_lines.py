@@ -188,6 +188,7 @@ class FrameLines:
         }
         hints = self._view_hints([action for action in offered if action not in pinned], cells)
 
+        # Hints are separated by two spaces.
         reserved = sum(line_width(hint) + 2 for hint in pinned.values())
         line: Line = []
         self._hints = []

@@ -347,6 +347,7 @@ class LogHistory:
 
         Keeps only the period that all excerpts cover. Outside that period, the lines of some log would be missing.
         """
+        # An excerpt that reaches the start or end of its log lacks nothing on that side, so it sets no limit there.
         from_ms = max((part.times[0] for part in parts if not part.at_start and part.times), default=-inf)
         to_ms = min((part.times[-1] for part in parts if not part.at_end), default=inf)
         entries: list[tuple[float, LogSource, SentLine | Event]] = []

@@ -166,9 +166,9 @@ class LogPoll:
         """
         reason = "the stream ended"
         backlog = self._backlogs[source.key]
-        others = [asyncio.create_task(self._check_for_older_lines(client, source, backlog))]
+        side_tasks = [asyncio.create_task(self._check_for_older_lines(client, source, backlog))]
         if source.daemon and is_daemon(source.daemon):  # units and containers have no start and exit events
-            others.append(asyncio.create_task(self._follow_runs(client, source)))
+            side_tasks.append(asyncio.create_task(self._follow_runs(client, source)))
         try:
             stream: AsyncGenerator[SentLine | Event, None]
             if source.daemon:
@@ -180,9 +180,10 @@ class LogPoll:
                 async for item in stream:
                     backlog.received += 1
                     if is_first and not self._buffer.is_contiguous(source, item):
-                        # More was written meanwhile than a new stream repeats.
+                        # Lines were missed while reconnecting. Drop the older ones, so that the log has no hidden gap.
                         self._buffer.drop_source(source)
                     is_first = False
+                    # If the node is offline, `kept_by` names another node that serves its stored copy of the log.
                     kept_by = clean(item.get("kept_by")) if is_line(item) else ""
                     if kept_by:
                         last = date(finite_number(item.get("at_ms")), year=False)
@@ -202,7 +203,7 @@ class LogPoll:
             log_error(logger, "following a log", error)
             reason = clean(f"{type(error).__name__}: {error}")
         finally:
-            for task in others:
+            for task in side_tasks:
                 task.cancel()
         self._errors[source.key] = reason
         self._ended[source.key] = self.ctx.now()

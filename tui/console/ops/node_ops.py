@@ -70,6 +70,7 @@ class NodeOp:
         )
 
     def _send(self, _prepared: Prepared, deadline_ms: float | None, reason: str) -> None:
+        """Sends the confirmed operation to all target nodes: one at a time if it is rolling, otherwise concurrently."""
         args: dict[str, object] = {}
         if self._dropped_chains:
             args["chains"] = self._dropped_chains
@@ -78,7 +79,7 @@ class NodeOp:
         if reason:
             args["reason"] = reason
 
-        # These nodes relay the results of the others, so they go last.
+        # The console reaches each mesh through one node. That node goes last, because it relays the others' results.
         flow = self._flow
         relay_ids = {row.id for row in flow.receivers({row.mesh for row in self._targets})}
         relays = [row for row in self._targets if row.id in relay_ids]

@@ -108,6 +108,7 @@ def apply(
     Example:
       qd apply fleet.toml --dry-run
     """
+    # --check and --schema work offline, and --show only reads. The remaining modes change the spec.
     if check or schema:
         if (check and schema) or scope.options["show"] or restore is not None:
             raise Fail(USAGE, "apply: use only one of --check, --schema, --show and --restore")
@@ -118,6 +119,7 @@ def apply(
         _check_show_usage(spec, restore, base)
         return run_async(_show(scope))
 
+    # With --confirm, the change is rolled back unless `qd confirm` follows within that many milliseconds.
     condition = None if confirm is None else new_condition(confirm)
     if restore is not None:
         if spec is not None:
@@ -201,6 +203,7 @@ async def review_and_send(
 
     diff = diff_with_current(current, proposal.spec, target.rows)
     warnings = await spec_warnings(target, current, proposal.spec, proposal.text, is_edit=proposal.is_edit)
+    # A file that isn't known to derive from the active spec may undo other operators' changes.
     has_known_base = proposal.base is not None or proposal.is_edit
     if not has_known_base:
         warnings += await revert_warnings(target, current, proposal.spec, scope.signer)
@@ -213,6 +216,7 @@ async def review_and_send(
     if needs_confirmation(scope):
         require_yes(proposal.command, "apply it?", f"signed as {signer.fingerprint}")
 
+    # `send_in_order` goes through the one host that serializes concurrent changes.
     send = send_in_order if has_known_base else send_spec
     result = await send(
         target, current, proposal.text, signer, scope.timeout_s, proposal.condition, is_edit=proposal.is_edit
