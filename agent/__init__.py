@@ -1,1 +1,1 @@
-"""One node: the loop that observes, decides and acts."""
+"""The Quarterdeck agent: the process that monitors and operates one node of a mesh."""

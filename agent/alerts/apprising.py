@@ -1,10 +1,11 @@
-"""Sends one notification through Apprise, in a process of its own (`python -m agent.alerts.apprising`).
+"""Sends one notification through Apprise, in a subprocess (`python -m agent.alerts.apprising`).
 
-Reads a `SendRequest` as JSON from stdin. If sending fails, the last line on stderr gives the reason, without the URL, which
-may hold a password. An earlier line may have the service's store, which the agent passes in again with the next message.
+Reads a `SendRequest` as JSON from stdin. If sending fails, the last line on stderr gives the reason, without the URL,
+which may contain a password. An earlier line may have the service's login session (`AppriseStore`), which the agent
+passes in again with the next message.
 
-Incident services such as PagerDuty get the alert's id as their key, so that its end closes the incident that its start
-opened. All others get plain text, whatever markup they know, and no more than they take.
+Incident services such as PagerDuty get the alert's id as the incident key, so that resolving the alert closes the right
+incident. All other services get plain text without markup, truncated to their length limit.
 """
 
 from __future__ import annotations
@@ -130,14 +131,17 @@ def main() -> int:
 
 
 def _open_store(request: SendRequest) -> AppriseStore | None:
-    """Returns the store that the agent has sent, or None if the agent keeps no store."""
+    """Restores Apprise's cache of login sessions from the request; None if the request has no such cache."""
     from agent.alerts.deliver.apprise_store import AppriseStore  # late: a ping doesn't need Apprise
 
     return None if request.store is None else AppriseStore(request.store)
 
 
 def _return_store(store: AppriseStore | None, failure: SendFailure | None) -> None:
-    """Prints the store for the agent, unless the failure may come from an entry such as a revoked token."""
+    """Prints Apprise's login session to stderr, so that the parent agent can reuse it for the next message.
+
+    Logs out instead if the session data is too large, or may have caused `failure`, as a revoked token would.
+    """
     if store is None:
         return
     saved = store.dump()
@@ -300,7 +304,10 @@ def service_of(url: str, asset: Any) -> Any:
 
 
 def plugin_of(scheme: str) -> Any:
-    """Returns Apprise's class for a scheme from the module of that name; None if there is no such module."""
+    """Returns the Apprise plugin class for a URL scheme such as `slack`, without importing all plugins.
+
+    The plugin's module name is derived from the scheme. Returns None if that finds no plugin.
+    """
     from apprise import NotifyBase
 
     for name in (scheme, scheme.removesuffix("s")):
@@ -338,7 +345,7 @@ def why_unusable(url: str) -> str:
 
 
 def fits(service: Any, schema: str, title: str, escape: Callable[[str], str], body: str) -> bool:
-    """Returns True if the service takes this text in one message."""
+    """Returns True if the title and the escaped body are within the Apprise service's message size limit."""
     if schema.startswith("ntfy"):  # Apprise sends JSON in ASCII, of which ntfy takes twice as much
         return max(len(body.encode()), len(json.dumps(title + body)) // 2) <= NTFY_BYTES
     text = escape(body)

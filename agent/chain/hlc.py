@@ -28,8 +28,8 @@ class Stamp(NamedTuple):
 class Position(NamedTuple):
     """The sort key of a record in the total order that all nodes share.
 
-    `number` is the record's sequence number in its writer's feed. It only breaks the tie if a node issued the same
-    stamp twice, because its clock was set back.
+    `number` is the record's sequence number among the records of `node`. It only breaks the tie if that node issued the
+    same timestamp twice, because its clock was set back.
     """
 
     wall_ms: int

@@ -124,7 +124,7 @@ class _Lookups:
         return self.requests[key].result().rows
 
     async def _context_rows(self, spec: ListSpec) -> list[Row]:
-        """Returns the brief rows of the alert's host; none if they don't arrive quickly."""
+        """Fetches the brief form of the list `spec` from the alert's host. Returns [] on an error or a timeout."""
         try:
             async with asyncio.timeout(CONTEXT_WAIT_S):
                 rows = await self._rows(spec, Query(nodes=(self._node_id,), brief=True))
@@ -198,7 +198,10 @@ class _Lookups:
         return unchecked_lines(await self._rows(CHECKS, Query()))
 
     async def _find_checks_on_ports(self) -> list[str]:
-        """Adds the checks that probe the failed service's ports to `self.checks`. Returns no lines."""
+        """Adds the names of the checks that probe the failed service's ports to `self.checks`.
+
+        Always returns an empty list, because unlike the other lookups, this one produces no notification text.
+        """
         if self._ports:
             checks = CHECKS.parse(await self._check_rows())
             self.checks.update(row.name for row in checks if not self._ports.isdisjoint(ports_of(row)))

@@ -145,7 +145,10 @@ def _rollback_lines(last_seen: LastSeen, now_ms: int) -> list[str]:
 
 
 def largest_lines(entries: Sequence[Row]) -> list[str]:
-    """Returns the lines about what fills a file system, from its rows in `qd du`."""
+    """Returns notification lines that name what takes the most space on a file system.
+
+    `entries` are its rows from `qd du`. A large file that is deleted, but still open, gets a separate line.
+    """
 
     def sized(row: ListedEntry) -> str:
         size = size_text(row.size_bytes or 0)
@@ -183,7 +186,11 @@ def sharing_lines(disks: Sequence[Row], alert: Alert) -> list[str]:
 
 
 def owned_lines(rows: list[Row], node_id: str) -> list[str]:
-    """Returns lines about the checks that belong to a dead host, and the heartbeats that ping it."""
+    """Returns notification lines that name the checks affected by the dead host `node_id`.
+
+    One line lists the checks that belong to the host. Another lists the heartbeat checks whose pings the host would
+    receive.
+    """
     rows = [row for row in CHECKS.split_rows(rows) if row.get("state") != DISABLED]
     found = sorted((CheckRow(row, 0.0) for row in rows), key=lambda row: (row.state != DOWN, row.name))
     names = [

@@ -1,4 +1,4 @@
-"""Prepares the failures of a mesh for alerts, so that one cause is one row. Pure."""
+"""Deduplicates failure rows before alert rules see them, so that a crash loop alerts only once. Pure."""
 
 from __future__ import annotations
 
@@ -21,10 +21,11 @@ REPORTED_MS = 6_000.0
 
 
 def failures_for_alerts(rows: Sequence[FailureRow], now: float, *, everybody_here: bool) -> list[FailureRow]:
-    """Returns the failure rows to evaluate, without repetitions.
+    """Returns the failure rows on which alert rules are evaluated, without repetitions.
 
-    Of a program's events on one host only the newest is kept, under a stable id. `everybody_here` means that all
-    hosts responded.
+    If a one-time event, such as an out-of-memory kill, recurs for the same program and host, only the newest is kept,
+    always under the same row id. `everybody_here` means that all hosts responded, so a report about an outage of all
+    hosts needn't wait for further reboots.
     """
     kills = [row for row in rows if row.source == "oom" and _age_ms(row, now) >= KILL_WAIT_MS]
     rollbacks = [row for row in rows if row.source == "unconfirmed"]
@@ -39,9 +40,10 @@ def failures_for_alerts(rows: Sequence[FailureRow], now: float, *, everybody_her
 
 
 def is_part_of(outage: Alert, event: Problem, now_ms: int) -> bool:
-    """Returns True if the outage alert already lists this reboot.
+    """Returns True if the reboot `event` is already listed in `outage`, an alert that all hosts were down.
 
-    Such a reboot reappears as a separate row while the first host to boot is absent.
+    An outage is recognised from the row of the host that booted first. If that host goes offline later, the other
+    hosts' reboots reappear as separate rows.
     """
     at_ms = now_ms - event.since_s * 1000
     until_ms = min(outage.over_ms or 0, outage.began_ms + FIRST_WAIT_MS)
@@ -95,7 +97,11 @@ def _with_outages(boots: Sequence[FailureRow], now: float, everybody_here: bool)
 
 
 def _outage_rows(boots: list[FailureRow], now: float, everybody_here: bool) -> list[FailureRow]:
-    """Marks reboots, oldest first, as one outage. Returns nothing while more hosts or the downtime may still be reported."""
+    """Returns the reboot rows (oldest first), marked as one outage with a shared host list and downtime.
+
+    Returns an empty list while it is too early to alert, because more hosts may still report a reboot, or the downtime
+    isn't known yet. `everybody_here` means that all hosts responded.
+    """
     age_ms = _age_ms(boots[0], now)
     downtimes_ms = [row.number("down_ms") for row in boots]
     down_ms = min((each for each in downtimes_ms if each is not None), default=None)

@@ -104,7 +104,10 @@ class LocalRows:
     def _add_inventory_changes(
         self, rows: dict[int, Row], gone: set[int], now: float, *, every_row: bool
     ) -> None:
-        """Updates `rows` and `gone` for the absent hosts that gossip has dropped and only the inventory remembers."""
+        """Adds the changes of offline hosts that have expired from gossip, but are still in the host inventory.
+
+        Their changed rows are added to `rows`. The ids of hosts that have left the inventory too are added to `gone`.
+        """
         entries = {entry.id: entry for entry in self._inventory.away()}
         if self._inventory.version == self._version and gone.isdisjoint(entries):
             return
@@ -131,6 +134,6 @@ class LocalRows:
             self._exit_deadlines.pop(node_id, None)
 
     def _overdue_exits(self) -> set[str]:
-        """Returns the nodes in `planned` that take too long to exit maintenance."""
+        """Returns the ids of the nodes that are still in planned work after their deadline to exit maintenance."""
         now = time.monotonic()
         return {node for node, deadline in self._exit_deadlines.items() if deadline <= now} & self.planned

@@ -8,7 +8,7 @@ from discovery.wording import counted, span_text
 
 
 class AlertMeshRow(MeshRow):
-    """The row of a mesh, with what only the alert sender knows about it."""
+    """A row of `qd meshes`, with extra fields that decide whether an alert about the mesh fires or resolves."""
 
     is_retired = False
     """True if the mesh was forgotten, or is off as planned."""
@@ -35,7 +35,10 @@ def mesh_problem(row: MeshRow, now: float) -> Problem:
 
 
 def for_user_rule(problem: Problem) -> Problem:
-    """Returns the problem without the grouping and inhibition of `mesh down`: a user's rule fires for every row."""
+    """Returns a mesh's problem as user-defined alert rules see it: without grouping or suppression.
+
+    The built-in rule `mesh down` combines or suppresses related problems, but a user's rule fires for every row.
+    """
     return problem._replace(cause="", causes=(), batch_key="", is_paused=False)
 
 

@@ -1,4 +1,4 @@
-"""Reads the rows of meshes for alerts, and checks whether the silence of a mesh has a local cause."""
+"""Reads the status of other meshes for alerts, and checks whether a local fault makes one unreachable."""
 
 from __future__ import annotations
 
@@ -40,8 +40,9 @@ class MeshSource:
 
     @property
     def is_idle(self) -> bool:
-        """True if polling is unnecessary: no other mesh is watched, and members will announce the first mesh they
-        see.
+        """True if the status of other meshes needn't be polled, because none is being monitored.
+
+        This also requires that the members run a version that announces a newly discovered mesh.
         """
         if self._federation.watch.table.entries:
             return False

@@ -42,7 +42,7 @@ class PollSchedule:
         return min(self._due_s.values(), default=inf)
 
     def set_views(self, views: Iterable[str], now_s: float) -> None:
-        """Takes the views that the rules use. All are due at once."""
+        """Sets the names of the views to poll, and makes each view due for an immediate poll."""
         self._due_s = dict.fromkeys(views, 0.0)
         self._due_after_change_s = {}
         self.note_change(now_s)
@@ -68,9 +68,11 @@ class PollSchedule:
     def fetched(
         self, view: str, now_s: float, *, notifies: bool, is_change_driven: bool, only_builtin: bool = False
     ) -> None:
-        """Schedules a view's next poll.
+        """Records that a poll of `view` has finished, and schedules the next poll.
 
-        `is_change_driven` means that only an announced change can affect the view's alerts.
+        The flags select the interval. `notifies`: this node sends the view's alerts, and isn't merely the standby.
+        `is_change_driven`: hosts announce every change that can affect these alerts, so polling may slow down.
+        `only_builtin`: no user-defined rule uses the view.
         """
         if notifies:
             self.old_views.discard(view)

@@ -1,4 +1,4 @@
-"""Fetches rows that gossip doesn't carry: meshes, and the lists, for which other nodes have to be asked."""
+"""Fetches the data for alert rules that gossip doesn't carry: other meshes, and lists such as services."""
 
 from __future__ import annotations
 
@@ -34,8 +34,10 @@ _BUILTIN_CONDITIONS = frozenset(rule.when for rule in BUILTIN.values())
 
 
 class _Whole(NamedTuple):
-    """A cached unfiltered list, with the (node id, subject) pairs that need it, and the times of first need and last
-    read.
+    """A cached copy of a list that includes healthy rows, used to decide whether alerts have resolved.
+
+    `wanted` has the (node id, subject) of each of these alerts. `first_s` is when they first needed the list, and
+    `read_s` is when the list was last fetched.
     """
 
     wanted: frozenset[tuple[str | None, str]]
@@ -89,7 +91,7 @@ class RemoteRows:
     async def rows(self, view: str, *, announced: bool = False) -> tuple[Sequence[ViewRow], set[str]]:
         """Returns a view's rows, and the names of the nodes that didn't respond.
 
-        `announced` is passed on to the `Query`.
+        `announced` means that hosts announce all relevant changes, so unchanged hosts needn't be queried.
         """
         now = time.monotonic()
         if view == "meshes":
@@ -106,10 +108,10 @@ class RemoteRows:
         return rows, silent
 
     async def whole_list(self, view: str, alerts: Collection[Alert | Problem]) -> WholeList:
-        """Returns the unfiltered rows needed to decide whether the given alerts have resolved.
+        """Returns a view's rows including healthy objects, to decide whether the given alerts have resolved.
 
-        The request is expensive, so it backs off while the same alerts stay undecided, as for a timer's job that runs
-        again.
+        The request is expensive, so the result is cached. The longer the same alerts stay undecided, the less often the
+        cache is refreshed. An example is the alert about a timer's failed job while that job is running again.
         """
         wanted = frozenset((each.node_id, each.subject) for each in alerts)
         now = time.monotonic()

@@ -15,7 +15,10 @@ from apprise.persistent_store import CacheJSONEncoder, CacheObject
 
 
 class AppriseStore(PersistentStore):
-    """A store in memory that Apprise takes for a persistent one. `saved` is the result of an earlier `dump`, or empty."""
+    """An in-memory replacement for Apprise's on-disk cache, in which services keep their login sessions.
+
+    `saved` is the initial content: the result of an earlier `dump`, or an empty string.
+    """
 
     def __init__(self, saved: str) -> None:
         super().__init__(mode=PersistentStoreMode.MEMORY)
@@ -28,11 +31,17 @@ class AppriseStore(PersistentStore):
 
     @property
     def mode(self) -> Any:
-        """Matrix keeps its session only if the mode isn't MEMORY."""
+        """Overrides Apprise's storage mode, so that the store appears persistent until `end_session`.
+
+        Apprise's Matrix plugin discards its login session if the mode is MEMORY.
+        """
         return PersistentStoreMode.AUTO if self._is_kept else PersistentStoreMode.MEMORY
 
     def install(self) -> None:
-        """Makes every service of this process use this store. Matrix already reads it in its constructor."""
+        """Patches Apprise so that all notification services in this process use this store.
+
+        Call this before creating a service, because the Matrix plugin reads the store in its constructor.
+        """
 
         def store_of(service: object) -> AppriseStore:
             if self._is_kept:

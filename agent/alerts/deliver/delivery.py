@@ -102,7 +102,7 @@ class Delivery:
         return Plan(self._put(routing.changed), messages + self._due_partial_retries(owned_rules, now))
 
     def severity(self, alert: Alert) -> str:
-        """Returns the alert's severity, which may depend on its checks."""
+        """Returns the alert's severity. A check that the alert is about may configure its own severity."""
         return self._new_router().severity(alert)
 
     def routing_fields(self, alert: Alert) -> dict[str, object]:
@@ -187,7 +187,10 @@ class Delivery:
         return Router(self._tracker, self._receivers_for)
 
     def _due_partial_retries(self, owned_rules: Container[str], now: Now) -> list[Message]:
-        """Returns at most one partly delivered message to retry now, because each attempt starts a process."""
+        """Returns a due retry of a message that reached only some recipients, or an empty list.
+
+        Only one such retry runs at a time, because each attempt starts a process.
+        """
         self._partial_retries = [
             retry for retry in self._partial_retries if self._is_wanted(retry, owned_rules, now)
         ]
@@ -226,7 +229,10 @@ class Delivery:
             self._partial_retries = [each for each in self._partial_retries if each is not retry]
 
     def _drop_partial_retries(self, message: Message) -> None:
-        """Cancels partial retries about the message's alerts, so that no firing notification follows a resolution."""
+        """Cancels the retries of earlier, partly delivered messages that `message` has made obsolete.
+
+        Otherwise a recipient could get an alert's firing notification after its resolved notification.
+        """
         delivered = {
             (notice.receiver.target, notice.alert.id) for notice in (*message.notices, *message.superseded)
         }
@@ -237,7 +243,10 @@ class Delivery:
         ]
 
     def _next_message(self, key: object, queue: Queue, now: Now) -> Message:
-        """Builds a receiver's next message from the notices in its queue."""
+        """Selects the waiting notifications that go into a receiver's next message, and builds that message.
+
+        Normally only related alerts share a message. After a backlog, unrelated alerts are combined into a digest too.
+        """
         # Two contacts may have the same URL, which gets each alert once.
         by_alert = {notice.alert.id: notice for notice in reversed(queue.waiting)}
         due = sorted(
@@ -451,7 +460,10 @@ def _all_among(receivers: Iterable[Receiver], targets: Container[object]) -> boo
 
 
 def _blocks_failover(queue: Queue, now: Now) -> bool:
-    """Returns True if a failover could duplicate a message in flight, or ignore the receiver's Retry-After."""
+    """Returns True if this receiver's queue makes it unsafe to hand sending over to the standby node now.
+
+    The standby could duplicate a message that is being sent, or send before the receiver's Retry-After has passed.
+    """
     if queue.failure is None:
         return queue.sending is not None
     return bool(queue.failure.retry_after_s) and queue.again_s > now.s

@@ -67,9 +67,10 @@ class _OutageRecheck:
         self.found_recovery = False
 
     def is_worthwhile(self) -> bool:
-        """Returns True if probing again justifies connecting to the receiver in a separate step.
+        """Returns True if the outage should be verified again between connecting to the receiver and sending.
 
-        That step is cheap for a plain JSON webhook, but costs a process for receivers that need Apprise.
+        A separate connection step is cheap for a plain JSON webhook, but costs a process with Apprise. With Apprise,
+        nodes are therefore probed again only if this host's uplink is suspect. Unreachable meshes are always probed.
         """
         message = self._message
         if message.missed_nodes and (self._is_uplink_suspect or is_plain_json(message.receiver.url)):

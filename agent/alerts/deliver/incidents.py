@@ -31,7 +31,11 @@ def incident_key(service: Any) -> str:
 
 
 def incident_url(request: SendRequest, service: Any, scheme: str) -> str:
-    """Returns the URL with a key for this alert's incident, the action that opens or closes it, and what it is about."""
+    """Returns the URL of an incident service such as PagerDuty, with query parameters for this alert.
+
+    The parameters set the incident's key, the action that opens or closes the incident, and, where supported, the
+    severity and host.
+    """
     key = incident_key(service)
     shared = getattr(service, key, None)
     url = _with_parameters(request.url, {key: f"{shared}/{request.id}" if shared else request.id})
@@ -60,7 +64,10 @@ def _with_parameters(url: str, parameters: Mapping[str, str]) -> str:
 
 
 def close_by_alias(service: Any, scheme: str, note: str) -> bool:
-    """Closes an alert of Opsgenie or Jira Service Management, which both have the same interface."""
+    """Closes an incident in Opsgenie or Jira Service Management. Returns True on success.
+
+    Both have the same HTTP API, which identifies the incident by `service.alias`.
+    """
     from apprise.plugins.jira import JIRA_API_LOOKUP
     from apprise.plugins.opsgenie import OPSGENIE_API_LOOKUP
 

@@ -30,7 +30,10 @@ LINE_CHARS = 240
 
 
 def title_of(name: str, place: str, prefix: str = "", suffix: str = "") -> str:
-    """Returns `service failed: nginx on web-1`. Long names lose their middle, so that the host stays."""
+    """Formats a notification title as `name: place`, such as `service failed: nginx on web-1`.
+
+    A part that is too long is shortened in the middle, so that the host name at the end stays visible.
+    """
     room = TITLE_CHARS - len(prefix + suffix) - 2
     name = _fitted(clean(name), max(NAME_CHARS, room - len(place)))
     return f"{prefix}{name}: {_fitted(clean(place), room - len(name))}{suffix}"
@@ -70,7 +73,10 @@ def _short_sentence(alert: Alert, kind: str) -> str:
 
 
 def _mask_line(alert: Alert, line: str) -> Masked:
-    """Masks a line again, because it may quote a host that holds no secrets or runs an older version."""
+    """Redacts secrets from one line of a notification.
+
+    The host that supplied the text may not have done so, if it doesn't store the secrets or runs an older version.
+    """
     names = [alert.name, alert.node or ""]
     is_subject_a_name = " " not in alert.subject  # otherwise it may be a command line
     if is_subject_a_name:
@@ -231,7 +237,7 @@ def digest_text(items: Sequence[tuple[Alert, str]], mesh: str, now_ms: int, head
 
 
 def make_test_notification(name: str, node: str, mesh: str) -> Notification:
-    """Returns the notification for a test."""
+    """Returns a test notification for the alert rule `name`, which says that nothing is wrong."""
     title = title_of("test", name)
     text = f"test of alert {name}, sent by {node}: nothing is wrong"
     fields = {

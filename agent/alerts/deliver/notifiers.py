@@ -144,7 +144,7 @@ async def notify(receiver: Receiver, notification: Notification, connected: Conn
 
 
 async def _send_in_session(request: SendRequest) -> None:
-    """Sends through Apprise with the URL's store, and again without the store if its login is no longer valid."""
+    """Sends through Apprise, reusing the URL's saved login session. Logs in again if that session has ended."""
     store = _sessions.take(request.url)
     try:
         await _by_apprise(msgspec.structs.replace(request, store=store))

@@ -66,10 +66,10 @@ class SendTargets:
         self._refused.update(_digest(address) for address, (code, _) in refused.items() if code >= 500)
 
     def _is_delivered(self, key: object, per_message: bool = False) -> bool:
-        """Apprise hook: returns True to skip a recipient, and otherwise counts the recipient as failed until
-        confirmed.
+        """Apprise hook that returns True to skip the recipient `key`, because it needs no further attempt.
 
-        Apprise also calls the hook for an icon (`per_message`) and for the whole text (a plain `object`).
+        Any other recipient is recorded as failed until its delivery is confirmed. Apprise also calls the hook with keys
+        that aren't recipients, and that aren't recorded: an icon (`per_message`) and the whole text (a plain `object`).
         """
         is_done = _digest(key) in self._done
         if not is_done and not per_message and type(key) is not object:

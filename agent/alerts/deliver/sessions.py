@@ -22,7 +22,7 @@ class Sessions:
         self._stores: dict[bytes, str] = {}
 
     def take(self, url: str) -> str:
-        """Removes and returns the store of a URL; empty if there is none."""
+        """Removes and returns the saved Apprise login session for a URL; an empty string if there is none."""
         return self._stores.pop(_key(url), "")
 
     def put(self, url: str, store: str) -> None:

@@ -88,7 +88,11 @@ class Candidacy:
         self._read_members()
 
     def offer(self, able: Collection[str], stored: Container[str]) -> None:
-        """Publishes the capabilities that this node has. `stored`: names of the mesh's contacts."""
+        """Gossips which alerts this node can send, so that it can be elected to send them.
+
+        `able` has the node's capabilities, each of which stands for the receivers of some rules. `stored` has the names
+        of the contacts that are stored in the mesh.
+        """
         self._able = able
         self._stored = stored
         self._publish()
@@ -180,13 +184,14 @@ class Candidacy:
         return ranking[0] if ranking else None
 
     def count_able(self, capability: str) -> int:
-        """Returns the number of nodes with a capability, without consoles."""
+        """Counts the nodes, other than consoles, that can notify the receivers that `capability` stands for."""
         return sum(capability in each.capabilities and not each.is_console for each in self._everybody())
 
     def step_back(self) -> bool:
-        """Ranks this node last, which causes a failover to the standby.
+        """Moves this node to the end of the notifier ranking, so that the standby node takes over sending.
 
-        Returns False if this node already stepped back recently, which means that the other nodes have failed too.
+        Returns False and does nothing if this node stepped back recently. Being elected again so soon means that the
+        other nodes have failed to send too.
         """
         if time.monotonic() - self._stepped_back_s < STEP_BACK_EVERY_S:
             return False

@@ -84,7 +84,10 @@ class Capabilities:
         return needs.text
 
     def pack(self, start_ms: int, able: Collection[str], *, is_host: bool = True, handicap: int = 0) -> bytes:
-        """Returns the bytes for the record of a node that began at `start_ms`; empty if it has no capability."""
+        """Encodes a node's election rank and its sending capabilities (`able`) for its gossip record.
+
+        An earlier `start_ms` ranks higher, and `handicap` lowers the rank. Returns empty bytes if `able` is empty.
+        """
         if not able:
             return b""
         if start_ms != STOPPED:
@@ -102,7 +105,10 @@ class Capabilities:
         return capabilities | (self._further_bits.decode(encoded[self._further_at :]) or frozenset()) or None
 
     def parse(self, node: int, kind: str, encoded: bytes) -> Candidate | None:
-        """Returns a candidate from another node's record; None if it is ending, or has no capability for these rules."""
+        """Decodes the election bytes in another node's gossip record into a candidate for sending alerts.
+
+        Returns None if the node is shutting down, or can send none of the current rules.
+        """
         capabilities = self.offered(encoded)
         start_ms = int.from_bytes(encoded[:START_BYTES], "big")
         if not capabilities or start_ms == STOPPED:
@@ -110,9 +116,10 @@ class Capabilities:
         return Candidate(kind == "console", start_ms, node, capabilities)
 
     def presume(self, node: int, encoded: bytes, stored: Container[str]) -> Candidate | None:
-        """Returns another host as a candidate when this node's rules may be outdated.
+        """Decodes another host's candidacy leniently, for use while this node's alert rules may be outdated.
 
-        If the host's capability bits can't be decoded, the host is assumed to have all contacts in `stored`.
+        Capability bits that were encoded for different rules can't be decoded. The host is then assumed to be able to
+        notify all contacts in `stored`. Returns None if the host offers nothing, or is shutting down.
         """
         start_ms = int.from_bytes(encoded[:START_BYTES], "big")
         if not encoded or start_ms == STOPPED:
@@ -131,9 +138,11 @@ class Capabilities:
     def missing_on_hosts(
         self, able: Iterable[str], hosts: Iterable[bytes], stored: Container[str]
     ) -> set[str]:
-        """Returns the capabilities in `able` that no host has, which a console or workstation may therefore offer.
+        """Returns the sending capabilities in `able` that no host has.
 
-        `hosts` has the encoded capabilities of all hosts, present or not. Every host gets the contacts in `stored`.
+        A console or workstation stands for election only for these capabilities. `hosts` has the encoded capabilities
+        of all hosts, online or not. The contacts in `stored` are replicated, so every host counts as able to notify
+        them.
         """
         left = set(able)
         for encoded in hosts:
@@ -145,14 +154,18 @@ class Capabilities:
 
 
 def _is_local(needs: ReceiverNeeds, stored: Container[str]) -> bool:
-    """Returns True if sending needs something that not every host has: a program, a contact file or Apprise (0.3.0)."""
+    """Returns True if sending needs something that not every host has.
+
+    That is a program, a contact that isn't `stored` in the mesh, or Apprise, which hosts of version 0.3.0 may lack.
+    """
     return bool(needs.program) or needs.apprise or not all(name in stored for name in needs.contacts)
 
 
 def rank_notifiers(capability: str, candidates: Collection[Candidate]) -> list[int]:
-    """Returns the ids of the notifier and the standby node for a capability.
+    """Returns the ids of the notifier and its standby, elected among the candidates with a capability.
 
-    If no node has it, those that only read alerts are returned: they notify whom they can, and report the rest.
+    If no candidate has the capability, any node that evaluates alerts can be elected. That node notifies the receivers
+    that it can reach, and reports the other receivers as failures.
     """
     able = (
         (each.is_console, each.start_ms, each.id) for each in candidates if capability in each.capabilities

@@ -14,7 +14,7 @@ from agent.views.node_row import NodeRow
 
 
 def selectable(row: NodeRow) -> SelectableNode:
-    """Returns a node's row in the form that selectors read."""
+    """Converts a node's row into the object that host selectors, such as a route's `on`, are matched against."""
     return Candidate(
         id=int(row.id, 16),
         name=row.name,

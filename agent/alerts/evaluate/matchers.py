@@ -180,7 +180,10 @@ class RuleMatcher:
         self._classify_columns(locator, table.schema)
 
     def _classify_columns(self, locator: Locator, schema: Schema) -> None:
-        """Derives the timing, text and deduplication of a rule's alerts from the columns that its condition tests."""
+        """Sets the attributes that depend on which columns (state, health, metrics) the rule's condition tests.
+
+        For example, a rule on a metric shows the metric's value in its alerts, and must be re-evaluated periodically.
+        """
         columns = {term.column for term in locator.terms if term.kind in ("match", "compare")}
         self._metrics = {c: schema[c] for c in sorted(columns & METRIC_COLUMNS)}
         """The metric columns in the condition, whose values the alert's text shows."""
@@ -217,7 +220,7 @@ class RuleMatcher:
         return next((each for each in others if self._columns.intersection(each.columns)), first)
 
     def is_paused(self, row: ViewRow, now: float) -> bool:
-        """Returns True if this row may not start an alert now."""
+        """Returns True if new alerts about this row are suppressed, as for a paused check."""
         if isinstance(row, NodeRow) or self._is_user_rule_on_meshes:
             return False
         return problems_of(row, now)[0].is_paused

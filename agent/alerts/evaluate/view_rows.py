@@ -66,9 +66,9 @@ class ViewRows(Generic[RowType]):
         """When a condition on the health of a service has last matched."""
 
     def take_over(self, previous: ViewRows[RowType], sink: MatchSink, now: Now) -> None:
-        """Continues with the rows and timers of the view that served the previous rules.
+        """Takes over the rows and timers of `previous`, the instance that this one replaces after a rule change.
 
-        Silences and resolved notifications need the rows before the next poll has finished.
+        Otherwise there would be no rows for matching silences and wording resolved notifications until the next poll.
         """
         self.rows = previous.rows
         self._matched_rows = previous._matched_rows
@@ -84,7 +84,10 @@ class ViewRows(Generic[RowType]):
                 self._clear_obsolete_pending(matcher, sink, now)
 
     def _clear_obsolete_pending(self, matcher: RuleMatcher, sink: MatchSink, now: Now) -> None:
-        """Prevents a match of a rule's previous condition from firing before the next poll."""
+        """After a rule was edited, drops its pending matches whose rows don't satisfy the new condition.
+
+        They could otherwise fire before the next poll re-evaluates the rows.
+        """
         for row in self._matched_rows.values():
             key = matcher.name, row.id
             is_pending = key in sink.rows and not sink.is_firing(sink.group_of(key))
@@ -96,11 +99,11 @@ class ViewRows(Generic[RowType]):
         return self.rows.get(row_id) or self._matched_rows.get(row_id)
 
     def retain(self, row_ids: Iterable[str]) -> None:
-        """Keeps these rows for `last_row`, in case their host misses a poll."""
+        """Remembers these rows, so that `last_row` can still return them if they are missing from a later poll."""
         self._matched_rows = {row.id: row for row in map(self.last_row, row_ids) if row is not None}
 
     def put_all(self, rows: Iterable[RowType], sink: MatchSink, now: Now) -> None:
-        """Evaluates all rows of a list."""
+        """Replaces the view's rows with the result of a poll, evaluates them, and passes the matches to `sink`."""
         self.rows.clear()
         for row in rows:
             self.put(row, sink, now, starting=self._is_in_grace_period(row, now.s))
@@ -120,7 +123,11 @@ class ViewRows(Generic[RowType]):
         return wait_s > 0
 
     def may_not_know_yet(self, name: str, row: ViewRow, sink: MatchSink, now: Now) -> bool:
-        """Returns True if a failing service may only appear healthy, because it or its agent has just restarted."""
+        """Returns True if it is too early to resolve the firing alert of rule `name`, although `row` looks healthy.
+
+        A service that has just restarted may fail again at once, and an agent that has just restarted needs time to
+        detect the failure again.
+        """
         key = name, row.id
         if isinstance(row, NodeRow | MeshRow) or not sink.is_firing(key):
             return False
@@ -149,9 +156,10 @@ class ViewRows(Generic[RowType]):
         return matches
 
     def put(self, row: RowType, sink: MatchSink, now: Now, *, starting: bool = False) -> None:
-        """Evaluates a new or changed row.
+        """Tests a new or changed row against each alert rule, and passes the results to `sink`.
 
-        With `starting`, only rules that explicitly name the row's state can match.
+        `starting` marks a row in a transient state, such as a node that is joining. Such a row matches only rules whose
+        condition explicitly names that state.
         """
         self.rows[row.id] = row
         is_stale = not isinstance(row, NodeRow) and problems_of(row, now.s)[0].is_stale

@@ -117,8 +117,11 @@ class Inhibitor:
         return outage is not None and is_part_of(outage, event, now.ms)
 
     def _follows_absent_host(self, key: AlertKey, match: Problem) -> bool:
-        """Returns True for a daemon failure, monitoring gap or check whose host disappeared before a notification became
-        due."""
+        """Returns True if the match should be treated as a symptom of its host being offline.
+
+        This applies to a failed daemon, an object that can't be monitored, or a check on a missing host. It doesn't
+        apply once the match's own alert has become due for notification.
+        """
         depends_on_host = match.cause == DAEMON or match.is_blind_spot or bool(match.missing)
         # `owed` means that the alert was unmuted at some point, so receivers must be notified.
         is_notification_due = any(alert.owed for alert in self._known.firing_for(key))
@@ -179,7 +182,10 @@ class Inhibitor:
         return not self.is_present(match) and match.answers_ms is None and not failed_later
 
     def _with_dead_hosts_as_causes(self, paused_job: Problem) -> Problem:
-        """Attributes a paused job to the dead hosts, provided that the built-in alerts report those hosts."""
+        """Returns a paused job's problem with the dead hosts as its causes, so that their alerts deduplicate it.
+
+        Returns the problem unchanged if no host is dead, or the built-in alerts that report dead hosts are disabled.
+        """
         dead = [row.id for row in self._fleet().values() if row.state == "dead" and row.is_host]
         if not dead or not self._reports_deaths():
             return paused_job
@@ -254,7 +260,10 @@ class Inhibitor:
         return not missed or any(responded_s >= at_s for at_s in returns_s)
 
     def has_happened(self, alert: Alert) -> bool:
-        """Returns True if a resolved alert was a real failure, and not possibly the notifier's own network."""
+        """Returns True if a resolved alert is known to have reported a real failure.
+
+        Returns False if it may have been a false alarm, caused by a network failure of the node that raised it.
+        """
         if not alert.doubtful or alert.cause != DEAD:
             return not alert.doubtful
         # A restarted agent proves that the host was really down.
@@ -266,16 +275,18 @@ class Inhibitor:
         return started_ms != alert.process_ms
 
     def may_be_outage(self, alert: Alert, now: Now) -> bool:
-        """Returns True if a host-down alert predates this agent's start, and an alert about a total outage may yet
-        cover it.
+        """Returns True if a host-down alert may turn out to be part of an outage of all hosts, such as a power cut.
+
+        That is the case if the alert began before this agent started, and all online hosts have just booted.
         """
         is_earlier = alert.cause == DEAD and alert.began_ms < (self._peers.started_ms(self._node_id) or 0)
         return is_earlier and self.partition.is_after_outage(now.s - OUTAGE_KNOWN_S)
 
 
 def was_healthy_after(match: Problem, began_s: float) -> bool:
-    """Returns True if the matched object was still healthy long after `began_s`, so a failure at that time isn't the
-    cause.
+    """Returns True if the matched object was still healthy more than HEALTHY_AFTER_S after `began_s`.
+
+    Another failure that began at `began_s`, such as the loss of a host, then can't be the cause of the match.
     """
     return (
         match.last_healthy_ms is not None

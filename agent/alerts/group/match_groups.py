@@ -102,7 +102,7 @@ class MatchGroups:
             self._sink.clear(group, now)
 
     def place_again(self, now: Now) -> None:
-        """Groups all rows again, because causes were found or have ended."""
+        """Reassigns all matching rows to alerts, after a root cause such as a dead host has appeared or ended."""
         for key, match in list(self.rows.items()):
             # An event's age dates from the last poll, so adding the event again would look like a repetition.
             if not match.is_event:

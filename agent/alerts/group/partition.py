@@ -48,7 +48,7 @@ class Peers(Protocol):
         """Returns True if a host has been present at some time since this process started."""
 
     def have_all_booted(self) -> bool:
-        """Returns True if no present host has been up for much longer than this process."""
+        """Returns True if all online hosts have booted around or after this agent's start, as after a power cut."""
 
 
 class Verdict(NamedTuple):
@@ -154,8 +154,12 @@ class PartitionDetector:
         return True
 
     def _next_verdict(self, dead: list[NodeRow], absent: Mapping[str, NodeRow], now: float) -> Verdict:
-        """Decides which `dead` hosts are behind a network partition (`cut_off_from`), and which deaths are still
-        unconfirmed (`unsure`). The remaining hosts are really down."""
+        """Decides which of the `dead` hosts may in fact be alive.
+
+        In the result, `cut_off_from` has the hosts behind a network partition, and `unsure` the hosts whose death is
+        still unconfirmed. The remaining hosts are really down. A first classification, based on how many hosts still
+        respond, is corrected for hosts that may be booting or reconnecting.
+        """
         previous = self.verdict.cut_off_from
         self._loss_at = max(self._loss_at, self._peers.last_loss_at())
         responding = self._heard_since(self._loss_at, self._present)
@@ -221,7 +225,10 @@ class PartitionDetector:
         return verdict
 
     def has_contact(self, now: float) -> bool:
-        """Returns True if half of the mesh has responded recently. Otherwise requests a probe; call again soon."""
+        """Returns True if at least half of the online hosts have responded recently, so the local network works.
+
+        Otherwise requests that the hosts be probed, and returns False. The caller should then try again soon.
+        """
         if now - self._contact_at < CONTACT_FRESH_S:
             return True
         if self._asked_at is None:

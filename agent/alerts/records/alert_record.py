@@ -169,7 +169,10 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def outlasts_windows(self) -> bool:
-        """True if the alert is notified at the end of a maintenance window, even if it is over by then."""
+        """True if a maintenance window only postpones the notification, even if the alert resolves meanwhile.
+
+        This applies to one-time events, and to a job's failed run that hasn't been reported yet.
+        """
         return self.is_event or (self.is_failed_run and self.told_ms is None)
 
     @property
@@ -258,7 +261,11 @@ def _merged_deliveries(alert: Alert, other: Alert) -> dict[str, Any]:
 
 
 def _closed_ms(records: Iterable[Alert], notified_count: int, *, was_sent: bool) -> int | None:
-    """Returns when an alert was closed, ignoring records whose writer didn't know of all sent notifications."""
+    """Returns an alert's closing time from several nodes' records of that alert, or None if it is still open.
+
+    A record is ignored if its writer didn't know that the alert `was_sent`, or didn't know all `notified_count`
+    receivers, because a resolved notification may then be outstanding.
+    """
     # `told_ms` is the time of a record's last firing notification, and `told_over_ms` is its closing time.
     for record in records:
         knew_of_sending = record.told_ms is not None or not was_sent

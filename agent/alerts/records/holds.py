@@ -74,10 +74,13 @@ WAS_REPLACED = Hold("not delivered before the alert fired again or retries ended
 
 
 def fill_in(hold: Hold, value: object) -> Hold:
-    """Returns the hold with `value` in place of the `{}` in its texts."""
+    """Returns a reason for withholding a notification, with `value` filled into its `{}` placeholders."""
     return Hold(hold.why.format(value), hold.until.format(value))
 
 
 def is_hold(decision: object, hold: Hold) -> bool:
-    """Returns True if a decision is this hold, whatever its origin."""
+    """Returns True if a routing decision withholds a notification for the same reason as `hold`.
+
+    Unlike `==`, this ignores details such as which other alert caused the decision.
+    """
     return isinstance(decision, Hold) and decision.why == hold.why

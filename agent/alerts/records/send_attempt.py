@@ -42,7 +42,7 @@ class SendRequest(msgspec.Struct, frozen=True):
 
 
 class SendFailure(msgspec.Struct, frozen=True):
-    """One attempt that failed."""
+    """Describes a failed attempt to send a notification: the reason, and whether a retry may succeed."""
 
     reason: str
     status: int | None = None

@@ -50,7 +50,7 @@ class Tally(msgspec.Struct, frozen=True):
     """Firing times of the already counted alerts after `closed_ms`, by alert id, to avoid counting twice."""
 
     def emptied(self) -> Tally:
-        """Returns the tally with which the next report begins."""
+        """Returns zeroed alert counts for the next report's period, which starts where this period ends."""
         return msgspec.structs.replace(self, since_ms=self.until_ms, fired={}, others=0)
 
 
@@ -97,7 +97,10 @@ class KnownReports:
 
 
 def due_time(schedule: str, timezone: str, begin_ms: int, now_ms: int) -> int | None:
-    """Returns the last time of a schedule, unless it was before `begin_ms` or is over a day ago."""
+    """Returns the most recent time at which a report was scheduled, or None if no report is due for it.
+
+    No report is due if that time isn't after `begin_ms`, or is more than a day ago.
+    """
     due_ms = last_time(schedule, timezone, now_ms)
     return due_ms if due_ms is not None and due_ms > begin_ms and now_ms - due_ms <= LATE_MS else None
 

@@ -56,7 +56,7 @@ class ReportSources:
         return is_isolated or is_cut_off(fleet) or is_outvoted(wall_ms(), clocks_ms)
 
     async def lists(self, since_ms: int) -> MeshLists:
-        """Returns the lists of `qd status`, the pending patches, and the changes since then."""
+        """Fetches a report's data: the lists of `qd status`, pending patches, and host changes since `since_ms`."""
         found = MeshLists({}, [])
 
         async def read(spec: ListSpec) -> None:
@@ -87,5 +87,8 @@ def is_cut_off(fleet: Fleet) -> bool:
 
 
 def is_outvoted(now_ms: int, others_ms: list[int]) -> bool:
-    """Returns True if most of the other clocks disagree. A host takes minutes to notice that its own has jumped."""
+    """Returns True if this host's time `now_ms` differs widely from most of the other hosts' times.
+
+    This detects a wrong clock at once. Otherwise a host takes minutes to notice that its clock has jumped.
+    """
     return 2 * sum(abs(at_ms - now_ms) >= CLOCKS_APART_MS for at_ms in others_ms) > len(others_ms)

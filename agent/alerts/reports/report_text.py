@@ -33,7 +33,7 @@ class Section(NamedTuple):
 
 
 def make_report(fleet: Fleet, found: MeshLists, tally: Tally, timezone: str) -> Notification:
-    """Formats the status report: current problems, and the alerts and patches in the tally's period."""
+    """Formats the status report: current problems, and the alerts and package upgrades since the last report."""
     findings = fleet_problems(fleet, [found], tally.until_ms)
     mesh = elide(fleet.mesh, MESH_CHARS)
     problems = [plain_sentence(each, LINE_CHARS) for each in findings if not each.is_note]
@@ -54,7 +54,7 @@ def make_report(fleet: Fleet, found: MeshLists, tally: Tally, timezone: str) -> 
 
 
 def _lines(section: Section, shown: int) -> list[str]:
-    """Returns the head and the first lines of a section, and counts the others."""
+    """Formats a report section: its heading, its first `shown` lines, and `and N more` for the rest."""
     lines = [shorten(mask(Source.NOTIFICATION, clean(line)), LINE_CHARS) for line in section.lines[:shown]]
     if shown < len(section.lines):
         lines.append(f"and {len(section.lines) - shown} more")

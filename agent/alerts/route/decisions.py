@@ -54,7 +54,11 @@ def updated_reasons(
 
 
 def _final_reason(decision: Hold | Skip) -> str:
-    """Returns the reason that is shown if no later decision follows."""
+    """Words a decision not to notify a receiver, for storing in the alert's record.
+
+    `qd alerts show` displays the last stored text after the alert has ended, so a temporary delay is worded as having
+    lasted until the end.
+    """
     if isinstance(decision, Skip):
         return decision.why
     if holds.is_hold(decision, holds.COVERED):
@@ -63,7 +67,10 @@ def _final_reason(decision: Hold | Skip) -> str:
 
 
 def _adds_nothing(alert: Alert, name: str, decision: Hold | Skip) -> bool:
-    """Returns True if an earlier decision says better why the receiver hasn't got the alert."""
+    """Returns True if `decision` shouldn't overwrite the stored reason why receiver `name` wasn't notified.
+
+    The stored reason may be more specific. For example, it may name the alert that was sent instead.
+    """
     if isinstance(decision, Hold):
         return decision == holds.COVERED  # This hold lacks the other alert's id.
     was_held_until_the_end = not alert.is_firing and name not in (alert.addressed or ())

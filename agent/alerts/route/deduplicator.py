@@ -68,7 +68,11 @@ class Deduplicator:
     # --- first notifications
 
     def hold_for(self, alert: Alert, receiver: Receiver) -> Hold | None:
-        """Returns a reason not to notify if other alerts have reported all of the alert's causes, or are about to."""
+        """Returns a reason to withhold the alert from the receiver as a duplicate, or None if it may be sent.
+
+        An alert is a duplicate if other alerts have reported all of its causes to that receiver (COVERED), or are about
+        to (OTHER_ALERT_DUE).
+        """
         hold = self._hold_for_service(alert, receiver) or self._hold_for_dependency(alert, receiver)
         if hold is not None:
             return hold
@@ -120,14 +124,18 @@ class Deduplicator:
         return began_ms <= (other.worse_ms or other.began_ms) + lag_ms
 
     def _has_reported(self, other: Alert, alert: Alert, receiver: Receiver) -> bool:
-        """Returns True if the receiver got `other` in its present state, and may get that instead of `alert`."""
+        """Returns True if the receiver was notified of `other` at its current severity, and that can replace `alert`."""
         notified_ms = self._router.notified_ms(other, receiver)
         # A silence or a route's hours can hold back the notification that `other` has worsened.
         is_up_to_date = notified_ms is not None and notified_ms >= (other.worse_ms or 0)
         return is_up_to_date and self._may_replace(other, alert)
 
     def _may_replace(self, other: Alert, alert: Alert) -> bool:
-        """Returns False if a receiver would treat `other` with less urgency than `alert` deserves."""
+        """Returns True if a notification of `other` is urgent enough to be sent in place of `alert`.
+
+        It isn't if `other` is less severe, or was acknowledged before it worsened. But any alert may replace a mere
+        symptom, such as a one-time event.
+        """
         is_about_host = self._tracker.rank(alert.name) == FLEET_RANK and alert.is_firing
         is_symptom = alert.is_event or (alert.cause in LOST_HOSTS and not is_about_host)
         if is_symptom:
@@ -140,7 +148,11 @@ class Deduplicator:
         return self._router.severity(other) == WARNING and self._router.severity(alert) == CRITICAL
 
     def _other_claimant(self, cause: str, alert: Alert, receiver: Receiver) -> Alert | None:
-        """Returns another alert that is about to report the cause, in a message that `alert` can't join."""
+        """Returns another alert that is about to report `cause` to the receiver, so that `alert` should wait.
+
+        An alert "claims" its causes when its notification becomes due, and the first claim wins. Returns None if no
+        other alert was first, or if both alerts can be sent in one message.
+        """
         claims = self._claims.get((receiver.target, cause), [])
         claimants = [each for each in claims if each.id == alert.id or self._may_replace(each, alert)]
         if not claimants or claimants[0].id == alert.id:
@@ -157,7 +169,11 @@ class Deduplicator:
         return None if can_join else other
 
     def _hold_for_service(self, alert: Alert, receiver: Receiver) -> Hold | None:
-        """Returns a reason not to notify about a check if a failed service on the checked port explains the failure."""
+        """Returns a reason to withhold a check's alert if a failed service on the checked port explains it.
+
+        For example, if nginx crashes, the receiver gets the alert about nginx, and none about the HTTP check of its
+        port. Returns None if no such alert has reached the receiver, or is expected soon.
+        """
         check = self._tracker.match_of(alert)
         services = self._services_by_check.get(alert.subject, []) if alert.state == DOWN else []
         for service in services:
@@ -197,7 +213,10 @@ class Deduplicator:
         return not self._deadlines.has_passed(recovered_ms + SAME_TIME_MS + check.lag_ms, check.lag_ms)
 
     def _recovered_ms(self, service: Alert) -> int | None:
-        """Returns since when a service runs again, or None. Its alert may still fire, for example for errors in the log."""
+        """Returns the time at which the service of this alert began to run again, or None if it hasn't.
+
+        The alert may still be firing after that time, for example because of errors in the service's log.
+        """
         if not service.is_firing:
             return service.over_ms
         match = self._tracker.match_of(service)
@@ -206,7 +225,10 @@ class Deduplicator:
         return round(self._now.ms - (self._now.s - match.read_s) * 1000 - match.serving_ms)
 
     def _may_service_fire(self, alert: Alert, check: Problem, receiver: Receiver) -> bool:
-        """Returns True while a service on the checked port may still fire an alert for the same receiver."""
+        """Returns True if a failed check's alert should wait for a possible alert about the service on its port.
+
+        The wait is limited, and applies only if the service's alert would go to the same receiver.
+        """
         deadline_ms = alert.began_ms + SERVICE_WAIT_MS
         deadline_s = self._now.s + (deadline_ms - self._now.ms) / 1000
         if self._routes_to(
@@ -236,7 +258,11 @@ class Deduplicator:
     def _wait_for_dependency(
         self, alert: Alert, receiver: Receiver, needed: set[str], dependencies: list[Alert]
     ) -> Hold | None:
-        """Returns a hold, for up to DEPENDENCY_LAG_MS, if an alert about a `needed` container may soon be sent."""
+        """Returns a reason to delay a container's alert if an alert about one of its dependencies may soon be sent.
+
+        `needed` identifies the containers that it depends on, and `dependencies` has their existing alerts. Returns
+        None after DEPENDENCY_LAG_MS, or if no such alert is expected.
+        """
         deadline_ms = (alert.owed_ms or alert.began_ms) + DEPENDENCY_LAG_MS
         deadline_s = self._now.s + (deadline_ms - self._now.ms) / 1000
         rules = self._tracker.pending_rules_about(needed, deadline_s, self._now)
@@ -258,7 +284,10 @@ class Deduplicator:
         return found
 
     def _reporter_of_partition(self, alert: Alert, receiver: Receiver) -> Alert | None:
-        """Returns the alert with which another node on this side of a partition has reported the same missing nodes."""
+        """Returns another alert that has already reported the same network partition to the receiver, or None.
+
+        That alert must come from this side of the partition, and name all nodes that `alert` reports as unreachable.
+        """
         if alert.cause != CUT_OFF or not alert.causes:
             return None
         for other in self._sent_by_cause.get(alert.causes[0], ()):
@@ -323,7 +352,10 @@ class Deduplicator:
         return not self._deadlines.has_passed(sent.over_ms + SAME_TIME_MS + lag_ms, lag_ms)
 
     def is_momentary(self, alert: Alert) -> bool:
-        """Returns True if the alert reports a single occurrence, such as a crash, so that resolving implies no recovery."""
+        """Returns True if the alert reports a one-time event, such as a crash, and not a lasting state.
+
+        The end of such an alert doesn't mean that anything has recovered.
+        """
         is_failure = self._tracker.rank(alert.name) == FAILURES_RANK and alert.cause not in (DEAD, CUT_OFF)
         return alert.is_event or (is_failure and alert.state != "failed")
 
@@ -332,8 +364,9 @@ class Deduplicator:
     def escalates_with(self, alert: Alert, receiver: Receiver) -> list[Alert]:
         """Returns the alerts whose acknowledgement or silence also stops this alert's escalation to the receiver.
 
-        Operators acknowledge the alert that they were notified of. That must not keep this alert from a receiver that
-        the other alert would never have reached, unless both are about a lost host.
+        If another alert was sent in place of this one, operators will acknowledge that other alert. This counts only if
+        the other alert would have reached the same receiver on the same schedule, or if this alert is about a lost
+        host.
         """
         others = self._sent_instead(alert)
         if alert.cause in LOST_HOSTS:
@@ -401,7 +434,10 @@ class Deduplicator:
         )
 
     def is_resolved_with_host(self, alert: Alert, receiver: Receiver, notified_ms: int) -> bool:
-        """Returns True if the notification that the alert's host is back also implies that the alert has resolved."""
+        """Returns True if the alert needs no resolved notification, because the "host is back" message covers it.
+
+        `notified_ms` is when the receiver was notified that the alert fired.
+        """
         rule = self._tracker.rules.get(alert.name)
         if rule is None or rule.builtin or alert.removed or receiver.keeps_incidents:
             # A reboot isn't expected to fix a service or a disk, and an incident would stay open.
@@ -470,7 +506,7 @@ class Deduplicator:
 
 
 def _because_of(hold: Hold, others: Iterable[Alert | None]) -> Hold:
-    """Returns the hold with the first of the other alerts as its origin."""
+    """Returns `hold`, a reason not to notify, naming the first alert in `others` as the alert that caused it."""
     return hold.caused_by(next(other.label for other in others if other is not None))
 
 

@@ -34,7 +34,7 @@ class Notice(NamedTuple):
 
 
 def name_of(receiver: Receiver) -> str:
-    """Returns the name of a receiver in an alert's record, which has no room for a long URL."""
+    """Returns the name under which alert records store a receiver. A long name is truncated, with a checksum."""
     name = receiver.name
     return name if len(name) <= NAME_CHARS else f"{name[: NAME_CHARS - 8]}{crc32(name.encode()):08x}"
 
@@ -103,10 +103,11 @@ def _copy_resolution(source: Alert, target: Alert) -> Alert:
 
 
 def _delivery_time_ms(alert: Alert, now_ms: int, worsened_in_flight: bool) -> int:
-    """Returns the time to record for the delivery of a firing notification.
+    """Returns the time to record for the delivery of a firing notification, normally `now_ms`.
 
-    A receiver is notified again if its last delivery precedes the alert's last rise in severity. So a message that
-    missed that rise is dated before the rise, and no other message is.
+    A receiver is notified again if this time is earlier than the alert's last rise in severity. If the severity rose
+    during sending (`worsened_in_flight`), the time is set before the rise, which triggers that notification. Otherwise
+    the time is never before the rise, which avoids a duplicate.
     """
     worsened_ms = alert.worse_ms or 0
     if worsened_in_flight:

@@ -65,7 +65,7 @@ class Receiver(NamedTuple):
 
     @property
     def target(self) -> object:
-        """Returns a value that is equal for receivers with another name but the same URL or program."""
+        """The receiver's program or URL, or else its name. Used to detect receivers with the same destination."""
         return self.program or self.url or self.name
 
     @property
@@ -224,7 +224,7 @@ class Receivers:
         ]
 
     def record(self, receiver: Receiver, problem: ReceiverProblem | None) -> None:
-        """Notes how an attempt ended, if the receiver is a contact of the mesh."""
+        """Stores the result of a delivery attempt, if the receiver is a stored contact. No `problem` means success."""
         contact = self._stored.get(receiver.contact)
         if self._results is not None and contact is not None:
             current_hashes = {each.sha256 for each in self._stored.values()}

@@ -76,7 +76,10 @@ class Router:
         return receivers
 
     def _dropped_contacts(self, alert: Alert) -> list[Receiver]:
-        """Returns the contacts that got the alert and still exist, but have since lost their last route for its rule."""
+        """Returns the contacts that were notified of the alert, but to which its rule is no longer routed.
+
+        Contacts that have been deleted are left out.
+        """
         rule = self._tracker.rule(alert.name)
         if rule is None:
             return []
@@ -128,7 +131,10 @@ class Router:
         return "the contact was added with --no-builtin, and no route for this rule has it"
 
     def has_same_times(self, alert: Alert, other: Alert, receiver: Receiver) -> bool:
-        """Returns True if routes lead `other` to the receiver with every delay and hours that they have for `alert`."""
+        """Returns True if `other` is routed to the receiver on every schedule on which `alert` is.
+
+        A schedule is a route's escalation delay (`after`) together with its allowed `hours`.
+        """
         timetable = self.timetable(alert)
         other_timetable = self.timetable(other)
         if timetable is None or other_timetable is None or receiver not in self.for_rule(other.name):
@@ -144,9 +150,9 @@ class Router:
         return self._by_rule[name]
 
     def routes_to(self, rule_names: Iterable[str], receiver: Receiver, about: Alert, now_ms: int) -> bool:
-        """Returns True if an alert of a named rule would reach the receiver's URL or program without delay.
+        """Returns True if any of the named rules would notify the receiver without delay if it fired soon.
 
-        That alert is assumed to fire soon, and to concern the hosts of `about`.
+        Routes can depend on an alert's hosts, so the hypothetical alert is assumed to have the same hosts as `about`.
         """
         soon_ms = now_ms + round(SOON_S * 1000)
         for name in rule_names:

@@ -101,7 +101,10 @@ class RoutingPass:
         self._hold_incomplete_batches()
 
     def _with_notes(self, alert: Alert) -> Alert:
-        """Returns the alert with `addressed` and `reasons` brought up to date, or the same object if they are."""
+        """Returns the alert with this pass's decisions recorded, or the same object if nothing changed.
+
+        The field `addressed` lists the intended receivers, and `reasons` says why each was or wasn't notified.
+        """
         decisions = self.decisions.get(alert.id, {})
         addressed = alert.addressed
         if alert.is_firing and (decisions or addressed is None):
@@ -117,7 +120,10 @@ class RoutingPass:
         return replace(alert, addressed=addressed, reasons=reasons)
 
     def _is_meant_for(self, alert: Alert, receiver: Receiver, decision: Decision) -> bool:
-        """Returns True if the receiver should learn of a firing alert, even if that resolves before it is delivered."""
+        """Returns True if the receiver counts as an intended recipient of the firing alert.
+
+        If the alert resolves before it is delivered, only intended recipients may still be notified of it.
+        """
         if isinstance(decision, str):
             return True
         is_unconfirmed = decision == holds.SPEC_CHANGED or self._tracker.is_host_forgotten(alert)
@@ -235,7 +241,7 @@ class RoutingPass:
             self._deduplicator.claim_causes(alert, receiver)
 
     def _escalated_after_ms(self, alert: Alert, receiver: Receiver) -> int:
-        """Returns how long the alert has fired unhandled if its due notification is an escalation, or else 0."""
+        """Returns how long the alert has fired unmuted, if it is now being escalated to the receiver; otherwise 0."""
         timetable = self._router.timetable(alert)
         is_first = name_of(receiver) not in (alert.notified or ())
         if timetable is None or not is_first or timetable.is_open(receiver, self._now.ms):
@@ -302,7 +308,11 @@ class RoutingPass:
         return max(self._now.ms if each.quiet else each.unmuted_since_ms for each in related), ""
 
     def _decide_firing(self, alert: Alert, receiver: Receiver, notified_ms: int | None) -> Decision:
-        """Decides what to send for a firing alert. `notified_ms` is when the receiver was last notified, if ever."""
+        """Decides what the receiver gets for a firing alert: a first message, a worsening, a reminder or nothing.
+
+        `notified_ms` is when the receiver was last notified, or None if never. The values from `holds` are reasons to
+        send nothing for now.
+        """
         has_worsened = alert.worse_ms is not None and (notified_ms or 0) < alert.worse_ms
         ack = self._tracker.state.acks.get(alert.id)
         if ack is not None and not has_worsened:
@@ -392,7 +402,10 @@ class RoutingPass:
         return is_replaced and not _is_postponed_event(alert)
 
     def _decide_by_evidence(self, alert: Alert, receiver: Receiver) -> Decision:
-        """Reports a missed alert only if the problem was real, and not an effect of the notifier's own network."""
+        """Decides whether to send an alert that resolved before the receiver was notified.
+
+        The alert is sent only if the failure was real, and not a false alarm caused by the notifier's own network.
+        """
         if self._tracker.inhibitor.may_be_outage(alert, self._now):
             self._deadlines.wake_at(self._now.ms + RESTART_KNOWN_MS)
             return holds.OUTAGE_ALERT_DUE
@@ -436,7 +449,7 @@ class RoutingPass:
 
 
 def _is_postponed_event(alert: Alert) -> bool:
-    """Returns True if an event waits, or has waited, for the end of a maintenance window or a later silence."""
+    """Returns True for an alert about a one-time event that a maintenance window or a silence has delayed."""
     became_due_later = (alert.owed_ms or 0) > (alert.over_ms or 0)
     return alert.is_event and (alert.quiet or became_due_later)
 
@@ -446,7 +459,7 @@ def _resolved_while_deferred(alert: Alert, receiver: Receiver) -> bool:
 
 
 def _was_reported_while_firing(alert: Alert) -> bool:
-    """Returns True if a contact learned of a resolved alert or its cause in time, and not only from a summary."""
+    """Returns True if any contact was notified of a now resolved alert, or of its cause, while it was firing."""
     deliveries = (alert.notified or {}).items()
     notified = {name for name, at_ms in deliveries if at_ms <= (alert.over_ms or 0)}
     covered = set(alert.covered) - set(alert.deferred)

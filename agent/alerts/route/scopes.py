@@ -16,7 +16,11 @@ def scopes_of(tracker: AlertTracker, alert: Alert) -> list[Scope]:
 
 
 def with_scopes(tracker: AlertTracker, alert: Alert) -> Alert:
-    """Stores the scopes in the alert, if its rule needs them, because the rows are gone once the alert has resolved."""
+    """Returns the alert with the hosts and checks that it concerns (its scopes) saved in its record.
+
+    Routes and per-check severities still need them after the alert has resolved, when its matching rows are gone. The
+    alert is unchanged if its rule uses neither.
+    """
     rule = tracker.rule(alert.name)
     if rule is None or (rule.routing is None and not rule.check_severities):
         return alert

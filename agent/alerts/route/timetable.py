@@ -55,15 +55,18 @@ class Timetable:
         return slot is not None and slot.at_ms == at_ms
 
     def only_escalates_to(self, receiver: Receiver) -> bool:
-        """Returns True if no route without `after` leads to the receiver."""
+        """Returns True if the receiver gets the alert only by escalation: all its routes have a delay (`after`)."""
         return all(timing.after_ms for timing in self._timings_of(receiver))
 
     def times_of(self, receiver: Receiver) -> set[Timing]:
-        """Returns the receiver's timings without the numbers of their routes, to compare them with another alert's."""
+        """Returns the escalation delay and allowed hours of each route that leads to the receiver.
+
+        The route numbers are zeroed, so that equal schedules of different routes compare as equal.
+        """
         return {timing._replace(route=0) for timing in self._timings_of(receiver)}
 
     def failing_keys(self, contact: str) -> dict[int, str]:
-        """Returns the key that the alert doesn't satisfy, for each of the contact's routes that doesn't match."""
+        """Explains why routes to `contact` don't match: returns the unmet setting, such as `on`, by route number."""
         routes = self._rule.routing.routes if self._rule.routing else {}
         hosts, check = self._subjects[0]
         keys = {
@@ -92,7 +95,7 @@ class Timetable:
         return min(slots, default=None)
 
     def _escalated_ms(self, timing: Timing, unhandled_ms: int) -> int:
-        """Returns the time at which a route's `after` has passed."""
+        """Returns when a route's escalation delay ends, for an alert that is unhandled since `unhandled_ms`."""
         if not self._is_warning or not timing.after_ms:
             return unhandled_ms + timing.after_ms
         # A warning that waits for the morning must not escalate before anybody could have seen it.
@@ -103,7 +106,10 @@ class Timetable:
         return min(deliveries_ms, default=unhandled_ms) + timing.after_ms
 
     def follow_up_slot(self, receiver: Receiver, now_ms: int) -> Slot:
-        """Returns when a receiver that got the alert may get a reminder, a worsening or the resolution."""
+        """Returns the earliest time at which the routes allow a further message to an already notified receiver.
+
+        Such a message is a reminder, or reports that the alert has worsened or resolved.
+        """
         timings = self._reached_timings(receiver, now_ms) or self._timings_of(receiver)
         if not timings and self._rule.routing is not None:
             # The spec or a tag has changed since the first notification. The contact's hours still apply.
@@ -117,7 +123,10 @@ class Timetable:
         )
 
     def released_ms(self, receiver: Receiver, now_ms: int) -> int:
-        """Returns since when no route has held back notifications to the receiver."""
+        """Returns the time since which the routes' delays and hours have allowed notifying the receiver.
+
+        Returns `now_ms` if they don't allow it at the moment.
+        """
         times = []
         for timing in self._reached_timings(receiver, now_ms):
             escalated_ms = self._escalated_ms(timing, self._alert.unmuted_since_ms)
@@ -128,7 +137,10 @@ class Timetable:
         return min(times, default=now_ms)
 
     def _reached_timings(self, receiver: Receiver, now_ms: int) -> set[Timing]:
-        """Returns the receiver's timings without the escalations that the alert hasn't lasted long enough for."""
+        """Returns the schedules of the receiver's routes that have no escalation delay, or whose delay has passed.
+
+        Time after the alert was acknowledged or resolved doesn't count towards the delay.
+        """
         alert = self._alert
         until_ms = min(alert.over_ms or now_ms, self._ack.at_ms if self._ack else now_ms)
         fired_ms = alert.owed_ms or alert.began_ms
@@ -145,5 +157,5 @@ class Timetable:
 
 
 def _contact_of(receiver: Receiver) -> str:
-    """Returns the entry of `to` that the receiver comes from."""
+    """Returns the contact name or URL under which a route's `to` list refers to this receiver."""
     return receiver.contact_name or receiver.name

@@ -40,7 +40,10 @@ class Muting:
     def set_planned(
         self, planned: set[str], fleet: Mapping[str, NodeRow], changed: Iterable[NodeRow], now: Now
     ) -> None:
-        """Records the nodes in planned work. A node stays muted while it restarts during that work."""
+        """Mutes alerts about the `planned` nodes, which are being drained, maintained or updated.
+
+        A node stays muted while it restarts during that work, but not if its row in `changed` shows a shutdown.
+        """
         passing = {
             node for node in self._planned_until if node in fleet and is_joining_or_leaving(fleet[node])
         }
@@ -60,7 +63,7 @@ class Muting:
         self._turn_until |= dict.fromkeys(hosts, now.s + PLANNED_GRACE_S)
 
     def has_turn(self, node_id: str | None) -> bool:
-        """Returns True if a rolling job is working on the host, or was a moment ago."""
+        """Returns True if a job that works through hosts in turn is working on this host, or was a moment ago."""
         return node_id in self._turn_until
 
     def expire(self, now: Now) -> None:

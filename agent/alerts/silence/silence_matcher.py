@@ -23,7 +23,10 @@ CLOCK_BACK_MS = 24 * 3_600_000
 
 
 class SearchWords(NamedTuple):
-    """The plain words of a silence, such as `disk full`. They match an alert's name and subject, as well as nodes."""
+    """A silence's filter that consists only of free text, such as `disk full`.
+
+    Besides selecting nodes, such a filter mutes the alerts whose rule name and subject contain the text.
+    """
 
     text: str
 

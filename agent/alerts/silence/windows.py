@@ -65,7 +65,10 @@ class Windows:
             self.next_change_ms = min(self.next_change_ms, until_ms)
 
     def covering(self, hosts: Iterable[NodeRow | None]) -> OpenWindow | None:
-        """Returns the window whose end will unmute an alert about these hosts; None unless each host is in a window."""
+        """Returns the maintenance window that mutes an alert about these hosts; None if any host isn't in one.
+
+        If the hosts are in different windows, returns the window of the host whose maintenance ends first.
+        """
         windows = []
         for row in hosts:
             if row is None:

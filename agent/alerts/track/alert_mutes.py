@@ -27,10 +27,10 @@ EVENT_HELD_MS = 167 * 3_600_000
 
 
 class AlertMutes:
-    """Finds the rows and hosts behind an alert, and tests them against what `Muting` holds.
+    """Decides whether a silence, a maintenance window or planned work applies to an alert's rows and hosts.
 
-    `matchers` and `views` are functions, because each new spec replaces both. `read_views` has the names of the views
-    that have been read since then.
+    `matchers` and `views` are getter functions, because applying a spec replaces both mappings. `read_views` has the
+    names of the views that have been polled since the last replacement.
     """
 
     def __init__(
@@ -107,9 +107,9 @@ class AlertMutes:
         return {node_id for match in matches for node_id in host_ids_of(match, self._views()) or [""]}
 
     def _may_still_be_silenced(self, alert: Alert) -> bool:
-        """Returns True if an alert was muted, and a silence can't be tested without a row that this node hasn't read.
+        """Returns True if a muted alert should stay muted, because its silence can't be checked yet.
 
-        That happens after a failover.
+        A silence may filter on the alert's row. Just after a failover, the new notifier may not have fetched that row.
         """
         matcher = self._matchers().get(alert.name)
         if matcher is None or not alert.quiet or alert.key in self._timers.matches:

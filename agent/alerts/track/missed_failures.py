@@ -1,4 +1,4 @@
-"""Fires alerts for failed heartbeat runs that a success has followed before any poll saw the failure. Pure."""
+"""Fires alerts for heartbeat checks that failed and recovered again between two polls. Pure."""
 
 from __future__ import annotations
 
@@ -23,9 +23,11 @@ USER_RULE_MAX_AGE_MS = 600_000
 
 
 class MissedFailures:
-    """Presents a recovered heartbeat as down until an alert covers its last failure.
+    """Raises an alert for a heartbeat check that failed and recovered again between two polls.
 
-    That alert then resolves like any other, so silences, routes and flapping limits apply."""
+    The check is treated as still down until an alert has fired for the failure. That alert then resolves like any
+    other, so silences, routes and flapping limits apply.
+    """
 
     def __init__(self, known_alerts: KnownAlerts, groups: MatchGroups) -> None:
         self._known = known_alerts
@@ -70,13 +72,16 @@ class MissedFailures:
 
 
 def _applies(rule: AlertRule, failure: LastFailure, now: Now) -> bool:
-    """Returns True if the rule was active at the failure, and has no `for` that excludes short failures."""
+    """Returns True if the rule should alert on a heartbeat failure that is already over.
+
+    The failure must be recent and not predate the rule, and the rule must have no minimum duration (`for`).
+    """
     max_age_ms = EVENT_MAX_AGE_MS if rule.builtin else USER_RULE_MAX_AGE_MS
     return not for_ms(rule) and failure.at_ms >= max(rule.since_ms, now.ms - max_age_ms)
 
 
 def _as_failed(row: CheckRow, failure: LastFailure) -> CheckRow:
-    """Returns a heartbeat's row as it was just after the failed run."""
+    """Reconstructs the `down` row that a heartbeat check had just after the given failure."""
     host = {"node": failure.node, "node_id": failure.node_id}
     changes = {
         "state": DOWN,

@@ -61,11 +61,11 @@ class Resolver:
     def unlisted(
         self, view: ViewRows[ViewRow], rows: Iterable[ViewRow], silent: Collection[str]
     ) -> list[Alert | Problem]:
-        """Returns the firing alerts whose row is missing from `rows`, where that absence doesn't prove a recovery.
+        """Returns the firing alerts whose row is missing from `rows`, and whose state must be looked up.
 
-        `rows` is a filtered list, so the caller must request the list without the filter to learn each row's state.
-        `silent` has the nodes that didn't respond, whose alerts are skipped. A row that is still tracked as matching
-        a rule is returned as its last `Problem`, instead of as an `Alert`.
+        `rows` omits healthy objects, so a missing object may have recovered or been removed. The caller finds out by
+        fetching the unfiltered list. Alerts about the `silent` nodes, which didn't respond, are skipped. If an alert's
+        last match is still tracked, that `Problem` is returned in place of the `Alert`.
         """
         gone = self._gone(view, {row.id for row in rows}, silent)
         return [about for key, about in gone.items() if self._needs_evidence(view, key)]
@@ -98,7 +98,11 @@ class Resolver:
             self._groups.clear(key, now)
 
     def _drop_obsolete_evidence(self, view: ViewRows[ViewRow]) -> None:
-        """Stops the removal timers of rows that are back, and drops the rows kept for alerts that have resolved."""
+        """Discards bookkeeping about missing rows that is no longer needed to resolve alerts.
+
+        If a row has reappeared in the view, the time of its disappearance is forgotten. If an alert no longer fires,
+        the row that was saved as proof of its recovery is dropped.
+        """
         self._gone_since = {key: at_s for key, at_s in self._gone_since.items() if key[1] not in view.rows}
         self._evidence = {key: row for key, row in self._evidence.items() if self._known.firing_for(key)}
 
@@ -134,7 +138,10 @@ class Resolver:
     def _has_source_responded(
         self, about: Alert | Problem, silent: Collection[str], is_mesh_wide_list: bool
     ) -> bool:
-        """Returns False if a problem's row may be missing only because a node is absent or didn't respond (`silent`)."""
+        """Returns True if the nodes that supply a problem's row have responded, so a missing row is really gone.
+
+        `silent` names the nodes that didn't respond to the poll. A node that an operator has removed needn't respond.
+        """
         if about.node_id is None or (is_mesh_wide_list and about.cause != DEAD):
             return not silent  # No particular node supplies the row, so every response counts.
         if about.node in silent:
@@ -150,7 +157,11 @@ class Resolver:
     def describe(
         self, alert: Alert, matcher: RuleMatcher, views: Mapping[str, ViewRows[ViewRow]], now: Now
     ) -> Alert:
-        """Returns a resolved alert with its resolution text, marked as removed or lapsed if nothing has recovered."""
+        """Returns a resolved alert with the text that says how it ended.
+
+        If it ended without a recovery, also sets `removed` (the object is no longer monitored) or `lapsed` (the problem
+        merely expired).
+        """
         if alert.cause == DEAD:
             row = views["fleet"].rows.get(alert.node_id or "")
         else:

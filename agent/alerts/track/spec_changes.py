@@ -1,7 +1,7 @@
-"""Knows when alerts may be outdated, because a new spec may have removed their subject. Pure.
+"""Briefly pauses notifications after a new spec may have stopped monitoring something. Pure.
 
-Routes change at once, but the row of a removed check or an ignored disk disappears only a few polls later. Without a pause,
-the new routes would send such an alert to contacts that it was never meant for.
+The spec's routes apply at once, but the alert about a removed check or an ignored disk resolves only a few polls later.
+Without a pause, the new routes would send that obsolete alert to contacts that it was never meant for.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class SpecChanges:
         """Names of the rules that the spec behind the pause has added, or given another `when`."""
 
     def note(self, spec: FleetSpec, now: Now) -> None:
-        """Starts the pause if the spec stops monitoring anything that the previous spec monitored."""
+        """Records a new spec, and briefly pauses notifications if the spec may have made firing alerts obsolete."""
         previous = self._spec
         self._spec = spec
         # A running pause isn't extended, so that frequent changes can't hold notifications forever.
@@ -39,7 +39,10 @@ class SpecChanges:
             self._new_rules = {name for name, _ in _conditions(spec).items() - _conditions(previous).items()}
 
     def settled_ms(self, alert: Alert) -> int:
-        """Returns the time until which a firing alert may be about something that is no longer monitored."""
+        """Returns until when the alert's notifications should wait after a spec change, or 0 if they needn't.
+
+        The wait gives the alert time to resolve, in case the new spec no longer monitors its subject.
+        """
         # A new rule fires after the change, but at first for rows from before it.
         may_be_outdated = alert.began_ms <= self._changed_ms or alert.name in self._new_rules
         return self._changed_ms + SETTLE_MS if may_be_outdated else 0

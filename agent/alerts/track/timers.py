@@ -214,7 +214,7 @@ class AlertTimers:
         return resolved, next_s
 
     def _resume_matches(self, now: Now) -> None:
-        """Lets rows fire again that still match, although another node saw them recover."""
+        """Schedules a new alert for each row that still matches here, although another node has resolved its alert."""
         self._ends_seen = self.known_alerts.ends
         for key, match in self.matches.items():
             last = self.known_alerts.latest(key)
@@ -222,7 +222,10 @@ class AlertTimers:
                 self._add_pending(key, now.ms, max(self._rules[key[0]].for_s, AGAIN_AFTER_S), now)
 
     def renew(self, alert: Alert, now: Now, quiet: Callable[[AlertKey, Problem], bool]) -> list[Alert]:
-        """Returns the alert as resolved, and a new alert for the same row's new cause. The caller must store both."""
+        """Replaces an alert whose row now has a different problem. Returns [resolved old alert, new alert].
+
+        The caller must store both. `quiet` returns True if the new alert is muted.
+        """
         pending = PendingMatch(self._new_id(alert.key, now.ms), now.ms, now.s)
         end = f"{alert.text}: replaced by a different problem: {self.matches[alert.key].text}"
         over = msgspec.structs.replace(alert, over_ms=now.ms, end=end[:1024])

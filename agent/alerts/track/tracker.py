@@ -195,10 +195,10 @@ class AlertTracker:
         return bool(self.views["fleet"].rechecked) and now.s - self._metrics_read_s >= METRICS_EVERY_S
 
     def put_fleet(self, rows: Iterable[Row], gone: Iterable[str], planned: set[str], now: Now) -> bool:
-        """Evaluates changed node rows. Returns True if nodes have reconnected that may have sent notifications
-        meanwhile.
+        """Evaluates the alert rules on changed node rows. Returns True if unreachable nodes have reconnected.
 
-        `gone` has the ids of the nodes without a row, and `planned` the ids of the nodes in planned work.
+        Such nodes may have sent notifications while they were disconnected. `gone` has the ids of the nodes that no
+        longer have a row, and `planned` the ids of the nodes that are being drained, maintained or updated.
         """
         view: ViewRows[NodeRow] = self.views["fleet"]
         changed_rows, has_died, has_returned = self._store_node_rows(rows, now)
@@ -264,10 +264,10 @@ class AlertTracker:
         now: Now,
         whole: WholeList | None = None,
     ) -> None:
-        """Evaluates the polled rows of a view other than the fleet.
+        """Evaluates the alert rules on the polled rows of a view, such as services. Node rows go to `put_fleet`.
 
-        `silent` names the nodes that didn't respond. If `rows` omits healthy objects, `whole` must have the
-        unfiltered list for the alerts in `Resolver.unlisted`.
+        `silent` names the nodes that didn't respond. If `rows` omits healthy objects, `whole` must have the unfiltered
+        list, which shows whether the alerts that `Resolver.unlisted` returned have recovered.
         """
         view.put_all(rows, self._groups, now)
         self._missed_failures.replay(view, self.rules, now)
@@ -307,7 +307,10 @@ class AlertTracker:
         )
 
     def _may_persist(self, alert: Alert) -> bool:
-        """Returns True if the alert's problem may persist although its row no longer matches."""
+        """Returns True if the alert should keep firing although its row no longer matches the rule.
+
+        For example, a failed service's row disappears when its host goes offline, which is no recovery.
+        """
         if alert.cause == CUT_OFF:
             # New nodes can restore the quorum without healing the network partition.
             return self._are_all_lost_nodes_unreachable(alert)
@@ -333,7 +336,7 @@ class AlertTracker:
         return bool(lost_nodes) and not any(row.present for row in lost_nodes)
 
     def _rule_still_matches_on_dead_host(self, alert: Alert) -> bool:
-        """Returns True if the alert's rule matches any row that the death of the alert's host would explain."""
+        """Returns True if the rule of a dead-host alert still has a match that is attributed to that host."""
         # Search all of the rule's matches: regrouping can take them out of this alert without any recovery.
         rule_matches = (match for (rule, _), match in self._groups.rows.items() if rule == alert.name)
         return any(alert.node_id in match.missing for match in rule_matches)
@@ -355,7 +358,11 @@ class AlertTracker:
         return min(self.timers.next_s if self.may_notify else NEVER, ends_s, window_s)
 
     def _changed_causes(self, owned_rules: Container[str], now: Now) -> list[Alert]:
-        """Returns updated records for the alerts whose row still matches, but for a different cause."""
+        """Returns updated records for the alerts whose row still matches, but for a different cause.
+
+        A dead-host alert resolves once the host is back. An acknowledged or individually silenced alert is replaced by
+        a new alert, so that the new problem isn't muted too.
+        """
         muted = self.state.acks.keys() | {silence.alert_id for silence in self.muting.silences}
         changed = []
         causes = {}
@@ -382,7 +389,10 @@ class AlertTracker:
         return changed
 
     def _complete_fired(self, alert: Alert, now: Now) -> Alert:
-        """Completes a new alert: marks it if the local network or clock is suspect, and adds affected checks or jobs."""
+        """Returns a newly fired alert with context added, such as the affected checks or a paused job.
+
+        Also flags the alert if this node's own network may have caused it, or this node's clock is wrong.
+        """
         match = self.timers.matches.get(alert.key)
         matches = self._groups.rows.values()
         alert = replace(
@@ -407,7 +417,7 @@ class AlertTracker:
         return self.resolver.describe(alert, matcher, self.views, now)
 
     def daemons_behind(self, alert: Alert) -> set[str]:
-        """Returns the names of the daemons whose rows belong to an alert about a dead node."""
+        """Returns the names of the daemons whose problems were grouped into this alert about a dead node."""
         matcher = self._matchers.get(alert.name)
         keys = self._groups.rows_of(alert.key) if matcher is not None and matcher.view != "checks" else ()
         return {self._groups.rows[key].subject for key in keys if key != alert.key}
@@ -535,7 +545,7 @@ class AlertTracker:
         return alert.node_id not in self._fleet and self._is_forgotten(alert.node_id or "")
 
     def is_confirmed(self, alert: Alert) -> bool:
-        """Returns True if an alert fires, and this node sees its cause."""
+        """Returns True if the alert is firing, and this node's own current data confirms the problem."""
         is_matched = alert.is_firing and alert.key in self.timers.matches
         return is_matched and self.may_send_firing(alert) and self.is_observable(alert)
 
@@ -545,15 +555,17 @@ class AlertTracker:
         return has_remote_data or self.inhibitor.is_observable(alert)
 
     def may_send_resolved(self, alert: Alert, now: Now) -> bool:
-        """Returns False while a notifier beyond a current or recent partition may send the same resolved
-        notification.
+        """Returns True if this node may send the alert's resolved notification now.
+
+        During and shortly after a network partition, it may have to wait, because a notifier on the other side could
+        send the same notification.
         """
         is_own = alert.cause not in (DEAD, CUT_OFF) or alert.by == self._local_node.name
         is_own_part = self.partition.is_cut_off and is_own and self._is_present(alert)
         return is_own_part or now.s >= self._resolve_from_s
 
     def predates_first_contact(self, alert: Alert) -> bool:
-        """Returns True if an alert's row matched already when the first contact was added."""
+        """Returns True if a built-in alert's problem already existed when the first notification contact was added."""
         rule = self.rule(alert.name)
         matcher = self._matchers.get(alert.name)
         read_ms = self._first_read_ms.get(matcher.view) if matcher is not None else None

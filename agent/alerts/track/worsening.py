@@ -37,7 +37,12 @@ class Worsening:
         acked: Container[str],
         now: Now,
     ) -> list[Alert]:
-        """Returns updated records for the alerts that have been more severe for long enough to notify again."""
+        """Returns updated records for the firing alerts whose problem has worsened or spread.
+
+        `steps` are labels for the severity levels and hosts that a problem has reached. An alert has worsened if its
+        current match has a label that its record lacks. Once that has lasted long enough, `worse_ms` is set, which
+        causes another notification.
+        """
         changed = []
         previous_since_s = self._since_s
         self._since_s = {}
@@ -68,12 +73,15 @@ class Worsening:
 
 
 def _has_only_spread(alert: Alert, steps: list[str]) -> bool:
-    """Returns True if all new severity markers name further hosts."""
+    """Returns True if the problem has only spread to more hosts, without otherwise becoming more severe.
+
+    `steps` has the labels for the severity levels and hosts reached so far, and `alert.steps` the earlier labels.
+    """
     return all(step.startswith(HOST_MARKER_PREFIX) for step in set(steps).difference(alert.steps or ()))
 
 
 def _names_hosts(alert: Alert) -> bool:
-    """Returns False for a record up to 0.6.0, which doesn't say on which hosts the job has failed."""
+    """Returns True if the alert records on which hosts a job has failed. Versions up to 0.6.0 didn't store that."""
     return any(step.startswith(HOST_MARKER_PREFIX) for step in alert.steps or ())
 
 
@@ -85,6 +93,10 @@ def _has_lasted(alert: Alert, match: Problem, rule: AlertRule, observed_s: float
 
 
 def _worse_ms(alert: Alert, now: Now) -> int:
-    """Returns a timestamp later than all of the alert's notifications, even if another node's clock was ahead."""
+    """Returns the time to record for a rise in the alert's severity, normally the current time.
+
+    Only receivers that were notified before this time are notified again. So the result is later than all recorded
+    notifications, even if their sender's clock was ahead.
+    """
     earlier_ms = [alert.worse_ms or 0, *(alert.notified or {}).values()]
     return max(now.ms, max(earlier_ms) + 1)

@@ -71,7 +71,7 @@ def check_routes(spec: FleetSpec, contacts: Container[str]) -> list[DoctorCheck]
 
 
 def check_coverage(alerts: Iterable[AlertSpec], daemons: Container[str]) -> list[DoctorCheck]:
-    """Returns a `qd doctor` warning if rules that were applied before 0.6.0 cover other rows now."""
+    """Returns a `qd doctor` warning about older alert rules whose condition changed meaning in version 0.6.0."""
     from agent.spec.rule_coverage import changed_coverage  # late: loads agent.views
 
     changes = list(changed_coverage(alerts, daemons))

@@ -101,7 +101,7 @@ class AlertLoop:
         self.wake()
 
     def apply_spec(self) -> None:
-        """Loads the parts of the manager's current spec that aren't rules into the pipeline."""
+        """Passes the current spec's maintenance windows and monitored objects to the tracker, and wakes the loop."""
         self.tracker.set_spec(self._alerts.fleet_spec, _now())
         self.wake()
 
@@ -113,7 +113,7 @@ class AlertLoop:
         self.wake()
 
     async def run(self) -> None:
-        """Evaluates on every change until `close` is called."""
+        """Runs the alert pipeline whenever the loop is woken or a timer is due, until `close` is called."""
         while not self._closing:
             slept_s = time.monotonic()
             wait_s = max(0.0, min(self._next_s, self._polls.next_s) - slept_s)
@@ -235,7 +235,7 @@ class AlertLoop:
             self._tasks.spawn(self._poll(view))
 
     async def _poll(self, name: str) -> None:
-        """Fetches and evaluates the rows of a view other than the fleet."""
+        """Fetches the rows of the view `name`, such as `checks`, evaluates its rules, and schedules the next poll."""
         view = self.tracker.views.get(name)
         is_change_driven = False
         try:
@@ -332,7 +332,10 @@ class AlertLoop:
         return self.delivery.waiting_contacts(_now())
 
     def pending(self, shown_id: str | None = None) -> list[Row]:
-        """Rows of matches that have not lasted long enough to fire. The row with `shown_id` is explained."""
+        """Returns `qd alerts` rows for the problems that match a rule, but haven't lasted long enough to fire.
+
+        The row with the id `shown_id` also gets the detail fields of `qd alerts show`.
+        """
         now = _now()
         rows = []
         for key, waiting, match, hold in self.tracker.waiting(now):

@@ -218,7 +218,7 @@ class AlertManager:
         return self._candidacy.has_wrong_clock
 
     def members_changed(self) -> None:
-        """Elects again if a member's capabilities changed: the notifier may have left."""
+        """Reruns the notifier election if a membership change may affect the result, and wakes the alert loop."""
         if self._needs_sender:
             has_own_rank_changed = self._update_penalty()
             have_candidates_changed = self._candidacy.update_members()
@@ -235,7 +235,7 @@ class AlertManager:
                 self._loop.wake()
 
     def contacts_changed(self) -> None:
-        """Elects again, because this node may have got or lost a contact or a program."""
+        """Publishes which contacts and programs this node can notify now, and reruns the notifier election."""
         needs = self.capabilities.needs if self._needs_sender else {}
         self._candidacy.offer(
             [capability for capability in needs if not self.contacts.missing(needs[capability])], self._stored
@@ -252,11 +252,11 @@ class AlertManager:
     # --- election
 
     def notifiers(self, name: str) -> list[int]:
-        """Returns the ids of the notifier and the standby node of this alert."""
+        """Returns the ids of the node that sends the alerts of the rule `name`, and of its standby."""
         return self._candidacy.ranking(self.capabilities.by_alert[name])
 
     def count_able(self, name: str) -> int:
-        """Returns the number of nodes that can notify the receivers of this alert, without consoles."""
+        """Counts the nodes, other than consoles, that can notify the receivers of the rule `name`."""
         return self._candidacy.count_able(self.capabilities.by_alert[name])
 
     def gap(self) -> AlertGap | None:
@@ -269,11 +269,14 @@ class AlertManager:
         return AlertGap("one_sender" if max(senders) else "no_sender")
 
     def is_notifier(self, name: str) -> bool:
-        """Returns True if this node notifies the receivers of this alert now."""
+        """Returns True if this node is currently elected to send the alerts of the rule `name`."""
         return name in self.spec and self.notifiers(name)[:1] == [self._context.id]
 
     def notified_rules(self) -> set[str]:
-        """Returns all rules for which `is_notifier` is True. Most rules share one capability, and so one election."""
+        """Returns the names of the rules whose alerts this node is elected to send.
+
+        Rules that need the same contacts and programs share one election, whose result is looked up only once.
+        """
         by_alert = self.capabilities.by_alert
         elected = {
             capability
@@ -288,7 +291,10 @@ class AlertManager:
         )
 
     def is_reporting(self) -> bool:
-        """Returns True if this node sends the reports now. An older host can't, even if it ranks first."""
+        """Returns True if this node is elected to send the scheduled status reports.
+
+        The election skips hosts whose version doesn't support reports.
+        """
         return self._candidacy.first_with(REPORTS) == self._context.id and self.is_settled
 
     def hand_over_reports(self) -> bool:
@@ -361,9 +367,10 @@ class AlertManager:
     # --- the chain
 
     def _on_write_refused(self, alerts: list[Alert], error: Refused) -> None:
-        """Emits an event and fails over after a failed write. Without another host, this node still notifies.
+        """Handles a failed write of alert records: emits an event, and lets another host take over sending.
 
-        The alerts stay in memory, except for new alerts that another notifier will fire instead.
+        If no other host can take over, this node keeps sending. The alerts stay in memory for a retry, except for new
+        alerts that the next notifier will fire itself.
         """
         self._context.events.emit("journal.refused", reason=f"alerts: {error.sentence}")
         has_changed = self._update_penalty()
@@ -385,8 +392,10 @@ class AlertManager:
         await self._store.catch_up()
 
     async def last_daemons(self, node: str) -> list[str]:
-        """Returns the daemons that a dead node last ran, plus its daemons in the spec, which maintenance may have
-        stopped.
+        """Returns the names of the daemons that are affected by a node's death.
+
+        These are the daemons that the node last ran, and all that the spec assigns to it. The latter are included
+        because maintenance may have stopped them before the node died.
         """
         held = self._chains.replicas.local_postmortem(int(node, 16))
         daemons = held.daemons if held is not None else []
@@ -407,7 +416,7 @@ class AlertManager:
         )
 
     def acked(self) -> list[AckedAlert]:
-        """Returns the alerts that fire and that an operator has acked, with their name and reason, for consoles."""
+        """Returns the acknowledged firing alerts for display in consoles, with who acknowledged each and why."""
         rows: list[AckedAlert] = []
         for alert in self.known_alerts.all_firing():
             ack = self._acked.get(alert.id)
@@ -445,7 +454,10 @@ class AlertManager:
         return has_quoting_view and not (alert and alert.state)
 
     def _public_subject(self, alert: Alert) -> str:
-        """Returns a subject that every role may read."""
+        """Returns the alert's subject in a form that operators of every role may see.
+
+        A subject that may quote a command or its output is replaced by the alert's title, node or mesh.
+        """
         if not self.may_quote(alert.name, alert):
             return alert.subject
         return alert.title or alert.node or self._context.mesh
@@ -464,8 +476,10 @@ class AlertManager:
         return found
 
     def as_of_now(self, alert: Alert, failures: Mapping[str, str]) -> dict[str, object]:
-        """Returns the `qd alerts` fields that only the notifier knows: the current text, and why sending is held
-        back.
+        """Returns the `qd alerts` fields that only a node with a running alert loop can supply.
+
+        They include the alert's current text, and the reason why its notification is withheld (a `Hold`). `failures`
+        has delivery errors by alert id.
         """
         if self._loop is None:
             return {}
@@ -491,11 +505,11 @@ class AlertManager:
 
     @property
     def admin_state(self) -> AdminState:
-        """State of the admin chain, with the acks."""
+        """The mesh's replicated admin state, which includes the operators' acknowledgements of alerts."""
         return self._chains.admin.state()
 
     def receivers(self, name: str) -> list[str]:
-        """Names of this alert's receivers, as the spec has them."""
+        """Returns the contacts, URLs and program that the rule `name` notifies; empty for an unknown rule."""
         alert = self.spec.get(name)
         return [] if alert is None else [*alert.to, *alert.run[:1]]
 
@@ -546,11 +560,11 @@ class AlertManager:
         self._context.events.emit(kind, reason=reason or alert.text, **about)
 
     def report_failure(self, name: str, reason: str) -> None:
-        """Records a notification that failed among this node's failures."""
+        """Adds a failed notification to this node's list of failures."""
         self._engine.publish_nowait(LocalFailure("alert", name, reason))
 
     async def close(self) -> None:
-        """Stops the loop after a short time for running notifications. Another node is then elected."""
+        """Stops the alert loop, after briefly waiting for sends in progress, and leaves the notifier election."""
         if self._loop is not None:
             await self._loop.close()
         await self._tasks.close()

@@ -140,7 +140,7 @@ def with_operator(row: Row, state: AdminState, silences: Mapping[str, Silence], 
 
 
 def _named_rules(spec: FleetSpec) -> list[AlertRule]:
-    """Returns the rules that a spec names, with the receivers that it gives them."""
+    """Returns the active rules that have an `[[alert]]` entry in the spec, leaving out other built-in rules."""
     named = {alert.name for alert in spec.alert}
     return [rule for rule in active_rules(spec.alert) if rule.name in named]
 
@@ -150,7 +150,10 @@ def _request(shown_id: str | None) -> OwnAlertsRequest:
 
 
 def _valid(responses: Responses[OwnListResponse], shown_id: str | None) -> list[tuple[Member, Row]]:
-    """Returns the well-formed rows that were requested. Nodes up to 0.6.0 always send all rows."""
+    """Returns (responding member, row) for each well-formed alert row, or only for the alert `shown_id`.
+
+    The id is checked here, because nodes up to version 0.6.0 ignore it in the request and send all rows.
+    """
     rows = ((member, row) for member, row in responses.rows() if ALERTS.parse_one(row) is not None)
     return [(member, row) for member, row in rows if shown_id in (None, row["id"])]
 
@@ -171,7 +174,10 @@ class AlertMethods:
         self._fanout = fanout
 
     def _own_rows(self, shown_id: str | None = None) -> list[Row]:
-        """Rows of the alerts as this node knows them, or only the explained row of `shown_id`."""
+        """Returns the `qd alerts` rows from this node's own data, without querying other nodes.
+
+        With `shown_id`, returns only that alert's row, including the detail fields of `qd alerts show`.
+        """
         alerts = self._alerts
         now_ms = wall_ms()
         rows = []
@@ -275,12 +281,15 @@ class AlertMethods:
         return Responses(missing=Unanswered.read(*missing))
 
     async def watch(self, link: Link, request: WatchRequest) -> AsyncGenerator[WatchFrame, None]:
-        """Yields the frames that consoles follow."""
+        """Streams live status updates to a console, adding the current alert summary to each."""
         async for frame in self._frames(link, request):
             yield self.with_alerts(frame)
 
     def with_alerts(self, frame: WatchFrame) -> WatchFrame:
-        """Adds the firing count, acknowledgements, silences and any alerting gap to a console's `watch` frame."""
+        """Returns a console's status update with the firing count, acknowledgements and silences added.
+
+        Also adds the reason why alerts may go undelivered, if there is one.
+        """
         alerts = self._alerts
         return {
             **frame,
@@ -291,7 +300,7 @@ class AlertMethods:
         }
 
     async def own_alerts(self, link: Link, request: OwnAlertsRequest) -> OwnListResponse:
-        """Returns this node's rows, or with `mesh` the rows of its whole mesh."""
+        """Returns the alert rows known to this node. If the request sets `mesh`, also queries the mesh's notifiers."""
         if request.get("mesh"):
             return {"rows": (await self._mesh_rows(request.get("id")))[0]}
         return {"rows": self._own_rows(request.get("id"))}

@@ -37,7 +37,10 @@ NOT_HELD = "no reachable host has its URL; if those hosts are gone for good, add
 
 
 def merged(own: ListedContact, reports: Sequence[ListedContact]) -> ListedContact:
-    """Returns the row of a contact with the newest results of the hosts that hold its URL."""
+    """Merges the rows that several hosts report for one contact into a row with the latest delivery results.
+
+    Only hosts that store the contact's URL report a row. Without any, returns the local row `own` with an error.
+    """
     if not reports:
         return msgspec.structs.replace(own, last_error=NOT_HELD)
     last = max(reports, key=lambda row: row.last_tried_at_ms or 0)

@@ -133,7 +133,7 @@ class AdminChain:
         return state
 
     async def catch_up(self) -> AdminState:
-        """Reads and folds new records in short steps, so that the event loop is not blocked, and returns the state."""
+        """Applies all new records and returns the state. Works in short steps, so as not to block the event loop."""
         async with self._catching_up:
             while True:
                 if self.fold.needs_refold or self.reader.unread_count(self._mark) > self._checkpoint_after:
@@ -176,7 +176,7 @@ class AdminChain:
         return self._advance()
 
     def _read_new(self, limit: int) -> int:
-        """Reads up to `limit` new records into the fold, and returns their count."""
+        """Reads up to `limit` new records, and queues them to be applied to the state. Returns their count."""
         records = self.reader.read_filled_gaps(self._mark) or self.reader.read_next(self._mark, limit)
         for stored in records:
             event = self.reader.event(stored)
@@ -275,7 +275,7 @@ class AdminChain:
         return None, mark, await self.reader.sort_keys(mark, heads)
 
     async def _store_checkpoint(self) -> None:
-        """Stores a checkpoint of the fold on disk."""
+        """Saves a checkpoint of the admin state to disk, so that a restart needn't replay all records."""
         checkpoint = self.fold.checkpoint()
         if checkpoint is None or checkpoint.count == self._stored_count:
             return

@@ -58,7 +58,11 @@ class Checkpoint(msgspec.Struct, frozen=True):
     """The forks known when the checkpoint was made: the first void record number, by node."""
 
     def fits(self, cuts: Mapping[str, Revocation], forks: Mapping[int, int]) -> bool:
-        """Returns True if none of these revocations and forks invalidates the checkpoint."""
+        """Returns True if the checkpoint is still valid, given the current key revocations (`cuts`) and `forks`.
+
+        Both can retroactively invalidate records that the checkpoint includes. `forks` has, by node, the sequence
+        number at which that node wrote two conflicting records.
+        """
         has_new_fork = any(
             self.forks.get(node) != number and self.tops.get(node, 0) >= number
             for node, number in forks.items()
@@ -75,7 +79,10 @@ class _Snapshot(NamedTuple):
 
     @property
     def is_final(self) -> bool:
-        """True if the state includes no revocation from a later record, and so depends only on earlier records."""
+        """True if the snapshot's state depends only on the records up to its position.
+
+        Key revocations apply retroactively, so a snapshot may also reflect a revocation from a later record.
+        """
         return all(cut.set_at <= self.end for cut in self.state.cuts.values())
 
 
@@ -130,7 +137,7 @@ class AdminFold:
         self._waiting += events
 
     def add_fork(self, node: int, number: int) -> None:
-        """Registers a fork in a node's feed, which voids the feed's records from `number` on."""
+        """Invalidates a node's records from `number` on, because it wrote two different records with that number."""
         if number >= self._rules.forks.get(node, number + 1):
             return
         self._rules.forks[node] = number
@@ -147,7 +154,7 @@ class AdminFold:
                 return
 
     def advance(self) -> AdminState:
-        """Folds all added events and returns the state."""
+        """Applies the events that `add` has queued, in their sort order, and returns the resulting state."""
         new_events = self._waiting
         self._waiting = []
         first_index = min((self._index_of(event) for event in new_events), default=self._folded_count)
@@ -189,7 +196,7 @@ class AdminFold:
 
     @property
     def end(self) -> Position:
-        """Position of the last record in the order."""
+        """The sort position of the last record in the admin chain, as far as it has been processed."""
         return self._events[-1].position if self._events else self._snapshots[0].end
 
     @property
@@ -236,7 +243,7 @@ class AdminFold:
     # --- memory
 
     def trim(self, keep: int) -> None:
-        """Frees memory by dropping old events up to a snapshot, retaining at least `keep` events."""
+        """Frees memory by dropping old events that a state snapshot already includes. At least `keep` events stay."""
         snapshot_index = 0
         for index, snapshot in enumerate(self._snapshots):
             if snapshot.event_index <= self._folded_count - keep and self._is_valid(snapshot):
@@ -260,7 +267,10 @@ class AdminFold:
         self._trimmed_count += drop_count
 
     def checkpoint(self) -> Checkpoint | None:
-        """Returns a checkpoint of the records that `trim` has dropped, or None if a later record may still change it."""
+        """Returns a checkpoint of the state just before the oldest event that is still in memory.
+
+        Returns None if that state must be rebuilt, or depends on a key revocation from a later record.
+        """
         snapshot = self._snapshots[0]
         if self.needs_refold or not snapshot.is_final:
             return None
@@ -337,7 +347,7 @@ class AdminFold:
     def _refold_for_cut(
         self, old_cuts: Mapping[str, Revocation], last_positions: Mapping[str, Position]
     ) -> None:
-        """Rewinds the fold if a new revocation voids records that were already applied."""
+        """Rolls the state back for a replay, if a new key revocation invalidates records that were already applied."""
         cuts = self._state.cuts
         new_cut = next(cut for key, cut in cuts.items() if old_cuts.get(key) != cut)
         last_applied = last_positions.get(new_cut.fingerprint)
@@ -352,7 +362,11 @@ class AdminFold:
 
 
 class AuthorityCheck:
-    """Validates all records in a single ordered pass, with all revocations (`cuts`) and `forks` known in advance."""
+    """Replays the admin chain from its start, to determine which records are valid.
+
+    One pass is enough, because everything that invalidates records retroactively is passed in: key revocations
+    (`cuts`), and the numbers at which nodes wrote conflicting records (`forks`).
+    """
 
     def __init__(
         self, genesis: str | list[str], cuts: Mapping[str, Revocation], forks: Mapping[int, int]
@@ -430,16 +444,20 @@ def checkpoint_key(mesh: str, genesis: str | list[str]) -> bytes:
 
 
 def _check_order_stamp(event: AdminEvent, previous: Position) -> None:
-    """Raises VoidRecord if the event's `after` stamp moves it further than directly after the previous record.
+    """Raises VoidRecord if the event claims a later sort position than it needs to follow `previous`.
 
-    This limit ensures that a later record can always be sorted after the event.
+    A record may carry a second timestamp, `after`, to sort behind a future-dated record. Without this limit, a record
+    could claim so late a position that no further record could sort after it.
     """
     if event.position.wall_ms > event.dated_ms and event.position.stamp > stamp_after(previous):
         raise VoidRecord("out_of_place", "the command before it is missing")
 
 
 def _is_unaffected_by_cuts(end: Position, state: FoldState, cuts: Mapping[str, Revocation]) -> bool:
-    """Returns True if no revocation that is new to `state` has its cutoff before the position `end`."""
+    """Returns True if `state`, computed from the records up to `end`, is still valid given the revocations.
+
+    A key revocation in `cuts` invalidates the state if the state lacks it, and it takes effect before `end`.
+    """
     return all(end <= cut.upto for key, cut in cuts.items() if state.cuts.get(key) != cut)
 
 

@@ -1,7 +1,8 @@
 """Reads the admin chain in order, and tracks which records have been read and verified.
 
-No records are held in memory: only the last number read from each feed, and the gaps below it. Ordering uses sort
-keys of 32 bytes, and the records are then read one at a time.
+Each node writes its own numbered sequence of records, called a feed. To save memory, the reader keeps only the last
+number read from each feed, and any skipped numbers. It sorts keys of 32 bytes instead of records, and then loads the
+records one at a time.
 """
 
 from __future__ import annotations
@@ -62,8 +63,10 @@ def position_of(key: SortKey) -> Position:
 
 
 class ReadMark:
-    """Progress of a reader: the newest record of each feed that was read (`read`), and the numbers below it that were
-    not (`gaps`).
+    """Tracks which records of the admin chain have been read, separately for each writing node.
+
+    `read` has each writer's newest record that was read. `gaps` has the ranges of lower record numbers that are still
+    unread.
     """
 
     def __init__(
@@ -81,7 +84,10 @@ class ReadMark:
         self.gaps[writer] = list(merge_spans([*self.gaps.get(writer, ()), (first, last)]))
 
     def mark_read(self, writer: bytes, first: int, last: RecordRef, numbers: Iterable[int]) -> None:
-        """Marks the range from `first` to `last` as read. Any number in it that isn't in `numbers` becomes a gap."""
+        """Records that a writer's records from `first` to `last` were scanned, and those in `numbers` were found.
+
+        The other numbers in the range are remembered as missing, so that they are read once they arrive.
+        """
         previous = first - 1
         gaps = subtract_span(self.gaps.get(writer, ()), (first, last.id))
         for number in [*numbers, last.id + 1]:
@@ -95,7 +101,7 @@ class ReadMark:
             self.read[writer] = last
 
     def last_number(self, writer: bytes) -> int:
-        """Returns the number of the newest record of a feed that was read."""
+        """Returns the highest record number read so far from the node with the public key `writer`, or 0."""
         link = self.read.get(writer)
         return 0 if link is None else link.id
 
@@ -156,11 +162,11 @@ class AdminReader:
         self._mesh = mesh
 
     def forks(self) -> dict[int, int]:
-        """Returns the forked feeds by node, with the number of the fork."""
+        """Returns, by node id, the sequence number at which a node wrote two conflicting records (a fork)."""
         return {feed.node: feed.fork for feed in self._store.feeds(ADMIN) if feed.fork is not None}
 
     def heads(self) -> dict[bytes, RecordRef]:
-        """Returns the newest record of each feed."""
+        """Returns the number and hash of each node's newest admin record, by the node's public key."""
         return {feed.writer: feed.head for feed in self._store.feeds(ADMIN)}
 
     def unread_count(self, mark: ReadMark) -> int:
@@ -184,7 +190,10 @@ class AdminReader:
         return records
 
     def read_next(self, mark: ReadMark, limit: int) -> list[StoredRecord]:
-        """Returns up to `limit` unread records of one feed, and advances `mark`. The list is empty if all are read."""
+        """Returns up to `limit` unread records, all written by one node, and marks them as read in `mark`.
+
+        Returns an empty list once the records of all nodes have been read.
+        """
         for feed in self._store.feeds_by_writer(ADMIN).values():
             first = mark.last_number(feed.writer) + 1
             if feed.head.id < first:
@@ -213,7 +222,7 @@ class AdminReader:
         return event
 
     def writer_of(self, node: int) -> bytes | None:
-        """Returns the public key of a node, or None if the node has no feed in the admin chain."""
+        """Returns the public key with which a node signs its admin records, or None if none of them is known here."""
         return next((feed.writer for feed in self._store.feeds(ADMIN) if feed.node == node), None)
 
     async def sort_keys(
@@ -222,9 +231,9 @@ class AdminReader:
         heads: Mapping[bytes, RecordRef],
         key_of: Callable[[StoredRecord], SortKey | None] = state_sort_key,
     ) -> list[SortKey]:
-        """Returns the sorted keys of the unread records up to `heads`, and advances `mark`.
+        """Returns the sort keys of the unread records in ascending order, and marks the records as read in `mark`.
 
-        Regularly yields to the event loop.
+        `heads` has the last record to read from each writing node. Regularly yields to the event loop.
         """
         keys = [key_of(stored) for stored in self.read_filled_gaps(mark)]
         for writer, last in heads.items():

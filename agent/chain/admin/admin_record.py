@@ -68,7 +68,7 @@ def result_body(op_id: str, verb: str | None, result: str, reason: str | None) -
 
 
 class AdminEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """One record of the admin chain in the form that the fold uses."""
+    """A parsed record of the admin chain, ready to be validated and applied to the admin state."""
 
     position: Position
     """Place of the record in the order."""

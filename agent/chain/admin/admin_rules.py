@@ -80,9 +80,10 @@ class VoidReason(NamedTuple):
 
 
 class Rules:
-    """Authorizes records and applies them to the state.
+    """Authorizes the records of the admin chain, and applies them to the state.
 
-    `forks` has the first void record number of each forked node.
+    `forks` has, by node id, the sequence number at which a node wrote two conflicting records. That node's records are
+    invalid from this number on.
     """
 
     def __init__(self, forks: Mapping[int, int] | None = None) -> None:
@@ -130,7 +131,11 @@ class Rules:
         self._check_role(state, event, op)
 
     def _check_role(self, state: FoldState, event: AdminEvent, op: Op) -> None:
-        """Raises VoidRecord unless the roster allows the op, or the op's target has committed the op itself."""
+        """Raises VoidRecord unless the op's signer is an operator of the mesh with a sufficient role.
+
+        An op for a single node is exempt if that node committed it, because the node's local operators file may accept
+        further keys.
+        """
         is_committed_by_target = not op.mesh_wide and op.message.target == id_text(event.position.node)
         try:
             lines = [self._line(grant) for grant in state.roster.values()]
@@ -376,7 +381,7 @@ def _listed_specs(specs: tuple[Spec, ...]) -> tuple[Spec, ...]:
 
 
 def _add_silence(state: FoldState, new: Silence) -> None:
-    """Adds a silence, which replaces one with the same locator, and drops those that have ended."""
+    """Adds a silence to the state, replacing any silence with the same filter, and drops expired silences."""
     silences = {**state.silences, new.locator: new}
     active = sorted(
         (each for each in silences.values() if each.until_ms > new.at_ms),
@@ -398,9 +403,10 @@ def _add_job(state: FoldState, job_id: str, job: Job) -> None:
 
 
 def _begin_window(state: FoldState, event: AdminEvent) -> None:
-    """Adds the job of a patch window, authorized by the spec's signer.
+    """Adds the patching job for a scheduled patch window that a host has started.
 
-    Each host checks the job against that spec.
+    No operator signs this record, so the job runs on behalf of the operator who signed the spec that defines the
+    window. Each host checks the job against that spec.
     """
     try:
         record = msgspec.convert(event.fields, WindowRecord)
@@ -545,9 +551,9 @@ _HANDLED_ARGS = (
 
 
 def check_verbs(verbs: Mapping[str, Verb]) -> None:
-    """Raises LocalError for a verb that the fold could not apply.
+    """Raises LocalError if a type of op (a verb) changes the admin state, but this module has no handler for it.
 
-    Without this check every node would fail at the first record of such a verb.
+    Without this check, every node would fail at the first record with that verb.
     """
     for name, verb in verbs.items():
         if verb.on_admin_chain and not verb.once and name not in _DESIRED and verb.args not in _HANDLED_ARGS:

@@ -75,9 +75,10 @@ class Planned(msgspec.Struct, frozen=True):
     """`at_ms` by the operator's clock, if that differed from the node's."""
 
     def as_of(self, now_ms: int) -> Planned:
-        """Returns a copy whose times follow the more plausible clock, the node's or the operator's.
+        """Returns a copy with the start and end times corrected for a possibly wrong clock.
 
-        The later of the two start times is chosen, unless it is in the future.
+        The start was recorded twice: by the node's clock (`at_ms`) and by the operator's (`signed_ms`). The later time
+        is used, unless it is in the future. The end moves by the same amount as the start.
         """
         starts = sorted({self.at_ms, self.signed_ms or self.at_ms})
         at_ms = starts[-1] if starts[-1] <= now_ms + SAME_TIME_MS else starts[0]
@@ -198,7 +199,7 @@ class Job(msgspec.Struct, frozen=True):
 
 
 class LockOut(msgspec.Struct, frozen=True):
-    """The latest lock-out of stolen machines. See `agent.mesh.access.lock_out`."""
+    """The latest replacement of the mesh key to exclude stolen machines. See `agent.mesh.access.lock_out`."""
 
     op_id: str
     hosts: frozenset[str]
@@ -242,7 +243,7 @@ class AdminState(msgspec.Struct, frozen=True):
     """Ids of the nodes that are never admitted again."""
 
     def is_locked_out(self, node: str) -> bool:
-        """Returns True if a node was stolen, or is left out of a lock-out whose key hasn't been replaced yet."""
+        """Returns True if a node was reported stolen, or won't get the new mesh key of a lock-out in progress."""
         lock_out = self.lock_out
         is_left_out = lock_out is not None and lock_out.generation is None and node not in lock_out.hosts
         return is_left_out or node in self.stolen

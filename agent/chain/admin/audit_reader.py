@@ -56,7 +56,10 @@ OFF_ADMIN_CHAIN = frozenset(name for name, verb in VERBS.items() if not verb.on_
 
 
 class _SearchCache:
-    """The numbers of the audit records that a search found in one journal, after `base` and up to `last`."""
+    """Caches which records of one journal belong in the audit log, so that they are searched for only once.
+
+    `numbers` has their sequence numbers. The search has covered the numbers above `base` and up to `last`.
+    """
 
     def __init__(self, base: int) -> None:
         self.base = self.last = base
@@ -70,8 +73,9 @@ class _SearchCache:
 
 
 class AuditReader:
-    """Lists and reads the audit of a node: the admin chain, this node's `journal` (the chain `own`), and the copies
-    of other nodes' journals.
+    """Reads the audit log from the admin chain, this node's `journal`, and replicas of other nodes' journals.
+
+    `own` is the chain name of this node's journal, and `me` is this node's id.
     """
 
     def __init__(
@@ -196,7 +200,10 @@ class AuditReader:
         with_bytes: bool = False,
         max_bytes: int = PAGE_BYTES,
     ) -> AuditPage:
-        """Returns as many rows from `offset` on as fit into one frame: `{rows, next}`. `next` is None at the end."""
+        """Returns one page of audit rows, starting at `entries[offset]` and limited to about `max_bytes`.
+
+        The result is `{rows, next}`, where `next` is the offset of the following page, or None on the last page.
+        """
         self._used_at = self._clock()
         rows: list[AuditRecord] = []
         size = 0
@@ -219,9 +226,10 @@ class AuditReader:
         return {"rows": rows, "next": None}
 
     def _sort_key(self, stored: StoredRecord) -> SortKey | None:
-        """Returns the record's sort key. For a result record, adds it to the index instead and returns None.
+        """Returns the record's sort key, or None for a record that reports the result of an op.
 
-        Results need no order, because only the result from the op's target is used.
+        Such a result is added to the audit index right away. Results needn't be sorted, because they are looked up by
+        the op's id and target node.
         """
         if stored.record.kind != RESULT:
             return sort_key(stored)
@@ -278,7 +286,10 @@ class AuditReader:
             self._search_caches[chain, node] = cache
 
     def _pop_search_cache(self, chain: str, node: int, base: int, after: int) -> tuple[_SearchCache, bool]:
-        """Returns (cache, is_cacheable): a journal's earlier or empty search results, and True if they may be reused."""
+        """Takes a journal's cached search results, or creates an empty cache if there are no usable results.
+
+        Returns (cache, is_cacheable). `is_cacheable` is True if the caller may store the cache again after its search.
+        """
         cache = self._search_caches.pop((chain, node), None)
         is_own = chain == self._own
         if is_own:
@@ -293,10 +304,10 @@ class AuditReader:
         return _SearchCache(after), is_cacheable
 
     async def _search(self, chain: str, node: int, after: int, last: int) -> AsyncIterator[Record]:
-        """Yields the journal records whose bytes contain CONTROL, and yields to the event loop between batches.
+        """Yields a journal's possible audit records: those in the given range whose bytes contain `CONTROL`.
 
-        The number of batches is limited, because record numbers jump by millions after a lost file, and a peer can
-        claim any number.
+        Searches in batches, and lets the event loop run in between. The batch size grows with the range, which may be
+        huge and mostly empty: record numbers jump by millions after a lost file, and a peer can claim any number.
         """
         step = max(SEARCHED_PER_STEP, (last - after) // 1_000)
         for first in range(after + 1, last + 1, step):

@@ -102,7 +102,7 @@ class AuditIndex:
         self._chain_outcomes[node, _text(body.get("op_id")) or ""] = _outcome(body)
 
     def add_record(self, chain: str, node: int, record: Record) -> None:
-        """Adds a record of a node's own chain."""
+        """Indexes a record from a node's journal: an accepted or refused op, or an op's result or later effect."""
         body = record.body or {}
         op_id = _text(body.get("op_id")) or ""
         if record.kind == "control.result":
@@ -185,7 +185,7 @@ def _revoked_ms(cut: Revocation) -> int:
 
 
 def position_json(position: Position | None) -> list[int | str] | None:
-    """Returns a position in the form used in signed bytes."""
+    """Converts a record's position to `[wall_ms, counter, node id, number]`, the JSON form used in signed ops."""
     if position is None:
         return None
     return [position.wall_ms, position.counter, id_text(position.node), position.number]
@@ -242,9 +242,9 @@ def row_of_event(event: AdminEvent, verdict: VoidReason | None, outcomes: Outcom
 
 
 def _subject(args: Args) -> str:
-    """Describes the object of an op, such as a job, a key or a secret.
+    """Describes what an op acts on, such as a job, a key or a secret, for the op's row in the audit log.
 
-    Returns "" if the target and result suffice.
+    Returns "" for the ops that the row's target and result columns already describe.
     """
     match args:
         case JobArgs():

@@ -1,9 +1,11 @@
-"""Stores checkpoints of the admin chain's fold on disk, so that a start reads only the records since then.
+"""Stores checkpoints of the admin state on disk, so that a starting agent replays only newer records.
 
-A checkpoint names the records that it contains: the newest of each feed with its hash, and the missing numbers
-below. It is ignored if it doesn't match the feeds, was altered, or belongs to another version of the fold or
-another first roster. Recent checkpoints are close together and older ones further apart: slot n holds the last
-of every 2ⁿ-th checkpoint.
+A checkpoint lists the records that it includes: each node's newest record with its hash, and any missing earlier
+numbers. It is ignored if it doesn't match the stored records, was altered, or was computed by another version of the
+rules or from other initial operators.
+
+Each storage slot is overwritten half as often as the previous slot, so recent checkpoints are close together and older
+ones further apart.
 """
 
 from __future__ import annotations
@@ -60,7 +62,7 @@ class CheckpointStore:
                 self._serials[slot] = saved.serial
 
     def newest_first(self) -> Iterator[StoredCheckpoint]:
-        """Yields the checkpoints that match the feeds, newest first."""
+        """Yields the checkpoints that are consistent with the stored admin records, newest first."""
         for slot in sorted(self._serials, key=lambda slot: -self._serials[slot]):
             saved = self._read(slot)
             if saved is not None and self._matches_feeds(saved):
@@ -69,9 +71,10 @@ class CheckpointStore:
     async def store(
         self, checkpoint: Checkpoint, mark: ReadMark, excluded: list[tuple[bytes, int, int]]
     ) -> bool:
-        """Stores a checkpoint of the records up to `mark`, except the `excluded` ranges.
+        """Writes a checkpoint to disk, together with the read progress `mark`. Returns False if writing fails.
 
-        Returns False if writing fails.
+        `excluded` has the (writer, first number, last number) of records that were read, but aren't part of the
+        checkpoint, and so must be read again after loading it.
         """
         serial = max(self._serials.values(), default=0) + 1
         # The lowest set bit selects the slot, so each slot is overwritten half as often as the previous one.

@@ -60,7 +60,11 @@ def saved_rows(genesis: str | list[str]) -> list[str]:
 
 
 def with_revocation(genesis: str, revocation: SavedRevocation, admin_line: str | None) -> str:
-    """Returns the genesis with a revocation. `admin_line` is the roster line of the admin who signed it."""
+    """Returns `genesis`, the text that lists a mesh's initial operators, with a key revocation appended.
+
+    `admin_line` is the `authorized_keys` line of the admin who signed the revocation. It is appended too if the revoked
+    key is in the list, and that admin isn't.
+    """
     state = initial_state(genesis)
     rows = []
     if revocation.fingerprint not in state.cuts:
@@ -74,11 +78,11 @@ def with_revocation(genesis: str, revocation: SavedRevocation, admin_line: str |
 
 
 def without_redundant_admins(genesis: str, has_signed: Callable[[str], bool]) -> str:
-    """Returns the genesis without the `#qd-admin` lines that the admin chain doesn't depend on. `has_signed` returns
-    True for the fingerprint of a key that has a valid record in that chain.
+    """Returns the list of initial operators without the `#qd-admin` lines that the admin chain makes redundant.
 
-    A revoked key signs nothing in a rebuilt mesh. If it has a record, the chain is older than the revocation, and has
-    the grant of the admin who replaced that key.
+    Such a line grants access to the admin who revoked an initial key, in case the mesh is rebuilt with an empty chain.
+    `has_signed(fingerprint)` returns True if a key has a valid record in the current chain. A revoked key can't have
+    one in a rebuilt mesh. So if it does, the chain predates the revocation, and already contains that admin's grant.
     """
     rows = []
     follows_replicated_revocation = False

@@ -12,7 +12,7 @@ from discovery.identity import Identity
 
 
 async def read_stored_state(path: Path, identity: Identity, mesh: str, genesis: str) -> AdminState:
-    """Folds all records in a node's `chains.db`, without writing to the file. Raises LocalError."""
+    """Computes the admin state from a node's `chains.db`, read-only. Raises LocalError if reading fails."""
     store = FeedStore(path, identity, mesh, read_only=True)
     try:
         reader = AdminReader(store, mesh)

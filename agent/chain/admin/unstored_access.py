@@ -25,10 +25,10 @@ ACCESS_VERBS = ("grant_operator", "revoke_operator", "lock_out", "finish_lock_ou
 
 
 class UnstoredAccess:
-    """The changes of access that the store has refused.
+    """Keeps key revocations in effect from memory while a full or read-only disk can't store them.
 
-    `stored_state()` returns the state of the stored records. `release_reserve()` frees disk space, and returns False
-    if it can't.
+    `stored_state()` returns the admin state according to the stored records. `release_reserve()` frees reserved disk
+    space, and returns False if it can't.
     """
 
     def __init__(
@@ -62,7 +62,10 @@ class UnstoredAccess:
         return msgspec.structs.replace(state, cuts=unstored | state.cuts)
 
     async def handle_refusal(self, chain: str, runs: Sequence[RecordRun]) -> bool:
-        """Notes the changes of access in runs that the disk refused. Returns True if space was freed for them."""
+        """Handles batches of records (`runs`) that couldn't be written to disk, remembering any changes of access.
+
+        Returns True if they include a grant or revocation by an admin, and reserved disk space was freed to store it.
+        """
         if chain != ADMIN:
             return False
         changes_access = False
@@ -74,7 +77,7 @@ class UnstoredAccess:
         return changes_access and await self._release_reserve()
 
     def _unstored_events(self, runs: Sequence[RecordRun]) -> Iterator[tuple[bytes, AdminEvent]]:
-        """Yields the correctly signed changes of access that the store lacks, with their writers."""
+        """Yields (writer's public key, event) for each correctly signed change of operator access not yet on disk."""
         for run in runs:
             for blob, _ in run.rows:
                 try:

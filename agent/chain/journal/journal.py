@@ -149,9 +149,9 @@ class Journal(JournalLog):
         await self._write(Change(facts={key: _fact_text(value)}, durable=True))
 
     def next_incarnation(self) -> int:
-        """Increments and returns the incarnation for a starting process, and blocks until it is on disk.
+        """Increments and returns the node's gossip incarnation number at start-up. Blocks until it is on disk.
 
-        A read-only journal can't store the number. The next process then detects the reuse through gossip.
+        A read-only journal can't store the number, so the next process will reuse it, and detect that through gossip.
         """
         incarnation = int(self.get(INCARNATION, 0)) + 1
         if self.read_only:
@@ -172,10 +172,11 @@ class Journal(JournalLog):
         return start_ms
 
     def set_incarnation(self, incarnation: int) -> None:
-        """Increases the stored incarnation, without waiting for the disk. A lower value is ignored.
+        """Stores a higher gossip incarnation number, without waiting for the disk. A lower value is ignored.
 
-        A refutation can't wait, so a power cut may lose the number. That is safe: when the next process receives
-        gossip about itself that is at least as new as its own, it refutes that with a higher number.
+        A node raises this number to refute false gossip about itself, which is too urgent to wait for a write. Losing
+        the number in a power cut is safe: if the next process receives gossip about itself with the same or a higher
+        number, it raises its own number again.
         """
         if incarnation > int(self.get(INCARNATION, 0)):
             self.set_urgently({INCARNATION: incarnation})

@@ -201,7 +201,7 @@ class JournalLog(JournalWriter):
         return []
 
     def missing(self) -> list[tuple[int, int]]:
-        """Returns the first and last number of each gap. Other nodes may still hold these records."""
+        """Returns (first, last) for each range of record numbers missing here. Other nodes may still have copies."""
         with log_and_ignore(logger, "listing missing journal records", sqlite3.Error):
             return journal_tables.missing_spans(self._db, self._base, self._committed)
         return []
@@ -230,10 +230,11 @@ class JournalLog(JournalWriter):
         return len(statements)
 
     async def resume_above(self, number: int) -> None:
-        """Resolves a fork by continuing the journal above `number`, with a `chain.damage` record.
+        """Continues the journal's record numbers above `number`, to end a conflict with its replicas.
 
-        `number` identifies a record of this node that replicas have and this file lacks, as after a restore from a
-        snapshot. The replicas would otherwise stay frozen. Raises Refused `journal_full`.
+        After this node's disk is restored from an old copy, other nodes have records up to `number` that this file
+        lacks, and stop replicating the journal. A `chain.damage` record marks the jump. Raises Refused `journal_full`
+        if it can't be written.
         """
         reason = (
             "other nodes hold other records of this node, as after its disk was restored from an old copy"
@@ -302,9 +303,10 @@ class JournalLog(JournalWriter):
             self.problems.append(f"damaged records of the journal could not be moved aside: {error}")
 
     def _start_after_loss(self) -> None:
-        """Restarts a lost journal above any record number that it can have used, and records the loss.
+        """Starts a new journal after the file was lost, numbered above any record that the old file could have had.
 
-        Reusing a number would be a fork, which would freeze the journal's replicas.
+        The loss is recorded. Reusing a number would conflict with other nodes' replicas, which would then stop
+        updating.
         """
         reason = "the file was missing, though this node had written one"
         self.problems.append(f"journal {self.path}: {reason}; started a new one")
