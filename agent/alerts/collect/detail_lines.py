@@ -154,6 +154,7 @@ def largest_lines(entries: Sequence[Row]) -> list[str]:
         size = size_text(row.size_bytes or 0)
         if row.partial:
             size = f"over {size}"
+        # `row.mostly` is the subfolder that takes most of the entry's space, if there is one.
         if row.container:
             share = "mostly " if row.mostly else ""
             return f"{row.path} {size} ({share}container {row.container})"

@@ -264,6 +264,7 @@ class Delivery:
             batch, superseded = _split_superseded(due[:DIGEST_MAX])
         else:
             batch = self._related_to_first(due)[:DIGEST_MAX]
+        # The nodes that the message reports as down are probed again before sending, to avoid a false alert.
         missed_nodes: set[str] = set()
         for notice in batch:
             if notice.kind == FIRING:

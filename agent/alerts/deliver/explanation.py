@@ -49,10 +49,11 @@ def contact_decisions(
 
     `decisions` has the current decision by receiver name, and is empty for a closed alert.
     """
+    # Contacts with `ping_ms` receive heartbeats instead of alerts.
     contacts = [name for name, contact in state.contacts.items() if not contact.ping_ms]
     receivers = {name_of(each) for each in router.for_alert(alert)}
     names = {*receivers, *alert.reasons, *(alert.notified or ())}
-    # A contact file with several URLs has receivers such as `dba 2`.
+    # Add the contacts that aren't listed yet. A contact `dba` with several URLs may be listed as `dba 2`.
     names.update(set(contacts) - {name.partition(" ")[0] for name in names})
     found = []
     for name in sorted(names):
@@ -61,6 +62,7 @@ def contact_decisions(
         elif name in decisions:
             found.append(_undelivered(alert, name, decisions[name]))
         elif name in receivers or (name in alert.reasons and not alert.is_firing):
+            # The alert is or was routed to this receiver, but was never sent to it.
             found.append(ContactDecision(name, LEFT_OUT, _why_never_sent(alert, name, state)))
         else:
             found.append(ContactDecision(name, LEFT_OUT, _why_no_receiver(router, alert, name, state)))

@@ -123,7 +123,8 @@ def make_notification(
         if alert.more:
             footer.insert(0, f"More: {alert.more}")
     lines = _truncated([_mask_line(alert, line) for line in lines], footer)
-    # In a batch, each alert keeps its single line.
+    # Programs get `lines`. People get `phone_lines`, in which the first line is split into several short lines,
+    # unless the alert is resolved or part of a batch.
     summary = lines[:1] if is_resolved or more else summary_lines(lines[0])
     phone_lines = _truncated([*summary, *lines[1:]], footer, keep=len(summary))
     title = alert_title(alert, kind)

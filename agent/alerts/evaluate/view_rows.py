@@ -135,13 +135,21 @@ class ViewRows(Generic[RowType]):
         run_ms = row.number("age_ms") if is_running else None
         if run_ms is not None and run_ms < RECOVERED_AFTER_MS:
             return True
-        age_ms = row.number("agent_age_ms") if name in self._asking_health else None
-        if age_ms is None:
+
+        # A restart of the agent matters only for rules that test a service's health.
+        agent_age_ms = row.number("agent_age_ms") if name in self._asking_health else None
+        if agent_age_ms is None:
             return False
+        agent_age_s = agent_age_ms / 1000
         has_crashed = row.number("restarts") and (row.number("age_ms") or 0) < CRASH_SHOWN_MS
-        if age_ms / 1000 >= (NEXT_CRASHES_S if has_crashed else FIRST_CHECKS_S):
+        detection_time_s = NEXT_CRASHES_S if has_crashed else FIRST_CHECKS_S
+        if agent_age_s >= detection_time_s:
             return False
-        return self._matched_s.get(key, float("-inf")) < now.s - age_ms / 1000
+
+        # If the restarted agent has already reported the failure itself, its healthy row is a real recovery.
+        last_matched_s = self._matched_s.get(key)
+        agent_started_s = now.s - agent_age_s
+        return last_matched_s is None or last_matched_s < agent_started_s
 
     def _matches(self, matcher: RuleMatcher, row: ViewRow, sink: MatchSink, now: Now) -> bool:
         """Returns True if the row matches, or if its alert is firing and the metric is within the hysteresis margin."""

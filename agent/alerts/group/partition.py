@@ -136,6 +136,7 @@ class PartitionDetector:
     def update(self, rows: Collection[NodeRow], now: float) -> bool:
         """Recomputes which dead hosts may only be unreachable from this node. Returns True if the result changed."""
         before = self.verdict
+        # A host that announced its shutdown ("left") is certainly down, and not merely unreachable.
         dead = [row for row in rows if row.state == "dead" and row.is_host and row.evidence.kind != "left"]
         self._present = [row for row in rows if row.present and row.is_host]
         if dead or self.is_cut_off:
@@ -170,6 +171,7 @@ class PartitionDetector:
             booting = {row.id for row in dead if row.away} - previous
             unsure |= cut_off_from & booting
             cut_off_from -= booting
+        # `_own_part` has the hosts on this node's side of the current partition.
         is_other_side_still_silent = responding <= self._own_part and previous <= absent.keys()
         if is_other_side_still_silent:
             # Only a response from the other side ends a partition; further deaths don't.

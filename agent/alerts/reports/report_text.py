@@ -64,6 +64,7 @@ def _lines(section: Section, shown: int) -> list[str]:
 def _waiting(patches: Listing) -> Iterator[str]:
     """Yields lines that list the hosts with pending security fixes, a pending reboot, or an unknown patch state."""
     rows = sorted(PATCHES.parse(patches.rows), key=lambda row: row.node or "")
+    # `security` counts pending fixes. `kept_fixes` lists fixes that are held, pinned or can't be installed.
     fixes = Counter({row.node: (row.security or 0) + len(row.kept_fixes or ()) for row in rows})
     unknown = [str(row.node) for row in rows if row.manager and row.security is None]
     hosts = {

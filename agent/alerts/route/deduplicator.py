@@ -90,7 +90,8 @@ class Deduplicator:
         if None not in claimants:
             return _because_of(holds.OTHER_ALERT_DUE, claimants)
         if self._will_better_rule_notify(alert, receiver):
-            # A host's outage counts as covered already: if too short for the better rule, it needs no report.
+            # A higher-priority rule is about to fire for the same cause. A dead host counts as reported already,
+            # because an outage that ends before that rule fires is too short to need a notification.
             return holds.COVERED if alert.cause == DEAD else holds.OTHER_ALERT_DUE
         return None
 
@@ -158,7 +159,8 @@ class Deduplicator:
         if not claimants or claimants[0].id == alert.id:
             return None
         if not alert.is_firing and name_of(receiver) in alert.deferred:
-            # A cause may have occurred several times outside the receiver's hours. One summary lists them all.
+            # The alert resolved while waiting for the receiver's hours, and will be listed in a summary. The summary
+            # lists each occurrence of a cause, so only an alert about the same occurrence is a duplicate.
             return next((other for other in claimants if self._is_same_incident(other, alert)), None)
         other = claimants[0]
         is_same_batch = bool(alert.batch_key) and (other.batch_key, other.name) == (
@@ -182,13 +184,15 @@ class Deduplicator:
             if self._has_reported(service, alert, receiver):
                 return _because_of(holds.COVERED, [service])
             if self._router.timetable(alert) is not None and (receiver.target, service.id) in self._due:
-                # A route has released both, maybe long after the deadline below.
+                # The service's alert is being sent now. Routes may have delayed both alerts, so SERVICE_WAIT_MS
+                # doesn't apply.
                 return _because_of(holds.OTHER_ALERT_DUE, [service])
             will_notify = self._needs_notification(service) and self._routes_to(
                 [service.name], receiver, service
             )
             if will_notify and not self._deadlines.has_passed(alert.began_ms + SERVICE_WAIT_MS):
                 return _because_of(holds.SERVICE_ALERT_DUE, [service])
+        # No existing alert explains the failure, but a service on a checked port (`needs`) may be about to fire one.
         if check.needs and self._may_service_fire(alert, check, receiver):
             return holds.SERVICE_ALERT_DUE
         return None

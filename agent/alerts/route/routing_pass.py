@@ -315,6 +315,7 @@ class RoutingPass:
         """
         has_worsened = alert.worse_ms is not None and (notified_ms or 0) < alert.worse_ms
         ack = self._tracker.state.acks.get(alert.id)
+        # An acknowledgement stops all notifications, except for one that reports a rise in severity.
         if ack is not None and not has_worsened:
             return holds.fill_in(holds.ACKED, ack.by)
         if not self._tracker.may_send_firing(alert):

@@ -365,18 +365,19 @@ class AlertTracker:
         """
         muted = self.state.acks.keys() | {silence.alert_id for silence in self.muting.silences}
         changed = []
-        causes = {}
+        # The cause that each muted alert had when it was first seen muted, by alert id. Kept for the next call.
+        muted_causes = {}
         for alert in self.known_alerts.all_firing():
             match = self.timers.matches.get(alert.key)
             if match is None or alert.name not in owned_rules:
                 continue
             cause = match.cause, match.node_id
-            known = self._muted_causes.get(alert.id, cause)
-            is_other = alert.id in muted and bool(match.cause) and cause != known
+            cause_when_muted = self._muted_causes.get(alert.id, cause)
+            has_changed_while_muted = alert.id in muted and bool(match.cause) and cause != cause_when_muted
             if alert.cause == DEAD and match.cause != DEAD and self._is_present(alert):
                 # The dead host is back, although with another problem.
                 changed.append(self._complete_resolved(replace(alert, over_ms=now.ms), now))
-            elif is_other and self.inhibitor.is_sure(match, now):
+            elif has_changed_while_muted and self.inhibitor.is_sure(match, now):
                 # The operator muted the old cause, so the new cause needs a new alert.
                 logger.debug(
                     "alert %s (%s): replaced, because its cause changed while muted", alert.id, alert.name
@@ -384,8 +385,8 @@ class AlertTracker:
                 over, new = self.timers.renew(alert, now, lambda k, m: self.mutes.covers(k, m, now))
                 changed += [over, self._complete_fired(new, now)]
             elif alert.id in muted:
-                causes[alert.id] = known
-        self._muted_causes = causes
+                muted_causes[alert.id] = cause_when_muted
+        self._muted_causes = muted_causes
         return changed
 
     def _complete_fired(self, alert: Alert, now: Now) -> Alert:

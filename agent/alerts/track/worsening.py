@@ -60,7 +60,8 @@ class Worsening:
             if steps == sorted(alert.steps):
                 continue
             if _has_only_spread(alert, steps) and not (alert.id in acked and _names_hosts(alert)):
-                # A job that fails on twenty hosts needs one notification. But an ack covers only the hosts known then.
+                # Record the new hosts without notifying: a job that fails on twenty hosts needs only one notification.
+                # Acknowledged alerts are excepted, because the operator acknowledged only the earlier hosts.
                 changed.append(replace(alert, steps=steps))
                 continue
             self._since_s[alert.id] = previous_since_s.get(alert.id, now.s)

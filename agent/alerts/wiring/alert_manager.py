@@ -166,6 +166,7 @@ class AlertManager:
 
     def _update_rules(self) -> None:
         """Recomputes the active rules from the spec and the contacts, and reruns the election if anything changed."""
+        # `_stored` has the mesh's contacts. Those with `ping_ms` receive heartbeats instead of alerts.
         pinged = {name: contact for name, contact in self._stored.items() if contact.ping_ms}
         self._pings.set_contacts(pinged)
         self._reports.set_contacts(self._stored)
@@ -174,8 +175,10 @@ class AlertManager:
             {name: contact.at_ms for name, contact in self._stored.items() if contact.builtin},
             self._stored.keys() - pinged.keys(),
         )
-        before = (self.spec, self._pinged, self._has_reports)
-        sent = set(filter(self.is_notifier, self.spec))
+
+        old_rules = self.spec
+        before = (old_rules, self._pinged, self._has_reports)
+        owned_rules = set(filter(self.is_notifier, self.spec))
         self.spec = {rule.name: rule for rule in rules}
         self._pinged = sorted(pinged)
         self._has_reports = any(contact.report for contact in self._stored.values())
@@ -183,7 +186,7 @@ class AlertManager:
             return
         # This node must still resolve the alerts of the removed rules that it was sending.
         self._former |= {
-            name: rule for name, rule in before[0].items() if name in sent and name not in self.spec
+            name: rule for name, rule in old_rules.items() if name in owned_rules and name not in self.spec
         }
         if self._contacts_check is None or self._contacts_check.done():
             self._contacts_check = self._tasks.keep_running(self._check_contacts)
@@ -490,12 +493,14 @@ class AlertManager:
         now = Now(time.monotonic(), wall_ms())
         is_in_window = tracker.mutes.window_of(alert.key, alert, now.ms) is not None
         if (alert.quiet or is_in_window) and not alert.is_closed:
+            # The alert is muted (`quiet`), which takes precedence over the reason from routing.
             hold = tracker.mutes.hold_of(alert, now)
             silence = tracker.mutes.silence_of(alert, now.s)
             found["silence"] = None if silence is None else silence.locator
         elif alert.is_firing and not found.get("to", self.receivers(alert.name)):
             hold = holds.NO_RECEIVER
         elif alert.is_closed and alert.owed and self._loop.delivery.was_never_due(alert):
+            # The alert required a notification (`owed`), but ended before any route led to a receiver.
             found["reason"] = holds.WAS_NOT_ROUTED.why
         why = failures.get(alert.id)
         if why:
