@@ -134,7 +134,11 @@ def uplinks(names: Collection[str]) -> set[str]:
 
 
 def _is_card(name: str) -> bool:
-    """Returns True for a network card, unless a master card counts the same traffic (Azure's accelerated networking)."""
+    """Returns True if an interface is a network card whose traffic should be counted.
+
+    A card that is subordinate to another card, as with Azure's accelerated networking, is excluded: both report the
+    same bytes.
+    """
     interface = SYS / "class/net" / name
     return (
         _exists(interface / "device") and not _exists(interface / "master/device") and not _is_stacked(name)

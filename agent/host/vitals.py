@@ -147,7 +147,7 @@ async def _read_disk(path: Path) -> int | None:
 
 
 class LimitReader:
-    """Reads cgroup limits on every call while any exist, and otherwise only every FIND_LIMITS_EVERY_S."""
+    """Reads cgroup resource limits. After finding none, skips further reads for FIND_LIMITS_EVERY_S."""
 
     def __init__(self, read: Callable[[Path, Path], list[Limit]], cgroups: Path, own: Path) -> None:
         self._read = read

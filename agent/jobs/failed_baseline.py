@@ -1,6 +1,8 @@
-"""Carries the health baseline of a failed turn over to the next job that does the same work. Pure.
+"""Makes a repeated rolling job check the services that its failed predecessor broke. Does no I/O.
 
-A fresh baseline would accept what the failed turn broke, and the job would go on to break the other hosts.
+Before a job changes a host, it records which services are healthy (the baseline). A service that an earlier job broke
+would be absent from a new baseline, so the repeated job would pass and go on to break the other hosts. The failed job's
+baseline is therefore added to the new one.
 """
 
 from __future__ import annotations
@@ -18,8 +20,11 @@ logger = logging.getLogger(__name__)
 
 
 def find_failed_turn(job_id: str, jobs: Mapping[str, Job], turns: Sequence[TurnState]) -> TurnState | None:
-    """Returns this host's last turn that did the same work as a job, if that turn didn't succeed. All patch jobs do
-    the same work. `turns` is ordered oldest first."""
+    """Returns this host's state in the latest earlier job with the same command, if the host didn't succeed.
+
+    Otherwise returns None. All patch jobs count as the same command. `turns` holds this host's stored state for each
+    job, oldest first.
+    """
     args = jobs[job_id].args
     for turn in reversed(turns):
         # A turn without a baseline was skipped or refused before it could change or test the host.
@@ -32,8 +37,11 @@ def find_failed_turn(job_id: str, jobs: Mapping[str, Job], turns: Sequence[TurnS
 
 
 def add_failed_baseline(state: TurnState, failed: TurnState, seen: Sequence[SeenService]) -> None:
-    """Adds the requirements of the `failed` turn to the fresh baseline in `state`, except for the services that were
-    removed, disabled or ignored since. The gate itself skips removed checks and support units."""
+    """Extends `state`, so that everything that was healthy before the `failed` job is required again.
+
+    `seen` holds the current services. Services that have since been removed, disabled or ignored aren't added. Checks,
+    mounts, sockets, timers and paths are all added, because `HealthGate` skips the removed ones later.
+    """
     for service in seen:
         if service.is_ignored or _was_given_up(service, failed):
             continue
@@ -53,7 +61,10 @@ def add_failed_baseline(state: TurnState, failed: TurnState, seen: Sequence[Seen
 
 
 def _was_given_up(service: SeenService, failed: TurnState) -> bool:
-    """Returns True for a service that was disabled since the failed turn, or that is stopped and never was enabled."""
+    """Returns True if a service is down on purpose, so that a repeat of the `failed` job needn't wait for it.
+
+    Either the service was disabled after that job, or it is stopped and never was enabled.
+    """
     if service.enabled or service.state == "running":
         return False
     # A unit stays `failed` when it is disabled, so that state only counts for a unit that never was enabled.

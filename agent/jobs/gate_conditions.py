@@ -1,4 +1,4 @@
-"""Conditions of the health gate: compares a host's services with their state before a job. Pure."""
+"""Conditions of the health gate: compares a host's services with their state before a job. Does no I/O."""
 
 from __future__ import annotations
 
@@ -161,10 +161,11 @@ def _compare_health(container: SeenService, probed_after_ms: int | None) -> Unme
 
 
 def find_stranded(owners: Mapping[str, str], now: Iterable[SeenService]) -> list[UnmetCondition]:
-    """Returns the containers that still run in a namespace whose owner, such as a VPN container, has restarted since.
+    """Returns an unmet condition for each container that was cut off by the restart of another container.
 
-    `owners`: the owner's name for each container that shares a namespace. Such a container keeps its ports, and often
-    its health, although nothing can reach it.
+    A container can share the namespace of another one (the owner), such as a VPN container. After the owner restarts,
+    the container is unreachable, although it keeps its ports and often still looks healthy. `owners` maps each sharing
+    container's name to its owner's name, and `now` holds the current services.
     """
     uptimes_ms = {
         service.name: service.since_ms
@@ -186,8 +187,11 @@ def _unmet_with_reason(service: SeenService, detail: str) -> UnmetCondition:
 
 
 def has_settled(since_ms: int | None, settle_ms: int, turn_ms: int | None) -> bool:
-    """Returns True if a service's uptime (`since_ms`) is unknown, has reached `settle_ms`, or exceeds the time for
-    which the host has been running the job (`turn_ms`)."""
+    """Returns True if a service's uptime (`since_ms`) is long enough to count as stable, or is unknown.
+
+    The uptime must reach `settle_ms`, or exceed `turn_ms`, the time since this host began the rolling job. In the
+    latter case, the job hasn't restarted the service.
+    """
     return since_ms is None or since_ms >= settle_ms or (turn_ms is not None and since_ms > turn_ms)
 
 

@@ -1,4 +1,8 @@
-"""Health gate of a job: compares services, daemons, checks and finished hosts with their state before a host's turn."""
+"""Checks that a rolling job has broken nothing before the job continues with the next hosts.
+
+This check, the health gate, compares services, daemons and monitoring checks with their state before the job. It covers
+this host and the hosts that have already finished.
+"""
 
 from __future__ import annotations
 
@@ -103,7 +107,10 @@ class HealthGate:
         active: list[SeenService],
         lifetimes: Mapping[str, Lifetime],
     ) -> None:
-        """Records this host's services in `state`, including the baseline of an earlier failed turn."""
+        """Records in `state` which services of this host must still be healthy after the job.
+
+        If an earlier job with the same command failed here, the services that ran before that job are included.
+        """
         # Manually started services, which a reboot won't start again.
         state.by_hand = sorted(service.name for service in seen if service.by_hand)
         _record_services(state, active, lifetimes)
@@ -120,13 +127,20 @@ class HealthGate:
         return unread or await _compare_with_baseline(state, seen, settle_ms)
 
     async def unmet_since_turn(self, state: TurnState, settle_ms: int) -> list[UnmetCondition]:
-        """Returns the regressions of this host after its turn. Command checks run only on their own schedule."""
+        """Returns the services and command checks that are worse than before a job that this host has finished.
+
+        Command checks aren't run again; their latest scheduled results are used.
+        """
         failing = _failing_checks(self._checks.failing_commands(state.commands))
         return await self.unmet_locally(state, settle_ms) + failing
 
     async def unmet(self, state: TurnState, settle_ms: int, batch: Collection[str]) -> list[UnmetCondition]:
-        """Returns the local services that the job left worse, and the daemons with fewer healthy copies in the
-        mesh."""
+        """Returns what is less healthy now than before the job, according to the baseline recorded in `state`.
+
+        First compares this host's services. Then checks that each of its daemons has as many healthy copies in the mesh
+        as before. A restarted service must have been up for `settle_ms`. Copies on the other hosts in `batch`, which
+        run the job at the same time, aren't counted.
+        """
         seen, unread = await scan_services(self._services, state.services or ())
         if unread:
             return unread
@@ -153,7 +167,7 @@ class HealthGate:
         return self._services.adopted_units()
 
     async def failing_checks(self, state: TurnState) -> list[UnmetCondition]:
-        """Probes or runs the checks that passed before the job again, and returns the failing checks."""
+        """Repeats the URL and command checks that passed before the job, and returns those that now fail."""
         errors = await self._checks.probe_again(state.checks)
         errors |= await self._checks.run_commands_again(state.commands)
         return _failing_checks(errors)
@@ -167,8 +181,11 @@ class HealthGate:
         return [name for name in state.by_hand if name not in running]
 
     async def unmet_on_done_hosts(self, job_id: str, hosts: Collection[str]) -> list[UnmetCondition]:
-        """Requests the regressions of `hosts`, which have already finished the job. A host that doesn't respond
-        counts as a regression. A 0.3.0 host doesn't support the request, so it only has to be online."""
+        """Returns what is less healthy than before the job on `hosts`, which have already finished the job.
+
+        Each host is queried, and a missing response counts as a problem. A host with version 0.3.0 doesn't support the
+        query, so it only has to be online.
+        """
         members = [member for member in self._fanout.live_members() if id_text(member.id) in hosts]
         responses = await self._fanout.call_all(
             members, JOB_LACKS, JobRequest(job=job_id), REMOTE_GATE_TIMEOUT_S, needs="lacks"
@@ -243,7 +260,7 @@ def _belongs_in_baseline(service: SeenService) -> bool:
 def _record_services(
     state: TurnState, active: Sequence[SeenService], unit_lifetimes: Mapping[str, Lifetime]
 ) -> None:
-    """Records in `state` what the gate will require of each active service."""
+    """Records in `state` what each active service must do after the job: run, be healthy, listen on its ports."""
     state.baseline_boot = boot_id()
     state.ports = {service.key: sorted(service.own_ports) for service in active if service.own_ports}
     state.namespace_owners = _namespace_owners(active)
@@ -333,7 +350,7 @@ async def _compare_with_baseline(
 
 
 def _has_rebooted(state: TurnState) -> bool:
-    """Returns True if the host has booted since the baseline, also in an earlier attempt or outside the job."""
+    """Returns True if the host has rebooted, for any reason, since its pre-job health was recorded in `state`."""
     return state.rebooted or state.baseline_boot not in ("", boot_id())
 
 

@@ -1,7 +1,7 @@
-"""Reboot of this host: finds out if one is needed, and the command for it.
+"""Determines whether this host needs a reboot, and which command reboots it.
 
-Only an agent that is a service of its host's systemd, and runs as root, reboots that host by itself. An agent that was
-started in any other way, as in a demo or a test, does so only with the setting `reboot_command`.
+By default, only an agent that runs as root in a systemd service may reboot its host. Any other agent, as in a demo or a
+test, needs the setting `reboot_command`.
 """
 
 from __future__ import annotations

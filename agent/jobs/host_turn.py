@@ -1,7 +1,7 @@
-"""This host's turn in a job: drain, run the command, reboot, pass the health gate, resume.
+"""Runs this host's part of a rolling job (its turn): drain, run the command, reboot, check health, undrain.
 
-Once started, the turn needs no coordinator. Progress is saved before each stage, so a restarted agent continues where
-the previous process stopped. A host that failed stays drained.
+Once started, the host continues without the node that coordinates the job. Progress is saved before each stage, so a
+restarted agent continues where the previous process stopped. A host that failed stays drained.
 """
 
 from __future__ import annotations
@@ -152,7 +152,10 @@ class HostTurn:
         sync_folder(self._folder.parent)
 
     async def note_stop(self) -> None:
-        """Records an agent shutdown during a requested reboot, as evidence that the host went down."""
+        """Records that the agent is shutting down during the job's reboot. Does nothing at other times.
+
+        The next agent process takes this record as confirmation that the reboot has happened.
+        """
         if self.is_rebooting:
             self.state.went_down = True
             await self.save()
@@ -275,7 +278,7 @@ class HostTurn:
             ) from None
 
     async def _prepare_patch(self, job: Job, args: PatchArgs) -> str | None:
-        """Downloads the upgrades. Returns why the host has nothing to do, or None."""
+        """Downloads the package upgrades. Returns the reason to skip this host, or None if it has work to do."""
         is_out_of_service = self._is_out_of_service()
         patch = self._patch_turn(job, args)
         # A scheduled window skips hosts that it can't patch. A retry is an operator's request, so it doesn't.
@@ -329,8 +332,11 @@ class HostTurn:
         return wanted == "always" or (wanted == "needed" and await reboot_reason() is not None)
 
     async def _skip(self, job: Job, reason: str) -> Stage:
-        """Returns the next stage for a host with nothing to do: `done`, or `check` if an earlier attempt or a failed
-        job changed the host."""
+        """Skips the job's work on this host, and returns the next stage.
+
+        That is normally `done`. It is `check` (the health check) if an earlier attempt or an earlier failed job changed
+        the host, which may still be broken.
+        """
         logger.debug("job %s: nothing to do: %s", self.state.job, reason)
         if self.state.failed_turn is not None and self.state.left_out is None:
             await self._record_baseline(job)
@@ -378,7 +384,11 @@ class HostTurn:
         return [UnmetCondition(name, "still running") for name in sorted(self._engine.daemons.names())]
 
     async def _run(self, job: Job) -> Stage:
-        """Runs the job's command or upgrade. Without a reboot, an upgrade also restarts the affected services."""
+        """Runs the job's command or package upgrade, and returns the next stage: `reboot` or `check`.
+
+        If no reboot follows an upgrade, the services that run outdated code are restarted, unless the job's reboot
+        policy is `never`.
+        """
         patch = None
         if job.args.patch is None:
             await self._run_command(job, job.args.argv)
@@ -460,8 +470,11 @@ class HostTurn:
         return self._folder / COMMAND_FOLDER
 
     async def _reboot(self, job: Job) -> Stage:
-        """Reboots the host, which ends this process. After the boot, the new agent calls this again and gets
-        `check`."""
+        """Reboots the host, which ends this process. Raises TurnFailed if the host doesn't go down.
+
+        After the boot, the new agent process calls this method again. That call detects the completed reboot, and
+        returns the next stage, `check`.
+        """
         state = self.state
         if state.boot and (state.went_down or state.boot != boot_id()):
             state.rebooted = True
@@ -515,7 +528,10 @@ class HostTurn:
         await self._end_blocked_wait()
 
     async def _end_blocked_wait(self) -> None:
-        """Reports that this host is no longer blocked, and excludes the wait from the host's working time."""
+        """Reports that this host has stopped waiting for other programs, such as a package manager.
+
+        The wait is subtracted from the time that the host has spent on the job.
+        """
         state = self.state
         if state.turn_from_ms and state.waits_from_ms:
             state.turn_from_ms += wall_ms() - state.waits_from_ms
@@ -581,8 +597,11 @@ class HostTurn:
         return unmet
 
     async def _unmet(self, job: Job) -> list[UnmetCondition]:
-        """Returns the regressions of the first group that has any: services and daemons, checks, then finished
-        hosts."""
+        """Returns what is less healthy than before the job; empty if the job may continue.
+
+        Examines services and daemons, then URL and command checks, then the hosts that have already finished. Stops at
+        the first of these steps that finds a problem.
+        """
         here = await self._health.unmet(self.state, job.args.settling_ms, self._batch(job))
         if here or not job.args.settling_ms:
             return here
@@ -624,7 +643,10 @@ class HostTurn:
 
 
 def last_lines(output: bytes) -> str | None:
-    """Returns the last lines with text, without secrets and control characters; None if there are none."""
+    """Returns the last non-blank lines of a command's output; None if there are none.
+
+    Secrets are masked, and control characters are escaped.
+    """
     lines = [line for line in output.splitlines() if line.strip()][-OUTPUT_LINES:]
     texts = [escape_controls(mask(Source.JOB_OUTPUT, host_text(line.rstrip()))) for line in lines]
     texts = [text if len(text) <= LINE_CHARS else f"{text[: LINE_CHARS - 1]}…" for text in texts]
@@ -634,6 +656,6 @@ def last_lines(output: bytes) -> str | None:
 
 
 def last_line(text: str) -> str:
-    """Returns the last line with text, without secrets and control characters."""
+    """Returns the last non-blank line, with secrets masked and control characters replaced by `?`."""
     line = mask_last_line(Source.HOST_COMMAND, text, max_chars=200)
     return "".join(char if char.isprintable() else "?" for char in line)

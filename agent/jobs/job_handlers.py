@@ -61,7 +61,10 @@ class JobHandlers:
             raise Refused("old_build", too_old(*old, to=to))
 
     def _check_idle(self, job_id: str) -> None:
-        """Raises Refused if another job is running or only waits for quorum. Two jobs could take too many hosts down."""
+        """Raises Refused if another rolling job is running, or is paused only until enough nodes are reachable.
+
+        Two jobs at once could take too many hosts down.
+        """
         for job in JOBS.typed_rows(self._jobs.rows()):
             if job.id == job_id:
                 continue

@@ -1,7 +1,7 @@
-"""Tracks the jobs of the mesh, coordinates them when this node is elected, and starts this host's turns.
+"""Tracks the mesh's rolling jobs, coordinates them if this node is elected, and starts this host's part.
 
-A job has one coordinator at a time, which needs a quorum. The coordinator requests the next hosts to begin, and
-reports hosts that don't come back. Nothing here runs unless a job is unfinished.
+A job has one coordinator at a time, which must reach a majority of the job's nodes. The coordinator requests the next
+hosts to begin, and reports hosts that stay offline. Nothing here runs unless a job is unfinished.
 """
 
 from __future__ import annotations
@@ -89,8 +89,11 @@ RETRY_CODES = frozenset({"no_job", "too_early", "busy", "repeated", "in_update",
 
 
 class JobManager:
-    """Tracks and runs jobs on one node. `health` is a factory, so that an idle agent doesn't import the health
-    gate."""
+    """Tracks and runs rolling jobs (commands, upgrades and reboots) on one node.
+
+    `health()` returns the `HealthGate` that checks services after a job. It is a factory, so that an idle agent doesn't
+    import that module.
+    """
 
     def __init__(
         self,
@@ -235,7 +238,10 @@ class JobManager:
         self._known_jobs.forget(self.jobs())
 
     def _read_chain(self) -> None:
-        """Loads new progress reports from the replicated log. Rereads the whole log if needed reports were freed."""
+        """Loads the hosts' new progress reports from the replicated log.
+
+        Rereads the whole log if reports of a currently listed job may have been dropped from memory.
+        """
         if self._known_jobs.may_have_dropped(self.jobs()):
             self._known_jobs = KnownJobs()
             self._read_ids = {}
@@ -547,8 +553,11 @@ class JobManager:
         return self._name_of(int(host, 16))
 
     def turns(self) -> Turns:
-        """Returns the hosts whose alerts a job mutes, and the hosts that must alert again although a job left them
-        drained."""
+        """Returns the ids of the hosts whose alerts are muted or unmuted because of rolling jobs.
+
+        A host is muted while it runs a job. A host that a job has left drained is eventually unmuted, although a drain
+        normally mutes alerts.
+        """
         members = (self._swim.local, *self._swim.members.values())
         drained = {id_text(member.id) for member in members if member.record.state is State.DRAINING}
         if not drained and not self.is_at_work:
@@ -563,8 +572,10 @@ class JobManager:
         return Turns(muted, frozenset(by_jobs))
 
     def _past_grace(self, abandoned: set[str]) -> set[str]:
-        """Returns the hosts that have been in `abandoned` (failed, and given up by the operator) for the grace
-        period."""
+        """Returns the hosts that have been in `abandoned` for ABANDONED_GRACE_S, and so should alert again.
+
+        A host is abandoned if it failed in a job that the operator then cancelled, or resumed without that host.
+        """
         now = time.monotonic()
         self._abandoned_since = {host: self._abandoned_since.get(host, now) for host in abandoned}
         return {host for host, since in self._abandoned_since.items() if now - since >= ABANDONED_GRACE_S}

@@ -1,4 +1,4 @@
-"""RPC methods for jobs: list them, start a host's turn, and read a host's output and health."""
+"""RPC methods for rolling jobs: list them, start a job on a host, and read a host's output and health."""
 
 from __future__ import annotations
 
@@ -25,7 +25,11 @@ from discovery.rpc import Empty
 
 
 class JobMethods:
-    """The list `jobs`, and the methods `job_output`, `job_begin` and `job_lacks`."""
+    """RPC handlers for rolling jobs.
+
+    They list the jobs (`jobs`), start a job on this host (`job_begin`), stream its output (`job_output`), and report
+    what it has left unhealthy (`job_lacks`).
+    """
 
     def __init__(self, jobs: JobManager, forwarder: Forwarder) -> None:
         self._jobs = jobs

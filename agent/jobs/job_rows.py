@@ -1,4 +1,4 @@
-"""Rows of `qd jobs`. Pure."""
+"""Rows of `qd jobs`. Does no I/O."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ OUTPUT_BUDGET_CHARS = 100_000
 
 
 class MeshView(NamedTuple):
-    """The mesh as one node sees it. Hosts are given by id."""
+    """The mesh state needed to build job rows: the ids of online and drained hosts, their names, and the time."""
 
     mesh: str
     present: Collection[str]
@@ -61,7 +61,10 @@ def job_rows(jobs: Mapping[str, tuple[Job, Progress]], view: MeshView) -> list[R
 
 
 def _update_failed_sources(by_host: dict[str, list[str]], progress: Progress) -> list[str]:
-    """Stores in `by_host` the package sources that each host couldn't fetch in a job. Returns the newly failing sources."""
+    """Updates `by_host` with the package repositories that each host couldn't fetch in one job.
+
+    Returns the repositories that weren't in `by_host` for any host before.
+    """
     # A host without an exit status didn't try to fetch, so its earlier entry stays.
     current = {host: step.unread for host, step in progress.steps.items() if step.status is not None}
     newly_failed = set(chain(*current.values())) - set(chain(*by_host.values()))
@@ -202,13 +205,16 @@ def _why_no_turn(host: str, job: Job, progress: Progress, view: MeshView) -> str
 
 
 def _last_upgrade(progress: Progress, view: MeshView) -> str:
-    """Names the most recently upgraded host and its packages, which may have broken that host with a delay."""
+    """Returns a suffix for a job's failure message, naming the last upgraded host and its packages.
+
+    That upgrade may be the cause of the failure, because damage can appear with a delay.
+    """
     step = max((step for step in progress.steps.values() if step.packages), key=lambda step: step.at_ms)
     return f"; the upgrade of {view.name_of(step.host)}: {step.packages}"
 
 
 def _not_reached(job: Job, progress: Progress) -> list[str]:
-    """Returns the hosts that a scheduled patch job hasn't reached; empty for other jobs."""
+    """Returns the hosts on which a scheduled patch job hasn't started yet; empty for other jobs."""
     others = {*progress.steps, *progress.away, *job.forgotten}
     return [host for host in job.args.hosts if host not in others] if job.window is not None else []
 

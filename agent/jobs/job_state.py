@@ -1,8 +1,8 @@
-"""Derives the state of a job from the operators' operations and the hosts' progress reports. Pure.
+"""Derives the state of a job from the operators' operations and the hosts' progress reports. Does no I/O.
 
-The plan of a job is signed, and each host writes its own reports. So all nodes reach the same result without a
-leader: a host may begin when the reports prove that all earlier hosts are done. Even a node that wrongly acts as
-the coordinator can't make two batches run at the same time.
+The plan of a job is signed, and each host writes its own reports. So all nodes reach the same result without a leader:
+a host may begin when the reports prove that all earlier hosts are done. Even a node that wrongly acts as the
+coordinator can't make two batches run at the same time.
 """
 
 from __future__ import annotations
@@ -102,7 +102,10 @@ class _Report(NamedTuple):
 
 
 class _Reports(msgspec.Struct):
-    """The reports that determine the state of one host's attempt at a job. The order of reading doesn't matter."""
+    """The progress reports that determine the state of one host's attempt at a job.
+
+    Reports are compared by their position in the replicated log, so they can be added in any order.
+    """
 
     last: _Report | None = None
     """The host's own latest progress report."""
@@ -127,7 +130,10 @@ class _Reports(msgspec.Struct):
             )
 
     def failure(self) -> _Report | None:
-        """Returns the report that marks this attempt as failed, or None. The earliest final report decides."""
+        """Returns the progress report that marks this attempt at the job as failed, or None.
+
+        If the host reported a result and another node reported the host as missing, the earlier report wins.
+        """
         if self.missed is not None and (self.end is None or self.missed.position < self.end.position):
             return self.missed
         return self.end if self.end is not None and self.end.step.stage == "failed" else None
@@ -191,10 +197,11 @@ class KnownJobs:
         self.jobs = {job: reports for job, reports in self.jobs.items() if job in known}
 
     def may_have_dropped(self, jobs: Iterable[str]) -> bool:
-        """Returns True if `forget` may have dropped progress reports of any of `jobs`.
+        """Returns True if `forget` may have dropped progress reports of any of the job ids in `jobs`.
 
-        That happens if reports arrived before their job, or if a job returns to the job list because a later job
-        became invalid. Ids sort by time, so the result is False for a new job.
+        `forget` drops the reports of unlisted jobs, but such a job can be listed later: its reports may have arrived
+        first, or a newer job that displaced it may have become invalid. The result is False for a job that is newer
+        than all dropped jobs; ids sort by time.
         """
         return any(job <= self._newest_dropped and job not in self._kept for job in jobs)
 
@@ -273,8 +280,11 @@ def is_overdue(job: Job, progress: Progress, host: str, now_ms: int) -> bool:
 
 
 class Turns(NamedTuple):
-    """The effect of jobs on alerts, as host ids. `muted` hosts are running a job. `unmuted` hosts must alert again,
-    although a job has left them drained."""
+    """The ids of the hosts whose alerts are muted or unmuted because of rolling jobs.
+
+    `muted` hosts are running a job. `unmuted` hosts were left drained by a job, and must alert again although a drain
+    normally mutes alerts.
+    """
 
     muted: frozenset[str] = frozenset()
     unmuted: frozenset[str] = frozenset()
@@ -298,8 +308,11 @@ def turns_of(jobs: Iterable[tuple[Job, Progress]], now_ms: int) -> Turns:
 
 
 def abandoned_hosts(jobs: Iterable[tuple[Job, Progress]]) -> set[str]:
-    """Returns the hosts that failed while drained, in a job that was then cancelled or resumed without them. The alert
-    `job failed` no longer covers these hosts. The jobs come oldest first, and a host's last drain decides."""
+    """Returns the hosts that failed while drained, in a job that was then cancelled or resumed without them.
+
+    The alert `job failed` no longer covers these hosts. `jobs` is ordered oldest first. For each host, only the latest
+    job that drained it counts.
+    """
     abandoned = set()
     for job, progress in jobs:
         for host, step in progress.steps.items():

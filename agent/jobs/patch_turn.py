@@ -1,5 +1,8 @@
-"""The parts of a host's turn in `qd patch`: the download before its drain, the upgrade, the restart of units that run
-replaced code, and the removal of old kernels."""
+"""Runs the package steps of `qd patch` on one host.
+
+The steps are: download the packages before the host is drained, install them, restart the units that still run outdated
+code, and remove old kernels.
+"""
 
 from __future__ import annotations
 
@@ -94,8 +97,10 @@ class PatchTurn:
             state.remark = join_messages(plan.note, state.remark)
 
     async def scan_stale_units(self) -> list[UnmetCondition]:
-        """Records the units that still run code which an upgrade replaced. Returns the scan's error, or an empty
-        list."""
+        """Finds and records the systemd units that still run code which an upgrade has replaced.
+
+        Returns an empty list on success, or one unmet condition with the error, so that the caller retries.
+        """
         found = await find_stale_units(self._context, self._adopted)
         self._state.stale = list(found.pids or ())
         self.restartable = found.restartable
@@ -182,7 +187,10 @@ async def failed_units(unmet: Sequence[UnmetCondition]) -> list[UnmetCondition]:
 
 
 def units_text(state: TurnState) -> str | None:
-    """Names the units that still run replaced code, and those that were restarted."""
+    """Returns a message that lists the units restarted after an upgrade, and those that still need a restart.
+
+    Returns None if there are no such units.
+    """
     return join_messages(
         f"still to restart: {some_names(state.stale, 12)}" if state.stale else None,
         f"restarted: {some_names(state.restarted)}" if state.restarted else None,

@@ -129,7 +129,10 @@ class PatchWindows:
         return sorted(due, key=lambda window: window[0])
 
     async def _begin_first_possible(self, spec: Spec, due: Sequence[tuple[int, PatchSpec]]) -> None:
-        """Starts the first due patch window that isn't blocked, and records why the earlier windows are."""
+        """Starts the job of the first patch window in `due` that can start now.
+
+        For each window before that one, records the reason why it can't start.
+        """
         nodes = self._nodes()
         jobs = self._jobs()
         for start_ms, entry in due:
@@ -146,15 +149,21 @@ class PatchWindows:
                     self._context.events.emit("job.waits", reason=f"patch {entry.name}: {reason}")
 
     def _note_wait(self, entry: PatchSpec, start_ms: int, why: str) -> bool:
-        """Records why a patch window can't start, for the entry's last two windows. Returns True if the reason
-        changed."""
+        """Records why a patch window can't start, and returns True if the reason has changed.
+
+        The reason is reported if the window is eventually missed. It is kept for the last two windows of each
+        `[[patch]]` entry.
+        """
         waited = self._waited.get(entry.name, {})
         self._waited[entry.name] = dict(sorted({**waited, start_ms: why}.items())[-2:])
         return waited.get(start_ms) != why
 
     async def _record_missed(self, spec: Spec) -> bool:
-        """Records a placeholder job for each patch window that closed without starting, after this host's failover
-        delay. Returns True if any window appears to be missed."""
+        """Records a placeholder job for each scheduled patch window that closed without starting a job.
+
+        Each host first waits for a different time, so that normally only one writes the record. Returns True if any
+        window appears to be missed, whether or not it was recorded.
+        """
         jobs = self._chains.admin.state().jobs.values()
         now = time.monotonic()
         missed = {}
@@ -241,8 +250,11 @@ class PatchWindows:
     async def _begin(
         self, spec: Spec, entry: PatchSpec, start_ms: int, nodes: Sequence[KnownHost], jobs: Jobs
     ) -> str | None:
-        """Creates the job of a patch window once this host's failover delay has passed. Returns why the window
-        can't start, or None if the job was created or the delay is still running."""
+        """Creates the job of a scheduled patch window. Returns the reason if the window can't start.
+
+        Each host waits STAND_BY_S longer than the one before it in the failover order, so that normally only the first
+        creates the job. Returns None if the job was created, or if this host is still waiting.
+        """
         planned = plan_window(entry, start_ms, nodes, first=_not_reached_last_time(entry, jobs))
         if planned is None:
             return "none of its hosts can be patched now"

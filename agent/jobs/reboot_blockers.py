@@ -32,8 +32,11 @@ async def reboot_blockers() -> list[str]:
 
 
 async def working_managers() -> list[str]:
-    """Returns a label for each running package manager. A failed scan also gives a label, so that callers keep
-    waiting."""
+    """Returns a description of each running package manager, such as `dpkg (pid 812)`.
+
+    If the scan fails, the list describes the error instead, so that a caller that waits for an empty list keeps
+    waiting.
+    """
     if machine().is_isolated:
         return []
     try:
@@ -46,7 +49,7 @@ async def working_managers() -> list[str]:
 
 
 def package_managers(root: Path = Path("/"), proc: Path = Path("/proc")) -> list[str]:
-    """Returns a label for each package manager that holds a lock, such as `dpkg (pid 812)`. Blocks."""
+    """Returns a label for each package manager that holds a lock, such as `dpkg (pid 812)`. Does blocking I/O."""
     pids = _lock_holders([root / name for name in LOCKS], proc)
     for name in PID_FILES:
         with contextlib.suppress(OSError, ValueError):
@@ -96,7 +99,10 @@ def _process_text(proc: Path, pid: int) -> str:
 
 
 async def _inhibitors() -> list[str]:
-    """Returns a label for each logind inhibitor that blocks shutdown. systemd itself honours `delay` inhibitors."""
+    """Returns a description of each logind inhibitor lock that blocks a shutdown.
+
+    Locks in `delay` mode are omitted, because systemd waits for those by itself.
+    """
     found = []
     try:
         bus = await find_bus(own=False)

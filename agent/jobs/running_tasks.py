@@ -1,7 +1,7 @@
-"""Finds the running tasks that a job could break: oneshot units, services of timers, jobs of cron and at, and commands
-that were started over ssh or by `qd run`.
+"""Finds the running tasks, such as backups, that an upgrade or reboot would interrupt.
 
-Timers and cron also start daemons. These never finish, so a reboot must not wait for them.
+Tasks are oneshot units, timer-driven services, `cron` and `at` jobs, and commands started over ssh or by `qd run`.
+Daemons that a timer or cron has started are excluded, because a reboot would wait for them forever.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ Processes = Mapping[int, Process]
 
 
 class Task(NamedTuple):
-    """One run of a unit, cron job or command."""
+    """A running systemd unit, cron job or command that should finish before an upgrade or reboot."""
 
     key: str
     """Identifies the task across runs: the unit's name, or the command line."""
@@ -86,7 +86,7 @@ class RunningTasks:
         return [task.label for task in tasks if task.run in self._first_runs[task.key]]
 
     def _process_tasks(self, processes: Processes) -> list[Task]:
-        """Returns the tasks that are no units. Blocks."""
+        """Returns the running cron jobs, ssh commands and `qd run` commands. Does blocking I/O."""
         names = {pid: program_name(pid) for pid in processes}
         origins = {job: f"{names[job.parent]} job" for job in _cron_jobs(processes, names)}
         origins |= dict.fromkeys(self._ssh_commands.working(processes, names), "ssh command")
@@ -158,14 +158,17 @@ async def _will_finish(manager: SystemdConnection, unit: UnitRow, processes: Pro
 
 
 async def _repeats(manager: SystemdConnection, timer: str) -> bool:
-    """Returns False for a timer that only delays the start of a daemon, as with OnBootSec alone."""
+    """Returns True if a systemd timer fires repeatedly.
+
+    A timer that fires once, as with `OnBootSec=` alone, is assumed to merely delay the start of a daemon.
+    """
     path = await manager.load_unit(timer)
     calendar, monotonic = await manager.get_all(path, "Timer.TimersCalendar", "Timer.TimersMonotonic")
     return is_repeating(calendar, monotonic)
 
 
 def _cron_jobs(processes: Processes, names: Mapping[int, str]) -> list[Process]:
-    """Returns the first process of each job of cron, anacron and at, outside containers."""
+    """Returns the top process of each running `cron`, `anacron` or `at` job, except for those in containers."""
     jobs = []
     for process in processes.values():
         is_job = names.get(process.parent) in SCHEDULERS and names[process.pid] not in SCHEDULERS
@@ -183,7 +186,7 @@ def _cron_jobs(processes: Processes, names: Mapping[int, str]) -> list[Process]:
 
 
 def _operator_commands(context: NodeContext, processes: Processes) -> list[Process]:
-    """Returns the first process of each running command of `qd run` and `qd copy --then`. Blocks."""
+    """Returns the first process of each running command of `qd run` and `qd copy --then`. Does blocking I/O."""
     commands = filter(None, map(RemoteCommand.find, command_folders(context)))
     monitors = {command.monitor_pid() for command in commands}
     return [process for process in processes.values() if process.parent in monitors]
@@ -202,7 +205,10 @@ def _is_daemon_by_age(process: Process) -> bool:
 
 
 def _is_reboot_entry(job: Process, processes: Processes, names: Mapping[int, str]) -> bool:
-    """Returns True for a job that an `@reboot` line has started. Cron forks once for each job."""
+    """Returns True if a cron job appears to come from an `@reboot` line, because it started right after cron.
+
+    Cron forks once for each job, so the cron daemon is the grandparent of the process `job`.
+    """
     starter = processes.get(processes[job.parent].parent)
     if names[job.parent] not in CRON or starter is None:
         return False
@@ -212,5 +218,8 @@ def _is_reboot_entry(job: Process, processes: Processes, names: Mapping[int, str
 
 
 def _waits_for_reboot(tree: Sequence[Process]) -> bool:
-    """Returns True for a task that runs this agent or the rollout's own `qd`. Waiting for that would be a deadlock."""
+    """Returns True if a process tree includes this agent or a rolling command such as `qd patch`.
+
+    Those processes don't exit before the reboot, so delaying the reboot for them would be a deadlock.
+    """
     return any(each.pid == os.getpid() or command_matches(each.pid, ROLLOUT_COMMAND) for each in tree)

@@ -1,4 +1,4 @@
-"""Reads the state of this host's services for the health gate of a job."""
+"""Reads the state of this host's services, so that their health before and after a job can be compared."""
 
 from __future__ import annotations
 
@@ -34,7 +34,11 @@ class ServiceScan(NamedTuple):
 
 
 async def scan_services(host: HostServices, baseline: Collection[str] = ()) -> ServiceScan:
-    """Reads all services of the host, and their listening ports. `baseline` has the keys of those that the gate awaits."""
+    """Reads all services of the host, and their listening ports.
+
+    `baseline` holds the `KIND:NAME` of the services that ran before the job. A user's unresponsive systemd instance is
+    reported only if one of those services belongs to it.
+    """
     # A slow host can miss the timeout for clients every time, which would hold the job up for good.
     report = await host.observe(every=True, usage=False, wait_s=READ_TIMEOUT_S)
     report = _without_unreadable_users(report, baseline)
@@ -53,7 +57,11 @@ async def scan_services(host: HostServices, baseline: Collection[str] = ()) -> S
 
 
 def _without_unreadable_users(report: Report[Service], baseline: Collection[str]) -> Report[Service]:
-    """Drops each user whose systemd doesn't respond and has no unit in `baseline`. Otherwise any user could block jobs."""
+    """Returns `report` without the units and read errors of users whose systemd instance doesn't respond.
+
+    A read error holds up a rolling job, so any user could otherwise block jobs. A user is kept if one of their units is
+    in `baseline`, the services that ran before the job.
+    """
     rows = report.rows
     unread = []
     for gap in report.unread:
@@ -145,7 +153,7 @@ def _to_seen_service(row: Service, ports: Ports, is_ignored: bool) -> SeenServic
 
 
 def _read_ports(rows: Sequence[Service]) -> dict[str, Ports]:
-    """Returns the listening ports of each service, by key. Blocks."""
+    """Returns the listening ports of each service, by key. Does blocking I/O."""
     processes = scan_processes()
     listening = ListeningPorts()
     ports = {}

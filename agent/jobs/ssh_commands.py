@@ -28,7 +28,7 @@ PROGRESS_CPU_S = 1.0
 
 
 class Progress(NamedTuple):
-    """The totals of a command's processes at one monotonic time."""
+    """The CPU time and bytes written by an ssh command so far. Two samples show whether the command is idle."""
 
     at_s: float
     cpu_s: float
@@ -48,7 +48,7 @@ class SshCommands:
         self._last_progress: dict[int, Progress] = {}
 
     def working(self, processes: Mapping[int, Process], names: Mapping[int, str]) -> list[Process]:
-        """Returns the first process of each command that has no terminal and isn't idle. Blocks."""
+        """Returns the top process of each ssh command that has no terminal and isn't idle. Does blocking I/O."""
         commands = (process for process in processes.values() if _is_ssh_command(process, names))
         return [each for each in commands if self._is_working(each, process_tree(processes, each.pid), names)]
 

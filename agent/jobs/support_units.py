@@ -1,4 +1,7 @@
-"""Reads mounts, sockets, timers and paths for the health gate. They have no processes, but services depend on them."""
+"""Reads systemd's mount, socket, timer and path units, to check that a rolling job hasn't broken them.
+
+These support units have no processes, but services depend on them.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,10 @@ SUFFIXES = (".mount", ".automount", ".socket", ".timer", ".path")
 
 
 async def active_support_units() -> list[str]:
-    """Returns the units that are active and configured to start at boot. Raises OSError, Refused or Unreachable."""
+    """Returns the mount, socket, timer and path units that are active and configured to start at boot.
+
+    Raises OSError, Refused or Unreachable if systemd can't be read.
+    """
     bus = await find_bus(own=False)
     if bus is None:
         return []
@@ -43,7 +49,7 @@ async def broken_support_units(names: Collection[str]) -> list[UnmetCondition]:
 
 
 async def _is_configured(manager: SystemdConnection, unit: UnitRow) -> bool:
-    """Returns True for a unit that is enabled or in /etc/fstab, and that the boot starts."""
+    """Returns True if a unit starts at boot, and is either enabled or generated, as from /etc/fstab."""
     file_state, triggers = await manager.get_all(unit.path, "Unit.UnitFileState", "Unit.TriggeredBy")
     is_mounted_on_demand = bool(triggers)
     if is_mounted_on_demand or file_state not in ("enabled", "generated"):

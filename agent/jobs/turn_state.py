@@ -20,7 +20,10 @@ Result = Literal["done", "timed_out", "refused", "unreachable"]
 
 
 class TurnState(msgspec.Struct, kw_only=True):
-    """Progress of this host in one job. A field that 0.3.0 didn't store needs a default."""
+    """Progress of this host in one rolling job, as stored on disk.
+
+    Every field added after version 0.3.0 needs a default, so that older files can still be read.
+    """
 
     job: str
     began_ms: int
@@ -117,7 +120,7 @@ class TurnState(msgspec.Struct, kw_only=True):
 
 
 class TurnFailed(Exception):
-    """Raised when the host fails; the job then stops."""
+    """Raised when this host's part of a rolling job fails, which stops the job."""
 
     def __init__(self, result: Result, reason: str) -> None:
         super().__init__(reason)

@@ -1,7 +1,8 @@
-"""Turns a `[[patch]]` entry into a job, and checks such a job against its entry. Pure.
+"""Plans the job of a scheduled `[[patch]]` entry, and validates such a job against its entry. Does no I/O.
 
-No operator signs the job of a window: a host writes it on the admin chain. Its id follows from the entry's name and the
-scheduled time, so that it counts once if two hosts write it. Each host checks it against the signed spec before its turn.
+A host, not an operator, writes the job to the replicated log. The job's id is derived from the entry's name and the
+scheduled time, so two hosts that write it create only one job. Because the job has no operator's signature, each host
+checks it against the signed spec before running it.
 """
 
 from __future__ import annotations
@@ -60,8 +61,11 @@ def missed_start(entry: PatchSpec, since_ms: int, jobs: Collection[Job], now_ms:
 def plan_missed(
     entry: PatchSpec, start_ms: int, nodes: Sequence[KnownHost], why: str, writer: str
 ) -> tuple[Window, JobArgs]:
-    """Returns the placeholder job that records a missed patch window. Every job needs a host, so the placeholder
-    names the recording host (`writer`), with a deadline that has already passed."""
+    """Returns the placeholder job that records a missed patch window, with `why` as the reason.
+
+    Every job must list a host, so the placeholder lists `writer`, the host that records it. Its deadline has already
+    passed, so it never runs.
+    """
     wanted = sorted(
         (node for node in nodes if selects(entry, node.record)), key=lambda node: node.record.name
     )
@@ -198,7 +202,11 @@ def spec_violation(
 
 
 def _is_batch_allowed(entry: PatchSpec, args: JobArgs, me: Record, others: Mapping[str, Record]) -> bool:
-    """Returns True if this host's batch respects the `batch` size and the `apart` tag of a `[[patch]]` entry."""
+    """Returns True if a `[[patch]]` entry allows this host (`me`) to be patched along with the rest of its batch.
+
+    The batch must not exceed `entry.batch`, and no other host in it may have this host's value of the tag that
+    `entry.apart` names.
+    """
     my_id = id_text(me.id)
     batch = next((each for each in args.batches if my_id in each), [])
     beside = [others[host] for host in batch if host != my_id and host in others]

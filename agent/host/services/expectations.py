@@ -1,7 +1,8 @@
 """Remembers which services are expected to run, across agent restarts and reboots. Does no I/O of its own.
 
-Each source (a systemd instance or a container engine) reports observations, and gets verdicts back. Only durations and
-boot ids are compared, so setting the clock changes nothing.
+The code that polls a systemd instance or a container engine (a source) passes in each service's observed state. It gets
+back a verdict for the services that are down: raise an alert, or only show a note. Only durations and boot ids are
+compared, so changing the system clock has no effect.
 """
 
 from __future__ import annotations
@@ -91,7 +92,10 @@ class TrackedService(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def is_established(self) -> bool:
-        """True if the service is expected to run, or was until a recent stop. It then needs no minimum uptime again."""
+        """True if the service is expected to keep running, or was expected to until a recent stop.
+
+        Other services must first stay up for EXPECTED_AFTER_MS before their exit raises an alert.
+        """
         return self.is_expected or self.was_expected
 
 
@@ -100,7 +104,10 @@ StoredExpectations = dict[str, dict[str, TrackedService]]
 
 
 class Expectations:
-    """Expected services of one host. `store` persists them, and the next agent process gets them back as `stored`."""
+    """Tracks which services of one host should be running, so that an unexpected exit raises an alert.
+
+    `store` is a callback that saves the state. `stored` is the state that the previous agent process saved.
+    """
 
     def __init__(
         self, stored: StoredExpectations | None = None, store: Callable[[StoredExpectations], object] = dict
@@ -112,7 +119,10 @@ class Expectations:
         return list(self._sources)
 
     def remembered(self, source: str) -> Mapping[str, TrackedService]:
-        """Returns the tracked services of a service manager. `update` needs an observation of each, running or not."""
+        """Returns the stored state of each tracked service of the service manager `source`, by name.
+
+        The caller must include all of these services in its next `update`, or they count as removed.
+        """
         return self._sources.get(source, {})
 
     def update(self, source: str, boot: Boot, observations: Mapping[str, Observation]) -> dict[str, Verdict]:
@@ -167,7 +177,11 @@ class Expectations:
             self._store(after)
 
     def _persistent_state(self) -> StoredExpectations:
-        """Returns the state to write to disk. Most recently started services are left out, to save writes."""
+        """Returns the part of the tracked state that is written to disk.
+
+        To save writes, a service that hasn't run long enough to be expected is omitted, unless it has a note or would
+        stay down after a reboot.
+        """
         persistent: StoredExpectations = {}
         for source, services in self._sources.items():
             for name, state in services.items():
@@ -214,7 +228,10 @@ def _state_while_down(
 def _state_while_pending(
     state: TrackedService, observed: Observation, boot: Boot, *, is_expected: bool
 ) -> TrackedService | None:
-    """Returns the next state of a service that is yet to start. The service is missing if a boot's grace period is over."""
+    """Returns the next tracked state of a service that has yet to start; None to stop tracking it.
+
+    A service that should run (`is_expected`) raises an alert if it hasn't started BOOT_GRACE_MS after a reboot.
+    """
     is_overdue = state.boot != boot.id and boot.age_ms >= BOOT_GRACE_MS
     if not is_overdue:
         return state
@@ -225,7 +242,10 @@ def _state_while_pending(
 
 
 def _state_after_dependency_crash(state: TrackedService, observed: Observation, boot: Boot) -> TrackedService:
-    """Returns the state of a service whose dependency crashed: a note at first, an alert after STRANDED_GRACE_MS."""
+    """Returns the tracked state of a service that was stopped because a dependency crashed.
+
+    The service only shows a note at first, and raises an alert once it has been down for STRANDED_GRACE_MS.
+    """
     if state.missing or observed.down_ms >= STRANDED_GRACE_MS:
         return TrackedService(
             boot.id, is_expected=True, missing=observed.reason, stopped_us=observed.stopped_us
@@ -245,7 +265,10 @@ def _state_after_stop(state: TrackedService, observed: Observation, boot: Boot) 
 
 
 def with_verdict(row: Service, verdict: Verdict | None) -> Service:
-    """Marks a row as failed or adds a note. Services that have failed anyway, or that the spec adopts, are unchanged."""
+    """Returns a service's row marked as failed or with an informational note, as `verdict` requires.
+
+    The row is unchanged if there is no verdict, the service has already failed, or the spec manages the service.
+    """
     has_failed = row.bad and row.state in ("failed", "restarting")
     if verdict is None or row.wanted_as is not None or has_failed:
         return row

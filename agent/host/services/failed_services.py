@@ -143,7 +143,11 @@ class FailedServices:
         self._containers_changed_ns = -1
 
     def unwatched(self) -> list[UnreadSource]:
-        """Returns the monitoring gaps: unreadable service managers that exist on this host, and a stuck poll."""
+        """Returns the reasons why failed services could currently go unnoticed on this host.
+
+        There is one entry for each systemd instance or container engine that exists but can't be read, and one if no
+        poll has completed for STUCK_S.
+        """
         unread = self._host_services.unread(None)
         if not self.is_reporter():
             return []
@@ -180,7 +184,9 @@ class FailedServices:
     async def _poll_containers(self, changed_ns: int | None, now: float, force: bool) -> None:
         """Rereads the failed containers if they may have changed.
 
-        `changed_ns` is the time at which a container last started or exited, or None if that time is unknown.
+        `changed_ns` is the time at which a container last started or exited, from the mtimes of Podman's directories. A
+        new value triggers a read. If the time is unknown (None) or could miss a change, the containers are also read
+        every CONTAINERS_INTERVAL_S. `force` skips the wait for that interval.
         """
         needs_polling = changed_ns is None or self._host_services.needs_polling
         is_due = force or now - self._containers_at >= CONTAINERS_INTERVAL_S

@@ -74,7 +74,11 @@ class FailingServices:
     def evaluate(
         self, services: Iterable[Service], now_s: float, kinds: Container[str] = KINDS
     ) -> list[Service]:
-        """Returns `services` with `failing` set, plus the crash-looping services of `kinds` that this poll missed."""
+        """Returns `services` with the field `failing` set on those that should alert.
+
+        A service that was recently in a crash loop but is absent from `services` is appended, so that one incomplete
+        poll doesn't resolve its alert. This applies only to the service kinds in `kinds`, such as `unit`.
+        """
         self._crashes = {
             key: crashes for key, crashes in self._crashes.items() if now_s - crashes.seen_s < FORGET_AFTER_S
         }
@@ -91,7 +95,11 @@ class FailingServices:
         return rows
 
     def _evaluate_row(self, row: Service, now_s: float) -> Service:
-        """Returns the row with its fields `failing` and `recovering` set."""
+        """Returns a service's row with the fields `failing` and `recovering` set.
+
+        `failing` means that the service should alert. `recovering` means that it still alerts, but has now stayed up
+        for longer than between its earlier crashes.
+        """
         is_failing = self._is_failing(row, now_s)
         crashes = self._crashes.get((row.kind, row.name))
         is_crash_overdue = crashes is not None and crashes.run_ms > crashes.longest_ms + OVERDUE_MS
@@ -148,7 +156,11 @@ def _is_in_spec(row: Service) -> bool:
 
 
 def _update_history(crashes: _CrashHistory | None, row: Service, now_s: float) -> _CrashHistory | None:
-    """Adds an observation to a service's crash history. Returns None if the service has no ongoing series of crashes."""
+    """Updates a service's history of consecutive crashes from its latest `row`, and returns the history.
+
+    Crashes are inferred from increases of the service's restart counter. None, as `crashes` or as the result, means
+    that the service has no ongoing series of crashes.
+    """
     run_ms = (row.since_ms or 0) if row.state == "running" else 0
     if not row.restarts or run_ms >= CRASH_SHOWN_MS or row.state == "stopped":
         return None

@@ -207,9 +207,11 @@ class HostServices:
         return Report(rows, unread=[*units.unread, *containers.unread])
 
     async def active(self) -> list[Service] | None:
-        """Returns the units and containers that aren't stopped; None if systemd doesn't respond.
+        """Returns the units and containers that aren't stopped, except for those that the spec manages.
 
-        Containers are those of the last poll, because a request would start Podman's service."""
+        Returns None if systemd doesn't respond. Containers come from the last poll, because querying Podman would start
+        its API service.
+        """
         units = await self._users.states(self._units.states())
         if not units.rows and not all(each.is_absent for each in units.unread):
             return None
@@ -286,7 +288,11 @@ class HostServices:
         return self._failing.evaluate(await self._containers.failed(), time.monotonic(), ("container",))
 
     def unread(self, request: str | None = "failed") -> list[UnreadSource]:
-        """Returns the systemd instances and engines that failed their latest request of this kind (None: any kind)."""
+        """Returns the systemd instances and container engines that couldn't be read at the last attempt.
+
+        `request` names the systemd query to consider, such as "failed" for the list of failed units. None considers all
+        queries.
+        """
         return [*self._units.unread(request), *self._users.unread(request), *self._containers.unread()]
 
     def sources(self) -> list[str]:
@@ -334,7 +340,7 @@ class HostServices:
 
     @property
     def needs_polling(self) -> bool:
-        """True if container states can change without any change in Podman's runtime directories, so polling is needed."""
+        """True if containers must be polled, because watching Podman's runtime directories could miss a change."""
         return self._containers.needs_polling
 
     @property
@@ -348,10 +354,10 @@ class HostServices:
         return bool(self._containers.unsettled)
 
     async def find(self, args: ServiceArgs) -> FoundService:
-        """Resolves a name that isn't a daemon's to a unit or container.
+        """Resolves `NAME`, `unit:NAME` or `container:NAME` to a systemd unit or container. Ignores daemons.
 
-        Raises Refused `unknown` if nothing matches, `no_answer` if systemd or a container engine couldn't be
-        queried, or `ambiguous` if both a unit and a container match.
+        Raises Refused `unknown` if nothing matches, `no_answer` if systemd or a container engine couldn't be queried,
+        or `ambiguous` if both a unit and a container match.
         """
         kind = args.kind if ":" in args.name else ""
         name = args.name.rpartition(":")[2]
@@ -542,7 +548,7 @@ def visibility_notes(scan: ProcessScan, container_names: Mapping[str, str]) -> l
 
 
 def _hides_processes(scan: ProcessScan) -> bool:
-    """Returns True if /proc hides other users' processes (`hidepid`), which shows in the absence of pid 1."""
+    """Returns True if /proc hides other users' processes (`hidepid`). The scan then lacks pid 1."""
     return 1 not in scan.processes and not machine().is_simulated
 
 

@@ -83,5 +83,5 @@ class ManagerWatch:
             wait_s = RETRY_BACKOFF_S.next_delay(wait_s)
 
     async def _receive_changes(self) -> None:
-        """Receives changes until the connection is lost."""
+        """Subclass hook that receives the service manager's state changes until the connection is lost."""
         raise NotImplementedError

@@ -19,7 +19,10 @@ RECOVERED_RUN_MS = 30_000
 
 
 class Run(NamedTuple):
-    """The latest run of a service that is running, or waiting for an automatic restart."""
+    """Start time, duration and restart count of a service's latest run, used to detect restart loops.
+
+    The service is either still running, or waiting for an automatic restart.
+    """
 
     restarts: int
     started_ms: int
@@ -32,7 +35,7 @@ class Run(NamedTuple):
 
 
 class _Series(NamedTuple):
-    """First and latest of a service's consecutive short runs."""
+    """A series of consecutive starts after which a service exited quickly, stored as its first and latest run."""
 
     first: Run
     last: Run
@@ -44,13 +47,16 @@ class _Series(NamedTuple):
 
 
 class RestartLoops:
-    """Restart history of the services of one manager."""
+    """Detects restart loops among the services of one systemd instance or container engine."""
 
     def __init__(self) -> None:
         self._series: dict[str, _Series] = {}
 
     def suspects(self) -> set[str]:
-        """Returns the services whose last run was short, and whose next run the caller must pass to `update`."""
+        """Returns the names of the services that may be in a restart loop, because their last run was short.
+
+        The caller must include these services in its next `update`, or their history is dropped.
+        """
         return set(self._series)
 
     def update(self, runs: Mapping[str, Run]) -> set[str]:

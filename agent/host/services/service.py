@@ -138,7 +138,7 @@ def with_crash(row: Service, reason: str | None) -> Service:
 
 
 def is_only_noted(row: Service) -> bool:
-    """Returns True for a service that has a note, but doesn't count as a failure."""
+    """Returns True if a service has an informational note, such as a failed reload, but hasn't failed."""
     return bool(row.note) and not row.bad
 
 

@@ -121,7 +121,11 @@ class UsageSampler:
         self._read_at = scan.at
 
     def _scan(self, uses: Mapping[int, ProcessCounters], survivors: set[int]) -> ProcessScan:
-        """Reads the details of each process in `uses`, reusing the last scan's for a process whose memory is unchanged."""
+        """Reads the details of each process in `uses` from /proc.
+
+        The previous scan's details are reused if the process was in that scan (`survivors`) and its memory use is
+        unchanged.
+        """
         processes = {}
         for pid, use in uses.items():
             is_unchanged = pid in survivors and self._uses[pid].pages == use.pages
@@ -132,7 +136,11 @@ class UsageSampler:
         return ProcessScan(time.monotonic(), processes, {})
 
     def _service_names(self, scan: ProcessScan, owners: ProcessOwners, survivors: set[int]) -> dict[int, str]:
-        """Maps each pid to its service's name, falling back to its name in the last scan, then to `[program]`."""
+        """Maps each pid to the name of its service, under which its resource use is recorded.
+
+        A process without a known service keeps its name from the previous scan, or else gets its program's name in
+        brackets.
+        """
         names = {}
         for pid, process in scan.processes.items():
             previous_name = self._names.get(pid) if pid in survivors else None

@@ -21,8 +21,8 @@ logger = logging.getLogger(__name__)
 class Authority:
     """Authorizes keys for one node.
 
-    `state()` returns the current state of the admin chain, and `own_key()` the fingerprint of the operator key in the
-    host's configuration folder.
+    `state()` returns the current state of the replicated admin log, and `own_key()` the fingerprint of the operator key
+    in the host's configuration folder.
     """
 
     def __init__(
@@ -71,10 +71,11 @@ class Authority:
     def authorize_replicated(
         self, key: bytes, issued_at_ms: int, position: Position | None = None
     ) -> Operator:
-        """Authorizes the signer of an op that another node has accepted. Raises Refused.
+        """Authorizes the signer of an operation that another node has accepted. Raises Refused.
 
-        The source address isn't checked, because the accepting node has checked it. `position` is the op's position in
-        the admin chain. A key that was revoked after that position is still valid for the op.
+        The source address isn't checked, because the accepting node has checked it. `position` is the operation's
+        position in the replicated admin log. A key that was revoked after that position is still valid for the
+        operation.
         """
         revocations = self._state().cuts
         for revocation in filter(None, map(revocations.get, fingerprints_of(key))):
@@ -105,9 +106,10 @@ class Authority:
         return {"role": operator.role, "mesh": mesh_role}
 
     def require_roster_role(self, key: bytes, required_role: str, now_ms: int, action: str) -> None:
-        """Raises Refused `here_alone` unless the mesh's roster gives the key the required role.
+        """Raises Refused `here_alone` unless the mesh-wide list of operators gives the key the required role.
 
-        Use this for ops that are replicated, because the other nodes must accept the signer too.
+        Use this for operations that are replicated. The other nodes would reject a key that only this host's
+        `authorized_operators` lists.
         """
         try:
             has_role = role_suffices(self.authorize_by_roster(key, now_ms).role, required_role)

@@ -26,10 +26,11 @@ logger = logging.getLogger(__name__)
 
 
 class CopiedLineCleanup:
-    """Disables the operator keys that an older version copied to this host, once the mesh has a valid admin.
+    """Disables the keys that an older version copied into this host's `authorized_operators` when it joined.
 
-    The check is repeated while copied or undecided lines remain, because an admin's grant or another host's key can
-    arrive later. `host_keys()` returns the fingerprint of each known host's own operator key, by node id.
+    The cleanup waits until the mesh has a valid admin. It is repeated while possibly copied keys remain, because an
+    admin may be added later, or a key may turn out to belong to another host. `host_keys()` returns the fingerprint of
+    each known host's own operator key, by node id.
     """
 
     def __init__(
@@ -60,7 +61,7 @@ class CopiedLineCleanup:
             await self.clean()
 
     def remaining(self) -> CopiedLines:
-        """Returns the lines of `authorized_operators` that were, or may have been, copied and are still enabled."""
+        """Returns the enabled lines of `authorized_operators` that an older version may have copied to this host."""
         text = self._authority.file.text
         own_key = self._authority.own_key()
         lines = find_copied(text, own_key, KnownCopies())
@@ -68,7 +69,10 @@ class CopiedLineCleanup:
         return find_copied(text, own_key, self._known_copies()) if lines.undecided else lines
 
     async def clean(self) -> None:
-        """Rewrites the file if it has copied lines, unless that would leave the mesh without an admin."""
+        """Comments out the keys that an older version copied into `authorized_operators` from another machine.
+
+        Does nothing while the mesh has no unexpired admin.
+        """
         self.obstacle = ""
         lines = self.remaining()
         text = self._authority.file.text
@@ -99,7 +103,10 @@ class CopiedLineCleanup:
 
 
 def _rewrite(home: Home, own_key: str | None, known_copies: KnownCopies) -> tuple[list[Line], Path | None]:
-    """Comments out the copied lines in the operators file. Returns (disabled lines, path of the backup)."""
+    """Comments out the keys that an older version copied into `authorized_operators` from another machine.
+
+    Returns (disabled lines, path of the file's backup), or ([], None) if the file needed no change.
+    """
     path = home.operators_file
     # Several agents can share the configuration folder, so the file is read again under a lock.
     with locked_folder(home.config):

@@ -1,8 +1,9 @@
-"""Finds and disables the lines that versions up to 0.6.0 copied into `authorized_operators`. Pure.
+"""Finds and disables the lines that versions up to 0.6.0 copied into `authorized_operators`. Does no I/O.
 
 When a machine joined a mesh, those versions appended a header comment, then the lines of the inviter's file, and then
-the machine's own key if the file didn't list it yet. The own key therefore marks the end of the copied lines. Without
-that mark, a line that the user appended looks like a copied one, and stays in effect until the user removes it.
+the machine's own key if the file didn't list it yet. The own key therefore marks the end of the copied lines. If it
+wasn't appended, copied lines can't be told from lines that the user added later. Such lines are called undecided, and
+stay in effect until the user removes them.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ DISABLED_PREFIX = "# Disabled, because an earlier version copied it from another
 
 
 class KnownCopies(NamedTuple):
-    """Lines and keys that are known to come from another machine, which identifies them as copies."""
+    """Lines and keys known to belong to other machines, used to recognise copies in `authorized_operators`."""
 
     first_operators: Container[str] = ()
     """The lines with which the machine's meshes were created. Every inviter's file had them."""
@@ -46,7 +47,12 @@ class CopiedLines(NamedTuple):
 
 
 def find_copied(text: str, own_key: str | None, known_copies: KnownCopies) -> CopiedLines:
-    """Returns the copied lines in the text of an operators file. `own_key` is the fingerprint of the machine's key."""
+    """Finds the lines of `authorized_operators` that an older version copied from another machine.
+
+    That version wrote a header comment, the copied keys, and usually this machine's key (fingerprint `own_key`). A line
+    is `copied` if it is in the unbroken block after such a header and the own key follows, or if `known_copies` has it.
+    The other candidates are `undecided`, because the user may have added them.
+    """
     rows = [" ".join(row.split()) for row in text.split("\n")]
     headers = _header_numbers(rows)
     result = CopiedLines([], [], headers)
@@ -71,9 +77,10 @@ def find_copied(text: str, own_key: str | None, known_copies: KnownCopies) -> Co
 
 
 def disable_copied(text: str, lines: CopiedLines) -> str:
-    """Returns the text with the copied lines commented out, and the undecided lines under `UNDECIDED_HEADER`.
+    """Returns the text of `authorized_operators` with the keys copied from another machine commented out.
 
-    The original headers are removed, so a line that the user enables again stays enabled.
+    Lines that may or may not be copies stay enabled, below the warning UNDECIDED_HEADER. The header comments that
+    identified the copies are removed, so a line that the user enables again isn't disabled a second time.
     """
     copied = {line.number for line in lines.copied}
     undecided = {line.number for line in lines.undecided}

@@ -38,7 +38,11 @@ RecordRefusal = Callable[[Refused, str, Link, str], None]
 
 
 class Guard:
-    """Refuses RPC calls that the caller's role, or this node's `max_role` or restriction, doesn't allow."""
+    """Enforces access control on the RPC calls to one node.
+
+    A call must be allowed by the caller's role, and by the node's own limits on all callers (`max_role` and
+    `restriction`).
+    """
 
     def __init__(
         self,
@@ -58,7 +62,7 @@ class Guard:
         self._masks = WeakKeyDictionary[Link, Redact]()
 
     def mask(self, link: Link) -> None:
-        """Masks known secrets in all later responses on a link, even if its role `operate` may see them."""
+        """Masks known secrets in all later responses on a connection, even if the caller's role may see secrets."""
         self._masks[link] = partial(mask_fields, Source.INCIDENT_FILE)
 
     def protect(
@@ -114,7 +118,11 @@ class Guard:
             raise
 
     def _check_login(self, right: Right, link: Link) -> None:
-        """Raises Refused if the link's login is of the wrong kind, is locked out, or lacks the required role."""
+        """Raises Refused unless the caller on the connection `link` meets a method's access rule, `right`.
+
+        The rule must allow the caller's kind of login (such as operator or mesh member) and role. A node that was
+        expelled from the mesh is always refused.
+        """
         login = link.login
         if login.kind not in right.logins:
             raise Refused("login", f"a {login.kind} login may not call this")

@@ -17,10 +17,10 @@ logger = logging.getLogger(__name__)
 
 
 class InvitationRules:
-    """Withdraws an invitation during a lock-out, once its mesh key has retired, or if its author is no longer an admin.
+    """Decides whether an unused invitation to join the mesh is still valid.
 
-    `ring()` returns the mesh's current keys. `is_locking_out()` returns True while a stolen machine is being locked
-    out.
+    An invitation is invalid while a stolen machine is being locked out (`is_locking_out()`), once the mesh key from the
+    time of its issue has expired, or if its author is no longer an admin. `ring()` returns the mesh's current key ring.
     """
 
     def __init__(
@@ -36,7 +36,7 @@ class InvitationRules:
         self._is_locking_out = is_locking_out
 
     def current_key(self) -> bytes:
-        """Returns the checksum of the mesh key under which a new invitation is issued."""
+        """Returns the checksum of the current mesh key. A new invitation is valid only as long as that key is."""
         return key_checksum(self._ring().primary)
 
     def withdrawal_reason(self, invitation: Invitation) -> str | None:

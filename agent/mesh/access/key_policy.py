@@ -59,9 +59,10 @@ class AcceptedKeys(NamedTuple):
 def accepted_keys(
     roster: Sequence[Line], file: Iterable[Line], revoked: Container[str], own_key: str | None
 ) -> AcceptedKeys:
-    """Returns the lines that can give access to a host.
+    """Returns the operator keys that a host accepts, from the mesh-wide `roster` and the host's own `file`.
 
-    `file` is the host's `authorized_operators`. `revoked` and `own_key` are fingerprints.
+    `file` is the parsed `authorized_operators`. Fingerprints in `revoked` are dropped from both lists. The host's own
+    operator key (fingerprint `own_key`) is dropped from `file` if the roster lists it.
     """
     roster_lines = [line for line in roster if line.key.fingerprint not in revoked]
     # Quarterdeck writes the own key's line as `admin`, so that line would undo every limit that the mesh sets.
@@ -76,5 +77,5 @@ def accepted_keys(
 
 
 def has_admin(roster: Iterable[Line], now_ms: int) -> bool:
-    """Returns True if one of these lines is an unexpired admin."""
+    """Returns True if the list of operator keys has an unexpired key with the role `admin`."""
     return any(line.role == "admin" and not line.has_expired(now_ms) for line in roster)

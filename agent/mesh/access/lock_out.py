@@ -42,7 +42,7 @@ LATE_LINKS_S = 15.0
 
 
 class LockOutGuard:
-    """Applies the admin chain's lock-out to the members and links of one node."""
+    """Enforces a lock-out of stolen machines on one node, by expelling members and closing their connections."""
 
     def __init__(self, pool: GossipPool, keys: KeyRotation, router: Router, fanout: Fanout) -> None:
         self._pool = pool
@@ -61,15 +61,18 @@ class LockOutGuard:
             self._expel(lambda node: not self.admits(node))
 
     def expel_all(self) -> None:
-        """Removes every member from this node's view, and closes their links.
+        """Removes every member from this node's membership list, and closes the connections to them.
 
-        Called when this node receives a ring that shares no key with its previous ring. The current members have only
-        proven that they have a retired key, so they must not be sent the new one.
+        Called when this node receives a key ring that shares no key with its previous one. The current members have
+        only proven that they have an expired key, so they must not be sent the new key.
         """
         self._expel(lambda node: True)
 
     def active(self) -> LockOut | None:
-        """Returns the lock-out that currently limits the members of this node, or None."""
+        """Returns the lock-out of stolen machines that this node currently enforces, or None.
+
+        During a lock-out, the node accepts only the hosts that the lock-out lists as members.
+        """
         lock_out = self._state.lock_out
         if lock_out is None or self._own_id not in lock_out.hosts:
             return None
@@ -78,7 +81,7 @@ class LockOutGuard:
         return lock_out
 
     def admits(self, node: int) -> bool:
-        """Returns True if a node may be a member."""
+        """Returns True if a node may be a mesh member: it isn't marked as stolen, and no lock-out excludes it."""
         node_id = id_text(node)
         if node_id in self._state.stolen:
             return False
@@ -86,9 +89,10 @@ class LockOutGuard:
         return lock_out is None or node_id in lock_out.hosts
 
     def is_expelled(self, node: int) -> bool:
-        """Returns True if a node was expelled and hasn't joined again.
+        """Returns True if a node was expelled from the mesh and hasn't joined again.
 
-        Each call needs this check, because a login that began before the expulsion can still complete.
+        This is checked on every RPC call, because a connection that was being opened during the expulsion can still
+        complete its login.
         """
         return node in self._expelled and node not in self._pool.swim.members
 
@@ -106,9 +110,11 @@ class LockOutGuard:
     # --- the second step
 
     async def wait_until_confirmed(self, op_id: str, generation: int) -> None:
-        """Waits until every remaining host enforces the lock-out `op_id`, so that a key of this generation can be sent.
+        """Waits until all hosts that stay in the mesh have locked out the stolen machines.
 
-        Raises Refused `superseded` or `no_answer`.
+        Only then is it safe to distribute the new mesh key. `op_id` identifies the lock-out, and `generation` is the
+        new key's version number. Raises Refused `no_answer` on a timeout, or `superseded` if another lock-out or key
+        change has happened meanwhile.
         """
         deadline = time.monotonic() + CONFIRM_TIMEOUT_S
         while unconfirmed := await self._unconfirmed_hosts(op_id, generation):
@@ -120,7 +126,10 @@ class LockOutGuard:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _unconfirmed_hosts(self, op_id: str, generation: int) -> list[str]:
-        """Returns the names of the remaining hosts that don't enforce the lock-out yet. Raises Refused `superseded`."""
+        """Returns the names of the hosts that stay in the mesh, but haven't confirmed the lock-out `op_id` yet.
+
+        Raises Refused `superseded` if another lock-out or key change has happened meanwhile.
+        """
         lock_out = self.active()
         if lock_out is None or lock_out.op_id != op_id:
             raise Refused("superseded", "another lock-out was started in the meantime")
@@ -142,7 +151,11 @@ class LockOutGuard:
         return absent_names + [member.record.name for member in members if member.id not in confirmed]
 
     async def _request_confirmations(self, members: list[Member], op_id: str, generation: int) -> set[int]:
-        """Returns the ids of the members that enforce the lock-out `op_id`. Raises Refused `superseded`."""
+        """Queries `members`, and returns the ids of those that enforce the lock-out `op_id`.
+
+        `generation` is the version number planned for the new mesh key. Raises Refused `superseded` if a node's key
+        ring is already too new to be replaced by that version.
+        """
         responses = await self._fanout.call_all(members, OWN_LOCK_OUT, Empty(), CALL_TIMEOUT_S)
         statuses = [self._status(), *(status for _, status in responses.received)]
         # The spreading ring has the generation before the requested one, and must win against every existing ring.

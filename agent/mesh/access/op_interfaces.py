@@ -1,4 +1,4 @@
-"""The interfaces through which `OpProcessor` identifies an op's sender, applies the op and commits it to the chain."""
+"""The interfaces through which `OpProcessor` identifies a signed operation's sender, applies it and logs it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from discovery.lifecycle import State
 
 
 class Carrier(Protocol):
-    """The login that delivered the op."""
+    """The authenticated client or node that delivered a signed operation. It needn't be the signer."""
 
     @property
     def kind(self) -> str: ...
@@ -31,7 +31,7 @@ class ApplyResult(NamedTuple):
 
 
 class Applier(Protocol):
-    """Applies ops to the node."""
+    """Interface that validates and executes operators' signed operations (ops) on this node."""
 
     @property
     def state(self) -> State: ...
@@ -47,15 +47,18 @@ class Applier(Protocol):
 
 
 class Ledger(Protocol):
-    """Writes ops and their results to the mesh's admin chain. Implemented by `NodeChains`."""
+    """Writes signed operations and their results to the replicated admin log. Implemented by `NodeChains`."""
 
     async def commit(
         self, op: Op, message: bytes, signature: str, by: str, content: bytes | None = None
     ) -> Any:
-        """Appends an op to the admin chain. Raises Refused if the chain rejects the op.
+        """Appends an op to the replicated admin log. Raises Refused if the log rejects the op.
 
         The `recorded` attribute of the returned object is `replicated` if another node has a copy, or else `local`.
         """
 
     async def result(self, op_id: str, verb: str, result: str, reason: str | None, *, last: bool) -> None:
-        """Commits the result of an op."""
+        """Writes the result of an operation to the replicated admin log, in the background.
+
+        Pass `last=True` if the process is about to exit, to wait briefly for the write.
+        """

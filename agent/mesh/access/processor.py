@@ -126,7 +126,7 @@ class OpProcessor:
 
     @property
     def applier(self) -> Applier:
-        """The node's `Applier`, for callers with an op that was authorized elsewhere, such as a queued order."""
+        """The object that executes operations on this node, for callers that have already authorized an operation."""
         return self._applier
 
     def challenge(self, carrier: Carrier | None = None) -> Challenge:
@@ -211,7 +211,10 @@ class OpProcessor:
         reason: str | None,
         code: str | None = None,
     ) -> None:
-        """Records and emits the result of an op that was begun with `begin_attended`."""
+        """Records and emits the result of an operation that runs only while its client is connected.
+
+        The operation must have been started with `begin_attended`.
+        """
         op = authorized.op
         operator = authorized.operator
         op_result = self._build_result(op.op_id, op.verb, result, reason, code)
@@ -367,7 +370,7 @@ class OpProcessor:
         signature: str,
         content: bytes | None,
     ) -> _Outcome:
-        """Commits an accepted op to the admin chain, applies it, and stores and emits its result."""
+        """Commits an accepted op to the replicated admin log, applies it, and stores and emits its result."""
         code: str | None = None
         recorded: str | None = None
         try:
@@ -404,7 +407,7 @@ class OpProcessor:
         return result, applied.after_response
 
     async def _store_result(self, op: Op, result: TargetOutcome) -> None:
-        """Writes an op's result to the journal, and to the admin chain if the op was committed there.
+        """Writes an op's result to the journal, and to the replicated admin log if the op was committed there.
 
         If the journal write fails for an op that ends the agent process, the error is appended to `result["reason"]`.
         """

@@ -55,9 +55,12 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
 def create_mesh(
     home: Home, mesh: str, operator_name: str = "", *, with_operator: bool = True
 ) -> BootstrapPlan:
-    """Creates the missing files of a mesh: its keys, the client key, the operator key and that key's admin entry.
+    """Creates the missing key files of a mesh on this machine, and makes the local operator its first admin.
 
-    `with_operator=False` omits the operator key and its entry, for a machine that already has the mesh. Raises
+    The backbone key is shared between meshes, the mesh key encrypts gossip, and the mesh identity signs for the mesh.
+    The client key is for logins, and the operator key signs commands.
+
+    `with_operator=False` omits the operator key and its admin entry, for a machine that already has the mesh. Raises
     LocalError if the name is invalid or an existing key is unusable. Files created before the error are kept.
     """
     check_mesh(mesh)
@@ -209,7 +212,7 @@ def join_mesh(
 
     `inviter_addrs` are the addresses at which the inviter responded, best first. The mesh key is the last received file
     to be written, so that no node starts with incomplete data. `bundle.operators` is ignored, because the mesh's
-    operators come from its genesis and its admin chain.
+    operators come from its genesis and its replicated admin log.
 
     Raises LocalError if a file can't be written, and RemoteError or Refused if the bundle is invalid.
     """

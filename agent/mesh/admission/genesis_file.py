@@ -106,11 +106,11 @@ def save_revocation(home: Home, mesh: str, revocation: SavedRevocation, admin_li
 
 
 def trusted_first_keys(home: Home, mesh: str, signer: str) -> list[bytes]:
-    """Returns the hashes of the keys that a joining host may accept as the mesh's first operators.
+    """Returns the hashes of the keys that a joining host may accept as the mesh's founding operators.
 
-    These are the keys in this machine's genesis file, plus the key with the fingerprint `signer`. The signer is trusted
-    because the recovery procedure for a lost key adds that key on the hosts. Returns an empty list if this machine has
-    no genesis file.
+    These are the keys in this machine's `genesis_operators`, plus `signer`, the fingerprint of the operator who is
+    adding the host. `signer` is included because, after a founder's key is lost, the recovery procedure adds the
+    replacement key on the hosts. Returns an empty list if this machine has no such file.
     """
     operators = first_operators(home, mesh)
     return _key_hashes({*operators, signer}) if operators else []

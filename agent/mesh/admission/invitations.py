@@ -68,7 +68,7 @@ Host = Annotated[bytes, Meta(min_length=2, max_length=65)]
 
 
 class Token(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """The contents of a token. The order of the fields is the wire format."""
+    """The contents of an invitation token. Fields are serialized by position, so their order must not change."""
 
     mesh: Annotated[str, Meta(max_length=64)]
     host_pub: Pub
@@ -261,7 +261,10 @@ class Invitations:
         return sum(self._state(invitation) == "open" for invitation in self._invitations.values())
 
     def reserve_token(self, op_id: str, ttl_ms: int, operator: str) -> None:
-        """Allows one token to be claimed for a signed `invite` op. Raises Refused `bad_ttl` or `too_many_invitations`."""
+        """Reserves an invitation token for the signed `invite` operation `op_id`; `claim_token` then issues it.
+
+        Raises Refused `bad_ttl` or `too_many_invitations`.
+        """
         self._check_request(ttl_ms)
         self._reserved[op_id] = (ttl_ms, operator)
 

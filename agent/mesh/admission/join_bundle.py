@@ -24,7 +24,7 @@ class JoinBundles:
     """Builds the preview and the key bundle for a joining host.
 
     `own_addrs()` returns this node's current addresses. `has_signed(fingerprint)` returns True if that key has signed a
-    valid record in the admin chain.
+    valid record in the replicated admin log.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Replaces the operator key and the client key of a configuration folder that another machine has a copy of."""
+"""Replaces this machine's operator key and client key, for when another machine has copies of them."""
 
 from __future__ import annotations
 

@@ -4,12 +4,12 @@ The new key is sent to all members over SSH. Nodes switch to the new key when ev
 retire the old key.
 
 The node that received the operator's op is the driver, which distributes the key. If the driver stops, other members
-replace it in the order of their ids. Concurrent drivers are harmless, because each builds the same ring. A node that
-receives a packet encrypted with the next key switches immediately, since the sender has established that all members
-have that key.
+replace it in the order of their ids. Concurrent drivers are harmless, because each builds the same key ring. A node
+that receives a packet encrypted with the next key switches immediately, since the sender has established that all
+members have that key.
 
 A member that missed both steps gets responses encrypted with its old key (`Opener.key_for`), and receives the new ring
-as soon as there is a link. Once the old key has retired, that member needs a new invitation.
+as soon as there is a connection. Once the old key has retired, that member needs a new invitation.
 """
 
 from __future__ import annotations
@@ -140,8 +140,9 @@ class KeyRotation:
         return self._ring.secrets()
 
     def has_retired_keys_before(self, generation: int) -> bool:
-        """Returns True if the keys that were replaced in `generation` are no longer accepted, or a later rotation has
-        begun.
+        """Returns True if the key rotation that produced version `generation` of the key ring is over.
+
+        It is over once the keys that it replaced have expired, or a later rotation has begun.
         """
         ring = self._ring
         # A later rotation shortens the older keys' time, and is sent only to members.
@@ -154,7 +155,7 @@ class KeyRotation:
         pool.rotate(self.keyring())
 
     def packed_ring(self) -> bytes:
-        """Returns the serialized, signed ring for a member or a new host.
+        """Returns the serialized, signed key ring for a member or a new host.
 
         Raises Refused `no_identity` if the mesh's identity key is unreadable.
         """
@@ -167,13 +168,13 @@ class KeyRotation:
             raise Refused("no_identity", str(error)) from error
 
     def _stored_form(self) -> StoredRing:
-        """Returns the current ring with its retirement times converted to the wall clock."""
+        """Returns the current key ring as it is stored, with the expiry of each old key as a wall-clock time."""
         now = boottime_s()
         until = {raw: wall_ms() + round((at - now) * 1000) for raw, at in self._retires_at.items()}
         return StoredRing(self._ring, until)
 
     def _adopt(self, keys: StoredRing) -> None:
-        """Starts using a ring on this node, without writing it to disk."""
+        """Starts using a key ring on this node, without writing it to disk."""
         now = boottime_s()
         remaining = zip(keys.ring.old, keys.remaining_ms(wall_ms()), strict=True)
         self._ring = keys.ring
@@ -207,9 +208,10 @@ class KeyRotation:
             return await self._start(ring, by, op_id)
 
     async def rotate_for_lock_out(self, generation: int, by: str, op_id: str) -> str:
-        """Starts the rotation that completes a lock-out, and returns a status message for the operator.
+        """Starts replacing the mesh key, as the last step of locking out a stolen machine.
 
-        Raises Refused if the key can't be stored, or the key file already has a newer ring.
+        `generation` is the key ring's version number after the replacement. Returns a status message for the operator.
+        Raises Refused if the key can't be stored, or the key file already has a newer key ring.
         """
         self._require_identity()
         async with self._writing:
@@ -254,7 +256,11 @@ class KeyRotation:
             await _wait(self._driver_event, RETRY_S if needs_retry else None)
 
     def _should_drive(self) -> bool:
-        """Returns True if this node should send its ring to the members, as the rotation's driver or after a failover."""
+        """Returns True if this node should distribute its key ring to the other members now.
+
+        Normally the node that started the rotation does so. If the rotation doesn't finish, the other nodes step in one
+        after another, in the order of their ids.
+        """
         now = boottime_s()
         if not self._ring.spreading:
             return now < self._drives_until and bool(self._outdated_members())
@@ -263,7 +269,7 @@ class KeyRotation:
         return now < self._drives_until or now - self._adopted_at >= failover_delay_s
 
     async def _drive(self) -> None:
-        """Sends the ring to the running members that lack it, and switches to the new key once all of them have it."""
+        """Sends the key ring to the running members that lack it, and switches to the new key once all of them have it."""
         slots = asyncio.Semaphore(PARALLEL_CALLS)
 
         async def send_ring(member: Member) -> None:
@@ -279,7 +285,7 @@ class KeyRotation:
         return [member for member in self._members().values() if member.present]
 
     def _outdated_members(self) -> list[Member]:
-        """Returns the running members that aren't known to have this node's ring or a newer one."""
+        """Returns the running members that aren't known to have this node's key ring or a newer one."""
         return [
             member
             for member in self._present_members()
@@ -308,7 +314,10 @@ class KeyRotation:
             self._emit_stage("retired")
 
     def _check_file(self, *, force: bool = False) -> None:
-        """Adopts a newer ring that another process wrote to the file."""
+        """Loads the key file if another process has written a newer key ring to it.
+
+        The file is checked at most every FILE_CHECK_S, unless `force` is set.
+        """
         now = boottime_s()
         is_due = force or now - self._file_checked_at >= FILE_CHECK_S
         if self._writing.locked() or not is_due:
@@ -331,7 +340,9 @@ class KeyRotation:
                 self.replaced.publish()
 
     async def _store_and_adopt(self, keys: StoredRing) -> None:
-        """Writes a ring to the key file, and then starts using it. If the file has a newer ring, uses that ring instead.
+        """Writes a key ring to the key file, and then starts using it.
+
+        If the file has a newer ring, uses that ring instead.
 
         The caller must hold `_writing`. Raises Refused `not_kept` if the write fails.
         """
@@ -343,9 +354,10 @@ class KeyRotation:
             self._adopt(keys)
 
     def _adopt_and_store(self, keys: StoredRing, **fields: object) -> None:
-        """Switches to a ring immediately, writes it in the background, and then emits `keys.rotated` with `fields`.
+        """Starts using a key ring at once, saves it in the background, and then emits `keys.rotated` with `fields`.
 
-        Not waiting for the disk is safe, because the previous generation in the file decrypts the same packets.
+        Not waiting for the disk is safe: the previous version in the file already includes the new key, so it decrypts
+        the same packets.
         """
 
         async def store() -> None:
@@ -370,11 +382,17 @@ class KeyRotation:
     # --- between members
 
     def sync_note(self) -> list[int | bytes]:
-        """Returns the [generation, checksum] of this node's ring, which members compare during a push/pull."""
+        """Returns the version of this node's key ring, as [generation number, checksum].
+
+        Members exchange this value when they synchronize their gossip state, to detect an outdated key ring.
+        """
         return list(self._ring.order)
 
     def handle_sync_note(self, node: int, note: object, *, act: bool = False) -> None:
-        """Records the ring version that a member reported. If `act` is set and the versions differ, exchanges rings."""
+        """Records the key ring version (`note`) that the member `node` has reported.
+
+        If `act` is set and this node's version differs, starts an exchange that gives both nodes the newer key ring.
+        """
         order = _parse_order(note)
         if order is None:
             return
@@ -392,7 +410,7 @@ class KeyRotation:
         return await self.respond(node, request)
 
     async def respond(self, node: int, request: KeyringMessage) -> KeyringMessage:
-        """Handles a member's key exchange request. The response includes this node's ring if that ring is newer.
+        """Handles a member's key exchange request. The response includes this node's key ring if that ring is newer.
 
         Raises Refused if the member's ring can't be accepted.
         """
@@ -407,7 +425,7 @@ class KeyRotation:
         return {"note": self.sync_note(), "ring": self.packed_ring() if has_newer_ring else None}
 
     async def _exchange(self, member: Member) -> None:
-        """Exchanges rings with a member, so that both have the newer one."""
+        """Exchanges key rings with a member, so that both have the newer one."""
         if member.id not in self._members():
             return  # the member was locked out while this exchange waited for its turn
         self._last_exchange_at[member.id] = boottime_s()
@@ -432,7 +450,7 @@ class KeyRotation:
         self._set_member_ring(member.id, order)
 
     def _exchange_soon(self, node: int) -> None:
-        """Exchanges rings with a member in the background, at most once per EXCHANGE_SPACING_S."""
+        """Exchanges key rings with a member in the background, at most once per EXCHANGE_SPACING_S."""
         member = self._members().get(node)
         now = boottime_s()
         if member is None or now - self._last_exchange_at.get(node, -EXCHANGE_SPACING_S) < EXCHANGE_SPACING_S:
@@ -441,9 +459,10 @@ class KeyRotation:
         self._tasks.spawn(self._exchange(member))
 
     async def _receive(self, data: bytes) -> None:
-        """Adopts a ring received from a member, if it is newer than this node's ring.
+        """Starts using a key ring received from a member, if it is newer than this node's.
 
-        A key that is still being distributed is written to disk before this node confirms it.
+        While a new key is still being distributed, this waits for the write to disk, so that the node never confirms a
+        key that a restart would lose.
         """
         keys = unpack_ring(data, self._ring.mesh, self._require_identity().pub, verify, wall_ms())
         if keys.ring.order <= self._ring.order:

@@ -61,7 +61,10 @@ class OldKey(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Ring(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """One generation of a mesh's keys. The order of the fields is the wire format."""
+    """One version (generation) of a mesh's gossip encryption keys: the primary, the next and the old keys.
+
+    Fields are serialized by position, so their order must not change.
+    """
 
     mesh: Annotated[str, Meta(max_length=64)]
     generation: Annotated[int, Meta(ge=0, le=2**53)]
@@ -78,7 +81,7 @@ class Ring(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     @property
     def order(self) -> RingOrder:
-        """The ring's version: (generation, checksum). If two rings differ, the one with the greater version wins.
+        """The key ring's version: (generation, checksum). If two rings differ, the one with the greater version wins.
 
         The checksum excludes the old keys, because each node retires them independently.
         """
@@ -95,10 +98,10 @@ class Ring(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 def start_rotation(ring: Ring, new_key: bytes, retire_ms: int) -> Ring:
-    """Returns the next generation of the ring, in which `new_key` is distributed.
+    """Returns the key ring for the first step of a rotation, in which `new_key` is distributed but not yet used.
 
-    Older keys are limited to `retire_ms` too, because an excluded host could otherwise rejoin with one of them. Raises
-    Refused `rotating` or `too_many_keys`.
+    `retire_ms` is how long the current key stays valid after the switch. It also caps the lifetime of older keys,
+    because an excluded host could otherwise rejoin with one of them. Raises Refused `rotating` or `too_many_keys`.
     """
     if ring.spreading:
         raise Refused("rotating", f"the key of mesh {ring.mesh} is already being rotated")
@@ -114,10 +117,11 @@ def start_rotation(ring: Ring, new_key: bytes, retire_ms: int) -> Ring:
 
 
 def start_lock_out(ring: Ring, new_key: bytes, generation: int) -> Ring:
-    """Returns a ring that distributes `new_key`, and retires all other keys as early as possible.
+    """Returns a key ring that introduces `new_key` and expires all other keys as early as possible.
 
-    `generation` is the generation after the switch to the new key. A thief could block an ordinary rotation, by keeping
-    one in progress or by filling the ring with old keys. This ring overrides both.
+    Used to lock out a stolen machine. Unlike `start_rotation`, this works even if a rotation is in progress or there
+    are too many old keys, so a thief can't block it in those ways. `generation` is the key ring's version number after
+    the switch to the new key.
     """
     # Some members may already seal with the next key of an unfinished rotation.
     old = (OldKey(ring.next, RETIRE_MIN_MS),) if ring.next else ()
@@ -132,7 +136,10 @@ def start_lock_out(ring: Ring, new_key: bytes, generation: int) -> Ring:
 
 
 def switch_ring(ring: Ring) -> Ring:
-    """Returns the generation in which the next key has become the primary key. The result is the same on every node."""
+    """Returns the key ring for the second step of a rotation, in which the new key becomes the primary key.
+
+    The result is the same on every node.
+    """
     if ring.next is None:
         raise LocalError("this ring has no next key")
     old = (*ring.old, OldKey(ring.primary, ring.retire_ms))
@@ -140,20 +147,20 @@ def switch_ring(ring: Ring) -> Ring:
 
 
 class StoredRing(msgspec.Struct, frozen=True):
-    """A key ring with local retirement times. `until_ms` maps each old key to a time on this host's wall clock."""
+    """A key ring with expiry times. `until_ms` maps each replaced key to its expiry on this host's wall clock."""
 
     ring: Ring
     until_ms: dict[bytes, int]
 
     def remaining_ms(self, now_ms: int) -> list[int]:
-        """Returns the time until each old key retires, in the ring's order.
+        """Returns the time until each old key retires, in the key ring's order.
 
         Each time is capped at the key's `retire_ms`, in case the clock was set back.
         """
         return [min(key.retire_ms, max(0, self.until_ms[key.raw] - now_ms)) for key in self.ring.old]
 
     def without_retired(self, now_ms: int) -> StoredRing:
-        """Returns the ring without the old keys that have expired."""
+        """Returns the key ring without the old keys that have expired."""
         remaining = zip(self.ring.old, self.remaining_ms(now_ms), strict=True)
         old = tuple(key for key, ms in remaining if ms > 0)
         if len(old) == len(self.ring.old):
@@ -164,7 +171,10 @@ class StoredRing(msgspec.Struct, frozen=True):
 
 
 def received_keys(ring: Ring, left_ms: list[int], now_ms: int) -> StoredRing:
-    """Converts the remaining lifetimes of a received ring's old keys to retirement times on this host's clock."""
+    """Returns a key ring from another node, with the expiry times of its old keys on this host's clock.
+
+    `left_ms` holds the remaining lifetime of each old key.
+    """
     until = {
         key.raw: now_ms + min(key.retire_ms, max(0, ms)) for key, ms in zip(ring.old, left_ms, strict=True)
     }
@@ -172,9 +182,9 @@ def received_keys(ring: Ring, left_ms: list[int], now_ms: int) -> StoredRing:
 
 
 def advance_keys(stored: StoredRing, ring: Ring, now_ms: int) -> StoredRing:
-    """Returns `ring`, the generation after `stored`, with the retirement times of its old keys.
+    """Returns the new key ring `ring`, which succeeds `stored`, with an expiry time for each of its old keys.
 
-    A newly replaced key gets its full `retire_ms`. The existing retirement times are never extended.
+    A newly replaced key expires after its full `retire_ms`. The expiry times in `stored` are never extended.
     """
     latest_ms = {key.raw: now_ms + key.retire_ms for key in ring.old}
     return StoredRing(
@@ -186,7 +196,7 @@ def advance_keys(stored: StoredRing, ring: Ring, now_ms: int) -> StoredRing:
 
 
 class SignedRing(msgspec.Struct, frozen=True, array_like=True):
-    """The wire format of a ring: its encoded bytes, the mesh identity's signature, and each old key's remaining time."""
+    """The wire format of a key ring: its encoded bytes, the mesh identity's signature, and each old key's remaining time."""
 
     blob: Annotated[bytes, Meta(max_length=RING_MAX_BYTES)]
     sig: Annotated[bytes, Meta(min_length=64, max_length=64)]
@@ -199,7 +209,10 @@ _ring_decoder = msgspec.msgpack.Decoder(Ring)
 
 
 def pack_ring(stored: StoredRing, sign: Callable[[bytes], bytes], now_ms: int) -> bytes:
-    """Serializes and signs a ring. The result contains the secret keys, so send it only over SSH, never by gossip."""
+    """Serializes and signs a key ring.
+
+    The result contains the secret keys, so send it only over SSH, never by gossip.
+    """
     blob = _encode(stored.ring)
     return _encode(SignedRing(blob, sign(RING_CONTEXT + blob), stored.remaining_ms(now_ms)))
 
@@ -228,7 +241,10 @@ def unpack_ring(
 
 
 def _check_ring(ring: Ring) -> None:
-    """Raises RemoteError unless the keys are distinct, and the ring has a next key exactly if its generation is odd."""
+    """Raises RemoteError if a key ring has duplicate keys, or doesn't match its generation number.
+
+    An odd generation means that a rotation is in progress, and must have a `next` key. An even one must not.
+    """
     if ring.spreading != bool(ring.generation % 2):
         raise RemoteError(f"key ring: generation {ring.generation} does not follow this node's")
     keys = [ring.primary, ring.next, *(key.raw for key in ring.old)]
@@ -247,7 +263,7 @@ class KeyFile:
         self.mesh = mesh
 
     def read(self, now_ms: int) -> StoredRing:
-        """Returns the stored ring without retired keys. Raises LocalError if the file can't be used."""
+        """Returns the stored key ring without retired keys. Raises LocalError if the file can't be used."""
         description = f"key of mesh {self.mesh}"
         data = read_private(self.path, description)
         try:
@@ -261,7 +277,7 @@ class KeyFile:
         return file_version(self.path)
 
     def advance(self, stored: StoredRing, now_ms: int) -> StoredRing:
-        """Writes a ring, unless the file has one that is at least as new. Returns the ring that the file then holds.
+        """Writes a key ring, unless the file has one that is at least as new. Returns the ring that the file then holds.
 
         Raises LocalError if the file can't be read or written.
         """
@@ -305,7 +321,7 @@ class KeyFile:
 
 
 def format_key_file(stored: StoredRing) -> str:
-    """Returns the text of `mesh.key` for a ring."""
+    """Returns the text of `mesh.key` for a key ring."""
     ring = stored.ring
     lines = [_b64(ring.primary)]
     if ring.generation:

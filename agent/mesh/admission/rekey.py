@@ -117,7 +117,10 @@ async def replace_shared_keys(home: Home) -> SharedKeys:
 
 
 async def _is_listed(home: Home, mesh: str, fingerprint: str) -> bool:
-    """Returns True if the mesh has this operator, according to the genesis and the chains of this machine's nodes."""
+    """Returns True if the key `fingerprint` is an unrevoked operator of the mesh, according to local files.
+
+    Reads `genesis_operators`, and the replicated admin log of each node on this machine.
+    """
     genesis = load_genesis(home, mesh)
     first = initial_state(genesis)
     granted = set(first.roster)

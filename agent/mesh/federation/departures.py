@@ -15,7 +15,10 @@ DEPARTED_MAX = 1_000
 
 
 class DepartedRemote(NamedTuple):
-    """A node that has disappeared from another mesh. `evidence` says how, and `at` is the local monotonic time."""
+    """A node that has disappeared from another mesh.
+
+    `evidence` says whether the node left, exited or went silent. `at` is the local monotonic time of the departure.
+    """
 
     mesh: str
     name: str
@@ -74,7 +77,7 @@ class Departures:
             )
 
     def by_mesh(self) -> dict[str, list[tuple[int, str]]]:
-        """Returns (node id, evidence) for each departed node, grouped by mesh name."""
+        """Returns (node id, how it departed) for each departed node, by mesh name. See `Evidence` for the values."""
         by_mesh: dict[str, list[tuple[int, str]]] = {}
         for node, gone in self.gone.items():
             by_mesh.setdefault(gone.mesh, []).append((node, gone.evidence.value))

@@ -215,7 +215,11 @@ class DirectoryClient:
             retry_s = backoff.next_delay(retry_s)
 
     async def _wait_before_retry(self, subscription: Subscription, pause_s: float) -> None:
-        """Waits before a retry. After a refused login, returns early if a node of that mesh starts on this machine."""
+        """Waits `pause_s` before reconnecting to another mesh.
+
+        If that mesh refused the last login, the wait ends as soon as one of its nodes starts on this machine, because a
+        local node may accept the login.
+        """
         until = time.monotonic() + pause_s
         while (remaining_s := until - time.monotonic()) > 0:
             if not subscription.refused:
@@ -289,7 +293,7 @@ class DirectoryClient:
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:
-        """Context manager that keeps the directory up to date during the block, and for LINGER_S afterwards."""
+        """Context manager that keeps the list of other meshes updated during the block, and for LINGER_S after it."""
         self._readers += 1
         self._ensure_source()
         try:
@@ -320,7 +324,10 @@ class DirectoryClient:
         return bool(self._readers) or time.monotonic() - self._last_read_at < LINGER_S
 
     async def _run_source(self) -> None:
-        """Streams the directory from a member of this mesh while it has readers, and tries the next member on failure."""
+        """Streams the other meshes' node lists from a member of this mesh, for as long as this node needs them.
+
+        If the stream fails, the next member is tried.
+        """
         tried: set[int] = set()
         self._set_following(True)
         while self._is_directory_needed():
@@ -379,9 +386,11 @@ class DirectoryClient:
             )
 
     async def _apply_frame(self, frame: Frame, update: PartialUpdate, mesh: str | None = None) -> None:
-        """Applies one frame of a stream to the directory. Raises RemoteError if the frame is malformed.
+        """Applies one stream message (frame) to the local copy of another mesh's summary and node list.
 
-        `mesh` is the only mesh that the stream may describe, or None for a stream from a member of this mesh.
+        A node list can span several frames, which `update` collects until the last one arrives. `mesh` is the only mesh
+        that the stream may describe, or None if a member of this mesh relays all meshes. Raises RemoteError if the
+        frame is malformed.
         """
         federation = self._federation
         frame_mesh = frame.get("mesh")

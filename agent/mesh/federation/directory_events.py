@@ -90,7 +90,11 @@ class DirectoryEventHandler:
                 self._context.topics.view_changed.publish([*changed, *gone])
 
     def confirm_expiries(self) -> None:
-        """Emits `mesh.expired` for each unconfirmed expiry. Call this after receiving a complete directory."""
+        """Emits `mesh.expired` for the meshes whose status expired while this node wasn't receiving updates.
+
+        The event was withheld, because those meshes might still have been running. Call this after receiving a
+        complete, current list of meshes.
+        """
         for mesh in sorted(self.unconfirmed_expiries & self._directory.meshes.keys()):
             self.unconfirmed_expiries.remove(mesh)
             self._emit_expired(mesh)
@@ -102,7 +106,11 @@ class DirectoryEventHandler:
             self._follow_publisher(listing.summary)
 
     def drop_if_unmonitored(self, listing: MeshEntry) -> bool:
-        """Removes an expired mesh that an operator has forgotten, or that had no hosts. Returns True if it was removed."""
+        """Removes a mesh that has stopped announcing itself, if there is no reason to keep monitoring it.
+
+        That is the case if an operator has chosen to forget the mesh, or if it had no hosts. Returns True if the mesh
+        was removed.
+        """
         table = self._federation.watch.table
         if not listing.expired or listing.mesh in table.entries:
             return False
@@ -115,7 +123,10 @@ class DirectoryEventHandler:
         return True
 
     def _receives_summaries(self) -> bool:
-        """Returns True if this node is on the backbone, or is streaming the directory from a member that is."""
+        """Returns True if this node currently receives the status summaries of other meshes.
+
+        They arrive either directly on the channel that all meshes share (the backbone), or through another member.
+        """
         return self._federation.candidates.active or self._federation.directory_client.is_current
 
     def _on_seen(self, mesh: str, reason: str | None) -> None:

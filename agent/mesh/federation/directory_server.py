@@ -60,7 +60,7 @@ DEPARTED_MAX = 1_000
 
 
 class Delta(msgspec.Struct, frozen=True):
-    """One change to a mesh's node list: the updated rows, and (node id, way of departure) for the removed nodes."""
+    """One change to a mesh's node list: the updated rows, and (node id, how it departed) for the removed nodes."""
 
     mesh: str
     entries: tuple[NodeEntry, ...]
@@ -70,7 +70,7 @@ class Delta(msgspec.Struct, frozen=True):
 
 
 class Follower(msgspec.Struct, eq=False):
-    """The position of one follower in a DeltaLog."""
+    """One subscriber's read position in a `DeltaLog`, the log of changes to node lists."""
 
     position: int
     changed: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
@@ -90,13 +90,13 @@ class DeltaLog:
         self.notify()
 
     def notify(self) -> None:
-        """Wakes all followers. Also used without a new delta, such as when the summary has changed."""
+        """Wakes all subscribers. Also used without a new delta, such as when the summary has changed."""
         for follower in self.followers:
             follower.changed.set()
 
     @contextlib.contextmanager
     def follow(self) -> Iterator[Follower]:
-        """Adds a follower at the end of the log. Raises Refused `busy` when there are too many."""
+        """Context manager that subscribes to future changes. Raises Refused `busy` if there are too many subscribers."""
         if len(self.followers) >= FOLLOWERS_MAX:
             raise Refused("busy", f"already {FOLLOWERS_MAX} clients follow this directory")
         follower = Follower(self._end)
@@ -107,7 +107,7 @@ class DeltaLog:
             self.followers.discard(follower)
 
     def read(self, follower: Follower) -> list[Delta] | None:
-        """Returns the deltas that this follower has not read, or None when it is too far behind."""
+        """Returns the deltas that this subscriber has not read, or None when it is too far behind."""
         unread = self._end - follower.position
         follower.position = self._end
         follower.changed.clear()
@@ -160,7 +160,7 @@ class DirectoryServer:
         self._leaving = False
 
     def schedule_update(self) -> None:
-        """Sends the changes of this mesh to followers, at most once per UPDATE_DELAY_S."""
+        """Schedules sending the changes of this mesh's node list to subscribers, at most once per UPDATE_DELAY_S."""
         if not self.own_log.followers:  # the first follower gets all rows anyway
             self._changed.clear()
             self._federation.inventory.changed_machines.clear()
@@ -176,10 +176,10 @@ class DirectoryServer:
         return {**this_node, **self._swim.members}
 
     def _departed(self, now: float) -> tuple[tuple[int, str], ...]:
-        """Returns (node id, way of departure) for the recently departed nodes.
+        """Returns (node id, how it departed) for the nodes that recently left this mesh or failed.
 
-        A follower that was subscribed to another publisher may still have their rows, and needs to distinguish a clean
-        leave from a failure.
+        A subscriber that used to get the node list from another node may still list them, and needs to distinguish a
+        clean leave from a failure.
         """
         swim = self._swim
         gone = [
@@ -196,7 +196,7 @@ class DirectoryServer:
         return self._swim.members.get(node)
 
     def announce_leave(self) -> None:
-        """Notifies followers that this node is leaving.
+        """Notifies subscribers that this node is leaving.
 
         The streams stay open, to report members that leave at the same time.
         """
@@ -320,7 +320,7 @@ class DirectoryServer:
             raise RemoteError(f"no directory of scope {scope[:20]!r} for a {kind} login")
 
     async def _own_frames(self) -> AsyncIterator[Frame]:
-        """Yields this mesh's node list for a follower in another mesh: first all rows, and then the changes."""
+        """Yields this mesh's node list for a subscriber in another mesh: first all rows, and then the changes."""
         mesh = self._context.mesh
         summary_fields = self._federation.own_summary
         if self.own_log.followers:
@@ -354,9 +354,10 @@ class DirectoryServer:
                     sent_at = now
 
     async def _wait_for_own_deltas(self, follower: Follower) -> tuple[list[Delta], bool]:
-        """Waits up to LOAD_CHECK_S for changes to this mesh.
+        """Waits up to LOAD_CHECK_S for changes to this mesh's node list.
 
-        Returns (unread deltas, was notified). A follower is notified without a delta when there is a new summary.
+        Returns (changes that the subscriber `follower` hasn't read, whether it was woken). A subscriber is also woken
+        without any changes when the mesh has a new status summary.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LOAD_CHECK_S):
@@ -376,7 +377,10 @@ class DirectoryServer:
         return Delta(self._context.mesh, entries, self._departed(now), full=True)
 
     def _add_missing_nodes(self, frame: Frame, sent_version: object) -> object:
-        """Adds this mesh's absent nodes to a frame if that list differs from `sent_version`. Returns the list's version."""
+        """Adds the list of this mesh's offline nodes to a stream message, if the list has changed since it was sent.
+
+        Returns the list's current version, which the caller passes as `sent_version` next time.
+        """
         away = self._federation.inventory.away()
         missing = [entry for entry in away if entry.id not in self._swim.members][:MISSING_MAX]
         version = [(entry.id, entry.row_version) for entry in missing]

@@ -53,9 +53,10 @@ def crashes(tasks: Sequence[Task]) -> list[Task]:
 
 
 def slot_row(tasks: Sequence[Task], crash_count: int, now_ms: int, *, has_all_nodes: bool) -> Service:
-    """Returns the row of a slot, which is `bad` if the slot is down or has just crashed.
+    """Returns the service row of one Swarm replica (slot), marked `bad` if it is down or has just crashed.
 
-    `tasks` is ordered oldest first. Without `has_all_nodes`, it holds only the tasks that ran on this host.
+    `tasks` are the replica's Swarm tasks, oldest first. If `has_all_nodes` is False, they include only the tasks that
+    ran on this host.
     """
     # During an update with `order: start-first`, the old task keeps running even if the new one fails.
     current = next((task for task in reversed(tasks) if task.state == "running"), tasks[-1])

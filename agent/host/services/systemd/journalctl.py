@@ -198,9 +198,10 @@ async def _read_messages(name: str, options: list[str]) -> AsyncGenerator[list[J
 
 
 async def read_entries(fields: Iterable[str], options: Iterable[str]) -> AsyncGenerator[bytes | None, None]:
-    """Runs journalctl and yields each entry as JSON with MESSAGE and `fields`, or None per chunk of an oversized entry.
+    """Runs journalctl, and yields each entry as a line of JSON with the fields MESSAGE and `fields`.
 
-    Raises OSError if journalctl can't be run, and Refused if it prints only an error.
+    An entry over ENTRY_MAX_BYTES is discarded, and None is yielded one or more times in its place. Raises OSError if
+    journalctl can't be run, and Refused if it prints only an error.
     """
     argv = ["journalctl", "--output=json", "--no-pager", "--quiet", *options]
     # without --all, fields over 4 KiB are null

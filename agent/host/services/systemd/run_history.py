@@ -43,7 +43,7 @@ class Run(NamedTuple):
 
 
 class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The latest failed run of a job. Times are Unix milliseconds."""
+    """Record of the latest failed run of a service that a systemd timer starts. Times are Unix milliseconds."""
 
     run_id: str
     at_ms: int
@@ -73,7 +73,10 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def after_failure(last: Failure | None, run: Run, reason: str, job: TimerJob, now_ms: int) -> Failure:
-    """Returns a job's failure record, updated for a new failed run. `last` is the previous record, if any."""
+    """Returns the failure record of a timer-driven service after another failed `run`.
+
+    `last` is the previous record, if any.
+    """
     is_consecutive = last is not None and last.succeeded_ms is None
     if last is None or (not is_consecutive and run.at_ms - last.at_ms > REPEATED_MS):
         is_due_soon = job.due_ms is not None and job.due_ms <= run.at_ms + RETRY_MS + EARLY_MS
@@ -99,7 +102,10 @@ class StoredRuns(msgspec.Struct, frozen=True):
 
 
 class RunHistory:
-    """Failed runs of one host. `store` persists them, and the next agent process gets them back as `stored`."""
+    """Stores the latest failed run of each timer-driven service on one host.
+
+    `store` is a callback that saves the state. `stored` is the state that the previous agent process saved.
+    """
 
     def __init__(
         self, stored: StoredRuns | None = None, store: Callable[[StoredRuns], object] = lambda stored: None
@@ -108,8 +114,10 @@ class RunHistory:
         self._store = store
 
     def recorded_since_ms(self, now_ms: int) -> int:
-        """Returns the Unix time from which to search the journal for runs: the first call on this host, at most a day
-        ago.
+        """Returns the Unix time from which to search the journal for runs of timer-driven services.
+
+        This is the time at which recording began on this host, but at most a day ago. The first call stores `now_ms` as
+        the beginning.
         """
         if not 0 < self._stored.since_ms <= now_ms:
             self._save(replace(self._stored, since_ms=now_ms))
@@ -119,7 +127,7 @@ class RunHistory:
         return self._stored.failures.get(source, {})
 
     def put(self, source: str, name: str, failure: Failure | None) -> None:
-        """Stores a job's failure record, or deletes the record if `failure` is None."""
+        """Stores the failure record of a timer-driven service, or deletes the record if `failure` is None."""
         failures = dict(self.failures(source))
         if failures.pop(name, None) == failure:
             return

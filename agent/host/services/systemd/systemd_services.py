@@ -132,9 +132,9 @@ class SystemdServices:
         has_all_failures: bool = True,
         is_client_request: bool = False,
     ) -> list[Service]:
-        """Returns `rows` plus the timer jobs whose failed runs the agent has recorded.
+        """Returns `rows` plus the timer-driven services for which the agent has recorded a failed run.
 
-        New runs are recorded first if `has_all_failures` is set, which means that `rows` includes every failed unit.
+        Pass `has_all_failures` if `rows` includes every failed unit. Only then are the records updated first.
         """
         from agent.host.services.systemd.timer_runs import TimerRuns  # a host without systemd doesn't need it
 
@@ -148,7 +148,11 @@ class SystemdServices:
     async def _with_missing_units(
         self, manager: SystemdConnection, rows: list[Service], *, with_notes: bool = False
     ) -> list[Service]:
-        """Returns `rows` plus the units that are unexpectedly down, are in a restart loop or have a note."""
+        """Returns `rows` plus the units with problems that systemd doesn't report as failures.
+
+        Examples are an unexpected exit and a restart loop. `with_notes` also looks for stopped timers, hanging
+        timer-driven services and failed reloads.
+        """
         from agent.host.services.systemd.unit_watch import UnitWatch  # a host without systemd doesn't need it
 
         own = manager.bus.own
@@ -178,7 +182,11 @@ class SystemdServices:
         return list(report.rows)
 
     def unread(self, request: str | None = "failed") -> list[UnreadSource]:
-        """Returns the systemd instances that didn't respond to the latest request of this kind (None: of any kind)."""
+        """Returns the systemd instances that didn't respond to their latest query.
+
+        `request` names the query to consider, such as "failed" for the list of failed units. None considers all
+        queries.
+        """
         if request is None:
             readings = self._all_readings()
         else:
@@ -335,7 +343,11 @@ async def _query_manager(reading: Reading[list[Service]], list_units: ListUnits,
 
 
 def _freshest_rows(reading: Reading[list[Service]], failed: Reading[list[Service]]) -> list[Service]:
-    """Returns the rows of `reading`. If they are stale and `failed` is newer, the failures are taken from `failed`."""
+    """Returns the cached service list `reading`, with the most recent information about failures.
+
+    `failed` is the separately cached list of failed services. If `reading` is stale and `failed` is newer, the rows of
+    `failed` replace the failed rows of `reading`.
+    """
     rows = [mark_stale(row, reading.ago_ms) for row in reading.value]
     if reading.ago_ms and failed.read_at > reading.read_at:
         failures = [mark_stale(row, failed.age_ms) for row in failed.value]
@@ -346,9 +358,10 @@ def _freshest_rows(reading: Reading[list[Service]], failed: Reading[list[Service
 async def _restarted_units(
     manager: SystemdConnection, recent_crashes: Mapping[str, str], previous: list[Service]
 ) -> tuple[list[UnitRow], dict[str, str]]:
-    """Returns the units that systemd restarted after a crash, and the crash reasons by unit name.
+    """Returns (units that systemd restarted after a crash, crash reasons by unit name).
 
-    A crash in `previous`, the last poll's failures, counts until the service is up, however long its start takes.
+    `previous` holds the failed services of the last poll. Those that are still starting remain in the result, even if
+    their crash is no longer in `recent_crashes`.
     """
     crashes = dict(recent_crashes)
     starting = {

@@ -65,7 +65,12 @@ class TimerRuns:
     async def update(
         self, manager: SystemdConnection, rows: list[Service], *, is_client_request: bool
     ) -> None:
-        """Records the runs of timer jobs since the last call. `rows` must include all failed units."""
+        """Updates the failure records of timer-driven services with the runs since the last call.
+
+        Results come from the units' current state and, less often, from a search of the journal, which also finds the
+        runs between two polls. `is_client_request` shortens the interval between searches. `rows` must include all
+        failed units.
+        """
         async with self._lock:
             failed = {row.name for row in rows if row.state == "failed" and row.bad}
             changed_ns = await call_on_path(
@@ -104,7 +109,11 @@ class TimerRuns:
         failed: set[str],
         since_ms: int,
     ) -> None:
-        """Updates the record of each service that has a stored failure, has runs in the journal, or has newly failed."""
+        """Updates the failure record of each timer-driven service whose result may have changed.
+
+        These are the units that have a stored failure (`remembered`), have runs in the journal since `since_ms`
+        (`logged`), or are new in `failed` since the last poll.
+        """
         for name in sorted(remembered | logged | (failed - self._failed)):
             if not name.endswith(SUFFIX) or PODMAN_CHECK.fullmatch(name):
                 continue
@@ -114,7 +123,10 @@ class TimerRuns:
                 await self._update_job(manager, name, journal_since_ms, name in failed)
 
     def _is_due(self, failed: set[str]) -> bool:
-        """Returns True if the set of failed units has changed, or if a recorded failure is unresolved or has expired."""
+        """Returns True if the failure records of the timer-driven services need an update.
+
+        They do if the set of `failed` units has changed, or if a recorded failure is unresolved or has expired.
+        """
         failures = self._history.failures(self._source).values()
         # A job's state may change a moment after systemd's unit directory, so a failed job is always read again.
         has_open_failure = any(each.succeeded_ms is None and each.unscheduled_ms is None for each in failures)
@@ -141,7 +153,10 @@ class TimerRuns:
     async def _update_job(
         self, manager: SystemdConnection, name: str, since_ms: int | None, is_failed: bool
     ) -> None:
-        """Updates one unit's record from its state, and with `since_ms` also from the journal."""
+        """Updates the failure record of one timer-driven service from the unit's current state.
+
+        If `since_ms` is given, the runs that the journal has logged since that Unix time are applied too.
+        """
         before = self._history.failures(self._source).get(name)
         path = await manager.load_unit(name)
         job = await read_job(manager, path)
@@ -164,7 +179,10 @@ class TimerRuns:
     def _store_failure(
         self, name: str, before: Failure | None, failure: Failure | None, job: TimerJob | None
     ) -> None:
-        """Stores a job's failure record and schedule, or deletes both if `failure` is None or has expired."""
+        """Stores the failure record and the schedule of a timer-driven service.
+
+        Deletes both if `failure` is None or has expired. `before` is the previous record, used only to log a change.
+        """
         if failure is not None and failure.has_expired(wall_ms()):
             failure = None
         if failure != before:
@@ -179,7 +197,10 @@ class TimerRuns:
     async def _is_false_recovery(
         self, manager: SystemdConnection, name: str, failure: Failure | None, run: Run
     ) -> bool:
-        """Returns True if a run would resolve `failure` only because the job exited cleanly at a stop request."""
+        """Returns True if `run` looks successful only because the service exited cleanly when it was stopped.
+
+        Such a run was interrupted, so it must not resolve the earlier `failure`.
+        """
         if not run.ok or failure is None or failure.succeeded_ms is not None or run.id == failure.run_id:
             return False
         if self._aborted.get(name) == run.id:
@@ -221,7 +242,7 @@ async def _runs_to_completion(manager: SystemdConnection, path: str) -> bool:
 async def _logged_runs(
     manager: SystemdConnection, name: str, since_ms: int, last: Failure | None
 ) -> list[Run]:
-    """Returns the runs in the journal that are newer than the record `last`."""
+    """Returns a unit's finished runs from the journal, after `since_ms` and after the recorded failure `last`."""
     try:
         runs = await finished_runs(manager.bus, name, since_ms)
     except (OSError, Refused) as error:
@@ -231,7 +252,7 @@ async def _logged_runs(
 
 
 async def _latest_run(manager: SystemdConnection, path: str, job: TimerJob, is_failed: bool) -> Run | None:
-    """Returns a job's last finished run from the unit's properties; None if systemd no longer has its result."""
+    """Returns the last finished run of a timer-driven service; None if systemd no longer has its result."""
     run_id, ended_us, code, active, result = await manager.get_all(
         path,
         "Unit.InvocationID",
@@ -250,7 +271,11 @@ async def _latest_run(manager: SystemdConnection, path: str, job: TimerJob, is_f
 async def _with_runs(
     manager: SystemdConnection, name: str, job: TimerJob, failure: Failure | None, runs: list[Run]
 ) -> Failure | None:
-    """Applies finished runs, oldest first, to a job's failure record, and returns the new record."""
+    """Returns the failure record of a timer-driven service, updated with its finished `runs` (oldest first).
+
+    A failed run creates or updates the record, and a successful run marks it as resolved. None, as `failure` or as the
+    result, means that no failure is recorded.
+    """
     reason = ""
     for run in runs:
         if failure is not None and run.id == failure.run_id:
@@ -288,7 +313,10 @@ async def _with_schedule(manager: SystemdConnection, failure: Failure, job: Time
 
 
 def _with_failure(row: Service, failure: Failure, job: TimerJob | None, now_ms: int) -> Service:
-    """Returns a job's row as failed, or with a note about its last failure."""
+    """Returns the row of a timer-driven service, updated with its recorded `failure`.
+
+    The row counts as a problem if the failure should alert now. Otherwise it gets at most an informational note.
+    """
     since_ms = max(0, now_ms - failure.since_ms)
     has_succeeded = failure.succeeded_ms is not None
     last_run = "succeeded" if has_succeeded else "failed"

@@ -1,6 +1,7 @@
 """Finds the dependency whose crash made systemd stop a service.
 
-The journal shows the same stop job as after `systemctl stop`, so the state of the dependencies has to decide.
+In the journal, such a stop looks the same as a manual `systemctl stop`. This module tells them apart by inspecting the
+state of the service's dependencies.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ async def _read_unit(manager: SystemdConnection, name: str) -> _Unit:
 
 
 async def _has_crashed(manager: SystemdConnection, dependency: _Unit, dependent: _Unit) -> bool:
-    """Returns True if a dependency went down without a stop job, even if it runs again."""
+    """Returns True if `dependency` crashed instead of being stopped by systemd, even if it has since restarted."""
     (ordered_after,) = await manager.get_all(dependent.path, "Unit.After")
     went_down_first = dependent.has_job or dependency.left_active_us < dependent.left_active_us
     if dependency.name in ordered_after and went_down_first:

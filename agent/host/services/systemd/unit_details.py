@@ -64,7 +64,10 @@ async def starts_with_host(manager: SystemdConnection, path: str) -> bool | None
 
 
 async def _can_be_pulled_in(name: str, file_state: str) -> bool:
-    """Returns True if a unit and the links to it will exist at the next boot."""
+    """Returns True if a unit could be started as a dependency of another unit at the next boot.
+
+    The unit file, and the symlinks that enable it, must still exist after the reboot.
+    """
     if file_state != "enabled-runtime":
         return file_state in {"enabled", "disabled", "linked", *INDIRECT_FILE_STATES}
     # A reboot undoes `systemctl enable --runtime`, but a generator writes its links again. Debian starts
@@ -94,7 +97,7 @@ async def _is_wanted_at_boot(manager: SystemdConnection, path: str, seen: set[st
 
 
 async def _has_link(root: Path, folders: str, name: str) -> bool:
-    """Returns True if a folder below `root` that matches the pattern `folders` links to a unit."""
+    """Returns True if a folder below `root` that matches the glob `folders` has a symlink for the unit `name`."""
     pattern = f"{folders}/{glob.escape(name)}"
     try:
         return await call_on_path(root, lambda: any(root.glob(pattern)))
@@ -161,7 +164,10 @@ async def unmet_condition(manager: SystemdConnection, path: str) -> str:
 
 
 async def has_unmet_condition(manager: SystemdConnection, path: str) -> bool:
-    """Returns True if a `Condition…=` prevented the last start of a unit. An unmet `Assert…=` is an error instead."""
+    """Returns True if systemd skipped a unit's last start because a `Condition…=` setting wasn't met.
+
+    `Assert…=` settings aren't considered, because a failed assertion is an error.
+    """
     tried_at, was_met = await manager.get_all(
         path, "Unit.ConditionTimestampMonotonic", "Unit.ConditionResult"
     )

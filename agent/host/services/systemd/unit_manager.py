@@ -193,7 +193,10 @@ class SystemdManager(ManagerWatch):
         return observed
 
     async def _idle_reason(self, manager: SystemdConnection, path: str) -> str:
-        """Returns why a service is inactive without a stop: an unmet condition or a finished oneshot. Otherwise empty."""
+        """Returns why a service is inactive although nobody stopped it, or an empty string if there is no reason.
+
+        Either a start condition wasn't met, or the service is a oneshot that has finished.
+        """
         condition = await unmet_condition(manager, path)
         if condition:
             return UNMET.format(condition)

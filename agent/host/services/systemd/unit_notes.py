@@ -70,7 +70,10 @@ async def _should_be_active(manager: SystemdConnection, path: str) -> bool:
 
 
 async def _has_missed_a_run(manager: SystemdConnection, unit: UnitRow, now_us: int) -> bool:
-    """Returns True if a oneshot has run for longer than its timer's interval. Other types may be daemons."""
+    """Returns True if a `Type=oneshot` service has been running for longer than its timer's interval.
+
+    Services of other types are never reported, because they may be meant to run forever.
+    """
     if not unit.sub.startswith("start"):
         return False  # The unit is waiting for a restart.
     kind, began_us, triggers = await manager.get_all(

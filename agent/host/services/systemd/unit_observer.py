@@ -121,7 +121,11 @@ class UnitObserver:
         return tracked.boot == self._boot.id and unit.started_us < tracked.stopped_us
 
     async def _classify_stop(self, name: str, path: str, unit: UnitSnapshot) -> Observation:
-        """Classifies a service that a stop job has ended. systemd also creates such jobs by itself, for dependents."""
+        """Classifies a service that systemd has stopped, as opposed to one that exited by itself.
+
+        The status is `stranded` if a dependency crashed, `noted` if the service was stopped along with a dependency,
+        and otherwise `stopped` (on request).
+        """
         dependency = await crashed_dependency(self._manager, name, path)
         if dependency is not None:
             return _down_observation(unit.changed_us, "stranded", STRANDED.format(dependency))
@@ -194,7 +198,10 @@ def _down_observation(stopped_us: int, status: Status, reason: str = "") -> Obse
 
 
 def _is_finished_task(unit: UnitSnapshot) -> bool:
-    """Returns True if the command of a `RemainAfterExit=yes` service has succeeded. A forking service is a daemon."""
+    """Returns True if the command of a `RemainAfterExit=yes` service has finished successfully.
+
+    `Type=forking` services are excluded, because they start a daemon that should keep running.
+    """
     return unit.sub == "exited" and unit.code == CLD_EXITED and unit.service_type != "forking"
 
 

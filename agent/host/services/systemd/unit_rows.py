@@ -53,7 +53,10 @@ class UnitDescriber:
         self.ends = UnitExitCauses()
 
     async def describe(self, manager: SystemdConnection, unit: UnitRow, wanted_as: str | None) -> Service:
-        """Returns the row of a loaded unit. If the unit disappears meanwhile, the row has only its name and state."""
+        """Returns the service row of a loaded unit, with only its name and state if the unit disappears meanwhile.
+
+        `wanted_as` names the daemon in the spec that manages the unit, if any.
+        """
         state = unit_state(unit.active, unit.sub)
         row = Service(
             name=unit.name,
@@ -70,7 +73,11 @@ class UnitDescriber:
         return row
 
     async def _describe_service(self, manager: SystemdConnection, unit: UnitRow, row: Service) -> Service:
-        """Adds the reason, age, process and boot behaviour to the row of a `.service` unit."""
+        """Adds the reason, age, process and boot behaviour to the row of a `.service` unit.
+
+        `row.bad`, which marks the service as a problem, is initially set for every failed or restarting unit. It is
+        cleared here if the unit was stopped on request, or is restarting after a clean exit.
+        """
         changed_us, pid, restarts = await manager.get_all(unit.path, *_STATE_PROPERTIES)
         failure = await _read_failure(manager, unit.path, row.state) if row.bad else None
         if row.state == "restarting" and pid:  # systemd restarted the service after it was listed

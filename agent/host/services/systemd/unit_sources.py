@@ -41,7 +41,10 @@ class UnitSources(NamedTuple):
     package: str | None = None
 
     def includes(self, kind: str, subject: str) -> bool:
-        """Returns True if a change of this kind and subject affects the unit."""
+        """Returns True if a change on the host affects the unit's package or files.
+
+        `subject` is a package name if `kind` is `package`, and a path if `kind` is `file`, `copy` or `disk`.
+        """
         if kind == "package":
             return subject.partition(":")[0] == self.package
         if kind in ("file", "copy"):
@@ -50,13 +53,19 @@ class UnitSources(NamedTuple):
 
 
 class FailedUnitSources:
-    """Links a host's recent changes to its failed units, and caches the files and package of each unit."""
+    """Finds the recent changes on a host, such as package upgrades, that may have broken its failed units.
+
+    The files and the package of each unit are cached.
+    """
 
     def __init__(self) -> None:
         self._lookups: dict[str, tuple[float, asyncio.Task[UnitSources]]] = {}
 
     async def annotate(self, changes: list[Row], units: Mapping[str, str]) -> list[Row]:
-        """Adds `affects` to the changes that concern a failed unit. `units` maps each unit to its name in alerts."""
+        """Returns the host's `changes`, with the key `affects` added to those that may have broken a failed unit.
+
+        `units` maps each failed unit to the name that alerts use for it. `affects` is a list of those names.
+        """
         now = time.monotonic()
         self._lookups = {
             unit: (started_at, task)

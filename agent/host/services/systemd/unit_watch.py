@@ -38,7 +38,10 @@ The agent's own unit is included: it is still starting at the first poll, and th
 
 
 class UnitWatch:
-    """Detects missing and looping services of one systemd instance. `source` is the instance's key in `expectations`."""
+    """Detects the services of one systemd instance that are unexpectedly down or in a restart loop.
+
+    `source` is the name under which `expectations` tracks the instance.
+    """
 
     def __init__(self, source: str, expectations: Expectations, describer: UnitDescriber) -> None:
         self._source = source
@@ -62,10 +65,11 @@ class UnitWatch:
         *,
         with_notes: bool = False,
     ) -> list[Service]:
-        """Polls the services, and returns `rows` plus the units that are unexpectedly down, looping or have a note.
+        """Polls systemd, and returns `rows` plus the units with problems that systemd doesn't report as failures.
 
-        `started` names the services that started within the last minute. `with_notes` also looks for stopped timers,
-        hanging timer jobs and failed reloads, at one request per unit.
+        Examples are an unexpected exit and a restart loop. `started` names the services that started within the last
+        minute. `with_notes` also looks for stopped timers, hanging timer-driven services and failed reloads, which
+        costs one request per unit.
         """
         async with self._lock:
             await self._poll(manager, started)
@@ -127,7 +131,11 @@ class UnitWatch:
     async def _observe_running(
         self, manager: SystemdConnection, units: Iterable[UnitRow]
     ) -> dict[str, Observation]:
-        """Returns an observation for each running service. Uptime is read only until a service is expected to run."""
+        """Returns a `running` observation for each monitored service in `units`, by name.
+
+        A service is expected to keep running once it has been up for EXPECTED_AFTER_MS. Its uptime isn't read after
+        that.
+        """
         observations = {}
         new_units = []
         for unit in units:
@@ -221,7 +229,11 @@ async def _read_uptime_ms(manager: SystemdConnection, unit: UnitRow) -> int:
 
 
 async def _read_boot(manager: SystemdConnection) -> Boot:
-    """Identifies the start of a systemd instance. A user's instance or a container can restart within a kernel's boot."""
+    """Returns the id and the age of a systemd instance's latest start.
+
+    The id includes systemd's start time as well as the kernel's boot id, because the systemd of a user or container can
+    restart without a reboot.
+    """
     (started_us,) = await manager.get_all(ROOT, "Manager.UserspaceTimestampMonotonic")
     return Boot(f"{boot_id()[:8]}-{started_us}", (monotonic_us() - started_us) // 1000)
 
