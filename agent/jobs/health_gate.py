@@ -145,16 +145,19 @@ class HealthGate:
         if unread:
             return unread
         unmet = await _compare_with_baseline(state, seen, settle_ms)
+
         already_named = {condition.name for condition in unmet}
         daemons = [name for name in state.daemons if name not in already_named]
         if not daemons:
             return unmet
-        here = Counter(
+
+        # Count the healthy copies twice: with any uptime (`running`), and with enough uptime to be stable (`settled`).
+        local_copies = Counter(
             {each.name for each in seen if each.kind == "daemon" and each.enabled and each.is_healthy}
         )
         responses = await self._request_daemons(batch)
-        running = here + _count_daemons(responses, 0, None)
-        settled = here + _count_daemons(responses, settle_ms, _turn_ms(state))
+        running = local_copies + _count_daemons(responses, settle_ms=0, turn_ms=None)
+        settled = local_copies + _count_daemons(responses, settle_ms, _turn_ms(state))
         for name in daemons:
             copies_before = state.daemons[name] + 1  # the baseline counts only the other hosts
             if running[name] < copies_before:

@@ -85,6 +85,7 @@ def _limit_output(rows: list[ListedJob]) -> None:
 
 
 def _job_row(job_id: str, job: Job, progress: Progress, view: MeshView) -> ListedJob:
+    """Builds the `qd jobs` row of one rolling job: its state, the reason for that state, and each host's progress."""
     state, reason = state_of(job, progress, quorum_of(job, progress, view.present), view.now_ms)
     hosts = _host_rows(job, progress, view)
     if state == "failed" and reason is None:
@@ -94,6 +95,7 @@ def _job_row(job_id: str, job: Job, progress: Progress, view: MeshView) -> Liste
         reason = _join(reason, *_left_behind(job, progress, view))
     reason = _join(reason, _overdue_text(hosts))
     ended_at_ms = _end_time_ms(job, progress)
+    # `job.missed` marks the placeholder for a scheduled patch window that closed without starting.
     has_ended = state == "done" or job.missed is not None
     return ListedJob(
         id=job_id,

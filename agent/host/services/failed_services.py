@@ -43,6 +43,8 @@ REQUEST_TIMEOUT_S = 0.5
 """Time that a client's request waits for a new poll before the previous result is returned."""
 FIRST_POLL_TIMEOUT_S = 3.0
 """Time that a request waits for the first poll after the agent's start."""
+MUST_REREAD = -1
+"""Placeholder for a change time. It equals no real timestamp, so the next poll reads the services again."""
 
 
 class ServiceFailure(TypedDict):
@@ -79,7 +81,7 @@ class FailedServices:
         self._lock = asyncio.Lock()
         self._requested_poll: asyncio.Task[None] | None = None
         self._checked_at = float("-inf")
-        self._containers_changed_ns: int | None = -1
+        self._containers_changed_ns: int | None = MUST_REREAD
         self._containers_at = float("-inf")
         self._pinged_at = float("-inf")
         self._containers: list[Service] = []
@@ -140,7 +142,7 @@ class FailedServices:
     def invalidate(self) -> None:
         """Makes the next poll reread all services, even if none has changed."""
         self._units_at = float("-inf")
-        self._containers_changed_ns = -1
+        self._containers_changed_ns = MUST_REREAD
 
     def unwatched(self) -> list[UnreadSource]:
         """Returns the reasons why failed services could currently go unnoticed on this host.
@@ -202,8 +204,8 @@ class FailedServices:
         if changed_ns != self._containers_changed_ns or is_outdated or (needs_polling and is_due):
             self._containers_at = now
             self._containers = await self._host_services.failed_containers()
-            # -1 matches no timestamp, so an exit that isn't classified yet is read again at the next poll.
-            self._containers_changed_ns = -1 if self._host_services.is_unsettled else changed_ns
+            # Right after a container's exit, it is too early to tell whether it failed, so the next poll rereads it.
+            self._containers_changed_ns = MUST_REREAD if self._host_services.is_unsettled else changed_ns
 
     async def _poll_units(self, changed_ns: int | None, now: float, force: bool) -> None:
         """Rereads the failed units if they may have changed. `changed_ns` is when a unit last started or stopped."""

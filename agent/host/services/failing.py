@@ -162,9 +162,11 @@ def _update_history(crashes: _CrashHistory | None, row: Service, now_s: float) -
     that the service has no ongoing series of crashes.
     """
     run_ms = (row.since_ms or 0) if row.state == "running" else 0
+    # The service never restarted, has stayed up long enough to count as recovered, or was stopped.
     if not row.restarts or run_ms >= CRASH_SHOWN_MS or row.state == "stopped":
         return None
 
+    # A unit or container that is up again and not marked as a problem (`bad`) was restarted after a clean exit.
     is_clean = row.kind != "daemon" and not row.bad and row.state != "starting"
     # A manual start resets the restart counter, and so begins a new history.
     if crashes is None or row.restarts < crashes.restarts:
@@ -173,7 +175,7 @@ def _update_history(crashes: _CrashHistory | None, row: Service, now_s: float) -
         crashes = _CrashHistory(restarts=row.restarts, count=1, seen_s=now_s)
     if row.restarts > crashes.restarts:
         crashes.add_restarts(row.restarts - crashes.restarts, run_ms, now_s, is_clean=is_clean)
-    # A single clean exit may be a crash that was read too early or too late.
+    # Two clean exits in a row end the series. One alone may be a crash that the poll was too early or late to see.
     if crashes.clean > 1:
         return None
 

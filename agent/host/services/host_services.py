@@ -361,21 +361,25 @@ class HostServices:
         """
         kind = args.kind if ":" in args.name else ""
         name = args.name.rpartition(":")[2]
-        user = self._users.manager_of(name) if kind in ("", "unit") else None
-        user_unit = await user.find(name) if user is not None else None
+        may_be_unit = kind in ("", "unit")
+        may_be_container = kind in ("", "container")
+
+        # A name of the form `USER+UNIT` refers to a unit of that user's systemd instance.
+        user_manager = self._users.manager_of(name) if may_be_unit else None
+        user_unit = await user_manager.find(name) if user_manager is not None else None
         if user_unit is not None:
             return user_unit
 
-        units: dict[str, str] = {}
+        units: dict[str, str] = {}  # maps the matching name to the unit's canonical name
         systemd_error = None
-        if kind in ("", "unit"):
+        if may_be_unit:
             try:
                 units = await _find_first_unit(possible_names(name))
             except Refused as error:
                 logger.debug("looking up a unit failed: %s", error.code)
                 systemd_error = error  # matters only if no container has the name either
 
-        containers = await self._containers.look_up(name) if kind in ("", "container") else None
+        containers = await self._containers.look_up(name) if may_be_container else None
         container_names = {name} if containers is not None and containers.container is not None else set()
         try:
             service = find_service(args.name, units, container_names, self._node)

@@ -60,10 +60,12 @@ def find_copied(text: str, own_key: str | None, known_copies: KnownCopies) -> Co
         return result
 
     lines = parse_operators(text)[0]
+    # Line numbers start at 1. If the file lacks the own key, 0 places that key before every header.
     own_key_number = next((line.number for line in lines if line.key.fingerprint == own_key), 0)
     other_lines = [line for line in lines if line.key.fingerprint != own_key]
     for header, next_header in zip(headers, [*headers[1:], len(rows) + 1], strict=True):
-        block_end = _end_of_block(rows, header)
+        block_end = _end_of_block(rows, header)  # the next blank line or comment
+        # UNDECIDED_HEADER comes from an earlier cleanup, so an own key after that header proves nothing.
         ends_with_own_key = header < own_key_number < next_header and rows[header - 1] != UNDECIDED_HEADER
         # A comment that the user inserted, or a line that was commented out, doesn't hide the copies after it.
         end = own_key_number if ends_with_own_key else block_end

@@ -84,7 +84,7 @@ def create_mesh(
 
     ensure_secret(home.backbone_key_file)
     if existed:
-        KeyFile(home.mesh_key_file(mesh), mesh).read(wall_ms())
+        KeyFile(home.mesh_key_file(mesh), mesh).read(wall_ms())  # only validates the file
     else:
         ensure_secret(home.mesh_key_file(mesh))
     ensure_identity(home.mesh_identity_file(mesh), f"mesh {mesh}")
@@ -98,6 +98,8 @@ def create_mesh(
     needs_line = not existed or home.operator_key_file in new_files or not home.operators_file.exists()
     if needs_line and add_operator(home, openssh_line(operator.pub), "admin", operator_name):
         new_files.append(home.operators_file)
+
+    # The genesis file lists the founding operators, so it is written only for a new mesh.
     genesis = home.mesh_genesis_file(mesh)
     if not existed and not genesis.exists():
         line = f'environment="QD_ROLE=admin" {openssh_line(operator.pub)} {operator_name}\n'
@@ -170,6 +172,7 @@ def has_same_mesh(home: Home, preview: MeshPreview) -> bool:
     if identity_file.exists():
         is_other_mesh = read_identity(identity_file, f"identity of mesh {mesh}").pub != preview.mesh_pub
     else:
+        # Without the mesh's identity key, nothing proves that an existing key belongs to the inviter's mesh.
         is_other_mesh = key_file.exists()
     if is_other_mesh:
         raise Refused(
@@ -178,6 +181,8 @@ def has_same_mesh(home: Home, preview: MeshPreview) -> bool:
             f"with another folder, --home DIR",
         )
 
+    # All meshes of a configuration folder share one backbone key, for the channel between meshes. Replacing that
+    # key is safe only if no other mesh uses it. A checksum of None means that there is no such key.
     backbone = None
     if home.backbone_key_file.exists():
         backbone = key_checksum(read_secret(home.backbone_key_file, "key"))
@@ -192,17 +197,18 @@ def has_same_mesh(home: Home, preview: MeshPreview) -> bool:
 
     if not key_file.exists():
         return False
-    local_order = KeyFile(key_file, mesh).read(wall_ms()).ring.order
-    local_generation, _ = local_order
+    # A key ring's version is (generation number, checksum). Joining may replace only an older generation.
+    local_version = KeyFile(key_file, mesh).read(wall_ms()).ring.order
+    local_generation, _ = local_version
     inviter_generation, _ = preview.ring
-    if local_order != preview.ring and local_generation >= inviter_generation:
+    if local_version != preview.ring and local_generation >= inviter_generation:
         raise Refused(
             "other_key",
             f"mesh {mesh}: this configuration folder has a different key for it, generation {local_generation}, "
             f"the inviting node has {inviter_generation}; if that node has the right key, move {key_file} "
             f"away and join again",
         )
-    return local_order == preview.ring and preview.backbone in (None, backbone)
+    return local_version == preview.ring and preview.backbone in (None, backbone)
 
 
 def join_mesh(
@@ -242,12 +248,14 @@ def join_mesh(
     if bundle.backbone is not None:
         write_if_changed(home.backbone_key_file, base64.b64encode(bundle.backbone) + b"\n")
     genesis = home.mesh_genesis_file(mesh)
+    # The genesis file lists the mesh's founding operators. An existing list is never overwritten.
     if bundle.genesis and not load_genesis(home, mesh):
         write_if_changed(genesis, bundle.genesis.encode())
 
     seeds = _merge_seeds(inviter_addrs, bundle.seeds, read_seeds(home, mesh))
     write_if_changed(home.mesh_seeds_file(mesh), _format_seeds(seeds))
 
+    # `advance` keeps a key file that is at least as new, so compare the contents to detect a change.
     old_key_data = None if created else key_file.read_bytes()
     KeyFile(key_file, mesh).advance(keys, wall_ms())
     if key_file.read_bytes() != old_key_data:

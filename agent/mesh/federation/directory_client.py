@@ -398,11 +398,13 @@ class DirectoryClient:
             raise RemoteError(f"a directory of {str(frame_mesh)[:64]!r}, not of {mesh}")
         self._apply_summary(frame, from_member=mesh is None)
 
+        # Node rows. `full` starts a complete list, `gone` has the departed nodes, and `more` announces another frame.
         body = frame.get("entries")
         now = time.monotonic()
         if body is not None:
             entries = decode_entries(body)
             if len(entries) > VERIFY_BATCH:
+                # Verify many signatures ahead in batches, so that merging the rows doesn't block the event loop.
                 await self._verify_entries(entries)
             if frame.get("full"):
                 update.reset(full=True)
@@ -415,6 +417,7 @@ class DirectoryClient:
                 update.reset(full=False)
         federation.directory.mark_rows_current(frame_mesh, now)
 
+        # The nodes that belong to that mesh, but are offline.
         missing = frame.get("away")
         if missing is not None:
             entries = decode_entries(missing)
@@ -423,6 +426,7 @@ class DirectoryClient:
                 federation.mark_changed()
                 federation.flush_soon()
 
+        # The time since each online node was last seen.
         seen = frame.get("seen")
         if seen is not None:
             try:

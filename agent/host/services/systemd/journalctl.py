@@ -108,6 +108,7 @@ async def _matching_lines(
         async for message in messages:
             lines = _lines_in_range(message, query)
             for line in reversed(lines) if backwards else lines:
+                # When reading newest first (`backwards`), the first line older than `since_ms` ends the search.
                 # A line without a timestamp, or a query without a start time, is never past the range.
                 is_past_range = backwards and (line.at_ms or inf) < (query.since_ms or 0)
                 if remaining <= 0 or is_past_range:

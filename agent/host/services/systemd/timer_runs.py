@@ -83,15 +83,19 @@ class TimerRuns:
             now_ms = wall_ms()
             since_ms = self._history.recorded_since_ms(now_ms)
             if self._searched_ms is not None:
+                # Continue from the last successful search.
                 since_ms = min(self._searched_ms, now_ms) - OVERLAP_MS
-            is_local = changed_ns is not None  # Otherwise this journal belongs to another systemd.
-            journal_failures = None
+            # If the instance's unit directory isn't readable here, the local journal belongs to another systemd.
+            is_local = changed_ns is not None
+            journal_failures = None  # stays None unless the journal is searched successfully
             remembered = set(self._history.failures(self._source))
             if should_search and is_local:
                 journal_failures = await self._search_journal(manager, since_ms)
             logged = set(journal_failures or ())
             if journal_failures is not None and self._searched_ms is None:
-                logged |= remembered  # A job may have succeeded just before a shutdown.
+                # The first search also rereads the services with a stored failure, which may have succeeded just
+                # before the last shutdown.
+                logged |= remembered
             await self._update_jobs(manager, remembered, logged, failed, since_ms)
 
             self._failed = failed
@@ -279,12 +283,13 @@ async def _with_runs(
     reason = ""
     for run in runs:
         if failure is not None and run.id == failure.run_id:
-            continue  # After `reset-failed`, the failed run even looks like a success.
+            continue  # Already recorded. After `systemctl reset-failed`, this run would look like a success.
         if failure is not None and failure.run_id.startswith(NOT_STARTED) and run.at_ms <= failure.at_ms:
             continue  # After a failed start, the unit still has the result of the previous run.
         if run.start_error:
             failure = after_failure(failure, run, run.start_error, job, wall_ms())
         elif not run.ok:
+            # The reason is looked up once, and reused for the later failed runs.
             reason = reason or await _last_reason(manager, name, run) or job.failure or "see its log"
             failure = after_failure(failure, run, reason, job, wall_ms())
         elif failure is not None:

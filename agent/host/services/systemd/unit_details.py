@@ -253,6 +253,11 @@ async def _read_timers(manager: SystemdConnection, path: str) -> list[_Timer]:
     return timers
 
 
+def _next_run_ms(timers: Sequence[_Timer]) -> int | None:
+    """Returns the earliest Unix time at which any of the timers fires next; None if none has a deadline."""
+    return min((due_ms for timer in timers for due_ms in timer.due_ms), default=None)
+
+
 async def read_job(manager: SystemdConnection, path: str) -> TimerJob | None:
     """Reads the schedule and last result of a timer-driven service; None if no timer starts the service repeatedly."""
     timers = await _read_timers(manager, path)
@@ -279,7 +284,7 @@ async def read_job(manager: SystemdConnection, path: str) -> TimerJob | None:
         is_running=pid != 0,
         began_ms=last_start_us // 1000 or None,
         failure=unit_reason(result, status, code) or "",
-        due_ms=min((due_ms for timer in active_timers for due_ms in timer.due_ms), default=None),
+        due_ms=_next_run_ms(active_timers),
         spread_ms=max(timer.random_delay_us for timer in timers) // 1000,
         scheduled_ms=scheduled_us // 1000 or None,
         # systemd also reports "success" for a service that has never run, or is still running.

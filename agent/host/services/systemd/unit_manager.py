@@ -140,6 +140,11 @@ class SystemdManager(ManagerWatch):
         return self._manager
 
     async def observe(self, name: str) -> ObservedState:
+        """Reads the current state of a service from systemd.
+
+        The result includes the journal's explanation for a failure, the schedule of a timer-driven service, or the
+        reason why a stopped service is idle.
+        """
         manager = self._require_connection()
         path = await manager.load_unit(name)
         # `own_name` is the unit's canonical name; `name` may be an alias. `job_id` is systemd's pending operation on
@@ -183,11 +188,12 @@ class SystemdManager(ManagerWatch):
             ended_at=str(changed_us) if state in ("failed", "stopped") else "",
         )
 
-        # Unlike `job_id`, `job` is the schedule of a timer-driven service; None for any other service.
-        job = await read_job(manager, path)
-        if job is not None:
-            self._jobs[name] = job.timers
-            return as_job(observed, job._replace(failure=reason if job.failure else ""), wall_ms())
+        timer_job = await read_job(manager, path)  # None unless a timer starts the service repeatedly
+        if timer_job is not None:
+            self._jobs[name] = timer_job.timers
+            # Unlike `timer_job.failure`, `reason` includes the message from the journal.
+            failure = reason if timer_job.failure else ""
+            return as_job(observed, timer_job._replace(failure=failure), wall_ms())
         if state == "stopped":
             return observed._replace(idle_reason=await self._idle_reason(manager, path))
         return observed

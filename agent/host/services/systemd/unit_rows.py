@@ -91,14 +91,12 @@ class UnitDescriber:
         has_failed = not was_stopped and (row.state == "failed" or failure is not None)
 
         with log_and_ignore(logger, "reading the details of a service", Refused):
-            reason = None
+            reason: str | None
             if has_failed:
                 message = await self.failure_messages.message_of(unit.name, changed_us, own=manager.bus.own)
                 reason = with_message(failure, message)
-            elif was_stopped:
-                reason = f"stopped on request ({failure})"
-            elif unit.sub == "exited" or row.state == "restarting":
-                reason = EXITED
+            else:
+                reason = _harmless_exit_reason(unit, row.state, failure, was_stopped=was_stopped)
             reason = await _with_inactive_reason(manager, unit.path, row.state, reason)
 
             since_ms = _age_ms(changed_us) if changed_us else None
@@ -115,7 +113,7 @@ class UnitDescriber:
                 enabled=enabled,
                 by_hand=was_started_manually,
             )
-        return row
+        return row  # systemd refused a request for the details
 
     async def _describe_other(self, manager: SystemdConnection, unit: UnitRow, row: Service) -> Service:
         """Describes a failed mount, socket or timer, which has no process of its own."""
@@ -134,6 +132,20 @@ async def _read_failure(manager: SystemdConnection, path: str, state: State) -> 
     if failure and state == "restarting" and await _reached_runtime_limit(manager, path):
         return None
     return failure
+
+
+def _harmless_exit_reason(
+    unit: UnitRow, state: State, failure: str | None, *, was_stopped: bool
+) -> str | None:
+    """Returns the text that explains an exit which doesn't count as a failure; None if there is nothing to explain.
+
+    `was_stopped` means that systemd reported `failure` only because the service exited uncleanly at a requested stop.
+    """
+    if was_stopped:
+        return f"stopped on request ({failure})"
+    if unit.sub == "exited" or state == "restarting":
+        return EXITED
+    return None
 
 
 async def _runs_until_reboot(manager: SystemdConnection, unit: UnitRow, state: State) -> bool:
