@@ -33,4 +33,4 @@ class Unreachable(QuarterdeckError):
 
 
 class LinkClosed(Unreachable):
-    """A link of this process has closed. When forwarded to a peer, this error becomes a plain Unreachable."""
+    """A connection from this process to another node has closed. Peers receive this error as a plain Unreachable."""

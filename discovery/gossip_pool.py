@@ -29,10 +29,11 @@ MAX_CONNECT_CHECKS = 64
 
 
 class GossipPool:
-    """Runs one `Swim` on a port that it may share. All calls and callbacks happen on the event loop's thread.
+    """Connects a SWIM gossip engine to a UDP port, which other pools may share. Use only on the event loop's thread.
 
-    `on_effect` receives the effects that the pool doesn't execute (joins, changes, evictions, push/pulls, sentinels …);
-    `on_persist` starts to store the incarnation, and must not wait for the disk.
+    `on_effect` receives the engine's outputs that the pool doesn't handle itself, such as membership changes and
+    requests for a full state exchange. `on_persist` receives this node's incarnation number to save, and must not wait
+    for the disk.
     """
 
     def __init__(
@@ -97,7 +98,10 @@ class GossipPool:
             self.swim.datagram_refused(addr, now)
 
     def flush(self) -> None:
-        """Carries out the effects of `swim` and sets the timer again. Call after every direct input to `swim`."""
+        """Executes the SWIM engine's pending actions, such as sending datagrams, and reschedules its timer.
+
+        Call this after calling any input method of `self.swim` directly.
+        """
         if self._flushing or self._closed:
             return
         self._flushing = True
@@ -159,10 +163,10 @@ class GossipPool:
 
 
 async def connect_outcome(addr: Addr) -> str:
-    """Returns the result of a new TCP connection to `addr`: `open`, `refused`, or `error` (no response in 1 s, no route).
+    """Tries a TCP connection to `addr`. Returns `open`, `refused`, or `error` (no route, or no response in 1 s).
 
-    The links of an ending process may close a moment before its listening socket. Connections that the socket still
-    accepts are reset without a byte. Such a connection proves nothing, and is tried once more.
+    If the peer accepts the connection but closes it without sending anything, it is tried once more. The listening
+    socket of an exiting process can briefly behave like that, so it doesn't prove that the process is alive.
     """
     outcome, closed_early = await _connect_once(addr)
     if closed_early:

@@ -1,4 +1,7 @@
-"""Facts about a node's host, for display and for finding a node by its hostname. They are only sent over links."""
+"""The hostname, operating system and uptime of a node's host, for display and for finding a node by hostname.
+
+They are sent only over SSH connections, not by gossip.
+"""
 
 from __future__ import annotations
 

@@ -48,7 +48,7 @@ def check_mesh(name: str) -> str:
 
 
 def check_kind(name: str) -> str:
-    """Returns the kind if it is valid. Raises LocalError with the rule otherwise."""
+    """Returns `name` if it is a valid node kind, such as `compute`. Otherwise raises LocalError."""
     if not KIND_NAME.fullmatch(name):
         raise LocalError(
             f"kind {name!r}: not a kind; use one of {', '.join(KNOWN_KINDS)}, or a-z, 0-9 and '-', at most 32"

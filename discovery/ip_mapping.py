@@ -11,10 +11,10 @@ ANY_ADDRESS = frozenset({"", "::"})
 
 
 def unmap_ipv4(host: str) -> str:
-    """Returns the address in its usual form."""
+    """Converts an IPv4-mapped address such as `::ffff:192.0.2.1` to `192.0.2.1`. Others are returned unchanged."""
     return host.removeprefix(MAPPED) if "." in host else host
 
 
 def map_ipv4(host: str) -> str:
-    """Returns the address in the form for a socket of both families."""
+    """Converts `192.0.2.1` to `::ffff:192.0.2.1` for a dual-stack socket. IPv6 addresses are returned unchanged."""
     return host if ":" in host else MAPPED + host

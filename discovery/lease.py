@@ -50,7 +50,7 @@ _MAX_HOLDERS = 1_024
 
 
 class LeaseConfig(msgspec.Struct, frozen=True):
-    """Durations of the soft lease."""
+    """The timing settings of the lease that elects a mesh's publisher."""
 
     ttl_s: float = 6.0
     """Time for which a claim is valid after its creation."""
@@ -99,13 +99,14 @@ class _ReceivedClaim(msgspec.Struct):
 
 
 class Lease:
-    """One node's state machine for the publisher lease of its mesh. It does no I/O.
+    """One node's state machine for electing the publisher of its mesh's summary. It does no I/O.
 
-    Inputs take the time in monotonic seconds, `drain` returns the effects, and `deadline` is the time to call `wake`.
+    The caller passes in the time in monotonic seconds, executes the actions that `drain` returns, and calls `wake` at
+    the time that `deadline` returns.
 
-    `candidate` is True if this node's kind may hold the lease. Other nodes become candidates only as stand-ins. Only
-    candidates receive renewals, so only they expire claims. For any other node, the current claim is valid as long as
-    its holder is a candidate (`set_candidates`), and the next claim arrives by gossip.
+    Set `candidate` for a gateway or console, which may hold the lease. Other nodes become candidates (stand-ins) only
+    in a mesh without those. The holder sends its renewals to the candidates, so only they can detect an expiry. All
+    other nodes treat the lease as valid while its holder is a candidate, and receive the next claim by gossip.
     """
 
     def __init__(
@@ -170,26 +171,27 @@ class Lease:
 
     @property
     def last_holder(self) -> int | None:
-        """Id of the holder of the current claim, even if that has expired here; None after a release.
+        """Id of the last known lease holder, even if its claim has expired. None if the lease was released.
 
-        A node that gets no renewals may only ever see old claims.
+        Expiry is ignored because a node that isn't a candidate receives no renewals, so a valid claim can look expired
+        to it.
         """
         current = self._current
         return None if current is None or current.claim.released else current.claim.holder_id
 
     @property
     def candidate(self) -> bool:
-        """True if this node may hold the lease, and therefore gets every renewal."""
+        """True if this node is eligible to hold the lease. The holder sends every renewal to such nodes."""
         return self._is_regular_candidate or self.id in self._candidates
 
     @property
     def held_by_stand_in(self) -> bool:
-        """True if the current claim is that of a stand-in node."""
+        """True if the lease was last claimed by a stand-in: an ordinary node, in a mesh without a gateway or console."""
         return self._current is not None and self._current.claim.tier >= STAND_IN
 
     @property
     def epoch(self) -> int:
-        """Epoch of the current claim, live or not; 0 before the first."""
+        """The election number of the latest lease claim, even if that has expired. 0 before the first claim."""
         return self._current.claim.epoch if self._current is not None else 0
 
     @property
@@ -212,17 +214,20 @@ class Lease:
         return current.claim.ttl_ms / 1000 if current.claim.resting else max(0.0, current.expires - now)
 
     def current_claim(self, now: float) -> tuple[bytes, float] | None:
-        """Returns (encoded claim, age in seconds) for a push/pull. An expired claim is returned too, for its epoch."""
+        """Returns (encoded lease claim, age in seconds) for a full state exchange with a peer, or None without a claim.
+
+        An expired claim is returned too, because the peer's next claim must exceed its epoch (election number).
+        """
         current = self._current
         return None if current is None else (current.body, max(0.0, now - current.made_at))
 
     # inputs
 
     def set_candidates(self, kinds: Mapping[int, str], now: float) -> None:
-        """Recomputes the candidates. The lease becomes vacant at once if its holder is no longer one of them.
+        """Recomputes which nodes may hold the lease. If the current holder no longer may, the lease becomes vacant.
 
-        `kinds` has the kind of each present node that isn't Updating, including this node if it may hold the lease.
-        Call this whenever these nodes or `last_holder` change.
+        `kinds` maps node ids to kinds, such as `gateway`, for all present nodes that aren't updating. It includes this
+        node if it may hold the lease. Call this whenever `kinds` or `last_holder` changes.
         """
         self._set_time(now)
         candidates = eligible_holders(kinds, self.last_holder)
@@ -274,7 +279,10 @@ class Lease:
         return should_broadcast
 
     def mark_synced(self, now: float) -> None:
-        """Lets a new node claim without further waiting, because a push/pull has delivered any existing claim."""
+        """Ends the period in which a new node waits for existing lease claims before making its own.
+
+        Call this after a full state exchange with a peer, which has delivered any existing claim.
+        """
         self._set_time(now)
         self._listen_until = min(self._listen_until, now)
         self._report_change(now)
@@ -292,10 +300,11 @@ class Lease:
         self._report_change(now)
 
     def on_publish_result(self, ok: bool, now: float) -> None:
-        """Handles the result of a `PublishSummary` effect.
+        """Records whether this node, as the lease holder, succeeded in publishing the mesh's summary.
 
-        If publishing has failed for a whole TTL and another candidate exists, this node releases the lease and ranks
-        last for `demoted_s`. It releases at most once in that time.
+        If publishing has failed for `config.ttl_s` and another candidate exists, this node releases the lease. For the
+        next `config.demoted_s`, it is the last in line to claim the lease, and doesn't release it for this reason
+        again.
         """
         self._set_time(now)
         is_failing = self._is_holder and now - self._published_at >= self.config.ttl_s
@@ -308,7 +317,11 @@ class Lease:
         self._report_change(now)
 
     def allow_idle(self, may_rest: bool, now: float) -> None:
-        """Sets whether a stand-in holder may stop renewing, which is safe while no other mesh reads its summaries."""
+        """Sets whether this node may keep the lease without sending renewals.
+
+        That is safe while no other mesh reads this mesh's summaries. It applies only to a stand-in, which is a holder
+        that is neither a gateway nor a console.
+        """
         self._set_time(now)
         self._may_rest = may_rest
         if self._is_holder and not may_rest:
@@ -358,7 +371,11 @@ class Lease:
     # time
 
     def _set_time(self, now: float) -> None:
-        """Detects a pause of this process, after which pending messages must be read before any claim or renewal."""
+        """Detects from an overdue timer that this process was paused, and gives up the lease if it has expired.
+
+        After a pause, claims and renewals are briefly delayed, so that any claims that other nodes have sent in the
+        meantime are read first.
+        """
         late_s = now - self._expected_wake_at
         config = self.config
         current = self._current
@@ -418,10 +435,11 @@ class Lease:
         return now < entry.expires or (not self.candidate and holder in self._candidates)
 
     def _is_void(self, entry: _ReceivedClaim) -> bool:
-        """Returns True for a claim of a node that is no candidate any more.
+        """Returns True if a lease claim must be ignored, because its node is no longer a candidate for the lease.
 
-        Later claims of a stand-in count again: it may be alive and only have lost its place among the few candidates.
-        Two such holders would otherwise ignore and outbid each other for ever.
+        There is an exception for stand-ins, the few ordinary nodes that are candidates in a mesh without a gateway or
+        console. A stand-in can drop out of that group while it is alive, so claims that it makes later are accepted.
+        Otherwise two such holders would ignore each other's claims and compete forever.
         """
         since = self._former_candidates.get(entry.claim.holder_id)
         if since is None:
@@ -429,9 +447,10 @@ class Lease:
         return entry.claim.tier < STAND_IN or entry.made_at < since + self.config.direct_fresh_s
 
     def _weight(self, entry: _ReceivedClaim, active_at: float, now: float) -> Weight:
-        """Returns the sort key of a claim whose holder was last known to be active at `active_at`.
+        """Returns the key by which competing lease claims are compared. The greater key wins.
 
-        Nodes that receive no renewals compare by precedence alone, so that they all choose the same claim.
+        A claim is preferred if it is valid, and if its holder was recently active (`active_at`). Nodes that aren't
+        candidates receive no renewals and can't judge either. They use only `Claim.precedence`, so that they all agree.
         """
         if not self.candidate:
             return claim_weight(entry.claim, live=True, is_active=False)
@@ -464,7 +483,7 @@ class Lease:
         return False
 
     def _adopt(self, entry: _ReceivedClaim, now: float) -> bool:
-        """Makes this the current claim. Returns True if other members should get it."""
+        """Accepts `entry` as the current lease claim. Returns True if it should be rebroadcast to other members."""
         current = self._current
         claim = entry.claim
         is_renewal = (
@@ -484,10 +503,12 @@ class Lease:
     def _exchange_claims(
         self, winner: _ReceivedClaim, loser: _ReceivedClaim, losers: Iterable[int], now: float
     ) -> None:
-        """Sends the outcome of a conflict between two claims to the nodes involved.
+        """Notifies the nodes involved after two lease claims have conflicted.
 
-        `losers` get the winning claim. The winner gets the losing claim if other nodes may still follow it: if it has
-        the higher precedence, so that the winner must outbid it, or if it is this node's former claim.
+        The nodes in `losers` are sent the winning claim. The winning node is sent the losing claim in two cases,
+        because other nodes may still accept that claim:
+        - The losing claim has the higher `precedence`. The winner must then claim again with a higher epoch.
+        - The losing claim is this node's own.
         """
         if not self.candidate or not self._is_live(winner, now):
             return
@@ -517,7 +538,7 @@ class Lease:
         return self.candidate and self.id in self._candidates and not self._resigned
 
     def _claimable_since(self) -> float:
-        """Returns the earliest time at which this node may claim if it has the first rank."""
+        """Returns the earliest time at which this node may claim the vacant lease, before adding `_claim_delay_s`."""
         return max(self._vacant_at or -inf, self._listen_until, self._eligible_at)
 
     def _claim_delay_s(self) -> float:
@@ -560,7 +581,10 @@ class Lease:
         self._issue_claim(epoch, claim.renewal + 1, now)
 
     def _outbid(self, now: float, competitor: int) -> None:
-        """Claims again with an epoch above all known ones, because some nodes may follow a claim that lost."""
+        """Schedules a renewal of this node's lease with an epoch (election number) above all known ones.
+
+        Some nodes may have accepted the claim of `competitor`. The higher epoch makes them switch to this node.
+        """
         logger.debug("outbidding the lease claim of %016x", competitor)
         self._outbidding = True
         first_s = self.config.first_rebroadcast_s
@@ -574,11 +598,20 @@ class Lease:
             self._renew(now)
 
     def _issue_claim(self, epoch: int, renewal: int, now: float, *, released: bool = False) -> None:
-        """Creates a claim of this node, and sends it to all other candidates; to all members if its epoch is new."""
+        """Signs and sends a claim that acquires or renews the lease for this node, or gives it up if `released`.
+
+        `epoch` numbers the election, and `renewal` counts this holder's renewals. The claim is always sent directly to
+        the other candidates for the lease, and is sometimes gossiped to all members too.
+        """
         config = self.config
         old = self._current
-        tier = self._candidates.get(self.id, 1)
+        tier = self._candidates.get(
+            self.id, 1
+        )  # 0 for a gateway, 1 for a console, `STAND_IN` for any other node
+
+        # The first renewals, and those after a conflict, are gossiped (`aloud`) in case a member missed the claim.
         is_settled = renewal > config.rebroadcast_renewals and now >= self._rebroadcast_until
+        # A resting claim never expires and needs no renewals. `allow_idle` permits that while no other mesh is reading.
         resting = self._may_rest and tier >= STAND_IN and is_settled and not released
         claim = Claim(
             mesh=self.mesh,
@@ -592,12 +625,14 @@ class Lease:
             resting=resting,
         )
         body = pack_claim(seal_claim(claim, self._sign))
+
         is_new_epoch = old is None or old.claim.holder != self.pub or old.claim.epoch != epoch
         self._current = _ReceivedClaim(claim, body, now, inf if resting else now + config.ttl_s, now)
         self._newest_orders[self.id] = claim.order
         self._highest_epoch = max(self._highest_epoch, epoch)
         self._outbidding = False
         self._renew_at = inf if resting else now + config.renew_s
+
         if is_new_epoch:
             self._effects.append(PersistEpoch(epoch))
         self._send_claim(set(self._candidates), self._current, now)

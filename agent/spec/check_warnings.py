@@ -35,12 +35,14 @@ def host_name_warnings(checks: Iterable[CheckSpec], nodes: Iterable[SelectableNo
 
 
 def _url_warnings(check: CheckSpec, hosts: list[str]) -> Iterator[str]:
+    """Yields a warning for each likely mistake in a check of a URL. `hosts` only supplies a name for an example."""
     endpoint = parse_check_url(check.url or "")
     host = endpoint.connect_host
     is_local = is_loopback_host(host) or host in ("0.0.0.0", "::")
     if is_local and not check.on.strip():
         example = f'on = "node={hosts[0] if hosts else "NAME"}"'
         yield f"{host} is a different machine on each probing host; select one host, as in {example}"
+    # Masking changes the URL only if a part of it looks like a secret.
     if check.url and mask(Source.CHECK_URL, check.url) != check.url:
         yield "its URL seems to contain a key, which every role can read in the spec; send it as a header with `secrets`"
     if check.body and check.method is None:

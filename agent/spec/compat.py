@@ -68,9 +68,10 @@ def unsupported_keys(text: str) -> str | None:
 
 
 def needed_levels(text: str) -> Iterator[tuple[int, str]]:
-    """Yields (level, description) for each part of a valid spec that needs version 0.6.0 or later.
+    """Yields (feature level, description) for each part of a valid spec that needs version 0.6.0 or later.
 
-    A key counts even if it has its default value.
+    A node must support that level, such as `SPEC_0_6`, to read the part. A newer key is reported even if the spec only
+    sets it to its default value.
     """
     try:
         tables = tomllib.loads(text)
@@ -90,7 +91,7 @@ def _values_of(tables: Mapping[str, Any], table: str, key: str) -> Iterator[Any]
 
 
 def _newer_check_kinds(tables: Mapping[str, Any]) -> Iterator[tuple[int, str]]:
-    """Yields (level, description) for each check whose URL scheme needs version 0.6.0 or later."""
+    """Yields (required feature level, description) for each check whose URL scheme needs version 0.6.0 or later."""
     for url in _values_of(tables, "check", "url"):
         kind = kind_of_url(str(url))
         if kind is not None and kind.level >= SPEC_0_6:
@@ -129,7 +130,10 @@ def _has_status_range(check: Mapping[str, Any]) -> bool:
 
 
 def _unsupported(tables: Mapping[str, Any]) -> Iterator[str]:
-    """Yields the parts that version 0.1.0 can't read, newest first, so that the first also applies to later versions."""
+    """Yields a description of each part of a spec that version 0.1.0 can't read.
+
+    The most recently introduced features come first, because those are unsupported by the most versions.
+    """
     yield from (description for _, description in _newer_check_kinds(tables))
     yield from _keys_since_0_7(tables)
     yield from _keys_since_0_6(tables)
@@ -166,6 +170,7 @@ def _unsupported_entry_keys(table: str, entry: Mapping[str, Any]) -> Iterator[st
 
 
 def _unsupported_entry_values(table: str, entry: Mapping[str, Any]) -> Iterator[str]:
+    """Yields a description of each value in a spec entry that is written in a form that version 0.1.0 can't read."""
     health = entry.get("health") or {}
     for argv in (entry.get("command"), *health.values()):
         if isinstance(argv, list) and "" in argv:
@@ -175,9 +180,11 @@ def _unsupported_entry_values(table: str, entry: Mapping[str, Any]) -> Iterator[
 
     resources = entry.get("resources") or {}
     for size in (str(entry.get("keep_bytes")), str(resources.get("memory"))):
+        # Version 0.1.0 reads only short units, as in `512M`.
         if with_short_unit(size) != size:
             yield f"the size {size}"
 
     selector = entry.get("on")
+    # In `tag.zone=a,b`, the part without `=` is a second value of the same term.
     if selector and any("=" not in term for term in str(selector).split(",")):
         yield "several values of one term in `on`"

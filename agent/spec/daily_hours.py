@@ -38,7 +38,10 @@ class DailyHours(NamedTuple):
         return max(from_ms, _next_open_minute(self, from_ms // MINUTE_MS) * MINUTE_MS)
 
     def last_start_ms(self, at_ms: int) -> int:
-        """Returns when the range last began, disregarding a clock change since then."""
+        """Returns the Unix time at which this daily range last began, at or before `at_ms`.
+
+        The result isn't corrected for a daylight saving change between the two times.
+        """
         minute = at_ms // MINUTE_MS
         return (minute - _minutes_since_start(self, minute)) * MINUTE_MS
 

@@ -193,7 +193,8 @@ def diff_specs(
 ) -> SpecDiff:
     """Compares two specs, and predicts which daemons each candidate node will start, stop and restart.
 
-    `stopped` has the operator who stopped a daemon, by daemon name and node id. It may include absent nodes.
+    The prediction compares the daemon placements of both specs on the same nodes. `stopped` has the manually stopped
+    daemons, as {daemon name: {node id: operator}}. It may include absent nodes.
     """
     view = list(candidates)
     names = {node.id: node.name for node in view}
@@ -205,7 +206,8 @@ def diff_specs(
         entries += _entry_changes(table, old, new)
     changed, restarted = _changed_daemons(entries)
     adopted = {daemon.name for daemon in (*old.daemon, *new.daemon) if daemon.adopts}
-    # Nodes report whether they have a unit or container only once a spec names it, so a shortfall can't be predicted.
+    # An adopted daemon manages an existing unit or container. Nodes report whether they have it only after the spec is
+    # applied, so it isn't known yet whether too few nodes can run it (a shortfall).
     unpredictable = adopted & changed
 
     return SpecDiff(
@@ -213,6 +215,7 @@ def diff_specs(
         nodes=tuple(_node_changes(before, after, names, restarted, stopped, adopted)),
         shortfalls=tuple(each for each in after.shortfalls if each.daemon not in unpredictable),
         placed={name: tuple(sorted(names[node] for node in nodes)) for name, nodes in after.placed.items()},
+        # The resources that a node lacks to start a daemon.
         held={
             name: dict(sorted((names[node], reason) for node, reason in reasons.items()))
             for name, reasons in sorted(after.held.items())
@@ -342,9 +345,10 @@ def _flatten(entry: Entry) -> dict[str, object]:
 def _still_stopped(
     spec: FleetSpec, view: Iterable[Candidate], stopped: Mapping[str, Mapping[int, str]]
 ) -> Iterable[tuple[str, dict[str, str]]]:
-    """Yields (daemon name, operator by node name) for each manually stopped daemon that will stay stopped.
+    """Yields the daemons that an operator has stopped, and that will stay stopped under `spec`.
 
-    An absent node is listed by its id, and only if it occupies a slot that another node could fill.
+    Each item is (daemon name, {node name: operator who stopped it there}). An absent node appears under its id. It is
+    omitted if the daemon couldn't fail over from that node anyway.
     """
     by_id = {c.id: c for c in view}
     for daemon in spec.daemon:

@@ -10,7 +10,7 @@ from agent.spec.spec_file import HostSpec
 
 
 def key_checks(entry: HostSpec) -> Iterator[tuple[str, Callable[[], object]]]:
-    """Yields each key with a function that raises ValueError or LocalError if its value is invalid."""
+    """Yields (key, validator) for a `[[host]]` entry. A validator raises ValueError or LocalError for a bad value."""
     yield "on", lambda: read_selector(entry.on)
     if entry.back_within is not None:
         yield "back_within", lambda: option_parsers.back_within(entry.back_within)

@@ -1,4 +1,4 @@
-"""Rules by which a daemon of a drained node keeps running until its new copy is healthy. Pure."""
+"""Decides when a draining node may stop a daemon: normally once its replacement on another node is healthy. Pure."""
 
 from __future__ import annotations
 

@@ -344,9 +344,10 @@ def _check_variables(label: str, daemon: DaemonSpec) -> None:
 
 
 def _check_adopted(label: str, daemon: DaemonSpec) -> DaemonSpec:
-    """Validates a daemon that adopts a unit or container, rejecting settings that belong to systemd or the engine.
+    """Validates a `[[daemon]]` entry that manages an existing systemd unit or container.
 
-    Returns the daemon with the unit's full name, and with `all` set unless it has a `count`.
+    Raises LocalError for settings that systemd or the container engine controls. Returns the entry with the unit's full
+    name. An entry without a `count` gets `all = true`, and so applies to all matching nodes.
     """
     kind = "unit" if daemon.unit is not None else "container"
     manager = "systemd" if kind == "unit" else "its engine"

@@ -27,12 +27,15 @@ def window_ms(entry: PatchSpec) -> int:
 
 
 def settle_ms(entry: PatchSpec) -> int:
-    """Returns the entry's `settle` in milliseconds. Raises ValueError."""
+    """Returns how many milliseconds a started service must run before the next host is patched.
+
+    Raises ValueError if the entry's `settle` is invalid.
+    """
     return duration_ms(entry.settle, SETTLE_MAX_MS)
 
 
 def key_checks(entry: PatchSpec) -> Iterator[tuple[str, Callable[[], object]]]:
-    """Yields each key with a function that raises ValueError or LocalError if its value is wrong."""
+    """Yields (key, validator) for a `[[patch]]` entry. A validator raises ValueError or LocalError for a bad value."""
     yield "schedule", lambda: check_schedule(entry.schedule)
     yield "timezone", lambda: check_timezone(entry.timezone)
     yield "on", lambda: _check_hosts(entry.on)
@@ -53,7 +56,10 @@ def selects(entry: PatchSpec, node: SelectableNode) -> bool:
 
 
 class Preview(msgspec.Struct, frozen=True):
-    """The next window of a patch entry. `text` lists the next three windows, to make a wrong schedule obvious."""
+    """Shows when a `[[patch]]` entry will next patch its hosts, for the output of `qd apply`.
+
+    `text` lists the next three patch windows, to make a wrong schedule obvious.
+    """
 
     name: str
     hosts: list[str]

@@ -118,25 +118,30 @@ class _EligibleNodes(msgspec.Struct, frozen=True):
 
     @classmethod
     def select(cls, on: str, candidates: Iterable[Candidate]) -> _EligibleNodes:
+        """Collects the candidates that may run daemons and match the selector `on`."""
         selector = read_selector(on)
         nodes = sorted(
             (node for node in candidates if node.eligible and selector.matches(node)),
             key=lambda node: node.id,
         )
         free = frozenset(node.id for node in nodes if not node.cordoned)
+        # Nodes of version 0.2.0 or earlier are tracked separately, because they place daemons by hash rank alone.
         by_rank = frozenset(node.id for node in nodes if node.by_rank)
         return cls(
-            tuple(node.id for node in nodes),
-            {node.id: node for node in nodes},
-            free,
-            tuple(node for node in nodes if node.cordoned),
-            by_rank,
-            free - by_rank if by_rank else free,
+            ids=tuple(node.id for node in nodes),
+            by_id={node.id: node for node in nodes},
+            free=free,
+            cordoned=tuple(node for node in nodes if node.cordoned),
+            by_rank=by_rank,
+            newer_free=free - by_rank if by_rank else free,
         )
 
 
 class _Stops(msgspec.Struct, frozen=True):
-    """The nodes on which an operator has stopped a daemon with a `count`. Each still occupies one of its slots."""
+    """The nodes on which an operator has stopped one daemon.
+
+    Stopped instances still count towards the daemon's `count`, so no replacement is started on another node.
+    """
 
     here: frozenset[int] = frozenset()
     """Ids of the nodes with a stopped instance that could run the daemon now."""
@@ -147,8 +152,9 @@ class _Stops(msgspec.Struct, frozen=True):
     def of(
         cls, daemon: DaemonSpec, view: Iterable[Candidate], eligible: _EligibleNodes, nodes: Collection[int]
     ) -> _Stops:
-        """Classifies the `nodes` on which a daemon is stopped. A node that no longer matches the selector loses its
-        slot.
+        """Splits the `nodes` on which a daemon is stopped into available and unavailable nodes.
+
+        Nodes that no longer match the daemon's selector are ignored, so their instances can be placed elsewhere.
         """
         selector = read_selector(daemon.on)
         unmatched = {c.id for c in view if c.id in nodes and not selector.matches(c)}
@@ -156,7 +162,11 @@ class _Stops(msgspec.Struct, frozen=True):
         return cls(here, len(set(nodes) - here - unmatched))
 
     def available_slots(self, count: int | None) -> int | None:
-        """Returns `count` minus the slots that stopped instances on unavailable nodes occupy. None means all nodes."""
+        """Returns how many of a daemon's `count` instances can be placed on the available nodes.
+
+        Instances that were stopped on a node that is now unavailable are subtracted. A `count` of None means "run on
+        all matching nodes", and is returned unchanged.
+        """
         return None if count is None else max(0, count - self.away)
 
 
@@ -164,7 +174,7 @@ _NO_STOPS = _Stops()
 
 
 class _RankedNodes(msgspec.Struct, frozen=True):
-    """The `count` highest-ranking nodes among `free` for one daemon, cached for the next plan."""
+    """Caches the `count` best nodes for one daemon, as ranked by hash among the uncordoned nodes in `free`."""
 
     free: frozenset[int]
     count: int
@@ -278,7 +288,11 @@ class Planner:
         view: Iterable[Candidate],
         stops: Mapping[str, _Stops],
     ) -> tuple[dict[str, tuple[int, ...]], dict[str, dict[int, str]]]:
-        """Places the daemons that declare resources. Returns their entries of (`Plan.placed`, `Plan.held`)."""
+        """Chooses nodes for the daemons that reserve CPU or memory.
+
+        Returns (placed, held), both by daemon name. `placed` has the ids of the chosen nodes. For a daemon that got too
+        few nodes, `held` describes the resources that are lacking, by node id.
+        """
         order = [daemon for daemon in daemons if daemon.resources]
         order.sort(key=lambda daemon: (not is_bound_to_node(daemon), daemon.name))
         reservations = ResourceReservations()
@@ -294,7 +308,10 @@ class Planner:
         stops: Mapping[str, _Stops],
         placement: dict[str, list[int]],
     ) -> dict[str, dict[int, str]]:
-        """Adds nodes with free resources to `placement`. Returns why slots stay unfilled, by daemon name and node id."""
+        """Extends `placement` for each daemon that needs more nodes, using nodes with enough free CPU and memory.
+
+        Returns {daemon name: {node id: what the node lacks}} for the daemons that still have too few nodes.
+        """
         held: dict[str, dict[int, str]] = {}
         previous_rankings = self._rankings
         self._rankings = {}
@@ -322,7 +339,7 @@ class Planner:
         return held
 
     def place(self, spec: DaemonSpec, eligible: _EligibleNodes, stop: _Stops) -> tuple[int, ...]:
-        """Places a daemon without resources."""
+        """Returns the sorted ids of the nodes that should run a daemon that reserves no CPU or memory."""
         count = stop.available_slots(wanted_count(spec))
         if count is None:
             return eligible.ids
@@ -346,9 +363,11 @@ class Planner:
     ) -> Collection[int]:
         """Chooses up to `count` nodes for a daemon.
 
-        The order of preference is: nodes where the daemon is stopped, cordoned nodes that run it, other nodes that
-        run it, and then uncordoned nodes by rank. With `rank_alone`, chooses among all nodes as version 0.2.0 does;
-        otherwise nodes of that version are excluded.
+        Nodes where an operator stopped the daemon come first, so that it isn't started elsewhere instead. Then come
+        cordoned nodes that run it, other nodes that run it, and the remaining uncordoned nodes by hash rank.
+
+        Nodes of version 0.2.0 or earlier are excluded, unless `rank_alone` is set. That option reproduces their
+        algorithm, which doesn't prefer an uncordoned node for already running the daemon.
         """
         pinned = {c.id for c in eligible.cordoned if spec.name in c.keeps} | stop.here
         free = eligible.free
@@ -391,7 +410,10 @@ class Planner:
         return [node for _, node in top.ranked]
 
     def _changes(self, before: frozenset[int], now: frozenset[int]) -> tuple[frozenset[int], frozenset[int]]:
-        """Returns the removed and the added nodes; computed once for all daemons with the same selector."""
+        """Compares two sets of node ids, and returns (removed ids, added ids).
+
+        The result is cached, because all daemons with the same selector compare the same two sets.
+        """
         pair = (id(before), id(now))
         if pair not in self._set_differences:
             self._set_differences[pair] = (before - now, now - before)
@@ -414,7 +436,11 @@ def _renew_reservations(
     view: Iterable[Candidate],
     stops: Mapping[str, _Stops],
 ) -> dict[str, list[int]]:
-    """Reserves resources where each daemon is already reserved or is stopped. Returns the nodes on which each stays."""
+    """Reserves each daemon's CPU and memory again on its current nodes, so that it doesn't have to move.
+
+    That includes the nodes on which an operator has stopped it. Returns the ids of the nodes on which each daemon
+    stays, by daemon name.
+    """
     reserved_on: dict[str, list[int]] = {}
     for candidate in view:
         for name in candidate.keeps:
@@ -475,10 +501,11 @@ def _rank_hash(name: str, node: int) -> bytes:
 
 
 class HandoverDelay:
-    """Delays handing a daemon over to a newly seen node, which may vanish again or compute a different placement.
+    """Keeps a daemon running on this node for a while after the placement has moved it to a newly seen node.
 
-    An outranked daemon keeps running until its new nodes have been unchanged for `settle_ms`. New daemons, and
-    changes caused by a spec, a drain or a tag, take effect immediately.
+    The new node may vanish again or compute a different placement, which would leave too few instances. So the local
+    instance stops only once the chosen nodes have been unchanged for `settle_ms`. New daemons, and changes caused by a
+    spec, a drain or a tag, take effect immediately.
     """
 
     def __init__(self, settle_ms: int = PLACEMENT_SETTLE_MS) -> None:

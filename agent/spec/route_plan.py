@@ -142,7 +142,10 @@ def _delay_ms(timings: Collection[Timing]) -> int:
 
 
 def _hours_of(timings: Collection[Timing]) -> frozenset[DailyHours | None]:
-    """Returns the hours of the timings with the shortest delay. None stands for the whole day."""
+    """Returns the daily hours of the routes that notify soonest after an alert fires.
+
+    A None in the set stands for a route that notifies at any hour.
+    """
     delay_ms = _delay_ms(timings)
     return frozenset(timing.hours for timing in timings if timing.after_ms == delay_ms)
 
@@ -181,6 +184,10 @@ def _ranges_text(minutes: set[int]) -> str:
 
 
 def _ineffective_routes(spec: FleetSpec, rules: Mapping[str, AlertRule], mesh: MeshFacts) -> Iterator[str]:
+    """Yields a warning for each host selector, check pattern or alert name in a `[[route]]` that has no effect.
+
+    `rules` has the enabled alert rules by name.
+    """
     for number, route in enumerate(spec.route, 1):
         if route.on and not any(map(read_selector(route.on).matches, mesh.hosts)):
             yield f"route {number}: `on` matches no host now"

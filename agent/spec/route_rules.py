@@ -18,7 +18,7 @@ MIN_AFTER_MS = 1000
 
 
 def key_checks(route: RouteSpec, alerts: Sequence[AlertSpec]) -> Iterator[tuple[str, Callable[[], object]]]:
-    """Yields each key with a function that raises ValueError or LocalError if its value is invalid."""
+    """Yields (key, validator) for a `[[route]]` entry. A validator raises ValueError or LocalError for a bad value."""
     for to in route.to:
         yield "to", partial(check_receiver, to)
     yield "on", partial(read_selector, route.on)

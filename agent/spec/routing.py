@@ -76,11 +76,13 @@ def timings_by_contact(
     is_event: bool = False,
     not_to: str = "",
 ) -> dict[str, set[Timing]]:
-    """Returns the contacts for an alert of the rule about these hosts and this check, with their routes' timings.
+    """Returns the contacts to notify of an alert, each with the delays and daily hours of its matching routes.
 
-    `not_to` is a contact that the alert excludes.
+    The alert was raised by `rule`, and is about `hosts` and the check named `check`, if any. `is_event` marks a one-off
+    alert, which delayed (escalation) routes don't match. The contact `not_to` is left out.
     """
     if rule.routing is None:
+        # No routes apply to this rule, so its own contacts are notified at once and at any hour.
         return {to: {ALWAYS} for to in rule.to if to != not_to}
     by_contact = {to: {ALWAYS} for to in rule.routing.always}
     for number, route in rule.routing.routes.items():
@@ -88,8 +90,8 @@ def timings_by_contact(
             for to in route.to:
                 by_contact.setdefault(to, set()).add(timing_of(route, number))
     by_contact.pop(not_to, None)
-    reaches_contact = any(not timing.after_ms for timings in by_contact.values() for timing in timings)
-    if not reaches_contact:
+    notifies_without_delay = any(not timing.after_ms for timings in by_contact.values() for timing in timings)
+    if not notifies_without_delay:
         # No route matches, or only escalations do, so fall back to the rule's original contacts.
         by_contact |= {to: {ALWAYS} for to in rule.routing.unrouted if to != not_to}
     return by_contact
@@ -98,7 +100,10 @@ def timings_by_contact(
 def failing_key(
     route: RouteSpec, rule: AlertRule, hosts: Sequence[SelectableNode], check: str, *, is_event: bool
 ) -> str:
-    """Returns the first key of the route that an alert doesn't satisfy, or an empty string if the route matches."""
+    """Returns the name of the first route setting that excludes an alert, such as `severity` or `on`.
+
+    Returns an empty string if the route matches the alert.
+    """
     if route.severity and route.severity != severity_of(rule, [check]):
         return "severity"
     if route.checks and not (check and any(fnmatchcase(check, pattern) for pattern in route.checks)):

@@ -1,4 +1,4 @@
-"""Describes which hosts alert rules cover, and which rules cover other rows than in version 0.5.0. Pure."""
+"""Describes which hosts each alert rule applies to, and finds rules whose meaning changed after 0.5.0. Pure."""
 
 from __future__ import annotations
 
@@ -17,7 +17,11 @@ if TYPE_CHECKING:
 
 
 def coverage_lines(alerts: Iterable[AlertSpec], nodes: Sequence[Row]) -> Iterator[str]:
-    """Yields a line for the plan of `qd apply` about each rule on hosts or their rows. Warnings begin with `!`."""
+    """Yields lines for `qd apply` that say which hosts each alert rule covers.
+
+    An example is `alert full covers disks of all hosts`. Warnings, such as for a rule that matches no host, begin with
+    `!`.
+    """
     for name, locator in _conditions(alerts):
         view = VIEWS[locator.view or "fleet"]
         hosts = host_filter(locator, view.schema)
@@ -37,7 +41,10 @@ def coverage_lines(alerts: Iterable[AlertSpec], nodes: Sequence[Row]) -> Iterato
 
 
 def changed_coverage(alerts: Iterable[AlertSpec], daemons: Container[str]) -> Iterator[str]:
-    """Yields a sentence for each rule that version 0.5.0 read differently. `daemons` has the names in the spec."""
+    """Yields a warning for each alert rule whose condition may match different rows than in version 0.5.0.
+
+    `daemons` has the names of the spec's daemons. A term that only names such daemons isn't reported.
+    """
     for name, locator in _conditions(alerts):
         terms = []
         for term in reinterpreted_terms(locator, VIEWS[locator.view or "fleet"].schema):

@@ -60,7 +60,7 @@ class Term(msgspec.Struct, frozen=True):
         return any(matches_pattern(value, actual) for value in self.values for actual in actual_values)
 
     def names(self, node: SelectableNode) -> bool:
-        """Returns True if the term has the name or the id of the node, without `*`."""
+        """Returns True if this is a `node=` term that lists the node's exact name or id. Wildcards don't count."""
         return self.key == "node" and not {node.name, id_text(node.id)}.isdisjoint(self.values)
 
 
@@ -168,7 +168,10 @@ def _read_filter(text: str) -> Selector | None:
 
 
 def _split_joined_terms(parsed: locator.Locator) -> list[locator.Term]:
-    """Returns a filter's terms, with comma-joined conditions split. Empty if such a group is negated or repeats a key."""
+    """Returns a filter's terms, after splitting any term such as `kind=a,tag.zone=b` into its conditions.
+
+    Returns an empty list if such a combined term is negated, or uses the same key twice.
+    """
     from agent.views.host_terms import joined_terms
 
     terms: list[locator.Term] = []

@@ -17,7 +17,7 @@ WINDOWS_EXAMINED = 2000
 
 
 def key_checks(entry: SilenceSpec) -> Iterator[tuple[str, Callable[[], object]]]:
-    """Yields each key with a function that raises ValueError or LocalError if its value is invalid."""
+    """Yields (key, validator) for a `[[silence]]` entry. A validator raises ValueError or LocalError for a bad value."""
     yield "on", lambda: _check_hosts(entry.on)
     yield "schedule", lambda: check_schedule(entry.schedule)
     yield "for", lambda: window_ms(entry)
@@ -33,7 +33,10 @@ def window_ms(entry: SilenceSpec) -> int:
 
 
 def plan_line(entry: SilenceSpec, nodes: Collection[SelectableNode], now_ms: int) -> str:
-    """Returns the entry's hosts and its current or next window. A warning begins with `!`."""
+    """Returns a line for `qd apply` that says which hosts a `[[silence]]` mutes, and from when until when.
+
+    Returns a warning that begins with `!` instead if no host matches, or the silence never starts or never ends.
+    """
     label = f"silence {printable(entry.on)}"
     names = some_names(sorted(node.name for node in filter(read_selector(entry.on).matches, nodes)))
     length_ms = window_ms(entry)

@@ -145,7 +145,7 @@ class DaemonSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     @property
     def moves_snapshot(self) -> bool:
-        """True if the daemon starts from its last snapshot on any host. Otherwise each host has a snapshot of its own."""
+        """True if the daemon's saved state (snapshot) follows it to another host. Otherwise each host keeps its own."""
         single = not self.all and self.count in (None, 1)
         return single and self.snapshot is None and self.adopts is None
 

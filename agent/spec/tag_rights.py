@@ -9,7 +9,10 @@ from agent.spec.spec_file import FleetSpec
 
 
 def newly_matching_entries(spec: FleetSpec, before: SelectableNode, after: SelectableNode) -> list[str]:
-    """Returns the entries that run programs or use secrets, and select the node only after the change."""
+    """Describes the privileged spec entries that match a node `after` a tag change, but not `before` it.
+
+    An entry is privileged if it runs programs or uses secrets on the node. A description reads like `daemon web`.
+    """
     entries = []
     for entry, on in _privileged_entries(spec):
         selector = read_selector(on)
@@ -19,7 +22,7 @@ def newly_matching_entries(spec: FleetSpec, before: SelectableNode, after: Selec
 
 
 def _privileged_entries(spec: FleetSpec) -> Iterator[tuple[str, str]]:
-    """Yields the description and the `on` of each entry that runs programs or uses secrets on the nodes it selects."""
+    """Yields (description, node selector) for each spec entry that runs programs or uses secrets on nodes."""
     for daemon in spec.daemon:
         yield f"daemon {daemon.name}", daemon.on
     for check in spec.check:

@@ -60,7 +60,7 @@ class Unschedulable(msgspec.Struct, frozen=True):
 
 
 def unschedulable(spec: FleetSpec, plan: Plan, nodes: Iterable[NodeAvailability]) -> list[Unschedulable]:
-    """Returns the daemons with too few nodes in this plan, in the order of the spec."""
+    """Returns the daemons that `plan` places on fewer nodes than required, each with the reason, in spec order."""
     view = list(nodes)
     resource_reasons = {shortfall.daemon: shortfall.reason for shortfall in plan.shortfalls}
     daemons = []
@@ -70,11 +70,12 @@ def unschedulable(spec: FleetSpec, plan: Plan, nodes: Iterable[NodeAvailability]
         matching = _expected_nodes(daemon, selector, view, placed)
         wanted = wanted_count(daemon)
         if wanted is None:
-            # A daemon with `all` is also reported if no node matches.
+            # The daemon should run on all matching nodes. Requiring at least one reports it even if no node matches.
             wanted = max(1, sum(not node.has_left and not node.runs_no_programs for node in matching))
         if placed >= wanted:
             continue
 
+        # Report a lack of CPU or memory if the plan found one. Otherwise explain why nodes are unavailable.
         reason = resource_reasons.get(daemon.name)
         if not reason:
             reason = _obstacle_text(daemon, matching) + _workstation_hint(selector, matching, view)
@@ -88,7 +89,11 @@ def unschedulable(spec: FleetSpec, plan: Plan, nodes: Iterable[NodeAvailability]
 def _expected_nodes(
     daemon: DaemonSpec, selector: Selector, view: list[NodeAvailability], placed: int
 ) -> list[NodeAvailability]:
-    """Returns the nodes that match the selector. For a unit or container, prefers the nodes that may have it."""
+    """Returns the nodes that match a daemon's selector, whether or not they are available.
+
+    If the daemon manages an existing unit or container, nodes that aren't expected to have it are left out, unless that
+    would leave none.
+    """
     matching = [node for node in view if selector.matches(node)]
     if not daemon.adopts:
         return matching
@@ -96,9 +101,11 @@ def _expected_nodes(
 
 
 def _may_have_service(node: NodeAvailability, daemon: DaemonSpec, placed: int) -> bool:
-    """Returns True if the daemon's adopted unit or container should be expected on the node.
+    """Returns True if the systemd unit or container that `daemon` manages is assumed to exist on the node.
 
-    An unavailable node may never have had the service. A drained node that does have it reports the service itself.
+    For an absent node, its last report decides, if there is one. Otherwise the result is True, with one exception: an
+    unavailable node, if the daemon has no `count` and is already `placed` elsewhere. Such a node may never have had the
+    service, and a drained node that does have it reports the service itself.
     """
     if node.last_daemons is not None:
         return daemon.name in node.last_daemons
@@ -108,9 +115,10 @@ def _may_have_service(node: NodeAvailability, daemon: DaemonSpec, placed: int) -
 def daemons_missing_from(
     node: int, spec: FleetSpec, plan: Plan, nodes: Iterable[NodeAvailability]
 ) -> set[str]:
-    """Returns the names of the daemons that are missing because a node is absent.
+    """Returns the names of the daemons that lack an instance because `node` is dead or has left.
 
-    These run on all matching nodes, or have too few nodes now. Daemons that have failed over are excluded.
+    A daemon is included if it should run on every matching node, or now runs on fewer nodes than required. A daemon
+    that has failed over to another node isn't included.
     """
     view = list(nodes)
     lost = next((each for each in view if each.id == node), None)

@@ -59,7 +59,7 @@ class AlertRow(ReportedRow):
 
     @property
     def silence(self) -> str:
-        """Locator of the silence that mutes the alert."""
+        """The filter text that identifies the silence that mutes this alert, or an empty string."""
         value = self.data.get("silence")  # unchanged, since it is sent back to end the silence
         return value if isinstance(value, str) else ""
 

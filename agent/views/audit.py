@@ -68,7 +68,7 @@ class AuditRow:
 
     @property
     def signature(self) -> str:
-        """The result of the signature check, or a dash if the signed message isn't stored."""
+        """`verified` or `NOT VERIFIED` for the operation's signature, or a dash if the signed message isn't stored."""
         if self.verified is None:
             return formatting.UNKNOWN
         return "verified" if self.verified else "NOT VERIFIED"
@@ -332,7 +332,7 @@ AUDIT_HIDDEN: tuple[Column[AuditRow], ...] = (
 
 
 def audit_facts(rows: list[AuditRow]) -> frozenset[str]:
-    """Returns the `Column.needs` names of the optional columns that have content in these rows."""
+    """Returns the flags, such as `reason`, that enable optional columns for these rows (see `Column.needs`)."""
     conditions = {
         "reason": any(entry.reason for entry in rows),
         "unverified": any(entry.verified is False for entry in rows),

@@ -42,7 +42,10 @@ class Pull:
 
 
 class ChainRow(ReportedRow):
-    """A row of the chains view: one chain or stored file, with its replicas as counted by the queried node."""
+    """A row of the chains view: one replicated log (chain) or stored file, and the replicas that it has.
+
+    The replicas are counted by the node that was queried.
+    """
 
     __slots__ = ("desired", "fields", "held", "holders", "kind", "leader", "name", "pulls", "rank")
     spec = CHAINS
@@ -66,7 +69,7 @@ class ChainRow(ReportedRow):
         self._search = " ".join([*words, chain.hash or ""]).lower()
 
     def _rank(self) -> float:
-        """Returns the sort rank, which puts the chains at the greatest risk of loss first."""
+        """Returns the sort rank, which puts the logs and files that most urgently need replicas first."""
         if self.missing:
             if not self.held:
                 return 0
@@ -77,7 +80,7 @@ class ChainRow(ReportedRow):
 
     @property
     def is_system(self) -> bool:
-        """True for the built-in chains: the admin chain and each node's action chain."""
+        """True for the built-in replicated logs: the mesh's `admin` log, and each node's log of its actions."""
         return is_system_chain(self.kind, self.name)
 
     @property
@@ -105,7 +108,7 @@ class ChainRow(ReportedRow):
         return "/".join(formatting.UNKNOWN if n is None else f"{n:.0f}" for n in (self.held, self.desired))
 
     def left_ms(self, now: float) -> float | None:
-        """Returns the milliseconds until replicas may be added or removed again, or None if they may be now."""
+        """Returns the milliseconds left of a pause in adding and removing replicas, or None if there is no pause."""
         if not self.fields.stabilising_ms:
             return None
         left_ms = self.fields.stabilising_ms - (now - self.received) * 1000
@@ -163,7 +166,7 @@ class ChainRow(ReportedRow):
         return self.fields.size
 
     def link_target(self) -> Locator | None:
-        """Returns a locator for the fleet view that shows the holders; None if there is no holder."""
+        """Returns a locator for the fleet view, filtered to the nodes that store a replica. None if no node does."""
         if not self.holders:
             return None
         return Locator("fleet", (Term("compare", "\0".join(self.holders), "name"),))
@@ -176,7 +179,7 @@ def read_chain(data: Mapping[str, object], now: float) -> ChainRow | None:
 
 
 class Chains(PolledRows[ChainRow]):
-    """The chains and stored files from the latest poll."""
+    """The replicated logs (chains) and stored files from the latest poll."""
 
     def __init__(self) -> None:
         super().__init__(read_chain)
@@ -201,7 +204,7 @@ def _summary(chains: list[ChainRow]) -> Line:
 
 
 def chain_lead(chain: ChainRow, context: CellContext) -> Line:
-    """Returns the icon in front of a chain: under-replicated, being copied, healthy or unknown."""
+    """Returns the status icon of a replicated log or file: under-replicated, being copied, healthy or unknown."""
     if chain.missing:
         return [(context.glyphs.state("degraded"), "degraded")] if chain.held else [("!", "dead")]
     if chain.pulls:

@@ -72,7 +72,10 @@ class CheckRow(ReportedRow):
         return any(host.node_id == node_id for host in self.fields.hosts)
 
     def on_host(self, node_id: str) -> CheckRow:
-        """Returns a command check with only the result of one host. Other checks are the same on every host."""
+        """Returns this check's row with only the result of the host `node_id`.
+
+        Only checks that run a command have a result per host. Any other row is returned unchanged.
+        """
         if self.fields.kind == COMMAND:
             for host, data in zip(self.fields.hosts, rows_per_host(dict(self.data)), strict=False):
                 if host.node_id == node_id:

@@ -37,15 +37,20 @@ def layout(
 ) -> list[PlacedColumn[T]]:
     """Chooses the columns that fit in `cells`, and returns them in their original order with positions and widths.
 
-    Space is assigned by priority. At each priority, columns are first added at their minimum width, and then widened
-    according to `Column.grows`. `sample` has the rows whose content is measured.
+    Space is assigned in rounds, lowest priority number first. Each round adds the columns of that priority at their
+    minimum width, and then widens the columns that list that priority in `Column.grows`.
+
+    `sample` has the rows whose content is measured. The total width `cells`, the margin `left` and the `gap` between
+    columns are in terminal cells.
     """
+    # `context.facts` has flags about the rows, which enable a column (`needs`) or raise its priority (`urgent`).
     candidates = [column for column in columns if not column.needs or column.needs in context.facts]
     by_priority: dict[int, list[Column[T]]] = {_LOWEST_PRIORITY: []}
     for column in candidates:
         priority = min(column.priority, 1) if column.urgent in context.facts else column.priority
         by_priority.setdefault(priority, []).append(column)
         for growth_priority in column.grows:
+            # This priority needs a round even if it adds no column.
             by_priority.setdefault(growth_priority, [])
 
     rows = list(sample)
@@ -56,6 +61,7 @@ def layout(
             room -= _add_column(column, candidates, widths, room, gap)
         room = _widen_columns(candidates, priority, widths, room, context, rows)
 
+    # Use any leftover space to set the columns further apart.
     if gap == 1 and room >= len(widths):
         gap = 2
     placed = []

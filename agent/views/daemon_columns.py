@@ -72,12 +72,15 @@ def _memory(daemon: DaemonRow, context: CellContext, cells: int) -> Line:
 
 
 def _note(daemon: DaemonRow) -> str:
-    """Returns the daemon's status message, or else its reason, unless a detail line is shown below the row."""
+    """Returns the status message that a daemon reported, or else the reason for its state.
+
+    The reason is omitted if an explanation is already shown below the daemon's row.
+    """
     return daemon.status or ("" if daemon.detail(daemon.received) else daemon.reason)
 
 
 def _facts(rows: list[DaemonRow], me: str) -> frozenset[str]:
-    """Returns the `Column.needs` names of the optional columns that have content in these rows."""
+    """Returns the flags, such as `health`, that enable optional columns for these rows (see `Column.needs`)."""
     facts = mesh_facts(rows)
     tests: dict[str, Callable[[DaemonRow], object]] = {
         "next": lambda daemon: daemon.left_ms(daemon.received) is not None,

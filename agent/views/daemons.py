@@ -102,7 +102,7 @@ class DaemonRow(ReportedRow):
 
     @property
     def barred_nodes(self) -> tuple[str, ...]:
-        """Ids of the nodes that currently can't run this unplaced daemon."""
+        """For a daemon that runs on too few nodes, the ids of the nodes that currently can't run it."""
         return tuple(self.fields.barred_nodes or ())
 
     @property
@@ -240,7 +240,7 @@ class DaemonRow(ReportedRow):
         yield self.snapshot_text()
 
     def snapshot_text(self) -> str:
-        """Names the host whose snapshot the daemon was restored from, and its age. Empty if it wasn't restored."""
+        """Returns text such as `started from the snapshot of web-1, 5m old`. Empty if the daemon wasn't restored."""
         host = self.fields.snapshot_from
         age_ms = self.fields.snapshot_age_ms
         return f"started from the snapshot of {host}, {formatting.age(age_ms)} old" if host else ""
@@ -284,7 +284,10 @@ def daemon_key(daemon: DaemonRow) -> tuple[int, str, str, str]:
 
 
 class Daemons(PolledRows[DaemonRow]):
-    """The services from the latest poll, and the daemon names from recently opened host pages."""
+    """The services from the latest poll of the fleet.
+
+    It also caches the names of the running daemons of each host whose detail page was recently opened.
+    """
 
     def __init__(self) -> None:
         super().__init__(read_daemon)
@@ -292,7 +295,7 @@ class Daemons(PolledRows[DaemonRow]):
         """(time received, names of the running daemons) from each host page, by node id."""
 
     def add_page(self, node_id: str, documents: object, now: float) -> None:
-        """Records the running daemons that were fetched for a host's page."""
+        """Caches which daemons run on a node, from the rows (`documents`) fetched for the node's detail page."""
         if isinstance(documents, list):
             self._pages = self._fresh_pages(now)
             self._pages[node_id] = now, tuple(_running_names(Daemons.read(documents, now)))

@@ -20,7 +20,10 @@ _IDENTITY_KEYS = ("kind", "id", "mesh", "from", "to", "op_id", "daemon", "target
 
 
 class SeenEvents:
-    """Detects events that were already received. Similar events at different times in one stream all count as new."""
+    """Detects events that were already received, such as those that a stream replays after a reconnection.
+
+    If one stream delivers the same event with different timestamps, each counts as a new occurrence.
+    """
 
     def __init__(self) -> None:
         self._occurrences: dict[tuple[str, ...], list[tuple[float, int]]] = {}

@@ -128,9 +128,9 @@ def with_reason(head: str, reason: str, by: str = "") -> str:
 
 
 def remaining_problem(event: EventFields) -> str:
-    """Returns the problem that a host still had when it became alive, or an empty string.
+    """Returns the problem that a node still has, given an event about its change to the state `alive`.
 
-    Only the events of its peers include this problem.
+    Returns an empty string if the event names none. Only events that other nodes report include the problem.
     """
     is_seen_by_peer = event.kind == "node.changed" and event.to_state == "alive"
     reason = event.text("reason")
@@ -214,7 +214,10 @@ def _received_op_text(event: EventFields) -> str:
 
 
 def _sent_op_text(event: EventFields) -> str:
-    """Returns `sent to web-1: cordon, done`. The node only forwards the op, and doesn't know who signed it."""
+    """Describes an operation that a node forwarded, as in `sent to web-1: cordon, done`.
+
+    The forwarding node has no information about who signed the operation.
+    """
     phrases = (event.text("op").replace("_", " "), event.text("result"), event.text("reason"))
     return with_reason(f"sent to {event.text('target')}", ", ".join(filter(None, phrases)), event.text("by"))
 
@@ -246,7 +249,10 @@ def _mesh(event: EventFields) -> str:
 
 
 def _placement(event: EventFields) -> str:
-    """Returns `orders: copied from web-2`. Agents up to 0.2.0 leave the verb out of some reasons."""
+    """Describes a `placement.*` event, such as `orders: copied from web-2` for a replica of the log `orders`.
+
+    The text after the colon is the event's reason, which may lack the verb in versions up to 0.2.0.
+    """
     action = event.kind.partition(".")[2]
     reason = event.text("reason")
     if action == "avoided":
@@ -266,7 +272,10 @@ def _alert(event: EventFields) -> str:
 
 
 def _check(event: EventFields) -> str:
-    """Returns `check shop went down: REASON`. The role `observe` gets neither names nor reasons."""
+    """Describes a check's failure or recovery, as in `check shop went down: REASON`.
+
+    Users with the role `observe` receive the event without name and reason, and see `a check went down`.
+    """
     change = "went down" if event.kind == "check.down" else "recovered"
     names = event.text("subject")
     if event.text("count") not in ("", "1"):

@@ -92,7 +92,7 @@ class EventRow:
 
     @property
     def details(self) -> str:
-        """Source, reason, operator and extra fields, without kind and node."""
+        """The event's details, such as its source, reason and operator, joined by commas. Omits its kind and node."""
         to = self.text("to")
         holder = to.removeprefix(f"{self.mesh}.") if self.kind == "lease.changed" else to
         op = " ".join(
@@ -133,7 +133,11 @@ class EventRow:
 
     @property
     def role(self) -> str:
-        """The colour role: the node's new state, or else `dead`, `hot` or `text`, depending on severity."""
+        """The name of the theme colour in which the event is shown.
+
+        A state change uses the colour of the node's new state. Other events use `dead` if they are critical, `hot` for
+        a warning, and otherwise `text`.
+        """
         if self.to_state:
             return "hot" if remaining_problem(self) else self.to_state
         if self.kind == "node.evicted":
@@ -234,8 +238,7 @@ class RecentEvents:
         return self.next_key - before
 
     def replace(self, events: Iterable[Event]) -> int:
-        """Adds the first events of a new stream, which may repeat events of an earlier one. Returns the
-        number of new ones."""
+        """Adds the first events after a reconnection, skipping those already received. Returns the number added."""
         self._seen.next_stream()
         return self.extend(events)
 
@@ -257,7 +260,8 @@ class RecentEvents:
     def backfill(self, events: Sequence[Event]) -> int:
         """Adds older events, up to the buffer's capacity, and returns the number added.
 
-        The events are ignored unless they reach the oldest buffered one, because the history would have a gap.
+        Adds nothing if all of `events` are older than the oldest buffered event, because events in between may be
+        missing.
         """
         if self.items:
             if not events:

@@ -59,8 +59,9 @@ class FailureRow(ReportedRow):
         return self.node or f"@{self.mesh}"
 
     def link_target(self) -> Locator | None:
-        """Returns the locator of the failed check if it belongs to no host. Otherwise returns None, to open the host's
-        page.
+        """Returns the locator that Enter opens on this row, or None to open the host's page.
+
+        A failed check that belongs to no host opens the checks view, filtered to that check.
         """
         if self.source != "check" or self.node_id:
             return None
@@ -84,7 +85,7 @@ class FailureRow(ReportedRow):
 
     @property
     def reason_text(self) -> str:
-        """The reason. For a dead node's failure, it also names the node that supplied the replicated record."""
+        """The reason for the failure. Adds `from the copy on NODE` if a dead node's record was read from a replica."""
         mark = f"from the copy on {self.from_replica}" if self.from_replica else ""
         return ", ".join(part for part in (self.reason, mark) if part)
 

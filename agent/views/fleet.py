@@ -130,7 +130,7 @@ class Fleet:
 
     @property
     def publishers(self) -> Collection[str]:
-        """Ids of the nodes that publish a mesh; none while there is no other mesh to publish to."""
+        """Ids of the nodes that publish their mesh's summary to other meshes. Empty if only one mesh is known."""
         return self.directory.holders if len(self.directory.rows) > 1 else ()
 
     def backfill_state_times(self, events: Iterable[EventRow], wall_ms: float, now: float) -> set[str]:
@@ -187,7 +187,10 @@ class Fleet:
         self.silences = [silence_text(silence) for silence in mappings(frame.get("silences"))]
 
     def _apply_nodes(self, frame: WatchFrame, change: FleetChange, now: float) -> None:
-        """Updates `rows` and `away`, and records the affected ids in `change`."""
+        """Applies a frame's node updates to the current members (`rows`) and the absent nodes (`away`).
+
+        The ids of the updated and removed nodes are added to `change`.
+        """
         member_rows: list[Row] = []
         away_rows: dict[str, Row] = {}
         for data in mappings(frame.get("rows")):
@@ -260,7 +263,10 @@ class Fleet:
             self.counted_at = now
 
     def mark_problems(self, hosts: Collection[tuple[str, str]]) -> bool:
-        """Sets `has_listed_problem` on these (mesh, name) pairs and clears it elsewhere. Returns True if any row changed."""
+        """Flags the hosts that have a problem in a polled list, such as `disks`, and unflags all other hosts.
+
+        `hosts` has (mesh name, node name) pairs. Returns True if any row changed.
+        """
         if not hosts and not self._has_marks:
             return False  # the usual case, which needn't scan a large fleet every second
         self._has_marks = bool(hosts)

@@ -375,26 +375,41 @@ FLEET_HIDDEN: tuple[Column[NodeRow], ...] = (
 
 
 def fleet_facts(rows: list[NodeRow], me: str = "", holders: Collection[str] = ()) -> frozenset[str]:
-    """Returns the facts about these rows that enable optional columns (`Column.needs`) or prioritise them (`urgent`).
+    """Returns the flags that decide which optional columns the fleet table shows for these rows.
 
-    `me` is the id of the connected node, and `holders` has the ids of the nodes that publish a mesh.
+    For example, `meshes` is included if the rows come from several meshes. A column is enabled by the flag in its
+    `needs`, and gets a high priority from the flag in its `urgent`.
+
+    `me` is the id of the connected node, and `holders` has the ids of the nodes that publish their mesh's summary. Both
+    affect the badges in the notes column.
     """
     facts = {column.needs for column in FLEET if column.shown_if and any(map(column.shown_if, rows))}
     if len({row.host for row in rows}) < 2:
         facts.discard("hosts")  # all nodes run on one machine
 
+    conditions = _difference_facts(rows) | _attention_facts(rows, me, holders)
+    return frozenset(facts | {fact for fact, is_true in conditions.items() if is_true})
+
+
+def _difference_facts(rows: list[NodeRow]) -> dict[str, bool]:
+    """Returns whether the nodes differ in mesh, kind and build, and whether any two share a name (`namesakes`)."""
     hosts = [row for row in rows if row.is_host]
-    conditions = {
+    return {
         "meshes": len({row.mesh for row in rows}) > 1,
         "namesakes": len({row.name for row in rows}) < len(rows),
         "kinds": len({row.kind for row in hosts} - {""}) > 1,
         "builds": len({row.text("build") for row in hosts} - {""}) > 1,
-        # `notes` enables the notes column, and `marks` prioritises it. The label of a remote connection isn't urgent.
+    }
+
+
+def _attention_facts(rows: list[NodeRow], me: str, holders: Collection[str]) -> dict[str, bool]:
+    """Returns whether any node has a badge (`notes`), an urgent badge (`marks`) or a nearly full disk (`full`)."""
+    return {
         "notes": any(node_marks(row, me, holders) for row in rows),
+        # The badge that labels a remote connection isn't urgent. Passing no id for `me` omits it.
         "marks": any(node_marks(row, "" if row.fields.connection else me, holders) for row in rows),
         "full": any(row.state != "dead" and (row.fields.disk or 0.0) >= HOT_LOAD for row in rows),
     }
-    return frozenset(facts | {fact for fact, is_true in conditions.items() if is_true})
 
 
 def text_columns(rows: list[NodeRow], me: str) -> list[Column[NodeRow]]:

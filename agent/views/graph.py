@@ -178,7 +178,10 @@ def round_top(highest: float, base: int = 1024) -> tuple[float, str]:
 
 
 def read_metric(series: LoadSeries, metric: HostMetric) -> list[float | None]:
-    """Returns a metric's values, still multiplied by `metric.scale`. Empty if the metric wasn't recorded."""
+    """Returns a metric's samples as stored; divide them by `metric.scale` to get the real values.
+
+    An invalid sample becomes None. The list is empty if the metric wasn't recorded.
+    """
     by_key = series.get("figures")
     values = list_of(by_key.get(metric.key)) if isinstance(by_key, Mapping) else []
     return [None if finite_number(value) is None else value for value in values]

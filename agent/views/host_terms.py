@@ -62,9 +62,10 @@ def joined_terms(term: Term) -> list[Term]:
 
 
 def split_joined(term: Term) -> list[Term]:
-    """Returns `joined_terms(term)`, or an empty list if splitting would change the meaning of a working filter.
+    """Splits a filter term such as `tag.zone=a,kind=compute` into its conditions, if that is backward compatible.
 
-    For example, `kind=compute,tag.zone=a` selected every compute node in version 0.5.0, and has to keep doing so.
+    Version 0.5.0 didn't split terms, so a term is split only if it matched nothing in that version. Otherwise the
+    result is empty. For example, `kind=compute,tag.zone=a` selected every compute node, and has to keep doing so.
     """
     terms = joined_terms(term)
     if not terms:
@@ -110,10 +111,16 @@ def reinterpreted_terms(locator: Locator, schema: Schema) -> list[Term]:
 
 
 def _is_reinterpreted(term: Term, view: str | None, schema: Schema) -> bool:
+    """Returns True if a filter term may match different rows now than in version 0.5.0.
+
+    Each branch detects one filter feature that was added after that version.
+    """
     values = split_values(term.value)
+    # Selecting rows by the tags or kind of their host, as in `disks kind:compute`.
     if "node" in schema and needs_hosts(Locator(view, (term,)), schema):
         return True
     if term.kind == "tag":
+        # Alternatives (`tag.zone=a,b`) and patterns (`tag.zone=eu-*`). A lone `*` has kept its meaning.
         return len(values) > 1 or (has_wildcard(term) and term.value != "*")
     if has_wildcard(term):
         return True
@@ -122,5 +129,6 @@ def _is_reinterpreted(term: Term, view: str | None, schema: Schema) -> bool:
     if term.column == "node":
         # Version 0.5.0 didn't match node ids.
         return any(re.fullmatch("[0-9a-f]{16}", value) for value in values)
+    # An exact name such as `nginx` now also matches the unit `nginx.service`.
     lists_units = view in ("daemons", "failures") and term.column in UNIT_COLUMNS
     return lists_units and not all(value.endswith(".service") for value in values)

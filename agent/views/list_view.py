@@ -126,7 +126,11 @@ class Fields(Generic[T]):
         about: str = "",
         **options: Unpack[ColumnOptions[T]],
     ) -> Column[T]:
-        """Returns the column of the field `name`. By default `key` and `about` follow from its declaration."""
+        """Builds a table column for the list's field `name`.
+
+        `key` is the column's name in filters, and `about` is its description. Both default to values from the field's
+        declaration.
+        """
         field = self.spec.fields[name]
         key = key or column_key(field)
         about = about or field.describe()
@@ -274,7 +278,11 @@ def _complete_columns(
 
 
 def mesh_facts(rows: Sequence[ReportedRow]) -> set[str]:
-    """Returns a set with `meshes` if the rows span several meshes, and `namesakes` if two rows differ only by mesh."""
+    """Returns the flags that decide whether a table shows its MESH column.
+
+    The set contains `meshes` if the rows come from several meshes. It also contains `namesakes` if rows of different
+    meshes have the same node and name.
+    """
     if len({row.mesh for row in rows}) < 2:
         return set()
     places = {(row.mesh, row.node, getattr(row, "name", "")) for row in rows}

@@ -54,7 +54,7 @@ class Term:
 
 
 class Host(Protocol):
-    """The attributes of a host by which filters select the host's rows."""
+    """The kind and tags of a host. Filters use them to select rows by their host, as in `disks kind:compute`."""
 
     @property
     def kind(self) -> str: ...
@@ -289,9 +289,10 @@ def _parse_quoted_word(scan: _Scanner, start: int, negated: bool) -> Term:
 
 
 def _is_path(scan: _Scanner, schema: Schema) -> bool:
-    """Returns True if the next text is a path to search for, such as `/page/12`, rather than a regular expression.
+    """Returns True if the next text is a path to search for, such as `/page/12`, rather than a `/regex/`.
 
-    Only the logs view accepts paths. In other views, stored alerts and silences have to keep their meaning.
+    This applies only to the logs view. In other views, it would change the meaning of filters that are already stored
+    in alert rules and silences.
     """
     is_log = "line" in schema and "level" in schema
     return is_log and re.match(_PATH, scan.text[scan.pos :]) is not None

@@ -126,15 +126,18 @@ def item_text(source: LogSource, item: SentLine | Event, limit: int = LINE_LIMIT
     """Formats a log line or an event as one printable line. A log line is truncated to `limit` characters and `…`."""
     kind = run_event(item)
     if source.daemon and kind and is_event(item):
+        # In a daemon's log, its starts and exits are shown as separators between the lines of output.
         phrase = END_EVENTS.get(kind) or START_EVENTS[kind]
         reason = clean(item.get("reason"))
         return f"-- {phrase}: {reason} --" if reason else f"-- {phrase} --"
     if source.daemon or not is_event(item):
+        # An ordinary line of output. Any other item in a daemon's log results in an empty string.
         line = item["line"] if is_line(item) else None
         raw = line if isinstance(line, str) else ""
         # Progress bars separate their steps by carriage returns. Overwriting, as a terminal does, would hide text.
         text = raw[:limit].replace("\r", " ")
         return clean(strip_colours(text)).rstrip() + ("…" if len(raw) > limit else "")
+    # An entry in a node's event log. It names its node only if that isn't the node whose log is shown.
     event = EventRow(item, 0)
     about = event.node if event.node != source.node else ""
     return "  ".join(part for part in (about, event.sentence, f"[{event.kind}]") if part)[:LINE_LIMIT]
@@ -196,10 +199,10 @@ class LogBuffer:
         return self.lines[-self.capacity :]
 
     def gaps(self) -> list[tuple[LogLine, LogLine, int]]:
-        """Returns (marker line, first buffered line, number of buffered lines) for each source with older lines on
-        disk.
+        """Creates a marker row for each log that has older lines on disk than in this buffer.
 
-        The oldest marker comes first.
+        Returns (marker, the log's first buffered line, its number of buffered lines) for each such log, oldest first.
+        The marker sorts just before that first line.
         """
         first: dict[str, LogLine] = {}
         count: Counter[str] = Counter()
@@ -340,7 +343,7 @@ LOGS_HIDDEN: tuple[Column[LogLine], ...] = (
 
 
 def log_facts(lines: list[LogLine]) -> frozenset[str]:
-    """Returns the `Column.needs` names of the optional columns that have content in these rows."""
+    """Returns the flags that enable optional columns: `sources` for several logs, `levels` if a line has a level."""
     facts = {"sources"} if len({line.source.key for line in lines}) > 1 else set()
     return frozenset(facts | ({"levels"} if any(line.level for line in lines) else set()))
 

@@ -205,7 +205,7 @@ MESHES_HIDDEN: tuple[Column[MeshRow], ...] = (
 
 
 def mesh_facts(rows: list[MeshRow], own_mesh: str = "") -> frozenset[str]:
-    """Returns the `Column.needs` names of the optional columns that have content in these rows."""
+    """Returns the flags, such as `rtt`, that enable optional columns for these rows (see `Column.needs`)."""
     tests: dict[str, Callable[[MeshRow], object]] = {
         "route": lambda row: row.route,
         "rtt": lambda row: row.number("rtt_ms") is not None,

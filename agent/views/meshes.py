@@ -118,13 +118,13 @@ class MeshRow:
 
     @property
     def cut_from(self) -> list[str]:
-        """Names of the meshes that have lost their link to this mesh, while the viewer still reaches it."""
+        """Names of the other meshes that can't reach this mesh, although the user's machine still can."""
         names = self.data.get("cut_from")
         return list(map(clean, names)) if isinstance(names, list) else []
 
     @property
     def has_no_publisher(self) -> bool:
-        """True if no node holds the mesh's lease."""
+        """True if the mesh hasn't expired, but no node is currently elected to publish its summary."""
         return not self.expired and not self.publisher_id
 
     @property
@@ -163,7 +163,10 @@ class MeshRow:
         return None if age is None else age + (now - self.received) * 1000
 
     def expired_ms(self, now: float) -> float | None:
-        """Returns the milliseconds since the mesh expired, or None if the agent doesn't report that time and sends 0."""
+        """Returns the milliseconds since the mesh's summary expired.
+
+        Returns None unless the agent reported a negative remaining time. Some agents send 0 for any expired mesh.
+        """
         left_ms = self.number("expires_in_ms")
         return None if left_ms is None or left_ms >= 0 else (now - self.received) * 1000 - left_ms
 
@@ -285,7 +288,10 @@ class Meshes:
         """The published meshes, by the node id of their publisher."""
 
     def fold(self, meshes: list[MeshInfo], now: float) -> bool:
-        """Replaces the meshes with a frame's list, if it is valid. Returns True if more than metrics changed."""
+        """Replaces the stored meshes with a newly received list. Anything other than a list is ignored.
+
+        Returns True if a mesh was added, was removed or changed its state. Changed metrics alone don't count.
+        """
         if not isinstance(meshes, list):
             return False
         before = {name: self._state_of(row) for name, row in self.rows.items()}

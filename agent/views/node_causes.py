@@ -63,10 +63,10 @@ def _parse_legacy_cause(phrase: str) -> Cause:
 
 
 def plain_reason(reason: str) -> str:
-    """Simplifies a node's reason for display. Scripts and filters use the original text.
+    """Simplifies the reason for a node's state, for display. Scripts and filters use the original text.
 
-    Removes event loop details, generated console names, and threshold periods, which look like the problem's
-    duration.
+    For example, event loop lag becomes `slow to respond`, and a generated console name becomes `a console`. A suffix
+    such as `for 30 s` after a load threshold is removed, because it looks like the problem's duration.
     """
     for pattern, replacement in _SIMPLIFICATIONS:
         reason = pattern.sub(replacement, reason)

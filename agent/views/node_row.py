@@ -151,7 +151,10 @@ class NodeRow:
         self.rank = self._rank()
 
     def _rank(self) -> float:
-        """Returns the sort rank, worst first. Half steps place a node between two states."""
+        """Returns the sort rank, which is lowest for the worst state.
+
+        Each state has an integer rank. Busy and absent nodes are offset by 0.5, to sort between two states.
+        """
         if not self.is_host:  # a console or workstation is never a problem
             return len(RANK)
         rank = RANK.get(self.state, 0)
@@ -208,7 +211,10 @@ class NodeRow:
         return None if seen is None else seen + (now - self.received) * 1000
 
     def since_ms(self, now: float) -> float | None:
-        """Returns the longest time for which the node has been observed in its current state, in milliseconds."""
+        """Returns how many milliseconds the node has been in its current state, or None if that is unknown.
+
+        If both the received row and a past event supply this duration, the longer one is used.
+        """
         since = self.fields.since_ms
         seen = None if since is None else since + (now - self.received) * 1000
         return seen if self.began is None else max(seen or 0.0, (now - self.began) * 1000)
@@ -241,7 +247,7 @@ class NodeRow:
 
     @property
     def label(self) -> str:
-        """The state's name on screen. It equals `word`, except that an alive host with a problem shows `problem`."""
+        """The node's state as shown on screen. A host that is alive but has a problem shows `problem`."""
         if self.state == "alive" and self.role == PROBLEM:
             return PROBLEM
         return self.word or "unknown"
@@ -261,8 +267,9 @@ class NodeRow:
 
     @property
     def is_degraded_by_load(self) -> bool:
-        """True if high load is the only reason for `degraded`. Unlike `is_busy`, this allows other problems, such as a
-        failed unit.
+        """True if the node is `degraded` only because of high load.
+
+        Unlike `is_busy`, this stays True if the node also has problems that don't degrade it, such as a failed unit.
         """
         return self.state == "degraded" and only_busy(degrading_causes(self.causes))
 
@@ -397,7 +404,10 @@ class NodeRow:
 
 
 def _sample_of(value: object) -> int | None:
-    """Converts a history sample to an integer or None. Callers skip this for integers, since a frame can have 300,000."""
+    """Converts a received sample of the CPU history to an integer, or to None if it isn't a finite number.
+
+    For speed, callers use this only for values that aren't integers yet: one update can have 300,000 samples.
+    """
     number = finite_number(value)
     return None if number is None else int(number)
 

@@ -101,7 +101,10 @@ class ProblemLine:
         return self.rank >= AWAY and self.role != "dead"
 
     def count_new(self, last_visit_ms: float | None) -> int:
-        """Counts the affected objects whose problem began after the user's last visit, `last_visit_ms` ago."""
+        """Counts the affected nodes or services whose problem is new since the user's last visit.
+
+        `last_visit_ms` is the time that has passed since that visit. If it is None, nothing counts as new.
+        """
         return (
             0 if last_visit_ms is None else sum(ms is not None and ms < last_visit_ms for ms in self.since_ms)
         )
@@ -131,10 +134,10 @@ def overview(
     notes: Iterable[ProblemLine] = (),
     for_scripts: bool = False,
 ) -> list[ProblemLine]:
-    """Returns the problems of nodes, lists, alerts and meshes, worst first.
+    """Returns the problems of the whole fleet as lines to display, worst first.
 
-    `lists` has the rows of each monitored list by name, and `notes` has extra lines to include. `for_scripts` keeps the
-    wording of earlier versions.
+    `rows` are the nodes. `lists` has the rows of each monitored list, such as `disks`, by name. `notes` has extra lines
+    to include. `for_scripts` keeps the wording of earlier versions, which scripts may parse.
     """
     nodes = list(rows)
     dead_ids = {row.id for row in nodes if row.state == "dead"}
@@ -158,7 +161,10 @@ def overview(
 def _listed_subjects(
     lines: Iterable[ProblemLine], meshes: Mapping[str, MeshRow], lists: Mapping[str, Sequence[ReportedRow]]
 ) -> set[tuple[str, str]]:
-    """Returns (subject, node name) for each problem that already has a line. An empty node name matches any node."""
+    """Returns the problems that the overview already shows, so that alerts about them aren't shown as well.
+
+    Each is (name of the affected object, node name). An empty node name matches any node.
+    """
     # An expired mesh has its own line, which the alert `mesh down` would repeat.
     listed = {(mesh.name, "") for mesh in meshes.values() if mesh.expired}
     for line in lines:
@@ -189,12 +195,17 @@ def _node_lines(
     daemons: Sequence[DaemonRow],
     for_scripts: bool,
 ) -> list[ProblemLine]:
-    """Returns a line for each group of nodes that have the same problem."""
+    """Returns an overview line for each group of nodes that have the same problem.
+
+    `daemons` is used to name the daemons that dead nodes were running. `for_scripts` keeps the wording of earlier
+    versions, which scripts may parse.
+    """
     groups = _group_unhealthy_nodes(rows, daemons, now)
     if not groups:
         return []
 
-    # No state can appear older than the queried agent's own time in the mesh.
+    # Estimate how long the queried agent has been in the mesh, from the oldest state in a sample of nodes. The agent
+    # can't report a longer duration than that, even for a problem that began earlier.
     observed_ms = max((row.since_ms(now) or 0.0 for row in rows[:SAMPLED_NODES] if not row.away), default=0.0)
     describe = detail_for_scripts if for_scripts else node_detail
     noun = "nodes" if for_scripts else "hosts"
@@ -203,6 +214,7 @@ def _node_lines(
         if for_scripts and rank == BUSY:  # as 0.5.0 printed it
             role = "alive"
             status = "busy"
+        # Only a line about a single node explains its state in detail.
         detail = describe(group[0], now, meshes.get(group[0].mesh)) if len(group) == 1 else ""
         if detail == status:  # avoids `left: left`
             detail = ""
@@ -317,11 +329,15 @@ def _split_findings(findings: list[_Finding], max_lines: int) -> list[list[_Find
 
 
 def _list_line(name: str, findings: Sequence[_Finding]) -> ProblemLine:
-    """Merges problems that have the same status into one line."""
+    """Merges problems that have the same status into one overview line.
+
+    `name` is the list that they come from, such as `disks`. Each finding is (problem, affected object).
+    """
     problem, first_case = findings[0]
     cases = tuple(case for _, case in findings)
     rank, role = _RANKS[problem.rank]
     line = ProblemLine(
+        # Something that can't be monitored (a blind spot) sorts no later than an absent node.
         rank=min(rank, AWAY) if problem.is_blind_spot else rank,
         role=role,
         names=(),
@@ -330,10 +346,12 @@ def _list_line(name: str, findings: Sequence[_Finding]) -> ProblemLine:
         view=name,
         cases=cases,
         is_blind_spot=problem.is_blind_spot,
+        # No alert covers these problems, although a user might expect a notification.
         is_unsent=problem.rank == Rank.WARNING or (problem.is_ignored and problem.cause == DAEMON),
     )
     is_mixed = len({(case.subject, case.reason) for case in cases}) > 1
     if is_mixed or (len(cases) > 1 and not first_case.node):
+        # The objects or reasons differ, or there are no nodes to name. List the objects, and omit the reason.
         return replace(line, names=_distinct_titles(cases), status=problem.plural or problem.status)
 
     # One subject has the same problem on one or more nodes.
@@ -354,8 +372,9 @@ def node_names_or_count(names: Sequence[str], limit: int) -> str:
 
 
 def without_lasting_notes(problems: Iterable[ProblemLine]) -> list[ProblemLine]:
-    """Removes the notes about things that a host has never been able to monitor, which would stay on the dashboard
-    forever.
+    """Filters out the notes that say that a host has never been able to monitor something.
+
+    Such notes would otherwise stay on the dashboard forever.
     """
     return [
         line

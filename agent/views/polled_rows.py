@@ -33,9 +33,10 @@ SILENT_RETENTION_S = 60.0
 
 
 class ReportedRow:
-    """Base class for the rows of polled lists. `data` is the row as received.
+    """Base class for the rows of polled lists, such as disks or services. `data` is the row as received.
 
-    `received` is the local time of arrival, minus the row's `ago_ms`. Durations keep running from that time.
+    `received` is the local time at which the data was current: its arrival time, minus the age (`ago_ms`) that it
+    already had. Displayed ages and countdowns advance from that time.
     """
 
     __slots__ = ("_problems", "_search", "data", "id", "mesh", "node", "node_id", "reason", "received")
@@ -55,13 +56,13 @@ class ReportedRow:
 
     @property
     def problems(self) -> list[Problem]:
-        """The row's problems according to its `ListSpec`, as of the time `received`."""
+        """The problems that the list's rules (`ListSpec.problems`) find in this row, as it was received."""
         self._problems = self._problems or self.spec.problems(self.data)
         return self._problems
 
     @property
     def host_ids(self) -> tuple[str, ...]:
-        """Ids of the hosts that the row belongs to, whose tags filters use."""
+        """Ids of the hosts that the row belongs to. A filter such as `tag.zone=a` tests the tags of these hosts."""
         return (self.node_id,) if self.node_id else ()
 
     def number(self, key: str) -> float | None:

@@ -116,9 +116,10 @@ EVENT_KIND = re.compile(
 
 
 def check_first_word(text: str, aliases: Container[str] = ()) -> None:
-    """Raises LocatorError if the first word looks like a view's name, but no such view exists.
+    """Raises LocatorError if the first word of a locator seems meant as a view's name, but isn't one.
 
-    A quoted word is always a search term. `aliases` has the names from `VIEW_ALIASES` that the caller accepts.
+    That covers event kinds such as `node.dead`, and plural names from `VIEW_ALIASES` unless the caller allows them in
+    `aliases`. A quoted word is always a search term.
     """
     match = re.match(r"\s*([^\s\":<>=,]+)(?=\s|$)", text)
     word = match[1] if match else ""

@@ -132,11 +132,16 @@ def _tag_test(term: Term, locator: Locator, own_tags: Callable[[T], Mapping[str,
 
 
 def _name_tests(term: Term, column: Field) -> list[Predicate[Any]]:
-    """Returns tests for the other ways to write a name: with `*`, as a node's id, or as a unit without `.service`."""
+    """Returns row predicates for the non-literal ways in which a filter term can match a name.
+
+    These are a wildcard (`web-*`), a systemd unit without its suffix (`nginx` for `nginx.service`), and a node's id
+    instead of its name. A row matches if any predicate is true.
+    """
     values = split_values(term.value.lower())
-    is_exact = term.kind == "compare"
+    is_exact = term.kind == "compare"  # `column=value`, as opposed to `column:value`
     patterns = [value for value in values if "*" in value] if has_wildcard(term) else []
     if term.column in UNIT_COLUMNS:
+        # `name:nginx` already matches a part of the name. Only exact values and wildcards need the suffix.
         patterns += [f"{value}.service" for value in (values if is_exact else patterns)]
 
     def matches_name(item: Any, now: float) -> bool:
@@ -152,7 +157,10 @@ def _name_tests(term: Term, column: Field) -> list[Predicate[Any]]:
 def _literal(
     term: Term, schema: Schema, search: Callable[[T], str], tags: Callable[[T], Mapping[str, str]]
 ) -> Predicate[T]:
-    """Returns the test that takes the term's values literally, ignoring negation."""
+    """Compiles a filter term into a row predicate, without expanding patterns such as `web-*`.
+
+    The caller applies any `!` negation.
+    """
     if term.kind == "word":
         needle = term.value.lower()
         return lambda item, now: needle in search(item)
@@ -174,7 +182,11 @@ def _literal(
 
 
 def _match(term: Term, column: Field) -> Predicate[Any]:
-    """Compiles a `column:value` term."""
+    """Compiles a `column:value` filter term into a predicate `(row, now)`. Any one of the term's values must match.
+
+    The column's kind decides how: flags match yes or no, numbers match at the displayed precision, `word` columns match
+    by prefix, and other text by substring. `_EMPTY_VALUES` has the words that match an empty cell.
+    """
     wanted = [value.lower() for value in split_values(term.value)]
     get_value = column.value
     kind = column.kind

@@ -92,13 +92,15 @@ def gap_notes(fleet: Fleet, *, name_meshes: bool = False) -> list[str]:
     if no_host_reachable_notice(fleet):
         return []
     meshes_by_gap: dict[AlertGap, list[str]] = {}
-    # The console calls this after each key, so the counts spare it a scan of all rows for each mesh.
+    # The console calls this after each key press. Meshes with hosts skip `_is_operators_mesh`, which scans all rows.
     with_hosts = {mesh for (mesh, state), count in fleet.counts.items() if state and count}
     for mesh, gap in fleet.alert_gaps.items():
         if gap is None:
             continue
+        # Leave out a mesh that consists only of consoles, because it has no host to alert about.
         if mesh in with_hosts or not _is_operators_mesh(fleet, mesh):
             meshes_by_gap.setdefault(gap, []).append(mesh)
+    # Having only one node that can send alerts is the mildest problem, so it sorts last.
     gaps = sorted(meshes_by_gap, key=lambda gap: gap.code == "one_sender")
     if name_meshes or len(fleet.meshes()) > 1:
         return [gap.sentence_for(meshes_by_gap[gap]) for gap in gaps]
@@ -106,7 +108,10 @@ def gap_notes(fleet: Fleet, *, name_meshes: bool = False) -> list[str]:
 
 
 def _is_operators_mesh(fleet: Fleet, mesh: str) -> bool:
-    """Returns True for a console-only mesh beside other meshes. It has no host to alert about, and can't store a contact."""
+    """Returns True if the mesh consists only of consoles, and the fleet also has other meshes.
+
+    Such a mesh needs no warning about alert delivery: it has no host to alert about, and can't store a contact.
+    """
     has_console = False
     for row in fleet.rows.values():
         if row.mesh != mesh:

@@ -126,7 +126,10 @@ def ranked_notices(
 
 
 def _impostor_notices(meshes: Sequence[MeshRow], events: Sequence[EventRow]) -> list[ProblemLine]:
-    """Returns a notice for each mesh name that a different key publishes. Events cover the meshes that have no row."""
+    """Returns a notice for each mesh whose name is also being published with a different key.
+
+    For meshes that aren't in `meshes`, this is detected from `mesh.impostor` events.
+    """
     view_by_mesh = {mesh.name: "meshes" for mesh in meshes if mesh.impostors}
     listed_names = {mesh.name for mesh in meshes}
     for event in events:
@@ -223,7 +226,11 @@ def unconfirmed_texts(changes: Sequence[PendingRollback], now: float) -> list[st
 def _node_warnings(
     fleet: Fleet, update_key: str, now: float, count_incompatible: bool
 ) -> list[tuple[str, str]]:
-    """Returns (summary, advice) for incompatible nodes, clock skew, outdated agents and recent error counters."""
+    """Returns (summary, advice) for incompatible nodes, clock skew, outdated agents and recent error counters.
+
+    `update_key` is the key or command that the advice suggests for updating an agent. Incompatible nodes are reported
+    only if `count_incompatible` is set.
+    """
     warnings = []
     rows = [row for row in fleet.rows.values() if row.may_need_notice]
     incompatible = sum(row.fields.incompatible is True for row in rows)

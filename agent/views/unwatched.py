@@ -1,4 +1,7 @@
-"""Defines the view of monitoring gaps. Sources that used to work come first."""
+"""Defines the `unwatched` view: the data sources, checks and contacts that don't respond.
+
+Those that used to work are listed first.
+"""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ class NatsUnavailable(QuarterdeckError):
 
 
 class BucketGone(NatsUnavailable):
-    """The bucket doesn't exist: it was never made, was removed, or has no leader now."""
+    """A NATS key-value bucket is unavailable: it was never created, was deleted, or has no leader server."""
 
 
 @dataclass(frozen=True)

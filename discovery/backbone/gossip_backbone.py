@@ -1,8 +1,9 @@
-"""Built-in backbone: a second gossip pool with WAN timing and a key of its own, on a shared port.
+"""Exchanges status summaries between meshes by gossip. This is the built-in alternative to NATS.
 
-A summary is sent in two ways. A published summary goes to a few members directly and to all by gossip. A renewal goes
-only to the given members, because it only says that its mesh is still there, and most nodes that need this get it over
-SSH.
+It runs a second gossip pool on the mesh's port, with its own encryption key and with timeouts for a WAN.
+
+`publish` sends a changed summary to a few members directly, and to all others by gossip. `renew` only confirms that the
+mesh is still alive. It sends to selected members, because most nodes get that confirmation over SSH.
 """
 
 from __future__ import annotations
@@ -58,10 +59,13 @@ class BackboneOwner(Protocol):
         """Merges an unverified summary from the member at `addr`. Returns True if it should be rebroadcast."""
 
     def live_summaries(self, now: float) -> Iterable[tuple[SignedSummary, float]]:
-        """Returns the live summaries with their ages, for a push/pull."""
+        """Returns each unexpired mesh summary with its age in seconds, for a full state exchange with a peer."""
 
     def on_effect(self, effect: Effect) -> None:
-        """Handles the effects that the pool doesn't execute itself: joins, changes, evictions and `PushPull`."""
+        """Callback for the gossip engine's outputs that `GossipPool` doesn't handle itself.
+
+        They report that a member joined, changed or was evicted, or request a full state exchange (`PushPull`).
+        """
 
 
 class GossipBackbone:
@@ -159,7 +163,7 @@ class GossipBackbone:
 
     @property
     def counters(self) -> Counter[str]:
-        """Numbers of refused or dropped inputs by reason code: a copy, with those of the pool and the engine."""
+        """A copy of the counts of refused or dropped gossip inputs, by reason code, from the pool and the SWIM engine."""
         return self.pool.counters + self.swim.counters
 
     @staticmethod
@@ -194,7 +198,11 @@ class GossipBackbone:
         self.pool.flush()
 
     def send_summary(self, node: int, signed: SignedSummary, age_s: float = 0.0) -> None:
-        """Sends a publisher the newest known summary of its own mesh, so that it can continue with a higher epoch."""
+        """Sends `node` the newest known summary of the mesh that `node` publishes.
+
+        Use this if the node publishes with an outdated epoch (election number), as after a data loss. The summary shows
+        which epoch it must exceed to be accepted again.
+        """
         if not self._leaving:
             mesh = _decode_unverified(signed).mesh
             self.swim.send_note([node], RENEWAL_TOPIC, mesh, pack_summary(signed), time.monotonic(), age_s)
@@ -213,17 +221,17 @@ class GossipBackbone:
     # members
 
     def join(self, addrs: Iterable[Addr]) -> None:
-        """Sends hellos to these addresses, and repeats them until a member responds."""
+        """Sends join requests to these addresses, and repeats them until a member responds."""
         self.swim.join(list(addrs), time.monotonic())
         self.pool.flush()
 
     def send_hello(self, node: int) -> None:
-        """Sends a hello to a member that seems to have forgotten this node."""
+        """Sends a new join request to a member that no longer seems to have this node in its member list."""
         self.swim.send_hello(node, time.monotonic())
         self.pool.flush()
 
     def receive(self, body: bytes, sender: int, addr: Addr) -> None:
-        """Handles a message body that a member sent over a link instead of by datagram."""
+        """Handles a gossip message that arrived over an SSH connection instead of UDP."""
         self.swim.receive(body, sender, addr, time.monotonic())
         self.pool.flush()
 
@@ -238,7 +246,7 @@ class GossipBackbone:
         self.pool.flush()
 
     def link_closed(self, node: int) -> None:
-        """Handles a link that the peer closed, or that broke: the member is checked now."""
+        """Checks at once whether a member is still alive, because its SSH connection was closed or broke."""
         self.swim.link_closed(node, time.monotonic())
         self.pool.flush()
 
@@ -248,7 +256,7 @@ class GossipBackbone:
         self.pool.flush()
 
     def push_pull_request(self) -> bytes:
-        """Returns the request body for a push/pull with another member."""
+        """Returns the request body that starts a full state exchange (push/pull) with another member."""
         return self.swim.push_pull_request(time.monotonic())
 
     def push_pull_response(self, body: bytes, sender: int) -> bytes:
@@ -275,7 +283,7 @@ class GossipBackbone:
         self._owner.on_effect(effect)
 
     def _inform_newcomer(self, member: Member) -> None:
-        """Sends this mesh's summary to a new or restarted member, before the first push/pull."""
+        """Sends this mesh's summary to a new or restarted member, so that it needn't wait for a full state exchange."""
         incarnation = member.record.incarnation
         if not member.present or self._informed.get(member.id) == incarnation:
             return
@@ -288,9 +296,9 @@ class GossipBackbone:
                 self.swim.send_note([member.id], RENEWAL_TOPIC, self.mesh, body, now, now - created_at)
 
     def _merge_note(self, note: wire.Note, sender: int, now: float) -> bool:
-        """Passes a summary to the directory. Returns True if it should be rebroadcast.
+        """Passes the mesh summary in a gossip message to the directory. Returns True if it should be rebroadcast.
 
-        Nothing is rebroadcast during the initial sync, because the other members already have those summaries.
+        Nothing is rebroadcast during this node's initial sync, because the other members already have those summaries.
         """
         if note.topic not in (SUMMARY_TOPIC, RENEWAL_TOPIC):
             return False
@@ -308,7 +316,7 @@ class GossipBackbone:
         return is_new and note.topic == SUMMARY_TOPIC and self.swim.synced
 
     def _local_notes(self, now: float) -> list[wire.Note]:
-        """Returns the live summaries as notes, as many as fit into one push/pull."""
+        """Encodes the unexpired mesh summaries for a full state exchange. If not all fit, picks a random subset."""
         notes = []
         free_bytes = SYNC_SUMMARIES_MAX_BYTES
         live = list(self._owner.live_summaries(now))

@@ -1,8 +1,10 @@
-"""One connection to one NATS server. Each call ends within its timeout, and reports a failure in one line.
+"""One connection to one NATS server. Every call has a timeout, and fails with a one-line message.
 
-`nats-py` is used for its connection only. Its own reconnecting stores unsent messages for later and accepts a server
-that hangs; here a failed connection is dropped, and the caller opens the next. JetStream is called by its JSON
-messages, with timeouts of our own, so any nats-py 2.x works. The server needs JetStream as of 2.9, nothing newer.
+The automatic reconnection of `nats-py` isn't used, because it queues unsent messages and doesn't detect a hanging
+server. Instead, a failed connection is closed, and the caller opens a new one.
+
+This module sends JetStream's JSON requests itself, so it works with any nats-py 2.x. The server must be version 2.9 or
+later.
 """
 
 from __future__ import annotations
@@ -110,7 +112,7 @@ class _Client(Client):
 
     @property
     def ssl_context(self) -> ssl.SSLContext:
-        """Returns a context without the strict rules of Python 3.13, which refuse most private CAs."""
+        """The TLS context, without Python 3.13's strict X.509 checks, which reject most private CAs."""
         context = super().ssl_context
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         return context
@@ -214,7 +216,7 @@ class Connection:
                 await asyncio.wait(tasks, timeout=CLOSE_S)
 
     def _tasks(self) -> list[asyncio.Task[Any]]:
-        """Returns the library's tasks for this connection; versions before 2.15 leave some running."""
+        """Returns the unfinished asyncio tasks of nats-py, which versions before 2.15 leave running after a close."""
         subscriptions = getattr(self._client, "_subs", {}).values()
         tasks = [
             *(

@@ -110,7 +110,10 @@ _lease_decoder = msgspec.msgpack.Decoder(LeaseValue)
 
 
 def mesh_key(mesh: str, mesh_pub: bytes) -> str:
-    """Returns the key of a mesh's values. Raises LocalError if the mesh name is invalid."""
+    """Returns the NATS bucket key under which a mesh's lease and summary are stored.
+
+    Raises LocalError if the mesh name is invalid.
+    """
     return f"{check_mesh(mesh)}_{mesh_pub[:PUB_BYTES].hex()}"
 
 
@@ -209,11 +212,10 @@ class NatsBackbone:
             await asyncio.wait({self._task}, timeout=0.9)
 
     async def hold(self, epoch: int) -> bool:
-        """Takes or renews this mesh's lease; repeat every 2 s. Returns True only if the bucket now has this node as the
-        holder.
+        """Acquires or renews the lease to publish this mesh. Returns True if NATS confirms this node as the holder.
 
-        Another node's lease can be taken after its expiry, or if its epoch is lower and `may_take` allows it. If
-        several nodes try, one succeeds.
+        Call this every 2 s. Another node's lease can be taken once it has expired. It can be taken earlier if its epoch
+        (election number) is below `epoch` and the `may_take` callback allows it. If several nodes try, one succeeds.
         """
         async with self._lease_lock:
             connection = self._connection
@@ -232,10 +234,11 @@ class NatsBackbone:
             return False
 
     async def publish(self, signed: SignedSummary, urgent: bool = False) -> bool:
-        """Stores this mesh's summary, which all connected nodes see at once.
+        """Stores this mesh's summary in the NATS bucket, from which all connected nodes receive it.
 
-        Urgent summaries are first sent on the subject, so that they don't wait for the disks of a majority of the
-        cluster. Returns True if the summary is stored, or, while the buckets are unusable, if the server passed it on.
+        An `urgent` summary is first sent as a plain NATS message, which doesn't wait for the cluster's disk writes.
+        Returns True if the summary was stored. While the buckets are unusable, only the plain message is sent, and True
+        means that the server responded afterwards.
         """
         connection = self._connection
         if connection is None:
@@ -304,7 +307,7 @@ class NatsBackbone:
         return body
 
     def _on_summary_value(self, key: str, value: bytes, age_s: float = 0.0) -> None:
-        """Handles a summary from the subject or from the bucket."""
+        """Decrypts a mesh summary from NATS and passes it to `on_summary`. Drops duplicates and invalid values."""
         if not value or key == CLOCK:
             return
         nonce = value[: _ValueSealer.HEADER_BYTES]
@@ -457,9 +460,10 @@ class NatsBackbone:
             self._recheck.set()
 
     def _on_bucket_failure(self, connection: Connection, reason: str) -> None:
-        """Marks this connection's buckets as unusable.
+        """Marks this connection's key-value buckets as unusable, and reports the backbone as down.
 
-        The lease is then unknown, because a bucket that is made again counts its revisions from 1.
+        The cached lease and its revision number are discarded too. The bucket may be recreated, which restarts its
+        revision numbers at 1.
         """
         if connection is self._connection:
             logger.debug("the NATS buckets are unusable")
@@ -493,7 +497,7 @@ class NatsBackbone:
         self._run_callback(self._on_status, up, reason)
 
     def _run_callback(self, callback: Callable[..., None], *args: Any) -> None:
-        """Runs a callback. An exception in it is reported as a bug of its owner, and doesn't stop this class."""
+        """Runs a callback, and passes any exception to the event loop's exception handler instead of raising it."""
         try:
             callback(*args)
         except Exception as error:
@@ -503,7 +507,11 @@ class NatsBackbone:
 
 
 def _age_s(stored: StoredValue, clock: StoredValue | None) -> float | None:
-    """Returns the age of a stored value when the clock key was stored, by the bucket's own clock; None if unknown."""
+    """Returns the age of a stored value in seconds, or None if it can't be determined.
+
+    `clock` is a value that this node has just written. Its timestamp serves as the current time, so only the NATS
+    servers' clocks matter.
+    """
     if clock is None:
         return None
     if stored.revision >= clock.revision:
@@ -513,11 +521,13 @@ def _age_s(stored: StoredValue, clock: StoredValue | None) -> float | None:
 
 
 class _ValueSealer:
-    """Encrypts a value for one mesh and one purpose: version (1), nonce (12), AES-256-GCM of the body with its tag (16).
+    """Encrypts the values stored in NATS, binding each to one mesh and one purpose (lease or summary).
 
-    The AES key is HKDF-SHA256 of the backbone's key with info `quarterdeck/1|nats|purpose|mesh`, which is the
-    authenticated data too. Nonces are random. Each mesh and purpose has a key of its own, so even ten years of nonces
-    stay far below the safe limit of 2³².
+    A value consists of a version byte, a random 12-byte nonce, the AES-256-GCM ciphertext and a 16-byte tag.
+
+    The AES key is derived from the backbone key by HKDF-SHA256. The info string, `quarterdeck/1|nats|purpose|mesh`, is
+    also the authenticated data. Since each mesh and purpose has its own key, even ten years of use stay far below the
+    safe limit of 2³² random nonces per key.
     """
 
     HEADER_BYTES = len(_SEALED_VERSION) + _NONCE_BYTES

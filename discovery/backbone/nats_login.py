@@ -56,7 +56,7 @@ def encode_nkey(data: bytes) -> str:
 
 
 def _parse_seed(text: str) -> bytes:
-    """Returns the 32 bytes of a user's seed."""
+    """Decodes a NATS user's NKey seed (`SU…`) to the 32-byte private key. Raises LocalError if it is invalid."""
     message = "not the seed of a user's NKey, which begins with SU"
     try:
         data = base64.b32decode(text + "=" * (-len(text) % 8))

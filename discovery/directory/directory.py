@@ -106,10 +106,12 @@ class Directory(RemoteRows):
         *,
         even_expired: bool = False,
     ) -> bool:
-        """Merges a summary that is `age_s` old and came from `addr`. Returns True if it should be rebroadcast.
+        """Merges a received summary of a mesh's state. Returns True if it should be rebroadcast.
 
-        That applies to a new or revived mesh, and to changed content (see `is_material_change`). It doesn't apply to
-        plain renewals, old summaries, this node's own mesh or impostors.
+        The summary is `age_s` old and came from `addr`. It must use the key that is trusted (pinned) for its mesh name.
+
+        The result is True if the mesh is new, is live again after expiring, or has changed (see `is_material_change`).
+        It is False for unchanged or outdated summaries, for this node's own mesh, and for a wrong key.
 
         With `even_expired`, an expired summary is accepted and listed as expired. Use it when a member of this node's
         own mesh forwards its whole directory.
@@ -124,16 +126,18 @@ class Directory(RemoteRows):
         if summary.mesh == self.home and self._home_pub is None:
             return self._reject("home_without_key")
 
-        age_s = max(age_s, 0.0)  # With this order of arguments, NaN stays NaN and counts as late.
+        age_s = max(age_s, 0.0)  # With this order of arguments, NaN stays NaN and counts as expired.
         self._wake_if_due(now)
         pin = self._pins.get(summary.mesh)
         if pin is not None and pin.pub != summary.mesh_pub:
+            # A known mesh name with a different key is never merged, and is reported unless the summary has expired.
             if age_s < self._ttl_s(summary):
                 return self._record_impostor(pin, summary, signed, now, addr)
             return self._reject("late_summary")
         if summary.mesh == self.home:
             return self._merge_home_summary(summary, signed)
 
+        # The rank orders a mesh's summaries from old to new. `pin.rank` belongs to the newest one accepted so far.
         rank = summary_rank(summary, signed)
         if pin is not None and pin.rank is not None and rank <= pin.rank:
             return self._merge_old_summary(pin, summary, signed, rank, age_s, now)
@@ -142,7 +146,10 @@ class Directory(RemoteRows):
     def _merge_old_summary(
         self, pin: Pin, summary: Summary, signed: SignedSummary, rank: Rank, age_s: float, now: float
     ) -> bool:
-        """Handles a duplicate or outdated summary. Returns True only if a duplicate revives the mesh."""
+        """Handles a mesh summary that is no newer than the last accepted one.
+
+        Returns True only if it is a duplicate whose lower `age_s` makes an expired mesh live again.
+        """
         mesh_entry = self._meshes.get(summary.mesh)
         ttl_s = self._ttl_s(summary)
         if rank == pin.rank and mesh_entry is not None:
@@ -175,12 +182,15 @@ class Directory(RemoteRows):
         return self._replace_summary(mesh_entry, summary, signed, rank, now - age_s, now)
 
     def live_summaries(self, now: float) -> list[tuple[SignedSummary, float]]:
-        """Returns every valid summary with its age in seconds, for a push/pull."""
+        """Returns each unexpired mesh summary with its age in seconds, for a full state exchange with a peer."""
         return [(entry.signed, now - entry.made_at) for entry in self._meshes.values() if entry.is_live(now)]
 
     @property
     def impostors(self) -> dict[str, Mapping[bytes, Impostor]]:
-        """Impostor keys by mesh name, also of this node's own mesh and of unlisted ones."""
+        """The publishers that used a known mesh name with a wrong key, as {mesh name: {key: impostor}}.
+
+        This includes the name of this node's own mesh, and of meshes that aren't currently in the directory.
+        """
         return {mesh: self._pins[mesh].impostors for mesh in sorted(self._impersonated)}
 
     @property
@@ -209,11 +219,11 @@ class Directory(RemoteRows):
             self.home_order = (0, 0)
 
     def drop(self, mesh: str) -> None:
-        """Removes a listed mesh now. Its pin stays, and a newer summary lists it again."""
+        """Removes a mesh from the directory. Its key stays trusted, so a newer summary adds the mesh again."""
         self._drop_mesh(self._meshes[mesh])
 
     def is_pinned(self, pub: bytes) -> bool:
-        """Returns True for the key of a mesh that is or was listed, or is configured."""
+        """Returns True if `pub` is the trusted key of some mesh, either by configuration or by trust on first use."""
         return any(pin.pub == pub for pin in self._pins.values())
 
     def expires_in_s(self, mesh: str, now: float) -> float | None:
@@ -237,9 +247,10 @@ class Directory(RemoteRows):
         return False
 
     def _merge_duplicate(self, mesh_entry: MeshEntry, age_s: float, ttl_s: float, now: float) -> bool:
-        """Merges a duplicate of the current summary. Returns True if that revives the mesh.
+        """Extends the validity of a mesh's current summary if a duplicate arrives that reports a lower age.
 
-        The lowest reported age wins, but the creation time is never later than the first arrival.
+        The summary never stays valid for more than `ttl_s` after its first arrival. Returns True if the extension makes
+        an expired mesh live again.
         """
         created_at = min(mesh_entry.first_received_at, now - age_s)
         if created_at <= mesh_entry.made_at:
@@ -261,7 +272,10 @@ class Directory(RemoteRows):
     def _record_impostor(
         self, pin: Pin, summary: Summary, signed: SignedSummary, now: float, addr: Addr | None
     ) -> bool:
-        """Records a summary whose key isn't the pinned key, and reports it with a rate limit. Returns False."""
+        """Records that a summary used a known mesh name with a wrong key, and emits a rate-limited `ImpostorSeen`.
+
+        Always returns False, which the caller returns to mean "don't rebroadcast".
+        """
         self.counters["impostor"] += 1
         impostor = pin.impostors.get(summary.mesh_pub)
         if impostor is not None and now - impostor.last_at < self.config.impostor_spacing_s:
@@ -397,7 +411,7 @@ class Directory(RemoteRows):
     # time
 
     def wake(self, now: float) -> None:
-        """Runs due timers: meshes expire, and later they are dropped."""
+        """Runs the due timers, which expire outdated meshes, remove long-expired ones, and forget old impostors."""
         while (due := self._timers.pop(now)) is not None:
             key, _ = due
             if isinstance(key, tuple):
@@ -407,8 +421,10 @@ class Directory(RemoteRows):
                 self._check_expiry(self._meshes[key], now)
 
     def deadline(self) -> float:
-        """Returns the time of the next `wake` call, rounded up to a grid so that many meshes share one; infinity if
-        there is none."""
+        """Returns the time at which `wake` must next be called, or infinity if no timer is set.
+
+        The time is rounded up to a multiple of `wake_grid_s`, so that one call handles the timers of many meshes.
+        """
         at = self._timers.next()
         grid = self.config.wake_grid_s
         return at if at == inf or grid <= 0 else ceil(at / grid) * grid

@@ -15,7 +15,7 @@ class MeshSeen(msgspec.Struct, frozen=True):
 
 
 class PublisherChanged(msgspec.Struct, frozen=True):
-    """Another node publishes the mesh now. The rows stay until new ones are merged."""
+    """A different node now publishes a mesh's summary. The mesh's stored node list is kept until it is updated."""
 
     mesh: str
     old: bytes
@@ -25,7 +25,7 @@ class PublisherChanged(msgspec.Struct, frozen=True):
 
 
 class Expired(msgspec.Struct, frozen=True):
-    """A mesh expired: no newer summary arrived within the TTL. Its rows stay, but are no longer live."""
+    """A mesh expired, because no newer summary arrived within the TTL. Its last known node list is kept."""
 
     mesh: str
     silent_s: float
@@ -39,7 +39,7 @@ class Revived(msgspec.Struct, frozen=True):
 
 
 class Dropped(msgspec.Struct, frozen=True):
-    """An expired mesh was removed with its rows. Its pin stays."""
+    """An expired mesh and its nodes were removed from the directory. Its key remains trusted for that name."""
 
     mesh: str
 
@@ -52,7 +52,7 @@ class Pinned(msgspec.Struct, frozen=True):
 
 
 class ImpostorSeen(msgspec.Struct, frozen=True):
-    """A pinned mesh was published under another key. Reported at most once a minute for each key."""
+    """A summary used a known mesh's name with an untrusted key. Reported at most once a minute for each key."""
 
     mesh: str
     pub: bytes
@@ -64,9 +64,11 @@ class ImpostorSeen(msgspec.Struct, frozen=True):
 
 
 class PublisherBehind(msgspec.Struct, frozen=True):
-    """A silent mesh was published with an outdated epoch or renewal, after a data loss or in a replay.
+    """An expired mesh sent a summary whose sequence numbers (epoch, renewal) are older than ones already accepted.
 
-    Send `newest` to `node`. A real publisher then continues with a higher epoch, and is accepted again.
+    Either its publisher has lost its data, or the summary is a replay. The caller should send the last accepted
+    summary, `newest`, to the publisher, `node`. A real publisher then continues with a higher epoch, and is accepted
+    again.
     """
 
     mesh: str
@@ -75,7 +77,7 @@ class PublisherBehind(msgspec.Struct, frozen=True):
 
 
 class RowsChanged(msgspec.Struct, frozen=True):
-    """Rows changed since the last `drain`: ids of new or changed rows, and ids of removed ones."""
+    """The node list of another mesh has changed. `changed` has the new or updated node ids, `gone` the removed ones."""
 
     mesh: str
     changed: tuple[int, ...]

@@ -56,7 +56,7 @@ class Impostor(msgspec.Struct):
 
 
 class Pin(msgspec.Struct):
-    """The key pinned to a mesh name, as long as this directory lives, even after the mesh was dropped."""
+    """The public key that is trusted for a mesh name. It is kept even after the mesh is removed from the directory."""
 
     pub: bytes
     configured: bool
@@ -93,7 +93,7 @@ class MeshEntry(msgspec.Struct):
 
     @property
     def has_rows(self) -> bool:
-        """True if the rows are known, not only the counts of the summary."""
+        """True if the mesh's node list has been received. Otherwise only the node counts in its summary are known."""
         return self.rows_at is not None
 
     def is_live(self, now: float) -> bool:
@@ -106,18 +106,19 @@ class MeshEntry(msgspec.Struct):
 
 
 def summary_rank(summary: Summary, signed: SignedSummary) -> Rank:
-    """Returns the rank of a summary, by epoch, renewal and version; the higher rank replaces the lower.
+    """Returns a sort key that decides which of two summaries of a mesh is newer. The greater key wins.
 
-    Two different summaries that agree in all three come from two publishers, or from one that lost its data. Then the
-    greater bytes win, which is arbitrary but the same on every node.
+    The key compares the counters `epoch`, `renewal` and `version`. Different summaries can tie if the mesh has two
+    publishers, or if one lost its data. The encoded bytes then break the tie, in the same way on every node.
     """
     return summary.epoch, summary.renewal, summary.version, signed.blob
 
 
 def is_material_change(old: Summary, new: Summary) -> bool:
-    """Returns True if `new` differs enough from `old` to be broadcast. A plain renewal is only sent directly.
+    """Returns True if a mesh's `new` summary differs enough from the `old` one to be broadcast by gossip.
 
-    That takes a different epoch, publisher, address or count, or a load that moved by 5 percentage points.
+    That is the case if the epoch, publisher, addresses, TTL or node counts differ, or if the CPU or memory load has
+    moved by 5 percentage points. Other summaries are only sent directly to selected nodes.
     """
     return (
         (old.epoch, old.publisher, old.publisher_name, old.addrs, old.host, old.ttl_ms, old.counts)

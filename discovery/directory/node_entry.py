@@ -92,7 +92,8 @@ def to_node_entry(
 ) -> NodeEntry:
     """Converts a member or a `RemoteNode` to its wire format.
 
-    `name_of` resolves the ids of accusers. Set `mine` for the local node, which always counts as just seen.
+    `name_of` maps a node id to a name, and is used for the nodes that reported the member as dead. Set `mine` if the
+    member is the local node, which always counts as just seen.
     """
     is_dead = member.state is State.DEAD
     by = member.by_names if isinstance(member, RemoteNode) else [name_of(node) for node in member.evidence_by]
@@ -122,7 +123,7 @@ _entries = msgspec.msgpack.Decoder(Annotated[list[NodeEntry], Meta(max_length=EN
 
 
 def encode_entries(entries: list[NodeEntry]) -> bytes:
-    """Returns encoded entries for one frame: up to ENTRIES_PER_CALL."""
+    """Encodes node entries for one message. The caller should pass at most `ENTRIES_PER_CALL`."""
     return _encode(entries)
 
 
@@ -141,8 +142,10 @@ def decode_entries(body: bytes) -> list[NodeEntry]:
 
 
 def entry_refusal_code(entry: NodeEntry, record: Record, mesh: str) -> str | None:
-    """Returns the code of the rule that forbids this entry, with its verified record, as a row of `mesh`; None if it is
-    valid."""
+    """Validates a received entry for a node of `mesh`. Returns an error code such as `wrong_mesh`, or None if valid.
+
+    `record` is the node's own signed record from the entry, already decoded and verified.
+    """
     if record.mesh != mesh:
         return "wrong_mesh"
     is_dead = entry.state is State.DEAD
@@ -202,10 +205,11 @@ def to_remote_node(entry: NodeEntry, record: Record, now: float) -> RemoteNode:
 
 
 def update_row(row: RemoteNode, entry: NodeEntry, record: Record, now: float) -> bool:
-    """Updates a known row. Returns True if something visible changed.
+    """Updates a stored node of another mesh from a newly received entry. Returns True if anything visible changed.
 
-    While record and state stay the same, the longest reported duration is valid, so a publisher that has just met a
-    node doesn't reset it. Ages that only grew by the time between two entries are no change.
+    If the node's record and state are unchanged, the earliest known start of that state is kept, so that a publisher
+    that only just discovered the node doesn't reset it. Ages that merely grew with the passing time don't count as a
+    change.
     """
     same_record = row.signed == entry.record
     same_state = same_record and row.state is entry.state
@@ -272,7 +276,7 @@ def _time_of_age(now: float, age_ms: int) -> float:
 
 
 def _times_differ(old: float | None, new: float | None) -> bool:
-    """Returns True if two times differ by a second or more, which is enough to report."""
+    """Returns True if two timestamps differ by at least a second, or if only one of them is None."""
     if old is None or new is None:
         return old is not new
     return abs(old - new) >= 1.0

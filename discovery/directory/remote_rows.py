@@ -45,10 +45,10 @@ class RemoteRows:
         """The (changed ids, removed ids) that haven't been reported yet, by mesh name."""
 
     def verified_record(self, signed: SignedRecord) -> Record | None:
-        """Returns the record if it is well formed and signed by its subject, else None.
+        """Decodes a node's record. Returns None if it is malformed, or wasn't signed by that node.
 
-        Results are cached by the exact bytes. The caller of a long `merge_rows` can verify records a few at a time
-        before, so that the merge is short.
+        Results are cached by the exact bytes. A caller can therefore verify many records in small batches first, so
+        that the following `merge_rows` doesn't block for long.
         """
         cached = self._verified.get(signed.sig)
         if cached is not None:
@@ -76,12 +76,13 @@ class RemoteRows:
     def merge_rows(
         self, mesh: str, entries: Iterable[NodeEntry], gone: Iterable[int], now: float, *, full: bool
     ) -> bool:
-        """Merges rows of a listed mesh, from its publisher or from a member of this node's own mesh. First the ids in
-        `gone` are removed, then the entries are merged. Returns False if nothing was accepted.
+        """Updates the stored node list of another mesh: removes the ids in `gone`, and then merges `entries`.
 
-        A full feed is the whole directory of the mesh: rows that it lacks are removed, so the caller must collect all
-        parts first. Otherwise a record is only replaced by a newer one; after a full feed from a new publisher it may
-        be older.
+        The update comes from that mesh's publisher, or through a member of this node's own mesh. Returns False,
+        changing nothing, if the mesh is unknown or too many records are invalid.
+
+        With `full`, `entries` must be the complete list. All other nodes are removed, and an entry may replace a newer
+        record, as happens after a change of publisher. Without `full`, a record is only replaced by a newer one.
         """
         mesh_entry = self._meshes.get(mesh)
         if mesh_entry is None:
@@ -125,14 +126,17 @@ class RemoteRows:
         return accepted
 
     def clear_rows(self, mesh: str) -> None:
-        """Removes all rows of a listed mesh, so that only the counts of its summary are known."""
+        """Discards the stored node list of a mesh. The mesh's summary, with its node counts, is kept."""
         mesh_entry = self._meshes[mesh]
         for node in list(mesh_entry.members):
             self._remove_row(mesh_entry, node)
         mesh_entry.rows_at = None
 
     def mark_rows_current(self, mesh: str, now: float) -> None:
-        """Marks the rows as current, because the publisher reports no changes. This doesn't extend the mesh's summary."""
+        """Records that a mesh's stored node list is still up to date, because its publisher reported no changes.
+
+        This doesn't postpone the expiry of the mesh's summary.
+        """
         mesh_entry = self._meshes.get(mesh)
         if mesh_entry is not None and mesh_entry.has_rows:
             mesh_entry.rows_at = now
@@ -146,7 +150,7 @@ class RemoteRows:
         return None if mesh is None else self._meshes[mesh].members[node]
 
     def mesh_of(self, node: int) -> str | None:
-        """Returns the name of the mesh whose row `find` returns."""
+        """Returns the name of the mesh that lists this node id, or None. If several do, chooses as `find` does."""
         owners = self._owners.get(node)
         if owners is None:
             return None
@@ -204,5 +208,5 @@ class RemoteRows:
 
 
 def accept_any_signature(pub: bytes, data: bytes, sig: bytes) -> bool:
-    """Replaces `verify` where only form and names are checked, because nothing is merged yet."""
+    """A signature verifier that always succeeds, for decoding data whose signature is checked later, before use."""
     return True
