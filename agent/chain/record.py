@@ -1,9 +1,10 @@
-"""One record of a chain: an event, the hash of the record before it, and the signature of the writer.
+"""The record format of a chain, which is a signed append-only log.
 
-A record is stored as a version byte and a msgpack array. It names the hash of the previous record, and the
-writer signs its own hash. So a reader needs only the public key of the writer and no trust in the file. A
-record that is moved to the chain of another writer breaks the first link, because that link is made from the
-writer's key (`genesis_hash`).
+A record is stored as a version byte and a msgpack array. It contains an event and the hash of the previous record, and
+its writer signs the record's hash. So the writer's public key is enough to detect a tampered file.
+
+In place of a previous hash, the first record has a hash of the writer's key (`genesis_hash`). Records that are moved to
+another writer's chain therefore fail verification.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class UnsupportedVersion(RemoteError):
 
 
 class Dispatched(msgspec.Struct, frozen=True, tag="dispatched", array_like=True):
-    """The disposition of an action that was executed."""
+    """The recorded outcome of an action that was executed, as opposed to one that failed or was deferred."""
 
 
 class Failed(msgspec.Struct, frozen=True, tag="failed", array_like=True):
@@ -67,7 +68,7 @@ class Failed(msgspec.Struct, frozen=True, tag="failed", array_like=True):
 
 
 class Gated(msgspec.Struct, frozen=True, tag="gated", array_like=True):
-    """The disposition of an action that a rule has deferred, until the Unix time `until_ms` if that is known."""
+    """The recorded outcome of an action that a rule has deferred, until the Unix time `until_ms` if known."""
 
     reason: Reason
     until_ms: Number | None = None

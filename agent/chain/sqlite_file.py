@@ -135,10 +135,11 @@ class ChainFile:
         return result
 
     def _set_read_mark(self) -> None:
-        """Starts and ends a read, so that the event loop's connection needn't write.
+        """Performs a dummy read after a commit, so that later reads on the event loop can't block on a write.
 
-        The first reader after a commit stores a mark in the WAL's index, which is a mapped file. On a frozen or stuck
-        file system that store blocks. Later readers share the mark."""
+        In SQLite's WAL mode, the first reader after a commit writes a "read mark" to a memory-mapped index file, which
+        blocks if the file system is frozen or stuck. Later readers reuse that mark and write nothing.
+        """
         with log_and_ignore(logger, "setting the read mark", sqlite3.Error):
             self.db.execute("PRAGMA schema_version").fetchall()
 

@@ -124,14 +124,14 @@ class Feed(msgspec.Struct, frozen=True):
 
 
 class Fork(NamedTuple):
-    """Number at which a feed is forked, and the two records that prove it."""
+    """Proof that a writer has signed two different records with the same number: the number and both records."""
 
     number: int
     rows: tuple[Row, Row]
 
 
 class Verdict(msgspec.Struct):
-    """Result of the verification of a run: the new state of the feed, the rows to store, and the problems found."""
+    """The result of verifying a batch of received records: the log's new state, the rows to store, and problems."""
 
     feed: Feed
     rows: list[tuple[int, bytes, bytes, int]] = msgspec.field(default_factory=list)
@@ -166,7 +166,10 @@ def unused_number(now_ms: int) -> int:
 
 
 def resolves_fork(record: Record) -> bool:
-    """Returns True if the record resumes a forked journal, which resolves all earlier forks."""
+    """Returns True if the record is a marker with which a writer resolves all earlier forks of its journal.
+
+    A fork is two different records with the same number.
+    """
     return _lost_numbers(record) is not None and (record.body or {}).get(FORKED) is True
 
 
@@ -177,16 +180,16 @@ def verify_run(
     verify: Verify,
     resumed_at: Callable[[], int] = lambda: 0,
 ) -> Verdict:
-    """Verifies a received run against the stored feed, without storing anything.
+    """Verifies a batch of received records (`run`) against the local copy of their log (`feed`). Stores nothing.
 
     `read_row(number)` returns a stored record. `resumed_at()` returns the number of the last stored record that
-    resumed the feed after a fork.
+    resolved a fork (two different records with the same number).
     """
     return _Verifier(feed, run, read_row, verify, resumed_at).check()
 
 
 class _StopReading(Exception):
-    """Raised to ignore the rest of the run."""
+    """Raised to stop verifying a batch of received records, and ignore its remaining records."""
 
 
 class _Verifier:
@@ -238,10 +241,10 @@ class _Verifier:
         return self.verdict
 
     def _check_start(self) -> None:
-        """Handles a sender that has already deleted records which this node hasn't received.
+        """Handles a sender that has already deleted old records which this node hasn't received.
 
-        An empty local feed adopts the sender's start. Otherwise the skipped numbers become holes. Stored records are
-        never deleted.
+        If the local copy is empty, it begins where the sender's copy begins. Otherwise, and always for the admin chain,
+        the skipped numbers are marked as missing. Stored records are never deleted.
         """
         start = self.run.start
         if not self.run.cut or start.id <= self.head.id:
@@ -283,7 +286,10 @@ class _Verifier:
             self._check_new_number(record, digest, row)
 
     def _check_old_number(self, record: Record, digest: bytes, row: Row) -> None:
-        """Checks a record at or below the head, which may be a duplicate, prove a fork or fill a hole."""
+        """Checks a received record whose number is no higher than that of the newest local record.
+
+        The record may be a duplicate, conflict with the stored record of that number, or supply a missing record.
+        """
         number = record.id
         if number <= self.base.id:
             return
@@ -310,7 +316,7 @@ class _Verifier:
             raise _StopReading
 
     def _fill_hole(self, record: Record, digest: bytes, row: Row) -> None:
-        """Accepts a missing record if it is signed, and matches the hash in the next stored record."""
+        """Accepts a record that was missing locally, if it is signed and the next stored record has its hash as `prev`."""
         number = record.id
         _, sig = row
         if not self._is_signed(digest, sig):
@@ -330,7 +336,7 @@ class _Verifier:
         self.holes = subtract_span(self.holes, (number, number))
 
     def _check_new_number(self, record: Record, digest: bytes, row: Row) -> None:
-        """Checks a record above the head, and adds it to the pending rows."""
+        """Checks a received record that is newer than all local ones, and queues it for signature verification."""
         number = record.id
         lost_numbers = _lost_numbers(record)
         if not self.pending:
@@ -344,9 +350,10 @@ class _Verifier:
         self.head = RecordRef(number, digest)
 
     def _check_broken_link(self, number: int, digest: bytes, row: Row, lost_numbers: Span | None) -> None:
-        """Checks a new record that doesn't link to the head, and marks the skipped numbers as a hole.
+        """Checks a new record that doesn't directly follow the newest local one, and marks skipped numbers as missing.
 
-        Raises _StopReading unless the record is signed, and the sender or the writer has declared the gap.
+        Raises _StopReading unless the record is signed, and the sender or the writer has declared that it lacks the
+        skipped records.
         """
         _, sig = row
         next_number = self.head.id + 1
@@ -369,7 +376,10 @@ class _Verifier:
             self.holes.append(gap)
 
     def _accept_pending(self) -> None:
-        """Accepts the pending rows up to the last one with a valid signature."""
+        """Accepts the records that await signature verification, up to the newest one with a valid signature.
+
+        Each record contains the hash of its predecessor, so that one signature also authenticates the earlier records.
+        """
         if not self.pending:
             self.before_pending = (self.head, list(self.holes))
             return
@@ -389,7 +399,11 @@ class _Verifier:
         self.before_pending = (self.head, list(self.holes))
 
     def _freeze_at_fork(self, one: Row, other: Row) -> None:
-        """Freezes the feed if two records prove an unresolved fork that is earlier than any known fork."""
+        """Stops accepting a writer's records from the number that `one` and `other` share, if they prove a fork.
+
+        A fork is two different signed records with the same number. It is ignored if the writer has already resolved
+        it, or if a fork at the same or a lower number is known.
+        """
         number = forked_number(one, other, self.run.writer, self.verify)
         if number is None:
             return

@@ -179,7 +179,11 @@ class Aggregator:
             self._note_change(name)
 
     def _adopt_histories(self, now: Now) -> None:
-        """Gives checks the histories that were loaded or received before the spec, or kept since their removal."""
+        """Attaches waiting uptime histories to the checks of the current spec.
+
+        A history waits if it was loaded or received before the spec, or if its check was removed and may be added
+        again.
+        """
         early = self._early_histories
         self._early_histories = {}
         for name, history in early.items():
@@ -197,7 +201,9 @@ class Aggregator:
     def start_settling(self, now: Now, *, is_gap: bool) -> None:
         """Starts a short wait for missing reports, during which incomplete data changes no check's state.
 
-        `is_gap`: this node hasn't evaluated the checks lately, so the elapsed time is left out of their uptime."""
+        Set `is_gap` if this node hasn't evaluated the checks lately. The time since their last evaluation then doesn't
+        count towards their uptime.
+        """
         self.settled_s = now.s + SETTLE_S
         if not is_gap:
             return
@@ -227,10 +233,12 @@ class Aggregator:
         self._mark_due(name)
 
     def put_runs(self, name: str, host: str, runs: Runs, *, first_hand: bool) -> bool:
-        """Merges a host's runs of a heartbeat into the stored runs. Returns True if that changed anything.
+        """Stores the job runs that were reported to `host` for a heartbeat. Returns True if anything changed.
 
-        Normally the run that ended last wins. With `first_hand` the runs come from the host that saw the job end, and
-        always replace the stored runs, because that host's clock may have been set back."""
+        If another node has forwarded the data, it is merged with the stored data, and the later end time wins. If it
+        comes from `host` itself (`first_hand`), it replaces the stored data even if it looks older, because that host's
+        clock may have been set back.
+        """
         held = self.runs.setdefault(name, {}).get(host)
         if held is not None and not first_hand:
             last = max(held, runs, key=lambda each: each.ended_at_ms or 0)
@@ -418,7 +426,7 @@ class Aggregator:
             status.answer_s = now.s
 
     def _follow_outage(self, status: CheckStatus, state: str) -> None:
-        """Remembers which hosts saw a check fail while it was down, until its recovery is confirmed."""
+        """Tracks in `history.failed` the hosts whose probes failed in a check's outage, until recovery is confirmed."""
         history = status.history
         failed = status.history.failed
         status.awaited = self._awaited(status, state) if state in (UP, PARTIAL) else ()
@@ -432,7 +440,11 @@ class Aggregator:
             self._note_change(status.check.name)
 
     def _awaited(self, status: CheckStatus, state: str) -> tuple[str, ...]:
-        """Returns the ids of the hosts that saw a check fail, and whose next result is needed to confirm its recovery."""
+        """Returns the ids of the hosts whose next probe result is needed to confirm that a check has recovered.
+
+        These are the hosts whose probes failed during the outage, and that are now offline or have yet to report.
+        Without this rule, a check would recover just because its failing probes have stopped.
+        """
         hosts = self.roster.hosts
         failed = status.history.failed
         good = status.good_hosts
@@ -551,7 +563,10 @@ def _history_for(check: CheckSpec, old: CheckStatus | None, now: Now) -> History
 
 
 def _resume(history: History, check: CheckSpec, now: Now) -> None:
-    """Drops what is outdated after a check was disabled or removed. A heartbeat's next run is due from now."""
+    """Clears the failing hosts and the certificate from the history of a check that is enabled or added again.
+
+    A heartbeat's schedule restarts from now, so that runs missed in the meantime don't count as late.
+    """
     history.failed = []
     history.certificate = None
     if check.heartbeat is not None:

@@ -43,7 +43,7 @@ class CheckFiles:
         self._written_archives: dict[str, bytes] = {}
 
     def read(self) -> Iterator[Stored]:
-        """Yields the saved data that can be read, the older snapshot first."""
+        """Yields the saved check data: the full snapshot, and then the recent changes. Skips unreadable files."""
         archives = self._decode(ARCHIVE, dict[str, bytes]) or {}
         whole = self._decode(WHOLE, Stored)
         if whole is None and archives:
@@ -78,7 +78,10 @@ class CheckFiles:
         return True
 
     def _writer(self, name: str, stored: Stored) -> Callable[[], None]:
-        """Snapshots `stored`, and returns a function that writes the snapshot unless a newer one was written."""
+        """Encodes `stored` now, and returns a function that writes it to the file `name` later.
+
+        The function does nothing if newer data has been written to that file in the meantime.
+        """
         self._serial += 1
         serial = self._serial
         archives = {check: each.archive for check, each in stored.histories.items() if each.archive}
@@ -105,7 +108,7 @@ class CheckFiles:
         write_file(self._folder / name, zlib.compress(content, 1), durable=True)
 
     def remove(self) -> None:
-        """Deletes the files in the background, and writes no more."""
+        """Deletes the saved check data in the background, and disables further writes."""
 
         def delete() -> None:
             self._written = dict.fromkeys(self._written, inf)

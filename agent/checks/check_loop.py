@@ -146,7 +146,10 @@ class CheckLoop:
         await self._tasks.close()
 
     def save_removed(self) -> None:
-        """Saves the histories after the last check was removed, or deletes the files if there are none."""
+        """Saves the uptime histories of removed checks once the spec has no checks left.
+
+        If there are no such histories, deletes the data files instead.
+        """
         self.node.set_checks((), now())
         if self.node.aggregator.removed.histories:
             self.write_all()
@@ -170,7 +173,7 @@ class CheckLoop:
         self.files.write_soon(RECENT, self._take_recent())
 
     def _take_recent(self) -> Stored:
-        """Returns the content of the file `recent`, which counts as saved from now on."""
+        """Returns the heartbeat runs and recently changed histories for the caller to save, and marks them as saved."""
         node = self.node
         self._recent_from_s = time.monotonic() + RECENT_EVERY_S
         self._recent_changes = node.aggregator.changes

@@ -129,7 +129,7 @@ class CheckManager:
         self.pings.set_checks(with_token, is_host=self._swim.local.record.is_host)
 
     def unread(self) -> list[UnreadSource]:
-        """Returns the monitoring gaps of this host's heartbeats: an unreadable spool folder, and unusable tokens."""
+        """Returns the errors that keep this host from receiving heartbeats: an unreadable spool folder, or bad tokens."""
         of_spool = [] if self._inbox is None else self._inbox.spool.unread()
         return of_spool + ([] if self.pings is None else self.pings.unread())
 
@@ -182,8 +182,10 @@ class CheckManager:
         return found
 
     def verdicts(self) -> object:
-        """Returns a snapshot that changes whenever a check's alert may fire or resolve; None if this node is no
-        aggregator."""
+        """Returns an opaque value for change detection, which differs whenever a check's alert may fire or resolve.
+
+        Returns None unless this node is an aggregator (one of the nodes that evaluate checks).
+        """
         return None if self._running is None else self._running.verdicts()
 
     async def rows(self) -> list[ListedCheck]:

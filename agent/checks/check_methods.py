@@ -77,8 +77,10 @@ class CheckMethods:
         return found
 
     def verdicts(self) -> object:
-        """Returns a snapshot that changes whenever a check's alert may fire or resolve; None if this node is no
-        aggregator."""
+        """Returns an opaque value for change detection, which differs whenever a check's alert may fire or resolve.
+
+        Returns None unless this node is an aggregator (one of the nodes that evaluate checks).
+        """
         aggregator = self.loop.node.aggregator
         now_ms = now().ms
         if not self.loop.node.is_aggregator:

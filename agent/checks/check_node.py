@@ -122,7 +122,10 @@ class CheckNode:
         self._roles_changed(now)
 
     def set_hosts(self, hosts: Iterable[Host], now: Now) -> None:
-        """Applies a change of the mesh's members, which may change the aggregators and the probing hosts."""
+        """Applies a change of the mesh's members, which may change which hosts probe and evaluate checks.
+
+        The hosts that evaluate checks are called aggregators. This node takes up or gives up that role as needed.
+        """
         before = self.aggregator.roster
         roster = Roster(hosts)
         if roster.hosts == before.hosts:
@@ -151,8 +154,11 @@ class CheckNode:
         self._roles_changed(now)
 
     def _candidates(self, roster: Roster) -> list[object]:
-        """Returns the membership data that decides what this host probes. Comparing it avoids most replanning in a
-        large mesh."""
+        """Returns an opaque summary of the membership data that decides which checks this host probes or runs.
+
+        If a membership change leaves the summary equal, the checks needn't be assigned again. That is the usual case in
+        a large mesh.
+        """
         selections = sorted({(target.check.on, target.check.count or COUNT) for target in self._targets()})
         pools = [
             roster.candidates(*each) if roster.may_probe(self._me, *each) else None for each in selections
@@ -172,8 +178,10 @@ class CheckNode:
         self._views_until_s = now_s + VIEWS_WAIT_S
 
     def _roles_changed(self, now: Now) -> None:
-        """Rebuilds the per-peer update queues, and queues a full resend to each peer that has restarted or has a new
-        role."""
+        """Rebuilds the queues of outgoing check data after the aggregators or the probing hosts may have changed.
+
+        All data is queued for a peer that is new, has restarted, or has become or ceased to be an aggregator.
+        """
         roster = self.aggregator.roster
         before = self._outboxes
         self._outboxes = {}
@@ -189,10 +197,11 @@ class CheckNode:
             self._outboxes[key] = outbox
 
     def _pool(self) -> set[str]:
-        """Returns the ids of the hosts that may probe checks without an `on` selector.
+        """Returns the ids of the default probing hosts if this host is one of them, and otherwise an empty set.
 
-        Those hosts exchange network information only with each other and the aggregators, so any other host gets
-        an empty set."""
+        The default hosts may probe the checks that have no `on` selector. They exchange network information only with
+        each other and with the aggregators, so other hosts don't need their ids.
+        """
         counts = [t.check.count or COUNT for t in self._targets() if not t.check.on.strip()]
         pool = {host.key for host in self.aggregator.roster.pool("", max(counts))} if counts else set()
         return pool if self._me in pool else set()
@@ -201,7 +210,10 @@ class CheckNode:
         return [each.target for each in self.aggregator.statuses.values() if each.target is not None]
 
     def _all_items(self, for_aggregator: bool) -> list[Item]:
-        """Returns the items of a full resend to a peer. Only aggregators get results, runs and histories."""
+        """Returns the queue items that send all of this node's check data to a peer.
+
+        Every peer gets this host's network information. An aggregator also gets results, heartbeat runs and histories.
+        """
         items = [VIEW] if self._me in self.views else []
         if for_aggregator:
             aggregator = self.aggregator
@@ -246,7 +258,10 @@ class CheckNode:
         self._queue_for_aggregators(("runs", name, self._me), now.s)
 
     def finish_command(self, check: CheckSpec, outcome: Outcome | None, now_s: float) -> None:
-        """Records a command's run, and queues the result for the aggregators. An unchanged state is batched."""
+        """Records the outcome of a command check, and queues the result for the aggregators.
+
+        A state change is sent at once. Other results are delayed briefly, so that several can share a message.
+        """
         assert self.commands is not None
         if outcome is not None and outcome.may_have_crashed and check.name in self._down_commands:
             # As a warning, this run would resolve the alert without any evidence of a recovery.
@@ -305,8 +320,11 @@ class CheckNode:
                 outbox.add([VIEW], due_s)
 
     def _view_due_s(self, now_s: float) -> float:
-        """Returns when to send this host's network information. Hosts are staggered by id; all that may probe send
-        within VIEWS_WAIT_S."""
+        """Returns the time at which to send this host's network interfaces and DNS results to its peers.
+
+        The delay grows with the host's position in id order, so that hosts don't all send at once. Every host that may
+        probe checks still sends within VIEWS_WAIT_S.
+        """
         hosts = self._pool() or self.aggregator.roster.hosts
         return now_s + VIEW_SPACING_S * sum(key < self._me for key in hosts)
 
@@ -364,7 +382,10 @@ class CheckNode:
         self.views = {key: view for key, view in self.views.items() if key in self.aggregator.roster.hosts}
 
     def _queue_own_results(self, now_s: float) -> None:
-        """Queues this host's new probe results for the aggregators. Results that can't change a state are batched."""
+        """Queues this host's new probe results for the aggregators.
+
+        A result that can't change its check's state is delayed briefly, so that several can share a message.
+        """
         for name, is_urgent in self.own.take_changes().items():
             self.aggregator.put_result(name, TimedResult(self._me, *self.own.results[name]))
             target = self.aggregator.statuses[name].target
@@ -409,7 +430,7 @@ class CheckNode:
             self.commands.assign(checks, now_s)
 
     def _build_update(self, items: Iterable[Item], now: Now) -> Update:
-        """Returns an update with the current value of each queued item. Items that no longer exist are skipped."""
+        """Builds a message for a peer with the current check data that `items` refer to, skipping deleted data."""
         self._sent += 1
         update = Update((self._start_ms, self._sent))
         for item in items:
@@ -471,7 +492,10 @@ class CheckNode:
         return is_awaited or now.s < back_s + wait_s
 
     def excused_checks(self, now: Now) -> list[str]:
-        """Returns the names of the down checks whose hosts are all unresponsive or have only just returned."""
+        """Returns the names of the down checks that a host outage may explain.
+
+        That is the case if each host that the check depends on is unresponsive or has only just come back online.
+        """
         return [
             name
             for name, status in self.aggregator.statuses.items()
@@ -481,7 +505,10 @@ class CheckNode:
         ]
 
     def command_states(self, now: Now) -> list[tuple[str, str, bool]]:
-        """Returns (host id, state, is the host excused) for each host of each command check."""
+        """Returns (host id, state, is_excused) for each host of each command check.
+
+        `is_excused` is True if the state is down, and the host is unresponsive or has only just come back online.
+        """
         return [
             (each.host.key, each.state, each.state == DOWN and self._is_absent(each.host.key, status, now))
             for status in self.aggregator.statuses.values()

@@ -84,7 +84,7 @@ def _with_state_details(
     names_at: Callable[[], dict[Place | None, list[str]]],
     now: Now,
 ) -> ListedCheck:
-    """Adds the per-host results of a command check, or the current outage of any other check that is down."""
+    """Adds details to a check's row: per-host results for a command check, or else the outage if it is down."""
     if status.check.command and status.check.enabled:
         from agent.checks.command_rows import with_command_results  # late: few meshes need it
 
@@ -102,7 +102,11 @@ def _with_history(
     outages: list[StateChange],
     now: Now,
 ) -> ListedCheck:
-    """Adds the uptime unless the query is brief. A query by name gets the full history, others only `outages`."""
+    """Adds uptime and history to a check's row.
+
+    The uptime is omitted if `query.brief` is set. A query for one check by name gets the full history; any other query
+    gets only the state changes in `outages`.
+    """
     if not query.brief:
         aggregator.count_time(status, now)
         row = replace(row, uptime=status.history.uptime(now.ms), recent=status.history.recent(now.ms))
@@ -127,7 +131,10 @@ def _is_steadily_healthy(status: CheckStatus, now: Now) -> bool:
 
 
 def _involved_hosts(status: CheckStatus, results: list[HostResult], away: list[Host]) -> set[str | None]:
-    """Returns the ids of the hosts that probe a check, would probe it if online, or run its target or job."""
+    """Returns the ids of all hosts that are related to a check, for filtering checks by node.
+
+    These are its probing hosts, the offline candidates in `away`, and the hosts that run the monitored service or job.
+    """
     hosts = {result.node_id for result in results}
     hosts.update(status.probers, status.owners, status.verdict.hosts)
     hosts.update(host.key for host in away)
@@ -241,7 +248,10 @@ def _group_sizes(aggregator: Aggregator) -> Counter[str | None]:
 
 
 def _place(status: CheckStatus) -> Place | None:
-    """Returns the address that a check's probes connect to, with its `on` selector; None if the address is unknown."""
+    """Returns (address, selector): where a check's probes connect to, and the `on` selector of its probing hosts.
+
+    The address is `host:port`, or only the host for ICMP. Returns None if the address is unknown.
+    """
     target = status.target
     if target is None or not target.host:
         return None

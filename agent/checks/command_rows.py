@@ -20,7 +20,11 @@ def with_command_results(
     is_absent: Callable[[str, CheckStatus], bool],
     now: Now,
 ) -> ListedCheck:
-    """Returns the row with every host that runs the command, worst first."""
+    """Adds to a command check's row the hosts that must run the command, and their results.
+
+    Online hosts are listed first, from the worst state to the best. `is_absent(host_id, status)` returns True if a host
+    is unresponsive or has only just come back online.
+    """
     states = status.host_states
     hosts = [
         CheckHost(each.host.name, each.host.key, each.state == DOWN and is_absent(each.host.key, status))

@@ -43,14 +43,18 @@ _STATES: dict[int | None, str] = {0: UP, 1: WARNING, 2: DOWN, 3: UNKNOWN}
 
 
 class CommandRunner:
-    """Runs commands so that no process of a run outlives the run."""
+    """Runs the commands of checks, and kills any processes that a command leaves behind."""
 
     def __init__(self) -> None:
         self._killed: dict[str, set[ProcessId]] = {}
         """Processes of the last run that timed out, by check name. They survive SIGKILL on a hung network mount."""
 
     async def run(self, check: CheckSpec) -> Outcome:
-        """Runs a check's command once. Cancellation kills the command."""
+        """Runs a check's command once, and maps its exit status to a state as for a Nagios plug-in.
+
+        The state is down if the command can't start, times out or has an unexpected status. Cancellation kills the
+        command.
+        """
         survivor = await _find_survivor(self._killed.get(check.name, ()))
         if survivor is not None:
             logger.debug("check %s: skipped, because process %s still exists", check.name, survivor.pid)
@@ -94,7 +98,10 @@ class CommandRunner:
 
 
 class _Lifeline:
-    """A pipe that the command inherits. When the agent dies, its write end closes, and the kernel kills the group."""
+    """A pipe that makes the kernel kill a command's process group if the agent dies.
+
+    The command inherits the read end, which is set up to send SIGKILL when the agent's write end closes.
+    """
 
     def __init__(self) -> None:
         self.read_fd, self._write_fd = os.pipe()
@@ -204,7 +211,11 @@ async def _find_survivor(killed: Collection[ProcessId]) -> ProcessId | None:
 
 
 def _program(check: CheckSpec, mark: str) -> Program:
-    """Returns a check's command with its user and a minimal environment. Blocks; raises ValueError for a bad user."""
+    """Prepares a check's command for execution, with its Unix user and a minimal environment.
+
+    `mark` is put into the environment to identify the command's descendants. Blocks while it looks up the user, and
+    raises ValueError if the user doesn't exist or can't be used.
+    """
     user = _find_user(check.user or DEFAULT_USER)
     env = {"PATH": os.environ.get("PATH", DEFAULT_PATH), "LANG": "C.UTF-8", MARK: mark}
     inherited = ["TZ"]
@@ -222,7 +233,10 @@ def _program(check: CheckSpec, mark: str) -> Program:
 
 
 def _find_user(name: str) -> pwd.struct_passwd | None:
-    """Returns the named user, or None if an agent that isn't root is to use its own."""
+    """Looks up the Unix user that runs a check's command. Raises ValueError if the user doesn't exist.
+
+    Returns None for the default user if the agent isn't root. The command then runs as the agent's own user.
+    """
     if name == DEFAULT_USER and os.geteuid() != 0:
         return None
     try:

@@ -69,7 +69,10 @@ def _without_result(host: Host, previous: HostState | None, lifetime_s: float, n
 
 
 def command_verdict(check: CheckSpec, roster: Roster, states: Sequence[HostState]) -> Verdict:
-    """Returns the worst of the hosts' `states`. Offline hosts are only named, because `host down` covers them."""
+    """Returns a command check's overall state: the worst of the online hosts' `states`.
+
+    Offline hosts are named in the reason but don't affect the state, because the `host down` alert reports them.
+    """
     runners = roster.runners(check.on)
     if not runners:
         if roster.matching(check.on):
@@ -96,7 +99,11 @@ def _host_details(states: Sequence[HostState]) -> list[str]:
 
 
 def unrecovered_hosts(known: Sequence[str], runners: Sequence[str], states: Sequence[HostState]) -> list[str]:
-    """Returns the ids of the hosts whose last result wasn't up, including those of `known` that are now offline."""
+    """Returns the ids of the hosts on which a command check has failed and not been up since.
+
+    `known` is the previous return value, so a failing host stays listed while it is offline. Hosts that are no longer
+    among the `runners` of the command are dropped.
+    """
     failing = {each.host.key for each in states if each.state not in (UP, PENDING)}
     recovered = {each.host.key for each in states if each.state == UP}
     return sorted(failing.union(known).intersection(runners) - recovered)

@@ -36,9 +36,11 @@ def unpack(archive: bytes) -> Iterator[ArchivedDay]:
 
 
 def merge(archive: bytes, other: bytes) -> bytes:
-    """Returns the newest days of two archives. Of two summaries of one day, the one with more weight wins.
+    """Merges two archives of daily uptime summaries, and keeps the newest RETENTION_DAYS days.
 
-    Only the days that overlap are compared, because all checks archive a day at the same moment."""
+    If both have the same day, the summary that is based on more observations wins. All checks archive a day at the same
+    moment, so this has to be fast: the days before the start of `other` are copied without a comparison.
+    """
     is_damaged = len(other) % _RECORD.size != 0
     if is_damaged or archive.endswith(other):
         return archive

@@ -48,7 +48,7 @@ def with_ping_host(
     status: CheckStatus,
     is_absent: Callable[[str, CheckStatus], bool],
 ) -> ListedCheck:
-    """Adds the host that received the last ping of a heartbeat with a token."""
+    """Adds `ping_host` to a heartbeat's row: the host that received the job's last report over HTTP."""
     key = next(iter(aggregator.runs_of(status.check)), "")
     host = aggregator.roster.hosts.get(key)
     if host is None:

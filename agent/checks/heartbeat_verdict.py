@@ -87,7 +87,11 @@ def _evaluate_hosts(
     past: HeartbeatHistory,
     now_ms: int,
 ) -> dict[str, _HostVerdict]:
-    """Returns the verdict for each required host by id, or only for `latest_host` if no host is required."""
+    """Returns a heartbeat's state on each host that must report it, by host id.
+
+    `required` maps these hosts to the Unix time from which they must report. If it is empty, only `latest_host`, the
+    host with the most recent run, is evaluated.
+    """
     latest_zone = runs[latest_host].timezone if runs else ""
     deciding_hosts = required or {latest_host: 0}
     verdicts = {}
@@ -111,8 +115,11 @@ def _schedule_zone(check: CheckSpec, reported_zone: str) -> str:
 
 
 def _recency(runs: Runs) -> tuple[int, bool, int]:
-    """Returns a sort key that orders runs by end time, since a run that has only started resolves no alert. A failure
-    wins a tie."""
+    """Returns a sort key for finding the most recent run of a heartbeat's job.
+
+    The end time comes first, because a run that has only started must not resolve an alert. At equal end times, a
+    failed run counts as more recent.
+    """
     return runs.ended_at_ms or 0, not runs.ok, runs.started_at_ms or 0
 
 
@@ -146,7 +153,11 @@ def _evaluate_host(
 
 
 def _last_success_ms(check: CheckSpec, runs: Runs, zone: str) -> int | None:
-    """Returns the end of the last successful run, or its scheduled time if the whole run came just before that."""
+    """Returns the time at which a heartbeat's job counts as having last succeeded; None if it never has.
+
+    This is normally the end of the last successful run. If that run started and ended just before a scheduled time, the
+    scheduled time is returned instead, so that the slightly early run isn't reported as missed.
+    """
     if runs.good_at_ms is None or period_ms(check) is not None:
         return runs.good_at_ms
     due_ms = _due_ms(check, zone, runs.good_at_ms)
@@ -187,7 +198,7 @@ def _due_ms(check: CheckSpec, zone: str, after_ms: int) -> int:
 
 
 def _period_after(check: CheckSpec, zone: str, due_ms: int) -> int:
-    """Returns the time between the run that is due and the one after it."""
+    """Returns the milliseconds between a job's scheduled run at `due_ms` and its next scheduled run."""
     period = period_ms(check)
     if period is not None:
         return period

@@ -87,7 +87,7 @@ class Summaries(msgspec.Struct, array_like=True):
         return ((number, self.get(number)) for number in range(until - count + 1, until + 1))
 
     def put(self, number: int, summary: Summary, count: int, newest: int) -> None:
-        """Stores a summary, and keeps only the `count` periods up to `newest`."""
+        """Stores the summary of the period with the index `number`, keeping `count` periods up to the index `newest`."""
         first = max(0, newest - count + 1)  # a host without a hardware clock may boot in 1970
         if first != self.first or len(self.packed) != count * _PACKED.size:
             kept = b"".join(_PACKED.pack(*each) for _, each in self.last(count, first + count - 1))
@@ -133,7 +133,7 @@ class History(msgspec.Struct, omit_defaults=True):
         return self.days.first + DAYS - 1
 
     def _completed_days(self, count: int, now_ms: int) -> bytes:
-        """Returns the last `count` entries of `days` as an archive, except today's."""
+        """Packs the last `count` daily uptime summaries for long-term storage, omitting today and days without data."""
         return day_archive.pack(
             day_archive.ArchivedDay(number, day.weight, day.up_ms, day.partial_ms, day.down_ms)
             for number, day in self.days.last(count, self._newest_day)
@@ -159,8 +159,10 @@ class History(msgspec.Struct, omit_defaults=True):
         return True
 
     def _keep(self, changes: list[StateChange], now_ms: int) -> None:
-        """Stores the newest state changes within the retention period, plus the change that gives the state at its
-        start."""
+        """Stores the state changes of the last DAYS days, limited to the newest CHANGES_MAX.
+
+        One older change is included, because it gives the check's state at the start of those days.
+        """
         old = sum(change.at_ms < now_ms - DAYS * DAY_MS for change in changes)
         self.changes = changes[max(0, old - 1) :][-CHANGES_MAX:]
 
@@ -225,13 +227,16 @@ class History(msgspec.Struct, omit_defaults=True):
         return uptime_of(day for _, day in self.days.last(DAYS, now_ms // DAY_MS))
 
     def recent(self, now_ms: int) -> str:
-        """Returns a letter for the worst state in each of the last half hours."""
+        """Returns one letter per recent half hour, oldest first, for the check's worst state in that half hour.
+
+        The letters are `u` (up), `p` (partly down), `d` (down) and `-` (no data).
+        """
         return "".join(
             _worst_state_letter(each) for _, each in self.half_hours.last(RECENT, now_ms // HALF_HOUR_MS)
         )
 
     def recent_outages(self, now_ms: int) -> list[StateChange]:
-        """Returns the last changes to `down`, for the failure ring."""
+        """Returns the check's recent state changes to `down`, oldest first, for the list of recent failures."""
         recent = [each for each in self.changes if now_ms - each.at_ms < OUTAGES_MS]
         return [each for each in recent if each.state == DOWN][-OUTAGES_MAX:]
 

@@ -36,7 +36,10 @@ class OutageEvent(NamedTuple):
 
 
 class OutageEvents:
-    """Turns state changes into rate-limited events. A change that exceeds a limit waits for as long as it lasts."""
+    """Turns the outages and recoveries of checks into rate-limited events.
+
+    An event that exceeds a rate limit stays queued until the limit allows it, or the check's state changes back.
+    """
 
     def __init__(self, now_s: float, now_ms: int) -> None:
         self._started_ms = now_ms
@@ -48,7 +51,10 @@ class OutageEvents:
         self._mesh_limits = {kind: TokenBucket(MESH_BURST, now_s) for kind in (CHECK_DOWN, CHECK_RECOVERED)}
 
     def observe(self, name: str, history: History, now_s: float, *, awaits_hosts: bool) -> None:
-        """Queues an event if a check has gone down or recovered since the last call."""
+        """Queues an event if a check has gone down or recovered since the last call.
+
+        With `awaits_hosts` nothing is queued, because the hosts that saw the outage have yet to confirm the recovery.
+        """
         if history.state in ("", DISABLED):
             self._forget(name)
             return
@@ -69,7 +75,11 @@ class OutageEvents:
         self._waiting[name] = (OutageEvent(kind, name, reason), now_s)
 
     def take(self, now_s: float, *, is_reporter: bool) -> list[OutageEvent]:
-        """Returns the events to record now."""
+        """Dequeues the outage and recovery events that the rate limits allow now.
+
+        Only one node of the mesh records them (`is_reporter`). The others get an empty list, and keep their events for
+        FAILOVER_S in case they have to take over.
+        """
         if is_reporter:
             return [*self._take_kind(CHECK_DOWN, now_s), *self._take_kind(CHECK_RECOVERED, now_s)]
         self._reported_kinds.clear()

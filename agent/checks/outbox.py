@@ -43,7 +43,7 @@ class Update(msgspec.Struct, omit_defaults=True):
 
 @dataclass
 class Outbox:
-    """Per-peer update queue, with one request in flight."""
+    """The queue of check data to send to one peer. At most one request is in flight at a time."""
 
     incarnation: int
     is_aggregator: bool
@@ -61,7 +61,10 @@ class Outbox:
         self._due_s = min(self._due_s, due_s)
 
     def take(self) -> list[Item]:
-        """Dequeues the items for the next update, histories last. The caller must report the outcome to `sent`."""
+        """Dequeues as many items as fit into the next message. Uptime histories have the lowest priority.
+
+        The caller must call `sent` once the message has been delivered or has failed.
+        """
         weight = 0
         for item in sorted(self._waiting, key=lambda item: (item != VIEW, WEIGHTS[item[0]], item)):
             weight += WEIGHTS[item[0]]

@@ -60,7 +60,10 @@ class _Assignment:
         """For each state, the number of consecutive runs that were at least that bad."""
 
     def count(self, outcome: Outcome, now_s: float) -> CommandResult:
-        """Adds a run. The state improves at once, but worsens only after `failures` consecutive runs."""
+        """Records the outcome of one run of the command, and returns the check's new result on this host.
+
+        The state improves at once, but worsens only after `check.failures` consecutive bad outcomes.
+        """
         if self.started_s >= self.requested_s:
             self.outcome = outcome
         for state in _WORST_FIRST:
@@ -118,7 +121,7 @@ class OwnCommands:
         return [name for name, each in self._running.items() if self._assignments.get(name) is not each]
 
     def start_due(self, now_s: float) -> list[CheckSpec]:
-        """Returns the checks to run now. None of them is returned again before its `finish`."""
+        """Returns the command checks that are due, and marks each as running until `finish` is called for it."""
         idle = (each for name, each in self._assignments.items() if name not in self._running)
         due = sorted((each for each in idle if each.due_s <= now_s), key=lambda each: each.due_s)
         starting = due[: RUNNING_MAX - len(self._running)]
@@ -149,12 +152,18 @@ class OwnCommands:
         return [name for name, outcome in outcomes.items() if outcome and outcome.state in _PASSING]
 
     def failing(self, names: Collection[str]) -> dict[str, str]:
-        """Returns the output of the named checks that are down or unknown, with their `failures` threshold applied."""
+        """Returns the output of each named check that is down or unknown, by name.
+
+        A check counts only once it has reached its threshold of consecutive failures.
+        """
         results = {name: self.results[name][0] for name in names if name in self.results}
         return {name: result.detail for name, result in results.items() if result.state in (DOWN, UNKNOWN)}
 
     def request_runs(self, names: Collection[str], now_s: float) -> float:
-        """Makes the named checks due. Returns the seconds that they may need, including a run that is under way."""
+        """Schedules the named checks to run now, and returns how many seconds to wait for their results.
+
+        The wait is twice the longest timeout, because a run in progress may have to finish first.
+        """
         longest_s = 0.0
         for assignment in self._named(names).values():
             assignment.due_s = now_s

@@ -233,7 +233,7 @@ class OwnProbes:
                 assignment.early_s[is_recovery] = now_s + target.every_s
 
     def _evaluate_uplink(self, now_s: float) -> None:
-        """Decides whether this host's uplink is down, and schedules early the probes that help to decide."""
+        """Decides whether this host's internet connection is down. If in doubt, brings other probes forward to test it."""
         # `external` targets have public or unknown addresses. `each.public` is a known public address, or else empty.
         external = [each for each in self._assignments.values() if each.needs_uplink]
         public = _public_assignments(external)
@@ -260,9 +260,11 @@ class OwnProbes:
                 self._publish(assignment)
 
     def _recheck_suspects(self, external: Iterable[_Assignment], now_s: float) -> float | None:
-        """Schedules a confirming probe for each failing check if the uplink has worked since its first failure.
+        """Probes again the failing checks for which a broken internet connection is no longer a likely cause.
 
-        Returns the time of the earliest failure after which the uplink has not worked; None if there is no such failure."""
+        These are the checks that began to fail before the connection was last seen working. Returns the earliest time
+        at which any other unconfirmed failure began, or None if there is none.
+        """
         unexplained = []
         for assignment in external:
             if not assignment.needs_proof:
@@ -274,7 +276,11 @@ class OwnProbes:
         return min(unexplained, default=None)
 
     def _test_uplink(self, public: list[_Assignment], doubt_since_s: float, now_s: float) -> None:
-        """Tries other public targets and public nodes, and declares the uplink down once all of them have failed."""
+        """Tests this host's internet connection after a probe of a public address failed at `doubt_since_s`.
+
+        Schedules probes of the other `public` targets, and requests to mesh nodes with a public address. The connection
+        is declared down once all of them have failed.
+        """
         untried = [each for each in public if each.suspect_failures < UPLINK_TEST_FAILURES]
         untried.sort(key=lambda each: each.suspect_failures)
         # Widen the test with each failed target, so that one broken site doesn't trigger all probes.
@@ -294,8 +300,10 @@ class OwnProbes:
             self.is_uplink_down = True
 
     def _publish(self, assignment: _Assignment) -> None:
-        """Updates the result that the aggregators get for a check, discounting failures that the uplink may have
-        caused."""
+        """Updates the probe result that this host reports for a check.
+
+        Failures that this host's own internet connection may have caused don't count towards the failure threshold.
+        """
         result = assignment.last
         if result is None:
             return
@@ -333,7 +341,10 @@ def _retry_after_uplink_outage(external: Iterable[_Assignment], now_s: float) ->
 
 
 def _count_suspect_failure(assignment: _Assignment, previous: Probed | None, now_s: float) -> None:
-    """Counts a failed probe of a target on the internet, and notes whether the uplink is ruled out as the cause."""
+    """Counts a failed probe that this host's own internet connection may have caused.
+
+    If the connection was known to work when the probe began, the failure is marked as proven.
+    """
     assignment.suspect_failures += 1
     if assignment.began_with_uplink:
         assignment.is_proven = True
@@ -349,7 +360,7 @@ def _has_reached_target(target: Target, result: ProbeResult) -> bool:
 
 
 def _previous_result(assignment: _Assignment, result: ProbeResult) -> Probed | None:
-    """Returns the earlier result from which consecutive failures are counted; None if the count starts afresh."""
+    """Returns the previous probe result, whose count of consecutive failures `result` continues; None to reset it."""
     previous = assignment.last
     if previous is None or previous.unable:
         return None
@@ -428,5 +439,5 @@ def _certificate(assignment: _Assignment, result: ProbeResult) -> Certificate | 
 
 
 def _public_assignments(external: list[_Assignment]) -> list[_Assignment]:
-    """Returns the assignments with a known public address, except for probes that this host is unable to run."""
+    """Selects the checks whose target has a known public address, except those that this host is unable to probe."""
     return [each for each in external if each.public and not (each.last and each.last.unable)]

@@ -105,8 +105,10 @@ class PingInbox:
         return self._tokens().has_missing_secrets
 
     def unread(self) -> list[UnreadSource]:
-        """Returns a monitoring gap for each heartbeat with an unusable token; none on a host that receives no
-        secrets."""
+        """Returns an error entry for each heartbeat whose ping URL doesn't work, because its token is unusable.
+
+        Tokens are secrets, so the list is empty on a host that isn't meant to receive secrets.
+        """
         problems = self._tokens().problems if self._secrets.holder else {}
         return [
             UnreadSource(f"ping URL of {name}", f"ping URL of {name}: {problem}", is_absent=True)

@@ -49,7 +49,7 @@ TLS_PORTS = (2376, 5001, 8006, 8007, 8920, 10000, 10250)
 
 
 def short_name(service: str) -> str:
-    """Returns `postgresql` for `postgresql@15-main.service`."""
+    """Strips the instance and suffix from a unit name: `postgresql@15-main.service` becomes `postgresql`."""
     return service.removesuffix(".service").partition("@")[0]
 
 
@@ -178,7 +178,10 @@ async def _by_http(listener: Listener, address: str) -> Suggestion:
 
 
 def _schemes(listener: Listener) -> tuple[str, str]:
-    """Returns `http` and `https`, the likelier first, because a web server logs the wrong scheme as a bad request."""
+    """Returns `http` and `https` in the order in which to try them on a port.
+
+    The likelier scheme comes first, because a wrong guess leaves a bad request in the web server's log.
+    """
     ports = (listener.port, listener.inner_port or 0)
     is_tls = any(port % 1000 == 443 or port in TLS_PORTS for port in ports)
     return ("https", "http") if is_tls else ("http", "https")

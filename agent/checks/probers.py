@@ -155,7 +155,11 @@ def _weight(subject: str, host: Host) -> bytes:
 
 
 def _spread(subject: str, hosts: Iterable[Host], count: int) -> list[Host]:
-    """Returns `count` hosts, from each network in turn. The choice changes little when a host comes or goes."""
+    """Chooses up to `count` hosts, spread over as many networks as possible.
+
+    Hosts are ranked by rendezvous hashing with the key `subject`, so the choice changes little when a host joins or
+    leaves.
+    """
     sites: dict[str, list[Host]] = {}
     for host in sorted(hosts, key=lambda host: _weight(subject, host)):
         sites.setdefault(_site(host), []).append(host)
@@ -186,7 +190,10 @@ class Roster:
 
     @cached_property
     def history_aggregators(self) -> list[str]:
-        """`aggregators`, preferring those whose version has the long-term history and reports outages."""
+        """Ids of the hosts that evaluate checks, in the order in which to query them for history.
+
+        Hosts with a wrong clock come last, after those whose version lacks the long-term history and outage reports.
+        """
         hosts = self.hosts
         return sorted(
             self.aggregators, key=lambda key: (hosts[key].has_wrong_clock, hosts[key].lacks_history)
@@ -302,7 +309,11 @@ def _with_route(
     addresses: Mapping[int, Sequence[str]],
     views: Mapping[str, HostView],
 ) -> list[Host]:
-    """Returns the candidates that should have a route to the target. `addresses` has its addresses by prober id."""
+    """Returns the candidate hosts that should have a network route to a check's target.
+
+    `addresses` maps each host's id to the target's IP addresses as that host resolves them. `away` has the offline
+    hosts, and `views` has each host's network interfaces.
+    """
     compared = (*candidates, *away)
     networks = {host.id: views[host.key].interfaces if host.key in views else () for host in compared}
 

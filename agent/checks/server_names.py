@@ -39,7 +39,10 @@ class ConfigFiles:
         return self._resolve(path).is_file()
 
     def read(self, path: PurePosixPath) -> str:
-        """Raises OSError, also past the limits, which end a cycle of includes."""
+        """Returns the text of a configuration file.
+
+        Raises OSError if the file is unreadable or too large, or after FILES_MAX reads, which stops circular includes.
+        """
         self._files_read += 1
         file = self._resolve(path)
         if self._files_read > FILES_MAX or file.stat().st_size > FILE_MAX_BYTES:
@@ -60,7 +63,11 @@ class ConfigFiles:
         return sorted(fnmatch.filter(visible, pattern))
 
     def _resolve(self, path: PurePosixPath) -> Path:
-        """Follows symbolic links within the root. The kernel would resolve absolute links in the agent's root."""
+        """Converts a path as the web server sees it to a path that the agent can open.
+
+        Symbolic links are followed here, because the server may run in a container: the kernel would resolve an
+        absolute link against the agent's root folder instead of the container's.
+        """
         resolved = PurePosixPath("/")
         remaining = list(path.parts)
         links = 0
@@ -91,10 +98,10 @@ def read_sites(server: WebServer) -> Sites:
 
 @contextlib.contextmanager
 def _rights_of(process: Path) -> Iterator[None]:
-    """Gives up root for the user and groups of a process.
+    """Temporarily drops root privileges, and takes on the user and groups of a process (`/proc/PID`).
 
-    Any user can start a server whose configuration includes a private file, and would receive that file's words as
-    `Host` headers.
+    Otherwise any user could start a web server whose configuration includes a file that only root may read. The agent
+    would take that file's words for site names, and leak them to the server in `Host` headers.
     """
     if os.geteuid() != 0:
         yield

@@ -56,7 +56,7 @@ READER = Reader("agent.checks.server_names:read_sites", WebServer, Sites, is_hea
 
 
 def web_server_of(listener: Listener) -> WebServer | None:
-    """Returns the server behind a port, if its kind of configuration is supported."""
+    """Returns the web server that listens on a port, or None unless its configuration format is supported."""
     for program, kind in CONFIG_KINDS.items():
         if program in listener.programs and listener.pid is not None:
             return WebServer(kind, listener.pid)
@@ -73,7 +73,11 @@ async def read_sites(server: WebServer) -> list[Site] | None:
 
 
 def sites_at(listener: Listener, sites: list[Site] | None) -> tuple[list[Site], str]:
-    """Returns the sites of a port that a check can name, and a note about the others."""
+    """Returns (sites, note) for the virtual hosts that a web server serves on a listening port.
+
+    Only sites with an exact hostname can be checked, and are returned. The note is for the user: it names the sites
+    with a pattern such as `*.example.org`, or says that the configuration is unreadable (`sites` is None).
+    """
     if sites is None:
         may_have_sites = bool(listener.programs & {*CONFIG_KINDS, *OTHER_PROXIES})
         return [], UNREADABLE if may_have_sites else ""

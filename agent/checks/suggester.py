@@ -77,7 +77,7 @@ class Suggester:
         return Report(found, notes)
 
     async def _plan_trials(self, listeners: Sequence[Listener], me: Record) -> list[_Trial]:
-        """Returns a trial for each port and each virtual host that has no check."""
+        """Returns the connection tests to run: one for each port and each virtual host that no check covers yet."""
         unchecked = await self._unchecked(listeners, me)
         covered_sites = checked_sites(check for check in self._chains.spec.check if _may_reach(check, me))
         sites_by_server = await _read_all_sites(listeners)
@@ -114,7 +114,10 @@ class Suggester:
 
 
 async def _read_all_sites(listeners: Iterable[Listener]) -> dict[WebServer, list[Site] | None]:
-    """Reads one configuration after the other. Servers that aren't read in time are left out."""
+    """Returns the virtual hosts of each web server among the listeners, or None where they are unknown.
+
+    The configurations are read one at a time. After READ_TIMEOUT_S, the remaining servers are left out.
+    """
     found: dict[WebServer, list[Site] | None] = {}
     deadline = time.monotonic() + READ_TIMEOUT_S
     for server in map(web_server_of, listeners):
@@ -124,7 +127,11 @@ async def _read_all_sites(listeners: Iterable[Listener]) -> dict[WebServer, list
 
 
 def _may_reach(check: CheckSpec, me: Record) -> bool:
-    """Returns False for a check of an address that only other hosts probe, such as their own loopback."""
+    """Returns True if an existing check may be monitoring a site on this host (`me`).
+
+    False if its URL has an IP address and its `on` selector excludes this host. For example, a check of 127.0.0.1 on
+    other hosts never connects to this one.
+    """
     has_address = check.url is not None and is_numeric((parse_check_url(check.url).host, 0))
     return not has_address or read_selector(check.on).matches(me)
 

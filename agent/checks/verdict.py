@@ -36,7 +36,10 @@ def evaluate_results(
 
 
 def _verdict_by_vote(counted: list[NamedResult], *, by_name: bool) -> Verdict:
-    """Returns the verdict for the share of failing results: none, a majority or a minority."""
+    """Returns a check's state by majority vote: up if no probing host reports failure, and down if most do.
+
+    `_minority_verdict` decides the cases in between. `by_name` is True if the target is a hostname.
+    """
     failing = [(host, result) for host, result in counted if result.is_failing]
     if not failing:
         return Verdict(UP, _early_failures(counted))
@@ -64,8 +67,10 @@ def _minority_verdict(
 
 
 def _early_failures(results: Sequence[NamedResult]) -> str:
-    """Returns a note if most hosts' probes fail but haven't reached the check's raised `failures` threshold; else
-    ""."""
+    """Returns a warning for a check that is still up although most hosts' probes fail, or else an empty string.
+
+    The warning is given only if the check is configured to need more consecutive `failures` than the default.
+    """
     failed = [
         (host, result) for host, result in results if result.failures and result.failing_from > FAILURES
     ]

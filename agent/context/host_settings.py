@@ -37,9 +37,9 @@ class HostSettings:
 
     @property
     def tolerated_disk_permille(self) -> int | None:
-        """The disk usage, in thousandths, up to which the node is not degraded.
+        """The setting `disk_full` in thousandths: the disk usage up to which the node doesn't count as degraded.
 
-        None if `disk_full` is unset, or if an explicit `disk_budget` takes precedence.
+        None if `disk_full` is unset, or if the node sets `disk_budget`, which takes precedence.
         """
         if self.current.disk_full is None or "disk_budget" in self.own.sources:
             return None

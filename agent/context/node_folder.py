@@ -208,7 +208,11 @@ class NodeFolder:
 
 
 def _already_running(home: Home, mesh: str, node: str, entry: RunEntry | None = None) -> LocalError:
-    """Builds the "already running" error. If `entry` is None, `node` must be the name of the state folder."""
+    """Builds the error for an attempt to start a node that is already running.
+
+    `entry` describes the running process. If it is None, the process is looked up by the key in the node's state
+    folder, so `node` must be that folder's name.
+    """
     if entry is None:
         with log_and_ignore(logger, "finding the running node", OSError):
             pub = openssh_pub((home.node_dir(mesh, node) / "identity_ed25519.pub").read_text())

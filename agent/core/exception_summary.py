@@ -14,7 +14,10 @@ def with_location(summary: str, location: object) -> str:
 
 
 def without_message(summary: str) -> str:
-    """Returns only the type and location of a summary. Text that doesn't start with `Type: ` is returned unchanged."""
+    """Removes the message from an exception summary: `Type: message (at m:1)` becomes `Type (at m:1)`.
+
+    Text that doesn't start with `Type: ` is returned unchanged.
+    """
     error_type = _TYPE.match(summary)
     if error_type is None:
         return summary

@@ -1,4 +1,4 @@
-"""The failure record that the engine's state, its snapshot and the journal share."""
+"""Defines `FailureRecord`, which describes a node's failure in memory, in state snapshots and in the journal."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ AGENT_SOURCE = "agent"
 
 
 class FailureRecord(msgspec.Struct, frozen=True):
-    """A failure that the node survived. `retry_after_ms` is a duration, `until_ms` a loop time."""
+    """A non-fatal failure on a node, such as an action that failed.
+
+    `retry_after_ms` is a duration. `until_ms` is a point in time on the clock of the node's reconciliation loop.
+    """
 
     at_ms: int
     source: str

@@ -37,7 +37,7 @@ def mappings(value: Sequence[_Map] | None) -> list[_Map]: ...
 @overload
 def mappings(value: object) -> list[Mapping[str, Any]]: ...
 def mappings(value: object) -> list[Any]:
-    """Returns the items of a list that are mappings; none for anything but a list."""
+    """Returns the items of a list or tuple that are mappings. Any other value gives an empty list."""
     return [item for item in list_of(value) if isinstance(item, Mapping)]
 
 

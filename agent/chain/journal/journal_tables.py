@@ -90,7 +90,7 @@ class AnotherWriter(Exception):
 
 
 class OpenedFile(msgspec.Struct):
-    """The contents of an opened file."""
+    """The state that is read from a journal file when it is opened, with any damage and warnings found."""
 
     head: RecordRef
     base: RecordRef
@@ -158,7 +158,7 @@ def quarantine(damage: Iterable[Damage], now_ms: int) -> list[Statement]:
 
 
 def open_tables(db: sqlite3.Connection, pub: bytes, tail: int) -> OpenedFile:
-    """Creates the missing tables, reads the facts, and verifies the newest `tail` records."""
+    """Creates the journal's missing tables, reads its key-value data, and verifies its newest `tail` records."""
     meta = _prepare_schema(db, pub)
     base = _parse_link(meta.get("base")) or RecordRef(0, genesis_hash(pub))
     facts, notes = _read_facts(db)
@@ -200,7 +200,10 @@ def _prepare_schema(db: sqlite3.Connection, pub: bytes) -> dict[str, Any]:
 
 
 def _read_facts(db: sqlite3.Connection) -> tuple[dict[str, str], list[str]]:
-    """Returns (facts, notes): the valid JSON texts by key, and a warning for each invalid one."""
+    """Reads the journal's key-value table, `facts`.
+
+    Returns (facts, notes): the valid JSON values by key, and a warning for each invalid value.
+    """
     notes: list[str] = []
     facts = {}
     for key, value in db.execute("SELECT key, value FROM facts").fetchall():
@@ -232,9 +235,10 @@ def _newest_intact(rows: Sequence[tuple[int, object, object]], damage: Iterable[
 
 
 def check_records(rows: Iterable[tuple[int, Any, Any]], pub: bytes, before: RecordRef | None) -> list[Damage]:
-    """Returns the damage in these rows, which must be in ascending order.
+    """Verifies journal rows, and returns the records that are corrupt or unexpectedly missing.
 
-    `before` is the link that the first row must follow, or None if that is unknown.
+    `rows` are (number, bytes, signature) in ascending order, and `pub` is the writer's public key. `before` has the
+    number and hash of the record that precedes the first row, or is None if that record is unknown.
     """
     damage: list[Damage] = []
     gaps: list[tuple[int, int]] = []
@@ -297,7 +301,10 @@ def _check_row(
 
 
 def _first_unexplained(first: int, last: int, explained: Iterable[tuple[int, int]]) -> tuple[int, int] | None:
-    """Returns the first part of `first`…`last` that no explained range covers, or None."""
+    """Returns the first subrange of `first` to `last` that is outside all `explained` ranges, or None.
+
+    All ranges are inclusive. For example, 1 to 9 with [(1, 2), (6, 7)] gives (3, 5).
+    """
     for span_first, span_last in sorted(explained):
         if span_first <= first <= span_last:
             first = span_last + 1
@@ -398,7 +405,7 @@ def checkpoint(path: Path) -> None:
 
 
 def salvage(path: Path, pub: bytes) -> SalvagedRows:
-    """Returns the facts, the ops and the head of a damaged file, each as far as SQLite can read them."""
+    """Reads what it can from a damaged journal: key-value data, operations, and the last record's number and hash."""
     saved = SalvagedRows()
     with (
         log_and_ignore(logger, "opening the damaged journal", sqlite3.Error),

@@ -69,9 +69,10 @@ class Change(msgspec.Struct, kw_only=True):
 
 
 class _Commit(msgspec.Struct):
-    """A transaction in progress.
+    """A transaction that the writer thread is committing.
 
-    Its records are a prefix of `_pending`, and those from the index `change_start` on belong to `change`.
+    It writes the oldest records of the buffer `JournalWriter._pending`. The records before the index `change_start`
+    were already buffered, and the rest were added by `change`.
     """
 
     change: Change
@@ -166,7 +167,7 @@ class JournalWriter:
     # -- writing
 
     def _drop_pending(self, keep: int) -> None:
-        """Drops all pending records after the first `keep`."""
+        """Discards the uncommitted records, except for the oldest `keep` of them."""
         del self._pending[keep:]
         self._head = _link_of(self._pending[-1]) if self._pending else self._committed
 
@@ -177,7 +178,7 @@ class JournalWriter:
         disposition: Disposition = DISPATCHED,
         at_ms: int | None = None,
     ) -> Record:
-        """Returns a record with a placeholder number and link, which `_add_pending` replaces."""
+        """Builds a record whose number and `prev` hash are placeholders until `_add_pending` assigns them."""
         emitted_at_ms = self._now_ms() if at_ms is None else at_ms
         return Record(
             id=journal_tables.NUMBER_MAX,
@@ -196,7 +197,7 @@ class JournalWriter:
         self._head = RecordRef(number, digest)
 
     def _renumber_and_add(self, rows: Sequence[tuple[int, bytes, bytes]]) -> None:
-        """Appends records that were pending, with new numbers, because the record before them is gone."""
+        """Buffers uncommitted records again under new numbers, after a record that preceded them was discarded."""
         for _, blob, _ in rows:
             try:
                 self._add_pending(decode(blob))
@@ -241,7 +242,7 @@ class JournalWriter:
         self._start_next()
 
     def _start_next(self) -> None:
-        """Starts the transaction of the next change, unless one is running."""
+        """Starts a transaction for the next queued group of writes, unless a transaction is already running."""
         while self._running is None and self._changes:
             change = self._changes.popleft()
             if self._has_pending() or not change.is_empty:
@@ -340,7 +341,10 @@ class JournalWriter:
             self._queue_pruning()
 
     def _undo(self, commit: _Commit) -> None:
-        """Removes the records of a failed change. All other writes wait for the next commit."""
+        """Discards the records of `commit.change` after its transaction has failed.
+
+        The other writes of that transaction stay buffered, and the next commit retries them.
+        """
         self._needs_fsync |= commit.needed_fsync
         if commit.change.records:
             later = self._pending[len(commit.transaction.records) :]
@@ -397,7 +401,7 @@ class JournalWriter:
         self._changes.append(Change(records=[record], statements=statements, base=base))
 
     def _commit_soon(self) -> None:
-        """Commits after a delay, or at once if many records wait or no event loop runs."""
+        """Schedules a commit of the buffered writes. Starts it at once if the batch is full or no event loop runs."""
         loop = running_loop()
         is_batch_full = len(self._pending) >= FLUSH_AT_RECORDS and not self._failing
         if loop is None or is_batch_full:
@@ -421,7 +425,7 @@ class JournalWriter:
     # -- damage
 
     def _continue_in(self, replacement: Replacement) -> None:
-        """Continues in a new file, with the rows of the damaged one that could be read."""
+        """Restarts the journal in the file that replaces a damaged one, and carries over the salvaged data."""
         self.problems.append(
             f"journal {self.path}: {replacement.reason}; moved to {replacement.aside.name} and started a new one"
         )

@@ -153,10 +153,10 @@ def _read_records(
     limit_bytes: int,
     patterns: Sequence[bytes] = (),
 ) -> list[Record]:
-    """Decodes the records from `first` to `last`, up to about `limit_bytes`.
+    """Decodes the records numbered `first` to `last`, up to about `limit_bytes`.
 
-    With `patterns`, skips records that contain none of these byte strings. A run's last record is never skipped, so
-    that the caller can continue after it.
+    With `patterns`, skips records that contain none of these byte strings. The last record of each fetched batch is
+    exempt from this filter, because the caller needs its number to continue reading.
     """
     batch = []
     for run in source.fetch_spans(chain, writer, [(first, last)], limit_bytes):

@@ -225,7 +225,11 @@ def rollup_intervals(rollup: Rollup) -> Iterator[LoadInterval]:
 
 
 def _measured_intervals(begin_ms: int, length_ms: int, values: Values, mask: int) -> Iterator[LoadInterval]:
-    """Yields one time span for each run of consecutive bits in the coverage mask of an hour or a day."""
+    """Yields the time spans within an hour or a day in which load was measured, each with the same `values`.
+
+    Each bit of `mask` stands for an eighth of the hour or day, and is set if that eighth has samples. Adjacent set bits
+    form one span.
+    """
     first: int | None = None
     for eighth in range(EIGHTHS + 1):
         if mask >> eighth & 1:
@@ -241,6 +245,10 @@ def read_loads(
     source: Source, chain: str, writer: bytes, base: RecordRef, head: RecordRef, from_ms: int, to_ms: int
 ) -> Iterator[LoadInterval | None]:
     """Yields a node's load in a time range, at a resolution that suits the range's length.
+
+    The node's journal has per-minute samples, and "rollup" records with hourly and daily summaries. A short range
+    prefers the samples and a long range the newest rollup; the other source fills in what is missing. `base` is the
+    last record that retention has deleted (number 0 if none), and `head` is the newest record.
 
     Also yields None between batches, where an async caller can yield to the event loop.
     """
@@ -304,9 +312,9 @@ class LoadResampler:
         self._builders = [RollupBuilder() for _ in range(steps)]
 
     def add(self, part: LoadInterval) -> None:
-        """Adds a part to each step whose middle it covers.
+        """Adds a load interval to every step of the time series whose midpoint lies within the interval.
 
-        A part shorter than a step goes to the step that contains its own middle.
+        An interval that is shorter than a step is added to the step that contains the interval's midpoint.
         """
         steps = len(self._builders)
         step_ms = (self._to_ms - self._from_ms) / steps
@@ -334,7 +342,10 @@ class LoadResampler:
 
 
 def values_of(sample: Sequence[int | None]) -> Values:
-    """Converts a `Sample` to `Values`, with its CPU and memory use as both average and maximum."""
+    """Converts one load sample to the format of aggregated load, which has an average and a maximum.
+
+    The sample's CPU and memory usage each serve as both.
+    """
     _, cpu, mem, disk = sample[:4]
     return cpu, cpu, mem, mem, disk, *parse_metrics(sample[6:])
 
@@ -342,7 +353,10 @@ def values_of(sample: Sequence[int | None]) -> Values:
 def _append_slots(
     slots: bytes, metrics: Mapping[str, bytes], new: Sequence[Values]
 ) -> tuple[bytes, dict[str, bytes]]:
-    """Returns (slots, metrics) with the `new` hours or days encoded and appended."""
+    """Encodes the load of the `new` hours or days, and returns (slots, metrics) with that data appended.
+
+    `slots` has the packed CPU, memory and disk usage. `metrics` has the packed values of each other metric.
+    """
     packed = bytearray(slots)
     for values in new:
         for value in values[:_VALUES_PER_SLOT]:
@@ -359,7 +373,10 @@ def _append_slots(
 
 
 def _trim_metrics(metrics: Mapping[str, bytes], count: int) -> dict[str, bytes]:
-    """Trims each metric to its last `count` values without leading unknowns, and drops empty metrics."""
+    """Keeps the last `count` values of each metric, and strips unknown values from their start.
+
+    Metrics with no value left are dropped.
+    """
     trimmed = {key: slots[-count:].lstrip(bytes([UNKNOWN_BYTE])) for key, slots in metrics.items()}
     return {key: slots for key, slots in trimmed.items() if slots}
 
@@ -378,14 +395,21 @@ def _unpack_slots(slots: bytes, metrics: Mapping[str, bytes], selection: slice =
 
 
 def _padded_masks(masks: bytes, slots: bytes) -> bytes:
-    """Returns one coverage mask per hour or day. Slots stored without a mask count as fully measured."""
+    """Pads `masks` at the front, so that it has one byte for each hour or day in `slots`.
+
+    The bits of a mask show which eighths of the hour or day have samples. The padding means "fully measured".
+    """
     return masks.rjust(len(slots) // _VALUES_PER_SLOT, b"\xff")
 
 
 def _numbered_slots(
     slots: bytes, metrics: Mapping[str, bytes], end: int, masks: bytes
 ) -> Iterator[tuple[int, Values, int]]:
-    """Returns the number, the values and the mask of each slot; the last slot is the one before `end`."""
+    """Unpacks stored load into (number, values, mask) for each hour or day.
+
+    The numbers count hours or days since 1970, and the last is `end - 1`. The bits of a mask show which eighths of the
+    hour or day have samples.
+    """
     numbers = range(end - len(slots) // _VALUES_PER_SLOT, end)
     return zip(numbers, _unpack_slots(slots, metrics), _padded_masks(masks, slots), strict=False)
 
@@ -399,7 +423,10 @@ def _day_values(hours: bytes, metrics: Mapping[str, bytes], first: int) -> Value
 
 
 def _measured_in_day(in_hours: bytes, first: int) -> int:
-    """Returns a day's coverage mask from the 24 hourly masks that start at the index `first`."""
+    """Returns a bit mask that shows which eighths of a day have load samples.
+
+    `in_hours` has one byte per hour, which is non-zero if the hour has samples. The day starts at the index `first`.
+    """
     mask = 0
     for hour in range(max(0, first), min(len(in_hours), first + 24)):
         if in_hours[hour]:

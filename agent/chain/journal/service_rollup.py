@@ -45,7 +45,7 @@ class Period(NamedTuple):
 
     @property
     def hour(self) -> int:
-        """The hour since 1970 for which the period counts: the one in which it ends."""
+        """The hour in which the period ends, counted from 1970. All of its usage is attributed to that hour."""
         return self.to_ms // HOUR_MS
 
 
@@ -69,7 +69,7 @@ class _Columns(msgspec.Struct, array_like=True):
 
 
 def merge_usage(first: ServiceUsage, second: ServiceUsage) -> ServiceUsage:
-    """Returns the time-weighted means and the higher peaks."""
+    """Combines a service's CPU and memory usage in two periods: time-weighted means, and the higher peaks."""
     seconds = first.seconds + second.seconds
     return ServiceUsage(
         seconds,
@@ -81,7 +81,7 @@ def merge_usage(first: ServiceUsage, second: ServiceUsage) -> ServiceUsage:
 
 
 def merge_periods(first: Period, second: Period) -> Period:
-    """Returns one period with the usage of both."""
+    """Merges two periods into one that spans both, with the combined usage of the largest services."""
     services = dict(first.services)
     for key, usage in second.services.items():
         services[key] = merge_usage(services[key], usage) if key in services else usage

@@ -29,7 +29,7 @@ _Amount = Annotated[int, msgspec.Meta(ge=0, lt=2**40)]
 
 
 class Usage(NamedTuple):
-    """A service with its mean share of the host's processors, and its highest use of memory."""
+    """A service's mean CPU usage, as a fraction of the host's processors, and its peak memory usage."""
 
     name: str
     """The service's name, or the name in brackets of a program that belongs to no service."""
@@ -63,7 +63,7 @@ class UsageWriter:
         self._names_at_ms = 0
 
     def encode(self, services: Iterable[Usage], span_s: float, ago_s: float, now_ms: int) -> object:
-        """Returns the encoded usage, to be stored under KEY in the next load record."""
+        """Encodes the services' CPU and memory usage, to be stored under KEY in the journal's next load record."""
         if not 0 <= now_ms - self._names_at_ms < NAMES_MS:
             self._names = []
             self._names_at_ms = now_ms

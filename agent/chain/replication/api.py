@@ -1,4 +1,7 @@
-"""Methods by which members replicate chains. The responses are Structs, so they are validated on arrival."""
+"""RPC methods by which mesh members replicate chains (signed append-only logs).
+
+The responses are msgspec Structs, so they are validated on arrival.
+"""
 
 from collections.abc import Sequence
 from typing import NotRequired, TypedDict

@@ -127,9 +127,9 @@ class FeedPuller:
         return added
 
     def _track_pruning(self, member: Peer, chain: str, writer: bytes, runs: Sequence[RecordRun]) -> None:
-        """Tracks how far a member has pruned a feed, and stops requesting records that all replicas have pruned.
+        """Notes which old records a member has deleted, and stops requesting those that all replicas have deleted.
 
-        For the chains of alerts and jobs, one member's report is enough.
+        For the logs of alerts and jobs, the requests stop as soon as one member has deleted the records.
         """
         pruned_numbers = [run.start.id for run in runs if run.cut and run.writer == writer]
         if not pruned_numbers or chain == ADMIN or chain.startswith(NODE_CHAIN):

@@ -43,7 +43,7 @@ class StoredRecord(NamedTuple):
 
 
 class MissingRecords(NamedTuple):
-    """Numbers of the records that this node should have and lacks."""
+    """The ranges of record numbers that are missing from this node's copy of one writer's records."""
 
     chain: str
     writer: bytes
@@ -51,7 +51,7 @@ class MissingRecords(NamedTuple):
 
 
 class FetchRequest(NamedTuple):
-    """A request for the records of one feed after a given record."""
+    """A request for the records that `writer` has appended since the record `after`."""
 
     writer: bytes
     after: RecordRef
@@ -97,7 +97,7 @@ class FeedReader:
         return self._chains.get(chain, _NO_FEEDS)
 
     def heads(self, chain: str) -> dict[bytes, Head]:
-        """Returns the version vector of a chain."""
+        """Returns the number and hash of each writer's newest record in a chain, by the writer's public key."""
         return {feed.writer: Head(feed.writer, feed.head, feed.fork) for feed in self.feeds(chain)}
 
     def checksum(self, chain: str) -> bytes:
@@ -150,7 +150,12 @@ class FeedReader:
         return feed.head if feed else RecordRef(0, feed_genesis_hash(self._mesh, chain, writer))
 
     def fetch(self, chain: str, requests: Sequence[FetchRequest], limit_bytes: int) -> FetchResult:
-        """Returns the records after each requested one, up to about `limit_bytes`."""
+        """Returns the records that another node lacks, up to about `limit_bytes` in total.
+
+        Each request names a writer, and that writer's newest record on the other node (`after`). The result has one
+        batch of later records per writer. It also lists the writers whose record `after` differs from the local copy,
+        and says whether the size limit truncated the result.
+        """
         runs: list[RecordRun] = []
         diverged: list[bytes] = []
         bytes_left = limit_bytes
@@ -181,9 +186,9 @@ class FeedReader:
     def fetch_spans(
         self, chain: str, writer: bytes, spans: Sequence[Span], limit_bytes: int
     ) -> list[RecordRun]:
-        """Returns the stored records in the given ranges, up to about `limit_bytes`.
+        """Returns a writer's records with the numbers in `spans`, in batches of up to about `limit_bytes` in total.
 
-        If some were pruned, the first run is an empty one with `cut` set.
+        If retention has deleted some of these records, the result starts with an empty batch that has `cut` set.
         """
         feed = self._feeds.get((chain, writer))
         if feed is None:
@@ -240,10 +245,10 @@ class FeedReader:
         return list(self.records(chain, writer, max(0, self.head_of(chain, writer).id - count)))
 
     def count(self, feed: Feed) -> int:
-        """Returns the number of stored records of a feed.
+        """Returns how many records of a feed (one writer's part of a chain) are stored.
 
-        This queries the file only if the feed's numbers have jumped, which happens after its writer lost its own
-        file.
+        The count normally follows from the record numbers. A writer that has lost its file skips many numbers, so in
+        that case the rows are counted in the database.
         """
         if feed.records * RECORD_BYTES_MIN <= feed.bytes:
             return feed.records
@@ -265,7 +270,7 @@ class FeedReader:
         return None
 
     def _is_consistent_with(self, feed: Feed, link: RecordRef) -> bool:
-        """Returns False if the feed has a different record with the number of `link`."""
+        """Returns False if the stored record numbered `link.id` has a hash other than `link.hash`."""
         if link.id == feed.head.id:
             return link.hash == feed.head.hash
         if link.id == feed.base.id:
@@ -276,7 +281,11 @@ class FeedReader:
     def _rows(
         self, feed: Feed, first: int, last: int, containing: bytes = b""
     ) -> Iterator[tuple[int, bytes, bytes]]:
-        """Yields only rows with a valid checksum and reports the others."""
+        """Yields (number, bytes, signature) for the records numbered `first` to `last`.
+
+        A row with a wrong checksum is skipped and reported as damaged. If `containing` is set, only records that
+        include these bytes are read.
+        """
         sql = SELECT_CONTAINING if containing else SELECT_RECORDS
         filters = [containing] if containing else []
         while first <= last:

@@ -86,7 +86,7 @@ class _Login(Protocol):
 
 
 class _Caller(Protocol):
-    """The link over which a request arrived."""
+    """The RPC connection over which a request arrived. Its `login` identifies the caller."""
 
     @property
     def login(self) -> _Login: ...
@@ -173,7 +173,11 @@ class FeedServer:
     def _for_members(
         self, method: Method[Request, Response], handler: Callable[[Request], Awaitable[Response]]
     ) -> _MethodTable:
-        """Like `method.serve`, but an invalid request is refused, because members retry a push after any other error."""
+        """Wraps `handler` as an RPC method that only mesh members may call.
+
+        Unlike `method.serve`, it responds to an invalid request with Refused. After any other type of error, the sender
+        of a push would keep retrying.
+        """
 
         async def respond(link: _Caller, params: object) -> object:
             if link.login.node is None:
@@ -243,7 +247,7 @@ class FeedServer:
     # -- overview
 
     def rows(self) -> list[ReplicaRow]:
-        """Returns the rows of `qd chains`: each chain of which this node has a feed, and its newest records."""
+        """Returns the rows of `qd chains`: the size and state of each chain on this node, including its journal."""
         rows = [self._row(chain, self.store.feeds(chain)) for chain in self.store.chains()]
         if self._journal is not None:
             rows.append(self._row(self._journal.chain, [self._journal.feed()]))
@@ -344,10 +348,10 @@ class FeedServer:
 
 
 def is_only_load(runs: Sequence[RecordRun]) -> bool:
-    """Returns True if the runs contain only load samples.
+    """Returns True if these batches of records contain only samples of host load.
 
-    These arrive every minute and are stored without an fsync, because a replica can fetch them again after a power
-    cut.
+    Such samples arrive every minute and are stored without an fsync, because a replica can fetch them again after a
+    power cut.
     """
     blobs = [blob for run in runs for blob, _ in run.rows]
     try:

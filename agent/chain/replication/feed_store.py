@@ -76,10 +76,10 @@ class FeedStore(FeedWriter):
         return links
 
     async def merge(self, chain: str, runs: Sequence[RecordRun], *, durable: bool) -> MergeResult:
-        """Verifies runs from another node and stores the valid records. Problems are counted and listed in the
-        result.
+        """Verifies batches of records from another node, and stores the valid records.
 
-        Raises Refused `journal_full` (nothing changed), `too_many` (feeds or chains) or `bad_chain`.
+        Problems are counted and listed in the result. Raises Refused `journal_full` (nothing changed), `too_many`
+        (feeds or chains) or `bad_chain`.
         """
         while True:
             try:
@@ -136,8 +136,9 @@ class FeedStore(FeedWriter):
         await self._jobs.run(lambda: self._drop(chain, own), False)
 
     async def resume(self, chain: str, after: RecordRef) -> None:
-        """Sets the head of this node's own feed to `after` if the feed is empty locally, so that numbering continues
-        there.
+        """Makes this node's next record in a chain follow the record `after`, so that no number is reused.
+
+        Has an effect only if none of this node's records in the chain are stored locally.
         """
         await self._jobs.run(lambda: self._resume(chain, after), True)
 
@@ -157,11 +158,11 @@ class FeedStore(FeedWriter):
         await self._jobs.run(lambda: feed_tables.put_note(self._file.db, key, value), False)
 
     async def flush(self) -> None:
-        """Returns when all earlier jobs are committed and on disk."""
+        """Waits until all writes that were queued earlier are committed and on disk."""
         await self._jobs.run(lambda: None, True)
 
     async def close(self) -> None:
-        """Finishes the waiting jobs and closes the file. A second call does nothing."""
+        """Finishes the queued writes and closes the file. A second call does nothing."""
         if not self._jobs.closed:
             with log_and_ignore(logger, "closing the read connection", sqlite3.Error):
                 self._reader.close()

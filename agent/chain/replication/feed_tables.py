@@ -125,7 +125,10 @@ def fork_rows(db: sqlite3.Connection, feed: int) -> list[Row]:
 
 
 def resumed_at(db: sqlite3.Connection, feed: Feed) -> int:
-    """Returns the number of the last record that resumes a journal after a fork; 0 if none is here."""
+    """Returns the number of the last stored record that resolved a fork in a journal; 0 if there is none.
+
+    A fork is two different records with the same number.
+    """
     if not feed.is_journal:
         return 0
     span = (row_key(feed.id, 0), row_key(feed.id, NUMBER_MAX))
@@ -221,7 +224,10 @@ def load(db: sqlite3.Connection, mesh: str) -> tuple[list[Feed], list[tuple[str 
 
 
 def stray_keys(db: sqlite3.Connection, feeds: Iterable[Feed]) -> list[int]:
-    """Returns the keys of records that belong to no feed, because their key or the row of their feed was altered."""
+    """Returns the primary keys of orphaned records, which lie outside the number range of every known feed.
+
+    This happens if a record's key, or its feed's row in the `feeds` table, is corrupt.
+    """
     spans = {feed.id: (feed.base.id, feed.head.id) for feed in feeds}
     expected_count = sum(head - base for base, head in spans.values())
     expected_count -= sum(last - first + 1 for feed in feeds for first, last in feed.holes)
@@ -238,8 +244,9 @@ def stray_keys(db: sqlite3.Connection, feeds: Iterable[Feed]) -> list[int]:
 def _ends_from_records(
     db: sqlite3.Connection, feed: int, mesh: str, chain: str, writer: bytes
 ) -> _Ends | None:
-    """Returns base and head of a feed, read from its oldest and newest record, or None if these are not by this
-    writer.
+    """Reconstructs where a writer's log starts and ends from its oldest and newest stored records.
+
+    Returns None if there are no records, or if they don't belong to this writer's log.
     """
     span = (row_key(feed, 0), row_key(feed, NUMBER_MAX))
     ends = []
@@ -264,7 +271,7 @@ def _ends_from_records(
 
 
 def _with_size_and_holes(db: sqlite3.Connection, feed: Feed) -> Feed:
-    """Returns the feed with its size and its missing numbers, read from the records."""
+    """Returns a copy of `feed` with its size in bytes and its missing record numbers, read from the database."""
     span = (row_key(feed.id, feed.base.id + 1), row_key(feed.id, feed.head.id))
     count, size = db.execute(
         "SELECT count(*), coalesce(sum(length(blob) + length(sig)), 0) FROM records WHERE id BETWEEN ? AND ?",
@@ -288,10 +295,10 @@ def _with_size_and_holes(db: sqlite3.Connection, feed: Feed) -> Feed:
 def check_records(
     db: sqlite3.Connection, feed: Feed, first: int, last: int, limit: int
 ) -> tuple[list[tuple[int, RemoteError]], int]:
-    """Verifies the checksum, signature, number and link of up to `limit` records from `first` to `last`.
+    """Verifies up to `limit` stored records, numbered `first` to `last`: checksum, signature, number, `prev` hash.
 
-    Returns (errors, last checked number), where each error is (number, exception). UnsupportedVersion doesn't
-    indicate damage.
+    Returns (errors, last checked number), where each error is (number, exception). UnsupportedVersion means an intact
+    record in an unknown format, and all other exceptions mean damage.
     """
     errors: list[tuple[int, RemoteError]] = []
     previous: RecordRef | None = feed.base if first == feed.base.id + 1 else None
@@ -321,7 +328,7 @@ def check_records(
 
 
 def _check_link(record: Record, number: int, previous: RecordRef | None) -> None:
-    """Raises RemoteError if a record is stored under the wrong number, or doesn't link to its predecessor."""
+    """Raises RemoteError if a record is stored under the wrong number, or has the wrong predecessor hash."""
     if record.id != number:
         raise RemoteError(f"it calls itself record {record.id}")
     is_link_broken = previous is not None and previous.id == number - 1 and previous.hash != record.prev

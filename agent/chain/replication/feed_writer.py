@@ -80,9 +80,9 @@ class MergeResult(msgspec.Struct):
 
 
 class _Transaction(msgspec.Struct):
-    """Feeds that the jobs of one transaction have changed so far.
+    """The uncommitted state of the current transaction: the feeds it has changed, and the chains it has deleted.
 
-    They become visible to readers after the commit.
+    Readers see these changes only after the commit.
     """
 
     feeds: dict[tuple[str, bytes], Feed] = msgspec.field(default_factory=dict)
@@ -98,7 +98,10 @@ async def _make_no_room(chain: str, runs: Sequence[RecordRun]) -> bool:
 
 
 class FeedWriter(FeedReader):
-    """The base class of `FeedStore` with the jobs of the writer thread. `FeedStore` documents the arguments."""
+    """The base class of `FeedStore` that implements the blocking database writes, for the writer thread.
+
+    `FeedStore` documents the constructor's arguments.
+    """
 
     def __init__(
         self,
@@ -163,7 +166,10 @@ class FeedWriter(FeedReader):
     # -- the writing thread
 
     def _commit(self, jobs: list[Job]) -> None:
-        """Runs jobs in one transaction. A refused job doesn't affect the others, but a disk error fails all of them."""
+        """Runs queued write operations in one transaction, and delivers each result to its caller.
+
+        An operation that is refused doesn't affect the others, but a disk error fails all of them.
+        """
         outcomes: list[tuple[Job, Any, BaseException | None]] = []
         self._transaction = _Transaction()
         if jobs[-1].exclusive:
@@ -198,7 +204,7 @@ class FeedWriter(FeedReader):
         self._checkpoint_if_due()
 
     def _fail_jobs(self, jobs: list[Job], error: Exception) -> None:
-        """Refuses the jobs of a failed transaction, and replaces the file if it is damaged."""
+        """Fails each write of a failed transaction with Refused `journal_full`, and replaces a damaged file."""
         self.counters["commit_failed"] += 1
         logger.debug("writing chains failed: %s", error)
         if not isinstance(error, sqlite3.Error):  # a full or damaged disk isn't a bug

@@ -1,6 +1,4 @@
-"""A thread that runs jobs in groups: all jobs that arrive while it waits for the disk share the next commit and its
-fsync.
-"""
+"""A thread that batches database writes: all that arrive during one commit share the next commit and fsync."""
 
 from __future__ import annotations
 
@@ -59,9 +57,9 @@ def call_on_loop(loop: asyncio.AbstractEventLoop, call: Callable[..., None], *ar
 
 
 class GroupCommit:
-    """A thread that calls `commit` with each group of waiting jobs, and `end` after the last one.
+    """A thread that passes queued writes (jobs) to `commit` in batches, and calls `end` when it shuts down.
 
-    Only the last job of a group can be `exclusive`.
+    A job that is marked `exclusive` ends its batch, so it is always the last in the list.
     """
 
     def __init__(self, name: str, commit: Callable[[list[Job]], None], end: Callable[[], None]) -> None:
@@ -73,11 +71,11 @@ class GroupCommit:
         self._thread.start()
 
     def __len__(self) -> int:
-        """Returns the approximate number of waiting jobs."""
+        """Returns the approximate number of queued writes."""
         return self._waiting.qsize()
 
     def submit(self, job: Job) -> None:
-        """Adds a job without waiting for its result."""
+        """Queues a write for the writer thread, without waiting for its result."""
         if not self.closed:
             self._waiting.put(job)
 
@@ -94,7 +92,7 @@ class GroupCommit:
         return await future
 
     async def close(self) -> None:
-        """Finishes the waiting jobs and ends the thread."""
+        """Finishes the queued writes and ends the thread."""
         self.closed = True
         self._waiting.put(None)
         await asyncio.to_thread(self._thread.join, CLOSE_TIMEOUT_S)

@@ -1,6 +1,6 @@
-"""A node's journal with the reading interface of `FeedReader`.
+"""Adapts a node's own journal to the read interface of `FeedReader`, so that it can be replicated.
 
-The journal is a file of its own, so the feed store does not hold it.
+The adapter is needed because the journal has its own file, whereas all other replicated logs are in `FeedStore`.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ DAMAGE_RECORDS_READ = 1000
 
 
 class JournalFeed:
-    """Serves the committed records of a journal.
+    """Gives the replication code access to the committed records of this node's journal.
 
-    It never writes to the journal, except to restore lost records, and to end a fork.
+    It writes to the journal only to restore lost records, and to resolve a fork (two records with the same number).
     """
 
     def __init__(self, journal: JournalLog, pub: bytes, chain: str) -> None:
@@ -64,22 +64,29 @@ class JournalFeed:
         return self._missing
 
     def resumed_at(self) -> int:
-        """Returns the number of the last record that has ended a fork; 0 if the journal has none."""
+        """Returns the number of the journal's last record that resolved a fork; 0 if there is none.
+
+        A fork is two different records with the same number.
+        """
         if self._resumed_at is None:
             records = self._journal.newest_of([DAMAGE_KIND], DAMAGE_RECORDS_READ)
             self._resumed_at = max((record.id for record in records if resolves_fork(record)), default=0)
         return self._resumed_at if self._resumed_at > self._journal.base.id else 0
 
     def is_foreign(self, link: RecordRef) -> bool:
-        """Returns True if `link` is beyond the journal's head, or differs from the stored record with its number."""
+        """Returns True if the record that `link` refers to conflicts with this journal.
+
+        That is the case if `link.id` is higher than any committed record number, or if the stored record with that
+        number has a different hash.
+        """
         own = self.hashes(self.chain, self._pub, link.id, link.id)
         return link.id > self._journal.committed.id or own not in ([], [link])
 
     async def end_fork(self, runs: Sequence[RecordRun]) -> None:
-        """Resolves a fork by resuming the journal above the conflicting records that a replica has sent.
+        """Resolves a fork: a replica has sent records of this node (`runs`) that conflict with the local journal.
 
-        Ignores records that this node's key didn't sign, and forks that are already resolved. Raises Refused
-        `journal_full`.
+        The journal continues with a number that is higher than those of the conflicting records. Ignores records that
+        this node's key didn't sign, and forks that are already resolved. Raises Refused `journal_full`.
         """
         highest = 0
         for run in runs:
@@ -96,7 +103,7 @@ class JournalFeed:
                 self._resumed_at = None
 
     async def fill(self, runs: Sequence[RecordRun]) -> int:
-        """Restores lost records from the runs of a member that holds them. Returns how many."""
+        """Restores lost journal records from batches that a replica has sent. Returns the number restored."""
         own_rows = [row for run in runs if run.writer == self._pub for row in run.rows]
         return await self._journal.fill(own_rows)
 
@@ -123,7 +130,10 @@ class JournalFeed:
         return RecordRef(*self._journal.committed)
 
     def fetch(self, chain: str, requests: Sequence[FetchRequest], limit_bytes: int) -> FetchResult:
-        """Returns the records after the requested one, up to about `limit_bytes`."""
+        """Returns the journal's records that follow a request's record `after`, up to about `limit_bytes`.
+
+        Requests for the records of other writers are ignored.
+        """
         for request in requests:
             if request.writer != self._pub:
                 continue

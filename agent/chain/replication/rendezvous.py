@@ -32,9 +32,10 @@ def holders(chain: str, live: Iterable[int], count: int = REPLICAS_PER_CHAIN) ->
 
 
 class ReplicaPlacement:
-    """A cache of `holders` for a mesh that changes little.
+    """Caches which nodes replicate each chain, and updates the cache incrementally as nodes join and leave.
 
-    A new node costs one hash per chain. A node that leaves costs one hash per node for each chain that it held.
+    A new node is ranked only against each chain's current replicas. When a node leaves, all nodes are ranked again, but
+    only for the chains that it replicated.
     """
 
     def __init__(self) -> None:

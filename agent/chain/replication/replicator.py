@@ -79,7 +79,7 @@ They are connected to it anyway. The other members sync after a gossip push/pull
 
 
 class CommitResult(msgspec.Struct, frozen=True):
-    """The result of a commit: the record's number, hash and stamp, and its replication status."""
+    """The result of appending a record: its number, hash and timestamp, and whether it was replicated."""
 
     link: RecordRef
     stamp: Stamp
@@ -215,7 +215,11 @@ class Replicator(FeedServer):
                 self._has_work.set()
 
     async def _push_batches(self, member: Peer, chain: str, journal: JournalFeed | None) -> None:
-        """Sends records until the member is up to date or stops making progress. `journal` is None for other chains."""
+        """Sends this node's records of a chain to a member, until the member has them all or accepts no more.
+
+        Each response names the newest of these records that the member has, and the next batch starts after it.
+        `journal` is set only if the chain is this node's journal.
+        """
         source = self._source(chain)
         pub = self.store.pub
         key = (member.id, chain)
@@ -250,10 +254,11 @@ class Replicator(FeedServer):
                 return
 
     async def _journal_start(self, member: Peer, journal: JournalFeed, remote: Head) -> RecordRef:
-        """Returns the record after which to push the journal to a replica whose head is `remote`.
+        """Returns the record after which to continue sending the journal to a replica.
 
-        If the replica has a forked branch, resolves the fork if necessary, so that the push starts with the record
-        that resumes the journal.
+        Normally this is the replica's newest record, `remote`. If the replica's records conflict with the journal (a
+        fork), the journal gets a record that resolves the fork unless it has one, and sending continues with that
+        record.
         """
         if remote.fork is None and not journal.is_foreign(remote.link):
             return remote.link
@@ -276,13 +281,19 @@ class Replicator(FeedServer):
                 future.set_result(node)
 
     def _is_settle_due(self, chain: str) -> bool:
-        """Returns True if this node's own feed head hasn't been fetched yet, and no attempt was made recently."""
+        """Returns True if other members must be queried now for the newest record that this node wrote to a chain.
+
+        False if such a query has already succeeded, or was attempted recently.
+        """
         if chain in self._own_head_fetched:
             return False
         return time.monotonic() - self._settled_at.get(chain, -SETTLE_RETRY_S) >= SETTLE_RETRY_S
 
     async def _settle(self, chain: str) -> None:
-        """Fetches the head of this node's own feed from other members, once per process, so that no number is reused."""
+        """Fetches this node's newest record of a chain from other members, once per process.
+
+        The local copy may be outdated, for example after a restore, and appending to it would reuse record numbers.
+        """
         if not self._is_settle_due(chain):
             return
         if not _is_running(self._settling, chain):
@@ -353,9 +364,9 @@ class Replicator(FeedServer):
         return [chain for chain in super()._replicated_chains() if chain not in self.upkeep.expired]
 
     def handle_checksums(self, node: int, checksums: object, *, act: bool = False) -> None:
-        """Handles the chain checksums from a member's push/pull.
+        """Starts to pull each locally replicated chain for which the member `node` has gossiped a different checksum.
 
-        With `act`, pulls each replicated chain that differs.
+        Does nothing unless `act` is True.
         """
         member = self._members().get(node)
         if member is None or not isinstance(checksums, list | tuple):
@@ -433,7 +444,7 @@ class Replicator(FeedServer):
             after = page[-1].writer
 
     def _on_runs_stored(self, chain: str, runs: Sequence[RecordRun]) -> None:
-        """Advances the clock to the newest record of each stored run."""
+        """Overrides the hook for received records, to advance the hybrid logical clock to their newest timestamp."""
         if chain.startswith(NODE_CHAIN):
             return
         for run in runs:
@@ -543,7 +554,7 @@ class Replicator(FeedServer):
                 self._journal_push_timer = loop.call_later(JOURNAL_PUSH_S, self._push_journal)
 
     def _push_journal(self) -> None:
-        """Sends new journal records to their holders."""
+        """Sends this node's new journal records to the members that replicate the journal."""
         if self._journal_push_timer is not None:
             self._journal_push_timer.cancel()
             self._journal_push_timer = None
@@ -559,9 +570,10 @@ class Replicator(FeedServer):
                 self._push_soon(holder, self._journal.chain)
 
     def _new_neighbours(self, joined: set[int], present: set[int]) -> list[Peer]:
-        """Returns the members in `joined` that are near this node on the id ring.
+        """Returns the newly joined members with which this node exchanges records: its neighbours by node id.
 
-        Each side pulls the other's records.
+        The present nodes are arranged in a circle by id, and the nearest NEIGHBOURS_PER_SIDE on each side count. The
+        relation is symmetric, so each of two neighbours pulls the other's records.
         """
         ring = sorted({*present, self._me})
         members = self._members()

@@ -51,9 +51,10 @@ def records_to_drop(
 def _droppable_records(
     db: sqlite3.Connection, feed: Feed, floor: Mapping[bytes, int] | None
 ) -> Iterator[tuple[bytes, int, RecordRef, int]]:
-    """Yields (writer, time, link, size) for each record that may be deleted, oldest first.
+    """Yields (writer, time, reference, size) for each record that retention may delete, oldest first.
 
-    Times are adjusted to never decrease, so that several feeds can be merged by time.
+    `floor` has the highest number that may be deleted for each writer. Times are adjusted to never decrease, so that
+    the records of several writers can be merged by time.
     """
     last_deletable = feed.head.id - 1
     if floor is not None or feed.chain == ADMIN:

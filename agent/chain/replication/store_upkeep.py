@@ -88,7 +88,7 @@ class StoreUpkeep:
         self.expired = expired
 
     def _age_ms(self, chain: str) -> int:
-        """Returns the age of a chain's newest record; 0 while that is missing."""
+        """Returns the age of a chain's newest record, or 0 if that record isn't available on this node."""
         ages_ms = []
         for feed in self._store.feeds(chain):
             for stored in self._store.tail(chain, feed.writer, 1):

@@ -31,7 +31,10 @@ class Artifact(SignedMessage):
 
 
 class ArtifactPutItem(TypedDict, total=False):
-    """The progress of an upload, as `done` of `total` bytes. The last item has the other fields instead."""
+    """One message in the response stream of a file upload.
+
+    Progress messages have `done` and `total`, in bytes. The final message has the remaining fields, with the result.
+    """
 
     done: int
     total: int

@@ -1,4 +1,7 @@
-"""Methods about checks, other than the list `checks` itself."""
+"""RPC methods by which nodes exchange the results of uptime checks and request probes.
+
+The method that lists checks for clients is declared in `agent.core.lists.checks`.
+"""
 
 from typing import NotRequired, TypedDict
 

@@ -8,7 +8,10 @@ from discovery.rpc import Empty, Method, StreamMethod
 
 
 class ExecItem(TypedDict, total=False):
-    """One item of the stream of `run`, `copy` or `confirm_change`. An empty item is a keepalive."""
+    """One message in the response stream of the RPC methods `run`, `copy` and `confirm_change`.
+
+    An empty message is a keepalive.
+    """
 
     begun: bool
     token: str

@@ -136,7 +136,7 @@ class KeptCopyRequest(TypedDict):
 
 
 class KeptCopyResponse(TypedDict):
-    """Both fields are None if the called node has no copy."""
+    """The data that the called node stores on behalf of another node, and its age. Both are None if it has none."""
 
     data: bytes | None
     age_ms: int | None

@@ -1,6 +1,7 @@
-"""The state of a node's engine, as the node's page reports it.
+"""Wire types for the state of a node's reconciliation engine, such as its daemons, replicas and peers.
 
-`until_ms` and `deadline_ms` are times of the engine's clock. Keys that end in `_in_ms` have the remaining time.
+They are part of a node's details (`NodePage`). `until_ms` and `deadline_ms` are points in time on the engine's own
+clock. Keys that end in `_in_ms` have the remaining time.
 """
 
 from typing import NotRequired, Required, TypedDict

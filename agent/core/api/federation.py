@@ -16,7 +16,7 @@ class DirectoryRequest(TypedDict):
 
 
 class PackedSummary(TypedDict, total=False):
-    """The signed summary of a mesh with its age; empty if there is none."""
+    """The encoded, signed summary that a mesh publishes about itself, and its age. Empty if none is available."""
 
     summary: bytes
     age_ms: Annotated[int, Meta(ge=0)]
@@ -40,13 +40,16 @@ class _FrameFields(PackedSummary, total=False):
 
 
 class Frame(_FrameFields, total=False):
-    """An update of one mesh, or of the whole directory."""
+    """One message in a stream of updates about meshes: either one mesh's nodes, or the directory of all meshes."""
 
     rows: list[MeshInfo]
 
 
 class FrameSchema(_FrameFields, total=False):
-    """The type against which a received Frame is validated. A row of another version must not end the stream."""
+    """A lenient variant of `Frame`, against which received messages are validated.
+
+    Its `rows` are plain dicts, so that a row from another agent version can't fail validation and end the stream.
+    """
 
     rows: list[dict[str, object]]
 

@@ -1,4 +1,7 @@
-"""Methods by which the members of a mesh or of the backbone exchange gossip and keys, and test their paths."""
+"""RPC methods by which nodes exchange gossip and keys, and test the network paths between them.
+
+They are used within a mesh, and on the backbone, which connects different meshes.
+"""
 
 from typing import Literal, NotRequired, TypedDict
 
@@ -14,9 +17,10 @@ NoteName = Literal["ring", "chains", "data", "hosts", "meshes", "clock"]
 
 
 class PushPullRequest(GossipMessage, total=False):
-    """The sender's member table, and a note from each component that compares its state between members.
+    """A gossip state exchange: the sender's member table, plus state summaries such as the checksums of its chains.
 
-    Each component validates its own note, because an invalid note must not stop the exchange of members.
+    The summaries are untyped here, and each is validated by the component that reads it. That way an invalid summary
+    can't stop the exchange of the member tables.
     """
 
     ring: object
@@ -38,7 +42,10 @@ class KnockRequest(GossipMessage):
 
 
 class KeyringMessage(TypedDict, total=False):
-    """The receiver treats an invalid field as missing, so that the sender still gets the current keys."""
+    """The request and response with which two members exchange the mesh's keys, so that both have the newest.
+
+    The receiver treats an invalid field as missing instead of failing, so that the sender still gets the current keys.
+    """
 
     note: object
     """Generation and checksum of the sender's key ring."""

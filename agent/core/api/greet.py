@@ -1,4 +1,4 @@
-"""Methods that give a mesh the addresses of nodes that it can't find by itself."""
+"""RPC methods that make nodes contact given addresses, to reach peers that aren't discovered automatically."""
 
 from typing import Annotated, TypedDict
 

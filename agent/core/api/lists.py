@@ -63,7 +63,7 @@ class AgentStart(TypedDict):
 
 
 class OwnExtras(TypedDict, total=False):
-    """The keys that particular lists add to the response of one node."""
+    """Optional fields, besides the rows, in a single node's response to a list request. Most apply to one list."""
 
     absent: list[Row]
     """For the list `daemons`: the daemons that run nowhere, or ran on a dead node."""
@@ -97,7 +97,7 @@ class OwnListResponse(OwnExtras):
 
 
 class ListExtras(TypedDict, total=False):
-    """The keys that particular lists add to the response for all nodes."""
+    """Optional fields, besides the rows, in a list response that covers all nodes. Most apply to one list."""
 
     starts: dict[str, AgentStart]
     """For the list `daemons`: the startup progress of each agent, by node name."""

@@ -13,7 +13,7 @@ The systemd journal has no line numbers, so positions there are `CURSOR#K`, for 
 
 
 class SentLine(TypedDict):
-    """A line of any log, as it is sent."""
+    """One log line in an RPC response, with its timestamp and with secrets masked."""
 
     at_ms: int | None
     line: Masked
@@ -26,7 +26,7 @@ class SentLine(TypedDict):
 
 
 class LogMessage(TypedDict, total=False):
-    """Either the keys of one `SentLine`, or a batch in `lines`."""
+    """One message of a log stream: either a single line with the fields of `SentLine`, or several in `lines`."""
 
     at_ms: int | None
     line: str

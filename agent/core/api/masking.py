@@ -1,4 +1,4 @@
-"""The method that keeps secrets out of an incident file."""
+"""The RPC method that masks secrets in a connection's responses, so that they stay out of incident reports."""
 
 from typing import TypedDict
 

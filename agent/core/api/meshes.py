@@ -15,7 +15,7 @@ class PublisherInfo(TypedDict):
 
 
 class ImpostorInfo(TypedDict):
-    """Another key that publishes a mesh of the same name."""
+    """A possible impostor: a publisher that announces a mesh under a known mesh's name, but with a different key."""
 
     pub: str
     publisher: str

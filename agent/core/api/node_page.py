@@ -1,4 +1,4 @@
-"""Methods that return the page of one node."""
+"""RPC methods that return the full details of one node (`NodePage`), such as its daemons, peers and failures."""
 
 from typing import NotRequired, TypedDict
 

@@ -1,4 +1,4 @@
-"""Notes that accompany a response from several nodes."""
+"""The wire type of the warnings about missing data that accompany a response gathered from several nodes."""
 
 from typing import NotRequired, TypedDict
 

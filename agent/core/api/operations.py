@@ -25,7 +25,10 @@ class OpRequest(SignedRequest):
 
 
 class Challenge(TypedDict):
-    """Facts about the target that are needed to sign an op. `wall_ms` is the target's clock, which dates the op."""
+    """The data that a client needs from a target node to sign an operation for it, such as a nonce.
+
+    `wall_ms` is the target's current time, from which the operation gets its timestamp.
+    """
 
     nonce: str
     wall_ms: int
@@ -52,7 +55,10 @@ class Outcome(TypedDict):
 
 
 class TargetOutcome(Outcome):
-    """An op's result at its target. `recorded` is `replicated` if another node has stored the op too, else `local`."""
+    """The result of a signed operation, as its target node reports it.
+
+    `recorded` is `replicated` if another node has also stored the record of the operation, and otherwise `local`.
+    """
 
     op_id: str | None
     target: str
@@ -62,7 +68,7 @@ class TargetOutcome(Outcome):
 
 
 class OpResponse(TargetOutcome):
-    """The target's result, with the fields that the first node on the route adds."""
+    """An operation's result as the client receives it. The node that the client called adds the route and timing."""
 
     route: str | None
     took_ms: float | None
@@ -84,7 +90,7 @@ class KnownKeysRequest(TargetRequest):
 
 
 class KeyRoles(TypedDict):
-    """The roles of one public key. Both are None for a key without rights."""
+    """The access roles of an operator's public key, on the target node and in the mesh. None means no access."""
 
     role: str | None
     """Role at the target."""

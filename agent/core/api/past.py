@@ -8,7 +8,10 @@ from discovery.rpc import Method, StreamMethod
 
 
 class PastSpan(TypedDict):
-    """A span of time, and the present time, in Unix milliseconds by the caller's clock."""
+    """The time range of a query for past load, and the caller's current time.
+
+    All are Unix milliseconds by the caller's clock.
+    """
 
     from_ms: int
     to_ms: int

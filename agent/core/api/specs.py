@@ -26,7 +26,10 @@ class UnconfirmedChange(TypedDict):
 
 
 class SpecReach(TypedDict):
-    """Names of the live nodes with and without the spec. Only the node that committed the spec lists other nodes."""
+    """The names of the live nodes that have received a spec (`reached`), and of those that haven't (`missed`).
+
+    Only the node that committed the spec reports on nodes other than itself.
+    """
 
     reached: list[str]
     missed: list[str]

@@ -21,7 +21,7 @@ def _may_quote_command(row: Row) -> bool:
 
 
 class Upcoming(msgspec.Struct, frozen=True):
-    """A notification that waits for a route's `hours` or `after`."""
+    """A notification that its alert route postpones, until the route's active `hours` or by its delay `after`."""
 
     to: str
     at_ms: int

@@ -16,7 +16,10 @@ KINDS = (
 
 
 def _may_quote_command(row: Row) -> bool:
-    """Returns True if a change may contain a command line. Up to 0.3.0 rows have no `op`, so any command may."""
+    """Returns True if a row of the list `changes` may contain a command line.
+
+    That depends on the row's operation, `op`. Agents up to 0.3.0 don't send it, so all their `command` rows count.
+    """
     return row.get("kind") == "command" and row.get("op") in (None, *OPS_WITH_COMMAND)
 
 

@@ -330,7 +330,10 @@ def check_problems(check: ListedCheck) -> Iterator[Problem]:
 
 
 def _base_problem(check: ListedCheck) -> Problem:
-    """Returns the fields shared by a check's problems. The node is the check's first host, preferring responsive hosts."""
+    """Returns a `Problem` with the fields that all problems of a check share, for the caller to complete.
+
+    It is attributed to the first responsive host in `check.hosts`, or else to the first host.
+    """
     host = min(check.hosts, key=lambda host: host.absent, default=None)
     node = host.node if host else None
     node_id = host.node_id if host else None
@@ -371,7 +374,10 @@ def _state_problem(check: ListedCheck, base: Problem) -> Problem:
 
 
 def _with_ping_host(check: ListedCheck, problem: Problem) -> Problem:
-    """Attributes a late heartbeat to the host that receives its pings, if that host is or just was offline."""
+    """Adjusts the problem of a late heartbeat if the host to which its job reports is, or just was, offline.
+
+    The job may have run and been unable to report, so the problem is attributed to that host's outage.
+    """
     host = check.ping_host
     is_late = check.state == DOWN and all(result.ok for result in check.results)
     if host is None or not is_late:
@@ -495,8 +501,11 @@ def _recovery_text(check: ListedCheck) -> tuple[str, str]:
 
 
 def _reachable_ms(check: ListedCheck) -> float | None:
-    """Returns how long a failing target has been reachable; None if an outage of a host or uplink could explain the
-    failure."""
+    """Returns how long a failing check's target has been responding with errors, which rules out a dead host.
+
+    Returns None if a host or network outage could explain the failure, and infinity for a heartbeat whose job has
+    itself reported a failure.
+    """
     if check.kind == "heartbeat":
         return None if all(result.ok for result in check.results) else inf
     is_early = check.answer == REFUSED and (check.answer_ms or 0) < REFUSED_COUNTS_MS
@@ -504,8 +513,10 @@ def _reachable_ms(check: ListedCheck) -> float | None:
 
 
 def ports_of(check: ListedCheck) -> tuple[str, ...]:
-    """Returns a key for each port of a mesh host that a check connects to. If the check has an `on` selector, a
-    loopback address refers to the probing hosts."""
+    """Returns `NODE_ID:PORT` for each TCP port on a mesh host that a check connects to.
+
+    If the check selects its probing hosts with `on`, a loopback address stands for each of those hosts.
+    """
     if check.kind not in _TCP_KINDS or check.state == DISABLED:
         return ()
     hosts = [host.node_id for host in check.hosts]

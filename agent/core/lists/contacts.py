@@ -54,7 +54,10 @@ class AlertGap(msgspec.Struct, frozen=True):
 
     @classmethod
     def read(cls, value: object) -> AlertGap | None:
-        """Decodes a gap from a response. Returns None if there is none, or if its code is from a newer version."""
+        """Decodes a response's warning that alerts may not be delivered.
+
+        Returns None if the warning is absent or invalid, for example if a newer agent has sent an unknown reason code.
+        """
         try:
             return msgspec.convert(value, cls)
         except msgspec.ValidationError:

@@ -90,7 +90,10 @@ class ListedDaemon(Listed, frozen=True, kw_only=True):
 
 
 class OwnDaemon(TypedDict):
-    """The keys of a `ListedDaemon` that a node reports for its own daemons. Polls read them without decoding."""
+    """A daemon's row as its own node reports it: a subset of the fields of `ListedDaemon`.
+
+    It is a plain dict, so that code which polls the daemons can read it without decoding.
+    """
 
     name: str
     state: str
@@ -145,7 +148,7 @@ class AnyService(ListedDaemon, frozen=True, kw_only=True):
 
     @property
     def is_waiting(self) -> bool:
-        """True if the service is stopped although it should run, or is being held back."""
+        """True if the service is stopped, and either should be running or has a reason that blocks its start."""
         return self.state == "stopped" and (bool(self.held_back) or self.intent == "run")
 
     @property
@@ -200,7 +203,7 @@ def service_problems(row: AnyService) -> Iterator[Problem]:
 
 
 def _base_problem(row: AnyService, is_unhealthy: bool, last_error: str | None) -> Problem:
-    """Returns a service's problem with the fields that apply whether or not a live node has the service."""
+    """Builds a service's `Problem`, except for the details that exist only for a service on a live node."""
     title = subject_on_node(row.name, row.node)
     status, predicate = _status_texts(row, is_unhealthy)
     reason = _reason(row, is_unhealthy, last_error)
@@ -232,7 +235,11 @@ def _base_problem(row: AnyService, is_unhealthy: bool, last_error: str | None) -
 
 
 def _duration_ms(row: AnyService, status: str) -> int | None:
-    """Returns how long a service's problem has lasted, or None if the row's age is only the time since the last start."""
+    """Returns how long a service's problem has lasted, or None if that is unknown.
+
+    It is unknown for a paused service, and for one that was restarted in a crash loop, because `row.age_ms` is then
+    only the time since the last start.
+    """
     if row.note == PAUSED_REASON or (status == LOOPING and row.state != "crash_looping"):
         return None
     return row.age_ms
@@ -323,7 +330,10 @@ def _status_texts(row: AnyService, is_unhealthy: bool) -> tuple[str, str]:
 
 
 def _state_texts(row: AnyService) -> tuple[str, str]:
-    """Returns (status, predicate) for a service's current state, or for its last known state if its node is dead."""
+    """Describes a service's state as (short status, verb phrase), such as ("failed", "has failed").
+
+    If the service's node is dead, the last known state is used, as in ("running", "was running").
+    """
     state = (row.state or row.last_state or "unknown").replace("_", " ")
     predicates = {"backing_off": "has crashed", "failed": "has failed", "restarting": "has ended"}
     default = f"was {state}" if row.last_state else f"is {state}"
@@ -331,7 +341,7 @@ def _state_texts(row: AnyService) -> tuple[str, str]:
 
 
 def _is_crash_looping(row: AnyService) -> bool:
-    """Returns True in the state `crash_looping`, and for a service that still counts as failing after a restart."""
+    """Returns True if a service keeps crashing, including while it is briefly up again between two crashes."""
     if row.state == "restarting":
         return (row.restarts or 0) > 1 and row.is_failing
     if row.state in ("running", "starting"):
@@ -340,7 +350,11 @@ def _is_crash_looping(row: AnyService) -> bool:
 
 
 def _grace_period_s(row: AnyService) -> float | None:
-    """Returns `Problem.wait_s`, the grace period of a service that is being placed, started, or held back as planned."""
+    """Returns how long a service may stay in its current state before that counts as a problem for alerts.
+
+    0 means that it counts at once, and infinity that it doesn't count for now. None means that the start timeout
+    applies. The result is used as `Problem.wait_s`.
+    """
     if row.wanted is not None and (row.held_for or not row.absent_nodes):
         return inf if row.held_for else PLACEMENT_GRACE_S
     has_just_started = (row.age_ms or 0) < HEALTH_GRACE_MS and not row.restarts

@@ -1,4 +1,7 @@
-"""The list of faults that agents detect in themselves. On the affected host, `qd doctor` reports each as WRONG."""
+"""The list of problems that agents detect in their own files, replicated logs and spec.
+
+On the affected host, `qd doctor` shows each with the label WRONG.
+"""
 
 from __future__ import annotations
 

@@ -85,7 +85,7 @@ class ListedDisk(Listed, frozen=True, kw_only=True):
 
 
 def disk_problems(disk: ListedDisk) -> Iterator[Problem]:
-    """Yields the problem of a file system, which has the rank HEALTHY if nothing is wrong."""
+    """Yields one `Problem` that describes a file system's health. Its rank is HEALTHY if nothing is wrong."""
     state = "" if disk.state == OK else disk.state
     status = _STATUS_TEXTS.get(state, state)
     if not status and disk.errors:
@@ -132,7 +132,7 @@ def _rank(disk: ListedDisk, state: str) -> Rank:
 
 
 def _is_out_of_space(disk: ListedDisk) -> bool:
-    """Returns True if a full file system has less than NO_ROOM_BYTES and less than 1 % free."""
+    """Returns True if a file system in the state `full` has almost nothing free: under NO_ROOM_BYTES and under 1 %."""
     if disk.state != FULL or disk.free_bytes is None:
         return False
     return disk.free_bytes < min(NO_ROOM_BYTES, (disk.size_bytes or 0) / 100)

@@ -94,7 +94,11 @@ CRASH_LISTED_MS = 7_000
 
 
 def failure_problems(row: AnyFailure) -> Iterator[Problem]:
-    """Yields the problem of a failure. If the problem has no `text`, its notification lists all fields of the row."""
+    """Converts a row of the list `failures` to one `Problem` for alerts, according to what has failed.
+
+    If the problem has no `text`, its notification lists all fields of the row. `causes` has the keys by which
+    notifications are deduplicated, and `more` is the command that shows details.
+    """
     subject = row.target or row.node or ""
     title = subject_on_node(subject, row.node)
     row_id = f"{row.node_id or row.node}/{float(row.at_ms)}"
@@ -148,7 +152,7 @@ def _oom_problem(row: AnyFailure, base: Problem, title: str) -> Problem:
 
 
 def _boot_problem(row: AnyFailure, problem: Problem) -> Problem:
-    """Returns the problem of a reboot, or that of the outage of all hosts to which it belongs."""
+    """Completes `problem` for a host's unplanned reboot. If all hosts were down, describes that outage instead."""
     hosts = row.outage or [{"node": row.node or "", "node_id": row.node_id or ""}]
     names = sorted(host["node"] for host in hosts)
     reason = row.reason or ""

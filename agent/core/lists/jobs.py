@@ -49,7 +49,7 @@ HOSTS = (
 
 
 class JobHost(TypedDict, total=False):
-    """The progress of one host in a job. HOSTS describes the keys."""
+    """The progress of one host in a job that runs on several hosts. The constant HOSTS documents the fields."""
 
     node: str
     node_id: str
@@ -112,7 +112,10 @@ def stage_text(host: JobHost) -> str:
 
 
 def output_lines(host: JobHost) -> list[str]:
-    """Returns the last lines of a host's command; none below the role admin, and from agents of 0.3.0."""
+    """Returns the last output lines of a job's command on one host.
+
+    The list is empty if the row has no output: only admins receive it, and agents of version 0.3.0 don't send it.
+    """
     output = host.get("output")
     return [clean(line) for line in output.split("\n")] if isinstance(output, str) else []
 
@@ -241,7 +244,10 @@ def _with_alert_text(job: ListedJob, overdue: list[JobHost], problem: Problem) -
 
 
 def _no_recovery_text(job: ListedJob) -> str:
-    """Returns the text that closes the alert of a job that was cancelled, or resumed without its failed hosts."""
+    """Returns the closing notification for a job's alert that ends without a recovery, or else an empty string.
+
+    That happens if the job was cancelled, or was resumed without its failed hosts.
+    """
     failed = some_names(_names(host for host in job.hosts if host.get("failed")), 3)
     if job.state == "cancelled":
         outcome = f"job {job.id} was cancelled"
@@ -255,7 +261,10 @@ def _no_recovery_text(job: ListedJob) -> str:
 
 
 def _retry_text(job: ListedJob) -> str:
-    """Returns the text that closes the alert of a job while its failed hosts are retried; empty if none is."""
+    """Returns the notification text that closes a failed job's alert because its failed hosts are being retried.
+
+    Returns an empty string if no host is being retried.
+    """
     retried = _names(host for host in job.hosts if host.get("retries") and host.get("stage") != "done")
     if not retried:
         return ""
@@ -263,7 +272,11 @@ def _retry_text(job: ListedJob) -> str:
 
 
 def _report(job: ListedJob, changed: list[JobHost], problem: Problem) -> Problem:
-    """Returns the report of a missed or successful scheduled patch job. `changed` has the hosts that the job modified."""
+    """Turns `problem` into a one-time notification that summarises a missed or successful scheduled patch job.
+
+    The title is like `weekly, 3 hosts patched, 1 rebooted`, where `weekly` is `job.window`, the name of the `[[patch]]`
+    entry. `changed` has the hosts that the job modified.
+    """
     rebooted = sum(host.get("rebooted") is True for host in changed)
     counts = "missed" if job.missed else f"{counted(len(changed), 'host')} patched, {rebooted} rebooted"
     skipped = job.left_out or {}

@@ -65,7 +65,10 @@ else:
 
 
 class ListField(NamedTuple):
-    """A field's key and the values of its `Doc`, with `kind` resolved."""
+    """The metadata of one field of a list's rows: its key, description, kind of value and access rules.
+
+    It comes from the field's `Doc` annotation. `kind` is inferred if the annotation doesn't set it.
+    """
 
     key: str
     about: str
@@ -140,12 +143,12 @@ class ListSpec(Generic[R]):
 
     @property
     def method(self) -> Method[Query, ListResponse]:
-        """The method that returns the whole list, if the list has a `single_key`."""
+        """The RPC method that returns all rows in one response. Only lists that set `single_key` are served this way."""
         return Method(self.name, Query, ListResponse)
 
     @property
     def stream_method(self) -> StreamMethod[Query, ListResponse]:
-        """The method that streams the whole list, if the list has no `single_key`."""
+        """The RPC method that streams the list's rows. Lists that set `single_key` use `method` instead."""
         return StreamMethod(self.name, Query, ListResponse)
 
     @property
@@ -163,7 +166,7 @@ class ListSpec(Generic[R]):
         return {field.key: field for field in fields}
 
     def typed_rows(self, rows: Iterable[Mapping[str, object]]) -> list[R]:
-        """Returns a struct for each row. An invalid field has its default, and text isn't cleaned."""
+        """Decodes each row as the list's struct. Invalid fields get their defaults; text isn't sanitised for display."""
         return [decode_row(self.row, row) for row in rows]
 
     def parse(self, rows: Iterable[Mapping[str, object]]) -> list[R]:
@@ -198,11 +201,11 @@ class ListSpec(Generic[R]):
         return [problem._replace(is_stale=is_stale).completed() for problem in problems or [healthy]]
 
     def more_rows(self, extras: ListExtras) -> list[Row]:
-        """Returns synthetic rows for the problems that a response reports outside its rows."""
+        """Builds rows for the problems in a response's extra fields, such as an uplink outage, so that they can alert."""
         return self.watch.more_rows(extras) if self.watch else []
 
     def split_rows(self, rows: list[Row]) -> list[Row]:
-        """Returns one row for each object that alerts separately."""
+        """Splits rows into the parts that get separate alerts, such as a command check into one row per host."""
         if self.watch is None or self.watch.split_row is None:
             return rows
         return [part for row in rows for part in self.watch.split_row(row)]
@@ -236,7 +239,7 @@ class ListSpec(Generic[R]):
 
 
 def _with_nulls(nested_rows: object, keys: Iterable[str]) -> list[Row] | None:
-    """Returns the rows inside a field, with null under these keys."""
+    """Redacts a list of nested rows by setting `keys` to None in a copy of each. Returns None for a non-list."""
     if not isinstance(nested_rows, list | tuple):
         return None
     return [row | dict.fromkeys(keys) for row in nested_rows]

@@ -75,7 +75,10 @@ class UnreadSource(msgspec.Struct, frozen=True):
 
 
 class Report(NamedTuple, Generic[T]):
-    """One node's own rows of a list, most important first. The keys that identify the node may be omitted."""
+    """The rows that one node contributes to a list, most important first, with notes about missing data.
+
+    The rows may omit the fields that identify the node.
+    """
 
     rows: Sequence[T]
     notes: Sequence[str] = ()
@@ -85,7 +88,7 @@ class Report(NamedTuple, Generic[T]):
     unread: Sequence[UnreadSource] = ()
 
     def lines(self, *, brief: bool = False) -> list[str]:
-        """Returns the messages about missing data. `brief` omits the absent sources."""
+        """Returns the messages about missing data. `brief` omits the data sources that don't exist on the host."""
         texts = (source.text for source in self.unread if not (brief and source.is_absent))
         return list(dict.fromkeys([*texts, *self.notes]))
 
@@ -126,7 +129,7 @@ class Listing(Generic[R]):
         )
 
     def typed_rows(self) -> list[R]:
-        """Returns a struct for each of `rows`. An invalid field has its default, and text isn't cleaned."""
+        """Decodes each of `rows` as a struct. Invalid fields get their defaults; text isn't sanitised for display."""
         if not self.rows:
             return []
         if self.row_type is None:
@@ -135,7 +138,10 @@ class Listing(Generic[R]):
 
     @classmethod
     def join(cls, *parts: Listing[R] | Mapping[str, object]) -> Listing[R]:
-        """Merges listings and responses, skipping invalid values. The first part with a row type sets the result's."""
+        """Merges listings and raw list responses into one listing, skipping invalid values.
+
+        The result takes its `row_type` from the first of `parts` that has one.
+        """
         listings = [part if isinstance(part, Listing) else cls._from_response(part) for part in parts]
         merged = cls(missing=Unanswered.read(*(listing.missing.fields() for listing in listings)))
         for listing in listings:

@@ -24,7 +24,7 @@ class StateCause(msgspec.Struct, frozen=True):
 
 
 class DeathEvidence(msgspec.Struct, frozen=True):
-    """Describes how a node disappeared."""
+    """The observations that explain why a node is considered dead, and the nodes that made them."""
 
     kind: str = ""
     by: tuple[str, ...] = ()
@@ -232,5 +232,8 @@ def decode_node(row: Row, *, clean_text: bool = True) -> ListedNode:
 
 
 def is_host_row(row: Row) -> bool:
-    """Returns False for the undecoded row of a console or a workstation, like `Record.is_host`."""
+    """Returns True if a raw row of `qd nodes` describes a server, as opposed to a console or a workstation.
+
+    This is the same rule as `Record.is_host`.
+    """
     return row.get("kind") != "console" and row.get("workstation") is not True

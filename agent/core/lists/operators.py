@@ -74,7 +74,7 @@ class ListedOperator(Listed, frozen=True, kw_only=True):
 
 
 def roster_lines(keys: Iterable[ListedOperator]) -> list[Line]:
-    """Returns the parsed lines of the mesh's operators among these rows."""
+    """Parses the authorization line of each mesh-wide operator key. Keys that belong to one node are skipped."""
     from agent.core.ops.operator_lines import parse_operators  # late: loads cryptography
 
     return parse_operators("\n".join(key.line for key in keys if key.line and key.node is None))[0]

@@ -45,7 +45,10 @@ class Rank(IntEnum):
 
 
 class Problem(NamedTuple):
-    """One problem of a monitored object, such as a service or a disk. Most lists need only the fields up to `more`."""
+    """One problem of a monitored object, such as a service or a disk.
+
+    The first group of fields, `subject` to `more`, is enough in most cases. The others fine-tune display and alerts.
+    """
 
     subject: str
     """Name of the affected object."""
@@ -165,7 +168,10 @@ class Problem(NamedTuple):
 
     @property
     def steps(self) -> list[str]:
-        """The problem's severity markers: `worse`, plus `failing` at the rank FAILING."""
+        """Labels for how severe the problem is. A firing alert notifies again when a new label appears.
+
+        They are the labels in `worse`, plus `failing` if the rank is at least FAILING.
+        """
         # A monitoring gap's rank rises with time alone, which is no reason to notify again.
         if self.rank >= Rank.FAILING and not self.is_blind_spot:
             return ["failing", *self.worse]
@@ -264,14 +270,15 @@ def failing_daemon_key(node_id: str | None, failure: str) -> str:
 
 
 def host_down_key(node_id: str) -> str:
-    """Returns the deduplication key for a host being down, shared by its next boot and by jobs that wait for the
-    host.
+    """Returns the key that deduplicates the notifications about a host's outage.
+
+    The alerts about the host's subsequent boot, and about jobs that wait for the host, use the same key.
     """
     return f"{DEAD} {node_id}"
 
 
 def failing_host_marker(node_id: str) -> str:
-    """Returns the severity marker for one of the hosts on which a job is failing."""
+    """Returns the `Problem.worse` label for a job failing on a host, so that each further host notifies again."""
     return f"{HOST_MARKER_PREFIX}{node_id}"
 
 
@@ -280,5 +287,8 @@ def port_key(node_id: str | None, port: int) -> str:
 
 
 def same_row_key(view: str, row_id: str, condition: str = "") -> str:
-    """Returns the deduplication key for rules that match the same row, optionally only with the same condition."""
+    """Returns a key that deduplicates notifications if several alert rules match one row of the list `view`.
+
+    With `condition`, such as `full`, only notifications about that condition of the row share the key.
+    """
     return clean(f"{view} {row_id} {condition}")[:KEY_CHARS]

@@ -93,10 +93,11 @@ SERVICES = ListSpec(
 
 
 def with_services(daemons: Listing[R], services: Sequence[Row]) -> Listing[R]:
-    """Merges the rows of the list `services` into a listing of daemons.
+    """Merges the hosts' `services` rows into a listing of daemons (the programs that the spec runs).
 
-    Each daemon gets its resource usage, and the flags `failing` and `nowhere` of `AnyService` where they apply. Units and
-    containers are appended, unless a daemon adopts them.
+    Each daemon's row gets its resource usage. It also gets the flag `failing` if its service is failing, and `nowhere`
+    if its start is blocked and no node runs it. Systemd units and containers are appended as rows of their own, unless
+    the spec manages them as daemons.
     """
     distinct = deduplicate_services(services)
     service_by_daemon, failing = _index_by_daemon(distinct)
@@ -163,9 +164,10 @@ def _daemon_fields(service: Row) -> Row:
 
 
 def service_gaps(services: Listing, *, with_refusals: bool = False) -> Listing:
-    """Returns a service listing's notes and missing nodes without its rows, for a view that also lists daemons.
+    """Returns only the warnings about missing data from a listing of services, for a view that also lists daemons.
 
-    Refusals are omitted by default, because a node of another mesh may legitimately refuse to list its units.
+    Nodes that refused the request are included only if `with_refusals` is set, because a node of another mesh may
+    legitimately refuse to list its units.
     """
     notes = [note for note in services.notes if note.code != UNPLACED]
     if with_refusals:

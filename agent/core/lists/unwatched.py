@@ -43,7 +43,7 @@ def _is_contact(row: Row) -> bool:
 
 
 def _hide_exception_messages(row: Row) -> Row:
-    """Returns the row about an agent's failing parts with only the type of each exception."""
+    """Redacts a row that reports failing agent components: keeps the exception types, and drops their messages."""
     if row.get("subject") != AGENT_SOURCE:
         return row
     failing_parts = re.findall(r"its part [^:;]{1,64} keeps failing: \w+", str(row.get("reason")))
@@ -75,7 +75,11 @@ class ListedUnwatched(Listed, frozen=True, kw_only=True):
 
 
 def unwatched_problems(row: ListedUnwatched) -> Iterator[Problem]:
-    """Yields the problem of a monitoring gap. Its notification omits a contact's error, which may contain a URL."""
+    """Yields the `Problem` for a data source, check or contact that currently can't raise or deliver alerts.
+
+    A row of the kind TWINS reports two hosts that use the same node key. The notification about a contact omits the
+    delivery error, which may contain a URL.
+    """
     label = row.subject if row.kind == SOURCE else f"{row.kind} {row.subject}"
     title = subject_on_node(label, row.node)
     reason = row.reason.removeprefix(f"{row.subject}: ")
