@@ -256,11 +256,16 @@ class _Verifier:
             self.sender_holes.append((self.head.id + 1, start.id))
 
     def _check_row(self, row: Row) -> None:
+        """Decodes and checks one received record, and notes the outcome in `self.verdict`.
+
+        Raises _StopReading if this record and the rest of its batch must be ignored.
+        """
         blob, sig = row
         digest = record_hash(blob)
         try:
             record = decode(blob)
         except UnsupportedVersion as error:
+            # A valid signature distinguishes a genuine record in an unknown format from a corrupt version byte.
             self._accept_pending()
             if self._is_signed(digest, sig):
                 self.verdict.unsupported = error
@@ -275,9 +280,10 @@ class _Verifier:
             self.verdict.error = f"record number {record.id}"
             raise _StopReading
         if self.frozen_at is not None and record.id >= self.frozen_at:
-            # A frozen feed accepts only the signed record that resumes a journal above both branches.
-            is_above = self.feed.is_journal and record.id > max(self.frozen_at, self.head.id)
-            if not (is_above and resolves_fork(record) and self._is_signed(digest, sig)):
+            # Two different records have the number `frozen_at` (a fork). From there on, the only acceptable record
+            # is the signed marker that resolves the fork of a journal, with a higher number than both branches.
+            may_resume_journal = self.feed.is_journal and record.id > max(self.frozen_at, self.head.id)
+            if not (may_resume_journal and resolves_fork(record) and self._is_signed(digest, sig)):
                 raise _StopReading
             self.frozen_at = None
         if record.id <= self.head.id:

@@ -447,18 +447,20 @@ class Aggregator:
         """
         hosts = self.roster.hosts
         failed = status.history.failed
-        good = status.good_hosts
-        if not good.isdisjoint(failed):
+        succeeding = status.good_hosts
+        if not succeeding.isdisjoint(failed):
             return ()  # a host that saw the outage now succeeds
-        if state == UP and len(good) >= (status.check.count or COUNT):
+        if state == UP and len(succeeding) >= (status.check.count or COUNT):
             return ()  # a full set of other hosts succeeds
-        voters = {timed.host for timed in status.results if not timed.result.is_first}
+        # A provisional result (`is_first`), such as that of a host's first probe, doesn't count.
+        reported_hosts = {timed.host for timed in status.results if not timed.result.is_first}
 
         def is_missing(key: str) -> bool:
             if not hosts[key].present:
                 return True
+            # Until the probing hosts are chosen (`is_planned`), any host may turn out to be one.
             may_be_prober = key in status.probers or not status.is_planned
-            return may_be_prober and key not in voters
+            return may_be_prober and key not in reported_hosts
 
         return tuple(key for key in failed if key in hosts and is_missing(key))
 

@@ -131,8 +131,8 @@ class CheckNode:
         if roster.hosts == before.hosts:
             return
         self.aggregator.roster = roster
-        were_away = [key for key, host in before.hosts.items() if not host.present]
-        returned = [key for key in were_away if key in roster.hosts and roster.hosts[key].present]
+        were_offline = [key for key, host in before.hosts.items() if not host.present]
+        returned = [key for key in were_offline if key in roster.hosts and roster.hosts[key].present]
         self._back_s |= dict.fromkeys(returned, now.s)
 
         was_aggregator = self.is_aggregator
@@ -149,6 +149,7 @@ class CheckNode:
         if was_aggregator and not self.is_aggregator:
             logger.debug("this node is no longer an aggregator")
             self.aggregator.resign(now)
+        # An aggregator tracks the probing hosts of all checks. Other nodes only need their own assignments.
         if self.is_aggregator or self._candidates(roster) != self._candidates(before):
             self._plan_again(now.s)
         self._roles_changed(now)

@@ -48,32 +48,48 @@ def check_rows(
     group_sizes = cache(partial(_group_sizes, aggregator))
 
     rows = []
+    for status, outages in _select_checks(aggregator, query, now):
+        failed_run = recent_failure(aggregator, status.check, now)
+        has_recent_problem = failed_run is not None or bool(outages)
+        if query.brief and not has_recent_problem and _is_steadily_healthy(status, now):
+            continue
+        results = _results(aggregator, status, now)
+        offline_probers = _away_probers(aggregator, status)
+        if query.nodes is not None and _involved_hosts(status, results, offline_probers).isdisjoint(
+            query.nodes
+        ):
+            continue
+
+        row = _base_row(
+            aggregator, status, results, offline_probers, _hosts(aggregator, status, is_absent), now
+        )
+        row = _with_certificate(row, status, now)
+        row = _with_state_details(row, aggregator, status, is_absent, names_at, now)
+        if row.group:
+            row = replace(row, group_size=group_sizes()[row.group])
+        if failed_run is not None:
+            row = with_failure(row, status.check, *failed_run)
+        # A heartbeat with a token is reported over HTTP, to any host.
+        if status.check.token:
+            row = with_ping_host(row, aggregator, status, is_absent)
+        rows.append(_with_history(row, aggregator, status, query, outages, now))
+    return rows
+
+
+def _select_checks(
+    aggregator: Aggregator, query: Query, now: Now
+) -> Iterator[tuple[CheckStatus, list[StateChange]]]:
+    """Yields (status, outages) for the check named `query.name`, or for all checks if no name is given.
+
+    `query.recovered` selects only the checks with recent outages. Without it, `outages` is always empty.
+    """
     for name, status in aggregator.statuses.items():
         if query.name not in (None, name):
             continue
         outages = status.history.recent_outages(now.ms) if query.recovered else []
         if query.recovered and not outages:
             continue
-        failure = recent_failure(aggregator, status.check, now)
-        has_recent_problem = failure is not None or bool(outages)
-        if query.brief and not has_recent_problem and _is_steadily_healthy(status, now):
-            continue
-        results = _results(aggregator, status, now)
-        away = _away_probers(aggregator, status)
-        if query.nodes is not None and _involved_hosts(status, results, away).isdisjoint(query.nodes):
-            continue
-
-        row = _base_row(aggregator, status, results, away, _hosts(aggregator, status, is_absent), now)
-        row = _with_certificate(row, status, now)
-        row = _with_state_details(row, aggregator, status, is_absent, names_at, now)
-        if row.group:
-            row = replace(row, group_size=group_sizes()[row.group])
-        if failure is not None:
-            row = with_failure(row, status.check, *failure)
-        if status.check.token:
-            row = with_ping_host(row, aggregator, status, is_absent)
-        rows.append(_with_history(row, aggregator, status, query, outages, now))
-    return rows
+        yield status, outages
 
 
 def _with_state_details(
@@ -382,19 +398,20 @@ def _last_lines(aggregator: Aggregator, status: CheckStatus) -> list[str] | None
 def line_down(aggregator: Aggregator) -> LineDown | None:
     """Returns the online hosts that report their uplink as down, with the affected checks; None if there are none."""
     hosts = aggregator.roster.hosts
-    found = set[str]()
-    names = []
-    details = Counter[str]()
+    host_ids = set[str]()
+    check_names = []
+    error_counts = Counter[str]()
     for name, status in aggregator.statuses.items():
         cut_off = [timed for timed in status.results if timed.result.line_down]
         if cut_off:
-            found.update(timed.host for timed in cut_off)
-            details.update(timed.result.detail for timed in cut_off)
-            names.append(name)
-    present = sorted((hosts[key].name, key) for key in found if key in hosts and hosts[key].present)
-    if not present:
+            host_ids.update(timed.host for timed in cut_off)
+            error_counts.update(timed.result.detail for timed in cut_off)
+            check_names.append(name)
+    online_hosts = sorted((hosts[key].name, key) for key in host_ids if key in hosts and hosts[key].present)
+    if not online_hosts:
         return None
-    paused = all(aggregator.statuses[name].pause.is_on for name in names)
+    paused = all(aggregator.statuses[name].pause.is_on for name in check_names)
+    most_common_error, _ = error_counts.most_common(1)[0]
     return LineDown(
-        [CheckHost(*each) for each in present], names, details.most_common(1)[0][0], paused=paused
+        [CheckHost(*each) for each in online_hosts], check_names, most_common_error, paused=paused
     )

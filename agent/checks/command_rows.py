@@ -25,23 +25,26 @@ def with_command_results(
     Online hosts are listed first, from the worst state to the best. `is_absent(host_id, status)` returns True if a host
     is unresponsive or has only just come back online.
     """
-    states = status.host_states
+    online_states = status.host_states
     hosts = [
         CheckHost(each.host.name, each.host.key, each.state == DOWN and is_absent(each.host.key, status))
-        for each in states
+        for each in online_states
     ]
     offline = [host for host in roster.runners(status.check.on) if not host.present]
     away = [CheckHost(host.name, host.key, absent=True) for host in offline]
-    is_gap_planned = not states and bool(offline) and all(map(_may_be_offline, offline))
+    are_all_offline_as_expected = not online_states and bool(offline) and all(map(_may_be_offline, offline))
     has_offline_failure = any(host.key in status.history.failed for host in offline)
     return replace(
         row,
         hosts=hosts + away,
-        away=[] if states else away,
+        # `away` is set only if no host can run the command now.
+        away=[] if online_states else away,
         results=_host_results(status, now),
-        lost=row.state == UNKNOWN and not is_gap_planned,
+        # `lost` means that the check has unexpectedly stopped being monitored.
+        lost=row.state == UNKNOWN and not are_all_offline_as_expected,
         every_ms=every_ms(status.check),
         failures=status.check.failures or FAILURES,
+        # `in_doubt` keeps the alert open: a failing host that went offline hasn't recovered.
         in_doubt=row.state != DOWN and has_offline_failure,
     )
 

@@ -55,12 +55,14 @@ class CommandRunner:
         The state is down if the command can't start, times out or has an unexpected status. Cancellation kills the
         command.
         """
+        # A process on a hung network mount survives SIGKILL. Don't pile up more of them.
         survivor = await _find_survivor(self._killed.get(check.name, ()))
         if survivor is not None:
             logger.debug("check %s: skipped, because process %s still exists", check.name, survivor.pid)
             return Outcome(DOWN, f"an earlier run timed out and can't be killed (pid {survivor.pid})")
         self._killed.pop(check.name, None)
 
+        # The command's descendants inherit this value in their environment, so they can be found and killed.
         mark = os.urandom(8).hex()
         with contextlib.ExitStack() as stack:
             try:
@@ -77,13 +79,16 @@ class CommandRunner:
             except START_ERRORS as error:
                 logger.debug("check %s: can't start: %s", check.name, type(error).__name__)
                 return Outcome(DOWN, quote_line(Source.COMMAND_CHECK, _start_failure(check, error)))
+            # From here on, the kernel kills the command if the agent dies.
             lifeline.attach(child.pid)
             try:
+                # `end` is None after a timeout.
                 end = await _wait_for_end(child, timeout_ms(check) / 1000)
                 took_ms = round((time.monotonic() - started_s) * 1000, 1)
             finally:
                 killed = await child.kill_with_descendants(mark)
             if end is not None and end.status == 1 and stdout.is_blank() and not stderr.is_blank():
+                # Status 1 means a warning, but with output only on stderr, a script has probably crashed.
                 # An interpreter prints its error last, after the stack trace.
                 return Outcome(WARNING, stderr.last_line(), took_ms, may_have_crashed=True)
             line = stdout.first_line() or stderr.first_line()

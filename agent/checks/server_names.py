@@ -158,30 +158,35 @@ def _nginx_statements(files: ConfigFiles, path: PurePosixPath, base: PurePosixPa
 
 
 def _nginx_sites(statements: Iterable[list[str]]) -> Iterator[Site]:
-    blocks: list[str] = []
+    """Yields a site for each combination of name and port in each `server` block of an nginx configuration.
+
+    A statement is a list of words that ends with `;`, `{` or `}`, such as `["listen", "443", "ssl", ";"]`.
+    """
+    open_blocks: list[str] = []
     names: list[str] = []
     ports: list[int] = []
     tls_ports: set[int] = set()
-    found: list[tuple[str, int]] = []
+    name_port_pairs: list[tuple[str, int]] = []
     for statement in statements:
-        in_server = blocks == ["http", "server"]
+        in_server = open_blocks == ["http", "server"]
         match statement:
             case [*_, "{"]:
-                blocks.append(statement[0])
-            case [*_, "}"] if blocks:
-                blocks.pop()
+                open_blocks.append(statement[0])
+            case [*_, "}"] if open_blocks:
+                open_blocks.pop()
                 if in_server:
-                    found += [(name, port) for name in names for port in ports or [80]]
+                    # The server block ends here. Without a `listen` statement, it uses port 80.
+                    name_port_pairs += [(name, port) for name in names for port in ports or [80]]
                     names = []
                     ports = []
-            case ["server_name", *given, ";"] if in_server:
-                names += [name.removeprefix(".") for name in given]
+            case ["server_name", *arguments, ";"] if in_server:
+                names += [name.removeprefix(".") for name in arguments]
             case ["listen", address, *options] if in_server:
                 ports.append(_port_of(address))
                 if "ssl" in options:
                     tls_ports.add(ports[-1])
     # `ssl` in one server block applies to all servers on that port.
-    for name, port in found:
+    for name, port in name_port_pairs:
         yield Site(name.lower(), port, port in tls_ports)
 
 

@@ -50,6 +50,7 @@ class NodeFolder:
     """
 
     def __init__(self, settings: Settings, home: Home) -> None:
+        """Locks the state folder, loads or creates the node's key, and opens its secrets and journal."""
         self._lock: IO[str]
         self._mesh = settings.mesh
         self._last_disk_fault = ""
@@ -73,31 +74,32 @@ class NodeFolder:
 
         holder = may_hold_secrets(settings.kind, settings.max_role)
         self.secrets = SecretStore(self.path / "secrets", self.identity, holder=holder)
-        # The logs of running daemons are read before the admin chain, and have to be masked.
-        with log_and_ignore(
-            logger, "loading secrets", OSError
-        ):  # `follow` tries again, and its error is reported
+        # Load the secrets now, to mask them in daemon logs, which are read before the mesh's configuration.
+        # An error is ignored here, because loading is retried later, and reported if it fails again.
+        with log_and_ignore(logger, "loading secrets", OSError):
             self.secrets.load()
 
         journal_file = self.path / "journal.db"
-        previous_facts = read_facts(journal_file) if self.fresh else {}
+        # If the key is new but a journal exists, the old key was lost. Rescue the settings from that journal.
+        old_settings = read_facts(journal_file) if self.fresh else {}
         self._reserve = DiskReserve(self.path)
         self._reserve.prepare()
         wrote_before = self.ran_before and not self.fresh
         has_databases = wrote_before and journal_file.exists() and (self.path / "chains.db").exists()
-        fault = self._disk_fault(PIECE_BYTES // 2) if has_databases else ""
-        self.read_only = bool(fault)
+        # Starting read-only needs existing databases. An empty string means that they are opened for writing.
+        disk_error = self._disk_fault(PIECE_BYTES // 2) if has_databases else ""
+        self.read_only = bool(disk_error)
         """True if the disk was full or read-only at startup.
 
         The node then writes nothing and refuses all ops, but still joins its mesh to report the problem.
         """
-        self.journal = Journal(journal_file, self.identity, wrote_before=wrote_before, read_only=fault)
+        self.journal = Journal(journal_file, self.identity, wrote_before=wrote_before, read_only=disk_error)
         self.journal.disk_reserve = self._reserve
 
-        if previous_facts:
+        if old_settings:
             logger.debug("the node key was lost: restoring the operators' settings from the old journal")
             for fact in FACTS_KEPT_ON_REKEY:
-                self.journal.set(fact, previous_facts.get(fact))
+                self.journal.set(fact, old_settings.get(fact))
             self.journal.problems.append(
                 f"node key {identity_file}: missing; {self.name} has a new key, so the mesh sees a "
                 f"new node; its settings were kept"

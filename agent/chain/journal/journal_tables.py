@@ -242,26 +242,28 @@ def check_records(rows: Iterable[tuple[int, Any, Any]], pub: bytes, before: Reco
     """
     damage: list[Damage] = []
     gaps: list[tuple[int, int]] = []
+    # Ranges of numbers that are already reported, or that a `chain.damage` record declares lost.
     explained: list[tuple[int, int]] = []
-    previous = before.id if before else None
-    link = before
+    last_number = before.id if before else None
+    # The record whose hash the next row must contain; None if that record is unknown or corrupt.
+    predecessor = before
     for number, blob, sig in rows:
-        is_consecutive = previous is None or number == previous + 1
+        is_consecutive = last_number is None or number == last_number + 1
         try:
-            digest, lost_span = _check_row(number, blob, sig, pub, link if is_consecutive else None)
+            digest, lost_span = _check_row(number, blob, sig, pub, predecessor if is_consecutive else None)
         except RemoteError as error:
             damage.append(Damage(number, str(error), number))
             explained.append((number, number))
-            link = None
+            predecessor = None
             if is_consecutive:
-                previous = number
+                last_number = number
             continue
         if lost_span is not None:
             explained.append(lost_span)
-        if previous is not None and not is_consecutive:
-            gaps.append((previous + 1, number - 1))
-        previous = number
-        link = RecordRef(number, digest)
+        if last_number is not None and not is_consecutive:
+            gaps.append((last_number + 1, number - 1))
+        last_number = number
+        predecessor = RecordRef(number, digest)
 
     # A gap is new damage only where no `chain.damage` record and no damaged row accounts for it.
     for gap in gaps:

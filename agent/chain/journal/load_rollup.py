@@ -256,6 +256,7 @@ def read_loads(
     if end_ms is None:
         return
 
+    # Find the newest rollup. Without one, `rollup` stays empty.
     rollup = Rollup()
     for record in records(source, chain, writer, base, head, end_ms - LOOK_BACK_MS, end_ms):
         if record is None:
@@ -271,11 +272,12 @@ def read_loads(
     else:
         # Minutes are needed only before and after the range that the rollup covers.
         minutes_from_ms = rollup.hour * HOUR_MS
-        begin_ms = min(rollup.from_ms, (rollup.day - len(rollup.days) // _VALUES_PER_SLOT) * DAY_MS)
-        for first, last in ((from_ms, begin_ms), (minutes_from_ms, to_ms)):
+        rollup_start_ms = min(rollup.from_ms, (rollup.day - len(rollup.days) // _VALUES_PER_SLOT) * DAY_MS)
+        for first, last in ((from_ms, rollup_start_ms), (minutes_from_ms, to_ms)):
             if first < last:
                 yield from _read_minutes(source, chain, writer, base, head, first, last)
 
+    # Cut the summaries off where the per-minute samples take over.
     for part in rollup_intervals(rollup):
         if part.from_ms < minutes_from_ms:
             yield part._replace(to_ms=min(part.to_ms, minutes_from_ms))

@@ -163,14 +163,15 @@ class FeedReader:
             feed = self._feeds.get((chain, request.writer))
             if feed is None:
                 continue
+            # Retention has deleted the records up to `feed.base`, so a batch can start no earlier.
             is_pruned = request.after.id < feed.base.id
             after = feed.base if is_pruned else request.after
             if not is_pruned and after.id <= feed.head.id and not self._is_consistent_with(feed, after):
                 diverged.append(request.writer)
             if bytes_left <= 0:
-                return FetchResult(runs, diverged, True)
+                return FetchResult(runs, diverged, more=True)
 
-            # A forked feed is served only below the fork, together with the proof.
+            # If two different records have the number `feed.fork`, send both as proof, and nothing later.
             proof = self._fork_proof(feed)
             last = feed.head.id if feed.fork is None else min(feed.head.id, feed.fork - 1)
             rows, holes, has_more = collect_rows(
@@ -180,8 +181,8 @@ class FeedReader:
                 runs.append(RecordRun(request.writer, after, rows, holes, proof, cut=is_pruned))
                 bytes_left -= wire_size(rows) + wire_size(proof)
             if has_more:
-                return FetchResult(runs, diverged, True)
-        return FetchResult(runs, diverged, False)
+                return FetchResult(runs, diverged, more=True)
+        return FetchResult(runs, diverged, more=False)
 
     def fetch_spans(
         self, chain: str, writer: bytes, spans: Sequence[Span], limit_bytes: int

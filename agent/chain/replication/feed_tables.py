@@ -301,6 +301,7 @@ def check_records(
     record in an unknown format, and all other exceptions mean damage.
     """
     errors: list[tuple[int, RemoteError]] = []
+    # The record whose hash the next row must contain; None if that record is unknown or corrupt.
     previous: RecordRef | None = feed.base if first == feed.base.id + 1 else None
     last_checked = first - 1
     for row in db.execute(SELECT_RECORDS, (row_key(feed.id, first), row_key(feed.id, last), limit)):
@@ -318,8 +319,10 @@ def check_records(
             errors.append((number, error))
             previous = RecordRef(number, digest) if isinstance(error, UnsupportedVersion) else None
 
+    # The range is finished if it had no rows, or if its end was reached.
     if last_checked < first or last_checked >= last:
         last_checked = last
+    # No successor contains the newest record's hash, so compare it with the separately stored hash.
     head = feed.head
     has_wrong_head = previous is not None and previous.id == head.id and previous.hash != head.hash
     if last_checked >= head.id and has_wrong_head:

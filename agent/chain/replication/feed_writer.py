@@ -173,6 +173,7 @@ class FeedWriter(FeedReader):
         outcomes: list[tuple[Job, Any, BaseException | None]] = []
         self._transaction = _Transaction()
         if jobs[-1].exclusive:
+            # An exclusive job replaces the database file, so it runs after the others and outside their transaction.
             exclusive_job = jobs.pop()
             if jobs:
                 self._commit(jobs)
@@ -193,13 +194,14 @@ class FeedWriter(FeedReader):
             self._fail_jobs(jobs, error)
             return
 
-        names = {chain for chain, _ in self._transaction.feeds} | self._transaction.dropped
+        changed_chains = {chain for chain, _ in self._transaction.feeds} | self._transaction.dropped
         self._publish_feeds(self._transaction.feeds, self._transaction.dropped)
         for job, result, job_error in outcomes:
             job.resolve(result, job_error)
+        # This is the writer thread, so subscribers are notified through a caller's event loop.
         loop = next((job.loop for job in jobs if job.loop is not None), None)
         if loop is not None:
-            for chain in names:
+            for chain in changed_chains:
                 call_on_loop(loop, self.changed.publish, chain)
         self._checkpoint_if_due()
 

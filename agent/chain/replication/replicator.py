@@ -226,7 +226,8 @@ class Replicator(FeedServer):
         while (head := source.heads(chain).get(pub)) is not None:
             acked = self._acked.get(key)
             if acked is None:
-                # The member most likely lacks only the newest record. It verifies the link itself.
+                # Nothing is acknowledged yet, so assume that the member lacks only the newest record. The zero hash
+                # is a placeholder: the member verifies for itself that the record follows its own copy.
                 acked = RecordRef(head.link.id - 1, bytes(32))
             elif acked.id >= head.link.id:
                 return
@@ -237,20 +238,22 @@ class Replicator(FeedServer):
             request = PushRequest(chain=chain, parcels=batch.runs)
             async with self._slots:
                 response = await self._call(member, CHAIN_PUSH, request, CALL_TIMEOUT_S)
-            remote = next((each for each in response.heads if each.writer == pub), None)
-            if remote is None:
+            member_head = next((each for each in response.heads if each.writer == pub), None)
+            if member_head is None:
                 return
 
-            link = remote.link
+            newly_acked = member_head.link
             if journal is not None:
-                link = await self._journal_start(member, journal, remote)
-            is_stuck = key in self._acked and link.id <= self._acked[key].id
-            self._acked[key] = link
-            self._confirm(chain, member.id, link.id)
-            # Only a journal can be resumed after a fork.
-            is_frozen = remote.fork is not None and journal is None
+                newly_acked = await self._journal_start(member, journal, member_head)
+            is_stuck = key in self._acked and newly_acked.id <= self._acked[key].id
+            self._acked[key] = newly_acked
+            self._confirm(chain, member.id, newly_acked.id)
+            # After a fork (two records with one number) the member rejects later records. Only a journal recovers.
+            is_frozen = member_head.fork is not None and journal is None
             if is_stuck or is_frozen:
-                logger.debug("chain %s: node %016x accepts no records after %d", chain, member.id, link.id)
+                logger.debug(
+                    "chain %s: node %016x accepts no records after %d", chain, member.id, newly_acked.id
+                )
                 return
 
     async def _journal_start(self, member: Peer, journal: JournalFeed, remote: Head) -> RecordRef:

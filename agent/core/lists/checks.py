@@ -348,6 +348,7 @@ def _base_problem(check: ListedCheck) -> Problem:
 
 def _state_problem(check: ListedCheck, base: Problem) -> Problem:
     """Returns the `Problem` that says whether a check is up or down."""
+    # `causes` has deduplication keys: alerts that share a key send one notification.
     causes, other_checks = _port_causes_and_details(check)
     if check.fault is not None and check.fault.step == TLS and _has_expired(check):
         causes = _certificate_causes(check)  # one notification covers the expiry and the outage
@@ -362,11 +363,14 @@ def _state_problem(check: ListedCheck, base: Problem) -> Problem:
         details=other_checks or _output_details(check),
         end=_recovery_text(check),
         causes=causes,
+        # The hosts whose outage would explain the failure.
         missing=base.hosts if are_hosts_absent else (),
         answers_ms=_reachable_ms(check),
         is_failed_run=is_heartbeat and not all(result.ok for result in check.results),
+        # Notify again whenever a heartbeat's job fails on a further host.
         worse=tuple(map(failing_host_marker, base.hosts)) if is_heartbeat else (),
         last_healthy_ms=check.up_ms,
+        # An alert about a failed service on one of these ports covers this check.
         needs=ports_of(check),
         batch_key=check.group or "",
         batch_size=check.group_size or 1,

@@ -275,9 +275,12 @@ def _with_host_details(row: AnyService, problem: Problem, is_unhealthy: bool) ->
     is_serving = row.state == "running" and not is_unhealthy and not row.is_failing
     is_unhealthy_daemon = is_unhealthy and row.kind == "daemon"
     return problem._replace(
+        # The command that shows details: the log, unless the service is still waiting to start.
         more=problem.more if row.is_waiting else logs_command(row.node, row.name),
         details=tuple(details),
+        # The deduplication key is the same on all nodes, so it applies only if no node runs the daemon.
         causes=problem.causes if row.runs_nowhere else (),
+        # The kind of root cause. `daemons` names the culprit, such as `api down`.
         cause=DAEMON,
         serving_ms=row.age_ms if is_serving else None,
         daemons=() if is_serving else (failing_daemon_text(row.name, is_unhealthy_daemon),),
@@ -355,17 +358,26 @@ def _grace_period_s(row: AnyService) -> float | None:
     0 means that it counts at once, and infinity that it doesn't count for now. None means that the start timeout
     applies. The result is used as `Problem.wait_s`.
     """
-    if row.wanted is not None and (row.held_for or not row.absent_nodes):
-        return inf if row.held_for else PLACEMENT_GRACE_S
+    has_too_few_instances = row.wanted is not None
+    if has_too_few_instances and row.held_for:
+        return inf  # `held_for` names a harmless reason, such as a drain.
+    if has_too_few_instances and not row.absent_nodes:
+        return PLACEMENT_GRACE_S  # All eligible nodes are online, and may still be agreeing on where it runs.
+
     has_just_started = (row.age_ms or 0) < HEALTH_GRACE_MS and not row.restarts
     if (row.kind, row.state, row.health) == ("daemon", "running", "degraded") and has_just_started:
-        return inf
+        return inf  # The program may not be listening for its health check yet.
+    if _is_starting_or_stopping(row):
+        return None
+    return 0.0
+
+
+def _is_starting_or_stopping(row: AnyService) -> bool:
+    """Returns True if a service is starting, stopping, about to start, or waiting for another daemon."""
     is_about_to_start = (
         row.state == "stopped" and row.intent == "run" and not row.reason and not row.held_back
     )
-    if is_about_to_start or row.state in ("starting", "stopping") or row.held_for in ("start", "daemon"):
-        return None  # The start timeout applies.
-    return 0.0
+    return is_about_to_start or row.state in ("starting", "stopping") or row.held_for in ("start", "daemon")
 
 
 DAEMONS = ListSpec(

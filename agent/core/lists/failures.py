@@ -104,7 +104,9 @@ def failure_problems(row: AnyFailure) -> Iterator[Problem]:
     row_id = f"{row.node_id or row.node}/{float(row.at_ms)}"
     daemon_down = failing_daemon_text(row.target)
     base = Problem(subject, row.node, row.node_id, Rank.NOTE, since_ms=row.age_ms, more="qd failures")
-    if row.source in EVENT_SOURCES:  # An event never resolves, and the hosts of an outage share an id.
+    if row.source in EVENT_SOURCES:
+        # A one-time event, such as a reboot, never resolves. Its row must not resolve an alert either, because the
+        # hosts of an outage share an id.
         base = base._replace(rank=Rank.FAILING, is_event=True, is_current=False)
 
     match row.source:
@@ -132,6 +134,7 @@ def failure_problems(row: AnyFailure) -> Iterator[Problem]:
                 more=logs_command(row.node, row.target),
                 cause=DAEMON,
                 daemons=(daemon_down,),
+                # Wait until the list `daemons` shows the crash too, because its alert has more detail.
                 wait_s=inf if (row.age_ms or 0) < CRASH_LISTED_MS else 0.0,
             )
         case _:

@@ -280,12 +280,14 @@ def _report(job: ListedJob, changed: list[JobHost], problem: Problem) -> Problem
     rebooted = sum(host.get("rebooted") is True for host in changed)
     counts = "missed" if job.missed else f"{counted(len(changed), 'host')} patched, {rebooted} rebooted"
     skipped = job.left_out or {}
+    # A host has a `stage` once it has begun the job.
     unchanged = [
         host
         for host in job.hosts
         if host.get("stage") and host not in changed and host.get("node") not in skipped
     ]
     title = f"{job.window}, {counts}"
+    # `newly_unread` has the package sources that could be fetched last time, but not this time.
     if job.newly_unread:
         title += ", a source failed"
     parts = (

@@ -88,7 +88,10 @@ class Report(NamedTuple, Generic[T]):
     unread: Sequence[UnreadSource] = ()
 
     def lines(self, *, brief: bool = False) -> list[str]:
-        """Returns the messages about missing data. `brief` omits the data sources that don't exist on the host."""
+        """Returns the messages about missing data.
+
+        `brief` omits the data sources that aren't installed, were stopped, or deny access to the agent.
+        """
         texts = (source.text for source in self.unread if not (brief and source.is_absent))
         return list(dict.fromkeys([*texts, *self.notes]))
 

@@ -101,7 +101,7 @@ def with_services(daemons: Listing[R], services: Sequence[Row]) -> Listing[R]:
     """
     distinct = deduplicate_services(services)
     service_by_daemon, failing = _index_by_daemon(distinct)
-    active = {
+    active_daemons = {
         (clean(row.get("mesh")), clean(row.get("name")))
         for row in daemons.rows
         if row.get("state") not in (None, "stopped")
@@ -112,10 +112,10 @@ def with_services(daemons: Listing[R], services: Sequence[Row]) -> Listing[R]:
         name = clean(row.get("name"))
         key = clean(row.get("node_id")), name
         extra: Row = {"failing": True} if key in failing else {}
-        # A node that didn't respond may be running the daemon.
+        # `held_back` is the reason why the daemon isn't started. "Nowhere" is certain only if all nodes responded.
         if (
             row.get("held_back")
-            and (clean(row.get("mesh")), name) not in active
+            and (clean(row.get("mesh")), name) not in active_daemons
             and not daemons.missing.names
         ):
             extra["nowhere"] = True
@@ -124,6 +124,7 @@ def with_services(daemons: Listing[R], services: Sequence[Row]) -> Listing[R]:
         rows.append({**row, **extra} if extra else row)
 
     for row in distinct:
+        # `wanted_as` names the daemon that manages this unit or container, and so already represents it.
         if row.get("kind") in ("unit", "container") and not row.get("wanted_as"):
             rows.append({**row, "age_ms": row.get("since_ms")})
     return replace(daemons, rows=rows)

@@ -97,16 +97,22 @@ def unwatched_problems(row: ListedUnwatched) -> Iterator[Problem]:
         more="qd unwatched",
         label=label,
         state=row.kind,
+        # Infinity rules out a dead host as the cause, for a row that belongs to no host.
         answers_ms=None if row.node else inf,
+        # `lost` means that it was monitored before. The state UNSEEN means that it isn't monitored now.
         is_blind_spot=row.lost,
+        # While unmonitored, only a data source that was never monitored may end an alert.
         is_current=row.state != UNSEEN or (row.kind == SOURCE and not row.lost),
         is_ignored=row.state == IGNORED or (row.state == UNSEEN and not row.lost),
         is_urgent=row.kind == TWINS,
+        # `explained` means that another alert already reports the cause.
         may_fire=not row.explained,
         check=row.subject if row.kind == CHECK else "",
+        # Don't notify a failing contact about its own failure.
         not_to=row.subject if row.kind == CONTACT else "",
     )
     if row.kind == SOURCE:
+        # Data sources that stop working together on one host share a notification.
         others = [f"Also not watched there: {some_names(row.others)}"] if row.others else []
         problem = problem._replace(
             details=(*others, ignore_advice("ignore_unwatched", row.subject, row.node)),

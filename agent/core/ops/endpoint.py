@@ -122,6 +122,11 @@ def is_header_value(value: bytes) -> bool:
 
 
 def _parse(text: str, schemes: Container[str], syntax_hint: str, max_chars: int = TEXT_MAX) -> Endpoint:
+    """Parses a URL with one of the allowed `schemes`, or `HOST:PORT`, which means TCP.
+
+    Raises LocalError for invalid text. `syntax_hint` describes the valid forms in error messages.
+    """
+    # Error messages quote the address, and must not reveal a password in it.
     safe_text = _without_login(text)
     if not text or len(text) > max_chars or not text.isprintable() or " " in text:
         raise LocalError(f"{safe_text[:40]!a}: not an address; {syntax_hint}")
@@ -206,6 +211,7 @@ def _ascii_host(host: str, syntax_hint: str) -> str:
     if not host:
         raise LocalError(f"no host; {syntax_hint}")
     if ":" in host:
+        # An IPv6 address, optionally with an interface, as in `fe80::1%eth0`. Anything else is rejected below.
         address, separator, interface = host.partition("%")
         interface = interface.removeprefix("25") or interface  # a URL writes % as %25
         if _is_address(address) and (not separator or re.fullmatch(r"[\w.-]{1,15}", interface, re.ASCII)):
