@@ -10,10 +10,10 @@ PLANNED_STAGES = frozenset({"entering_maintenance", "maintenance", "exiting_main
 
 
 def is_planned(record: Record, state: State, *, overdue: bool = False) -> bool:
-    """Returns True if an operator is draining, maintaining or updating this node.
+    """Returns True if an operator is draining, maintaining or updating this node, and that is going to plan.
 
-    Returns False for a failed drain, an update from which the node doesn't return, or work that is `overdue`: these need
-    attention.
+    Returns False if the work needs attention: the drain has failed, the node has died during its update, or the work is
+    `overdue`.
     """
     if record.maintenance == "drain_failed" or overdue:
         return False

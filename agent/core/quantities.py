@@ -54,7 +54,10 @@ def parse_size(value: int | str) -> int:
 
 
 def parse_keep_bytes(value: int | str) -> int:
-    """Parses the retained size of a chain, in bytes. Raises ValueError if it is invalid or out of range."""
+    """Parses the size limit of a replicated log, such as `64M`, into bytes.
+
+    Raises ValueError if the size is invalid or out of range.
+    """
     size = parse_size(value)
     if not KEEP_BYTES_MIN <= size <= KEEP_BYTES_MAX:
         raise ValueError("out of range; use 1M to 1024T")

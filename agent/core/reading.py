@@ -55,7 +55,11 @@ class Reading(Generic[T]):
         self.read_at = self.tried_at = self.clock()
 
     def fail(self, reason: str, *, is_absent: bool = False) -> None:
-        """Records a failed read. For `is_absent`, see `UnreadSource.is_absent`."""
+        """Records that reading the data source failed. The last good value is retained.
+
+        `is_absent` means that the source isn't installed, was stopped or denies access, which doesn't count as a
+        failure of the host.
+        """
         self.tried_at = self.clock()
         if not self.reason:
             logger.debug("%s can't be read (absent: %s)", self.source, is_absent)
@@ -65,9 +69,10 @@ class Reading(Generic[T]):
 
     @contextlib.contextmanager
     def attempt(self) -> Iterator[None]:
-        """Catches a timeout, refusal or I/O error in the block, and records it as a failed read.
+        """Wraps a read of the data source: catches a timeout, refusal or I/O error, and records a failed read.
 
-        A source that refuses and was never read counts as absent, such as a D-Bus without systemd or a stale socket.
+        If the source refuses the request and has never been read successfully, it is recorded as absent rather than
+        broken. Examples are a D-Bus without systemd, and a leftover socket file.
         """
         try:
             yield
@@ -106,7 +111,7 @@ class Reading(Generic[T]):
 
     @property
     def ago_ms(self) -> int | None:
-        """Age of `value` if the last attempt has failed or is late; else None."""
+        """The age of the cached value if it is stale, because the latest read failed or is overdue; else None."""
         return max(1, self.age_ms or 0) if self.reason or self.late_at != NEVER else None
 
     @property

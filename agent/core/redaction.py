@@ -37,7 +37,10 @@ NAME_KEYS = frozenset({"id", "node_id", "name", "node", "mesh", "kind", "state"}
 
 
 def mask_fields(source: Source, value: Any) -> Any:
-    """Returns an event or any response with all its texts masked, except names."""
+    """Returns a copy of a JSON-like value with secrets masked in all nested strings.
+
+    Values under NAME_KEYS are names, and stay unchanged. `source` says where the text came from.
+    """
     if isinstance(value, Mapping):
         return {key: each if key in NAME_KEYS else mask_fields(source, each) for key, each in value.items()}
     if isinstance(value, list | tuple):
@@ -63,14 +66,14 @@ def redact_event(event: Event) -> Event:
 
 
 def redact_events(response: EventsResponse) -> EventsResponse:
-    """Redacts a response with `events`."""
+    """Returns the response with exception messages, command lines and log lines removed from its events."""
     if not isinstance(response.get("events"), list):
         return response
     return {**response, "events": [redact_event(each) for each in _valid_rows(response["events"])]}
 
 
 def redact_audit(page: AuditPage) -> AuditPage:
-    """Redacts a page of the audit."""
+    """Returns a page of the audit log without the details that only the role `operate` or higher may see."""
     if not isinstance(page.get("rows"), list):
         return page
     return {**page, "rows": [redact_audit_row(row) for row in _valid_rows(page["rows"])]}
@@ -81,7 +84,11 @@ def redact_audit_row(row: AuditRecord) -> AuditRecord:
 
 
 def redact_node_page(page: NodePage) -> NodePage:
-    """Redacts a node's page. Commands are dropped from its `changes`, which only suggest possible causes."""
+    """Returns a node's details without the log lines, command lines and other data hidden from observers.
+
+    Operators' commands are removed from the `changes` list entirely. That list only suggests causes of a problem, so it
+    needn't be complete.
+    """
     page = page.copy()
     for key in ("why", "did"):
         page_events = page.get(key)
@@ -120,5 +127,5 @@ def redact_node_page(page: NodePage) -> NodePage:
 
 
 def _valid_rows(rows: list[Item]) -> list[Item]:
-    """Drops invalid rows, which a forwarded response may have."""
+    """Returns only the rows that are dicts. A response forwarded from another node may be malformed."""
     return [row for row in rows if isinstance(row, dict)]

@@ -1,8 +1,11 @@
-"""Declares what each op and method does to a node's machine, and which of these effects a restricted node refuses.
+"""Defines restrictions, which forbid actions such as running programs on a node's machine. Pure.
+
+For example, the node that `qd console` starts on an operator's machine runs no programs. Tables map each signed command
+and RPC method to the kind of action (`Effect`) that it performs.
 
 A restriction applies to every caller, whatever the role. It follows from how the node was started, and no command can
-lift it. The node enforces its own restriction, and publishes the name in its member record, so that filters, jobs and the
-placement of daemons skip the node. Pure.
+lift it. The node enforces its own restriction. It also publishes the restriction's name in its member record, so that
+filters, jobs and daemon placement skip the node.
 """
 
 from __future__ import annotations
@@ -17,7 +20,10 @@ logger = logging.getLogger(__name__)
 
 
 class Effect(Enum):
-    """An effect on the machine of a node. The value completes the sentence "The node doesn't …"."""
+    """A kind of action that a restricted node can refuse, such as running programs or writing files.
+
+    The value completes the error message "The node doesn't …".
+    """
 
     RUN_PROGRAMS = "run programs"
     WRITE_FILES = "write files"
@@ -28,7 +34,7 @@ class Effect(Enum):
 
 
 class Restriction(NamedTuple):
-    """The effects that a node refuses, and the reason that a refusal gives."""
+    """The actions that a node refuses to perform, such as running programs, and the reason shown to callers."""
 
     refused: frozenset[Effect]
     reason: str
@@ -66,23 +72,27 @@ tests/agent/core/test_restrictions.py lists the methods that have none."""
 
 
 def allows(restriction: str | None, effect: Effect | None) -> bool:
-    """Returns True unless a node with this restriction refuses the effect.
+    """Returns True if a node with the named restriction permits an action, such as running programs.
 
-    A restriction of a newer version allows everything here: the node itself still refuses.
+    Also returns True for an unknown restriction from a newer version. That is safe, because the restricted node does
+    its own check.
     """
     known = RESTRICTIONS.get(restriction or "")
     return known is None or effect not in known.refused
 
 
 def refusal_reason(node: str, restriction: str, effect: Effect | None) -> str:
-    """Returns why the named node refuses the effect, or an empty string if it allows the effect."""
+    """Returns an error message if a node's restriction forbids an action, such as writing files; else ""."""
     if effect is None or allows(restriction, effect):
         return ""
     return f"{node} {RESTRICTIONS[restriction].reason}, and doesn't {effect.value}"
 
 
 def require_allowed(node: str, restriction: str, effect: Effect | None) -> None:
-    """Raises Refused, with the restriction as its code, if the named node refuses the effect."""
+    """Raises Refused if a node's restriction forbids an action, such as writing files.
+
+    The error code is the name of the restriction.
+    """
     reason = refusal_reason(node, restriction, effect)
     if reason:
         logger.debug("refused: %s", reason)

@@ -45,7 +45,7 @@ ANYBODY = READERS | FORWARDERS
 
 
 class Caller(Protocol):
-    """The authenticated identity at the other end of a link."""
+    """The authenticated client or node that makes an RPC call."""
 
     @property
     def kind(self) -> str: ...
@@ -81,7 +81,11 @@ def _is_command_output(params: Mapping[str, object]) -> bool:
 
 
 def _list_rights(spec: ListSpec[Any]) -> dict[str, Right]:
-    """Returns the rights of a list's method, and of the method that returns one node's rows if the list has one."""
+    """Returns the access rules, by RPC method name, for a listing such as `qd disks`.
+
+    Each listing has one method for clients. If it collects rows from several nodes, it has a second method that returns
+    a single node's rows.
+    """
     rights = {spec.name: Right(READERS, spec.role)}
     if spec.fan_out != "none":
         logins = FORWARDERS if spec.other_meshes else MEMBERS
@@ -156,9 +160,10 @@ RIGHTS: dict[str, Right] = {
 
 
 def role_of(caller: Caller) -> str | None:
-    """Returns a login's role.
+    """Returns the role of an RPC caller.
 
-    The local client is an admin. So is a member, which has already checked the role of the user whose request it sends.
+    The local client counts as an admin. So does another node of this mesh, because that node checks the user's role
+    before it forwards a request.
     """
     return ADMIN if caller.kind in (HOME, MEMBER) else caller.role
 
@@ -170,7 +175,7 @@ def effective_role(caller: Caller, max_role: str) -> str | None:
 
 
 def has_role(caller: Caller, needed: str, max_role: str = ADMIN) -> bool:
-    """Returns True if a login has the role `needed`, on a host with this `max_role`."""
+    """Returns True if the caller's role, capped by the host's `max_role` setting, is at least `needed`."""
     return role_suffices(effective_role(caller, max_role), needed)
 
 
@@ -194,7 +199,10 @@ def require_max_role(host: str, max_role: str, needed: str, action: str = "this"
 
 
 def max_role_for(verb: str) -> str:
-    """Returns the lowest `max_role` at which a host accepts an op."""
+    """Returns the lowest value of a host's `max_role` setting that permits the command `verb`.
+
+    That setting caps the role of every operator on the host.
+    """
     # A mesh-wide op doesn't affect the host that commits it, and an invitation only concerns keys.
     if VERBS[verb].mesh_wide or verb == "invite":
         return OBSERVE

@@ -33,7 +33,7 @@ def clean(value: object) -> str:
 
 
 def char_width(char: str) -> int:
-    """Returns the cells of one character: 0 for combining marks, 2 for wide ones, else 1."""
+    """Returns a character's width in terminal columns: 0 for combining marks, 2 for wide characters, else 1."""
     if char.isascii():
         return 1
     if unicodedata.category(char) in ("Mn", "Me"):
@@ -42,7 +42,7 @@ def char_width(char: str) -> int:
 
 
 def width(text: str) -> int:
-    """Returns the cells that `text` takes on a terminal."""
+    """Returns the width of `text` in terminal columns."""
     return len(text) if text.isascii() else _wide_width(text)
 
 
@@ -52,7 +52,7 @@ def _wide_width(text: str) -> int:
 
 
 def head(text: str, cells: int) -> str:
-    """Returns the longest start of `text` that fits into `cells`."""
+    """Returns the longest prefix of `text` that is at most `cells` terminal columns wide."""
     if text.isascii():
         return text[: max(0, cells)]
     used = 0
@@ -64,7 +64,7 @@ def head(text: str, cells: int) -> str:
 
 
 def tail(text: str, cells: int) -> str:
-    """Returns the longest end of `text` that fits into `cells`."""
+    """Returns the longest suffix of `text` that is at most `cells` terminal columns wide."""
     if text.isascii():
         return text[-cells:] if cells > 0 else ""
     used = 0
@@ -128,7 +128,10 @@ def shorten_reason(text: str, cells: int, ellipsis: str = ELLIPSIS) -> str:
 
 
 def pad(text: str, cells: int, right: bool = False) -> str:
-    """Pads `text` with spaces to `cells`, right-aligned if `right` is True. Longer text is elided."""
+    """Pads `text` with spaces to `cells` terminal columns, right-aligned if `right` is True.
+
+    Wider text is shortened with an ellipsis.
+    """
     used = width(text)
     if used > cells:
         text = elide(text, cells)

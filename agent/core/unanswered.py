@@ -15,7 +15,10 @@ _MESH_PREFIX = "mesh "
 
 
 def mesh_source(mesh: str) -> str:
-    """Returns the name under which a whole mesh is listed as missing. No node's name has a space."""
+    """Returns the label that stands for a whole mesh in a list of nodes that didn't respond.
+
+    The label contains a space, so it can't collide with a node name.
+    """
     return f"{_MESH_PREFIX}{mesh}"
 
 
@@ -30,7 +33,10 @@ class NodeRefusal(TypedDict):
 
 
 class UnansweredFields(TypedDict, total=False):
-    """The keys of a response that name the missing nodes. Read with `Unanswered.read`."""
+    """The fields of a multi-node response that list the nodes which returned no data.
+
+    `Unanswered.read` decodes them.
+    """
 
     silent: list[str]
     old_builds: list[str]
@@ -39,7 +45,11 @@ class UnansweredFields(TypedDict, total=False):
 
 @dataclass
 class Unanswered:
-    """The names of the nodes that returned no data, by cause. `silent` includes nodes whose response was invalid."""
+    """The names of the nodes that returned no data for a multi-node request, grouped by cause.
+
+    `silent` nodes sent no valid response, `old` nodes run a version that is too old, and `refused` nodes rejected the
+    request.
+    """
 
     silent: set[str] = field(default_factory=set)
     old: set[str] = field(default_factory=set)
@@ -54,9 +64,10 @@ class Unanswered:
         return Unanswered(self.silent.difference(names), self.old.difference(names), refused)
 
     def fields(self, *, old_is_silent: bool = True) -> UnansweredFields:
-        """Returns the wire form. Its `silent` lists all missing nodes, because clients up to 0.3.0 read only that key.
+        """Encodes the nodes that returned no data as fields of an RPC response.
 
-        `old_is_silent=False` excludes the nodes that are too old from `silent`.
+        The field `silent` lists all of these nodes, whatever the cause, because clients up to 0.3.0 read only that
+        field. With `old_is_silent=False`, it omits the nodes whose version is too old.
         """
         return {
             "silent": [name for name in self.names if old_is_silent or name not in self.old],

@@ -154,7 +154,7 @@ class DaemonRunner:
                 sock.sendto("\n".join(lines).encode(), socket.MSG_DONTWAIT, self._notify_address)
 
     async def _report_forever(self) -> None:
-        """Sends health and saturation when they change, feeds the watchdog, and saves snapshots."""
+        """Periodically sends the daemon's health, load and watchdog pings to its supervisor, and saves its state."""
         loop = asyncio.get_running_loop()
         interval_s = min(REPORT_INTERVAL_S, self._watchdog_s / 2) if self._watchdog_s else REPORT_INTERVAL_S
         reported_at = saved_at = loop.time()

@@ -1,1 +1,1 @@
-"""Work that operators start on hosts: commands, copied files and the console over ssh."""
+"""Remote execution on hosts: running commands, copying files, and serving the console over SSH."""

@@ -82,7 +82,10 @@ class FileProxy:
 
     @contextlib.contextmanager
     def forwarding(self, reader: Link, client: Link) -> Iterator[None]:
-        """Lets the node at the other end of `reader` read the client's offered file while the context is open."""
+        """Relays a target node's file download requests to the uploading client, during the `with` block.
+
+        `reader` is the connection to the target node, and `client` the connection to the client.
+        """
         if OFFER.name not in reader.methods:
             reader.methods = {**reader.methods, **self._methods()}
         self._clients[reader].append(client)
@@ -135,7 +138,10 @@ class FileProxy:
 
 
 class ExecOperation:
-    """An op in progress. The handler sets `reason` and `code`, which are recorded with the result."""
+    """A `run`, `copy` or `confirm` request in progress.
+
+    Its handler sets `reason` and `code` to describe the outcome, and both are recorded when the request ends.
+    """
 
     def __init__(self, authorized: AuthorizedOp) -> None:
         self.authorized = authorized
@@ -294,7 +300,7 @@ class ExecSessions:
             yield {"result": "done", "confirmed": confirmed}
 
     async def resume(self, link: Link, request: RunResumeRequest) -> AsyncGenerator[ExecItem, None]:
-        """Continues the stream of `run` from the position `at`, for a client that lost its connection.
+        """Resumes streaming a `qd run` command's output from `request["at"]`, for a client that has reconnected.
 
         Raises Refused with the code `no_command` if the command's output is no longer retained.
         """
@@ -320,7 +326,7 @@ class ExecSessions:
             self._commands.handle_disconnect(command, link)
 
     async def _follow(self, command: RemoteCommand, position: int) -> AsyncGenerator[ExecItem, None]:
-        """Yields output and result of a command."""
+        """Yields a command's stdout and stderr chunks from `position` on, and finally its exit result."""
         async with contextlib.aclosing(command.output(position)) as output:
             async for piece in output:
                 if not piece.kind:
@@ -333,10 +339,10 @@ class ExecSessions:
 
     @contextlib.contextmanager
     def _track_reader(self, link: Link) -> Iterator[None]:
-        """Registers a relayed stream on a link to a target node, so that `close` closes that link.
+        """Registers a connection over which a command's output is relayed, so that a shutdown closes it first.
 
-        Raises Unreachable after `close`. Otherwise a client that reconnects immediately would be disconnected while the
-        link is open, and the target would terminate the command.
+        The order matters: the target node terminates the command if the client disconnects while this connection is
+        still open. For the same reason, raises Unreachable once the shutdown has begun.
         """
         if self._is_closing:
             logger.debug("not relaying a command: the agent is stopping")
@@ -350,10 +356,13 @@ class ExecSessions:
                 del self._target_links[link]
 
     async def copy(self, link: Link, request: SignedRequest) -> AsyncGenerator[ExecItem, None]:
-        """Downloads a file from the client, who serves it as for `artifact_put`, and writes it on the target host.
+        """Handles `qd copy`: fetches a file from the client and writes it, or forwards the request to the target.
 
-        Yields an item with `begun`, progress items with `done` bytes, and finally the file's details with `result` and
-        `took_ms`. With `--then`, the details come without a result, followed by the same items as for `run`.
+        The client serves the file in the same way as for `artifact_put`. The response stream has a `begun` item,
+        progress items with the byte count in `done`, and finally the file's details with `result` and `took_ms`.
+
+        If the operator passed a follow-up command with `--then`, the details have no `result`. They are followed by
+        that command's output and result, as for `qd run`.
         """
         target = await self._forwarder.resolve_target(link, request["target"])
         if target is not None:
@@ -460,9 +469,10 @@ class ExecSessions:
         request: SignedRequest,
         link: Link | None = None,
     ) -> AsyncIterator[ExecItem]:
-        """Forwards a request to another node and yields the responses.
+        """Forwards a request to the target node and yields the responses.
 
-        The target records its own refusals, except if its build is too old to know the method; then this node does.
+        A refused request is normally written to the audit log by the target. A target that is too old to have the RPC
+        method can't do that, so this node logs the refusal instead.
         """
         name = target.record.name
         target_id = id_text(target.id)

@@ -55,7 +55,10 @@ def is_open_to_all(path: Path) -> bool:
 
 
 class _TargetPart(PartialFile):
-    """The file that is being written, on a disk that may hang. `FileWrite.close` releases it."""
+    """The partly received file of a `qd copy`.
+
+    Its disk may hang, so `close` only marks the file as closing. `FileWrite.close` closes the descriptor later.
+    """
 
     call: Callable[[Callable[[], None]], Awaitable[None]]
 
@@ -116,7 +119,7 @@ class FileWrite:
 
     @property
     def path(self) -> Path:
-        """Path of the file that is replaced, after a link was followed."""
+        """The path that is actually written. If the requested path is a followed symlink, this is its target."""
         return self._path
 
     @property
@@ -125,7 +128,10 @@ class FileWrite:
         return self.link_to is not None and self._path != self.requested_path
 
     async def receive(self, source: BlobSource, progress: Callable[[int], None]) -> None:
-        """Fetches the file and moves it into place. `progress(bytes)` is called with the verified size."""
+        """Downloads the file from `source`, and moves it to its destination.
+
+        `progress` is called with the number of bytes that have been received and verified so far.
+        """
         args = self._args
         blob = WantedBlob(args.hash, args.size, args.list)
         self._is_receiving = True

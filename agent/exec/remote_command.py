@@ -66,7 +66,7 @@ _OFFSET_BITS = 32
 
 
 class CommandRecord(msgspec.Struct, frozen=True):
-    """Data of a running command that is stored for the next agent process."""
+    """Metadata of a running command, stored on disk so that the agent finds the command again after a restart."""
 
     op_id: str
     by: str
@@ -313,7 +313,7 @@ def _file_numbers(folder: Path) -> list[int]:
 
 
 def _monitor_error(folder: Path) -> str:
-    """Returns the last line that the monitor wrote to its standard error; empty if there is none."""
+    """Returns the last stderr line of the helper process that supervises a command; empty if there is none."""
     try:
         lines = (folder / monitor.ERRORS).read_text("utf-8", "backslashreplace").strip().splitlines()
     except OSError:
@@ -324,9 +324,10 @@ def _monitor_error(folder: Path) -> str:
 def _start_monitor(
     scope: Sequence[str], argv: Sequence[str], folder: Path, env: Mapping[str, str], cwd: str
 ) -> subprocess.Popen[bytes] | None:
-    """Starts the monitor, preferably in a systemd scope by prefixing `argv` with `scope`.
+    """Starts the helper process that supervises a command. Returns None if the helper exits immediately.
 
-    Returns None if the monitor exits immediately.
+    `scope` is a command prefix that runs `argv` in its own systemd scope. If the prefix is empty or fails, `argv` is
+    run directly.
     """
     if scope:
         process = _popen([*scope, *argv], folder, env, cwd)
@@ -364,7 +365,10 @@ def _read_response(process: subprocess.Popen[bytes], timeout_s: float | None) ->
 
 
 def _send_request(process: subprocess.Popen[bytes], request: bytes) -> bytes:
-    """Sends the command to the monitor. Returns its response: STARTED, an errno, or nothing if it has exited."""
+    """Sends a command line to the helper process that will run it, and returns the helper's response.
+
+    The response is STARTED, an errno, or empty if the helper has exited.
+    """
     assert process.stdin is not None and process.stdout is not None
     with process, process.stdin as stdin:
         view = memoryview(request)
@@ -381,7 +385,7 @@ def _kill_and_reap(process: subprocess.Popen[bytes]) -> None:
 
 
 class _OutputReader:
-    """Reads the frames that the monitor writes, and deletes the files that were read."""
+    """Reads a command's output from the numbered files that buffer it, and deletes old files once read."""
 
     def __init__(self, folder: Path, position: int) -> None:
         self._folder = str(folder)

@@ -140,14 +140,17 @@ class RunningCommands:
             await command.wait()
 
     def find(self, op_id: str, token: str) -> RemoteCommand:
-        """Returns a command. Raises Refused with the code `no_command` if it is unknown or the token is wrong."""
+        """Looks up a running or recently finished command for a reconnecting client, which must know its `token`.
+
+        Raises Refused with the code `no_command` if the command is unknown or the token is wrong.
+        """
         command = self._commands.get(op_id)
         if command is None or not hmac.compare_digest(command.record.token.encode(), token.encode()):
             raise Refused("no_command", f"{self._context.name} has no such command any more")
         return command
 
     async def result(self, command: RemoteCommand) -> ExecItem:
-        """Returns the result for the client, once it is recorded."""
+        """Waits until a command has exited and its result is recorded. Returns the final message for the client."""
         return await asyncio.shield(self._results[command.record.op_id])
 
     def handle_disconnect(self, command: RemoteCommand, link: Link) -> None:
@@ -207,7 +210,10 @@ class RunningCommands:
         return {**response, "took_ms": max(0, ending.at_ms - record.started_at_ms)}
 
     async def _delete_later(self, command: RemoteCommand) -> None:
-        """Deletes a finished command after its retention, and the oldest ones at once if there are too many."""
+        """Waits for a command to finish, and deletes its data RETENTION_S later, once no client is reading it.
+
+        If more than ENDED_MAX finished commands are stored, the oldest are deleted immediately.
+        """
         await asyncio.wait([self._results[command.record.op_id]])
         ended = [each for each in self._commands.values() if each.ending is not None and not each.readers]
         for each in ended[:-ENDED_MAX]:
@@ -241,10 +247,10 @@ def save_failed_output(context: NodeContext, command: RemoteCommand) -> None:
 
 
 def spare_folder(node_id: int) -> Path | None:
-    """Returns a tmpfs folder for running commands while the disk is full, or None if this user has none. Blocks.
+    """Returns a tmpfs folder for commands' state and output, so that `qd run` works on a full disk. Blocks.
 
-    Releasing the agent's reserved disk space isn't enough: the process that filled the disk may take that space before
-    the command starts.
+    Returns None if this user has no writable runtime directory. The agent also reserves some disk space, but releasing
+    that isn't enough: the process that filled the disk may take it before the command starts.
     """
     runtime = "/run" if os.geteuid() == 0 else os.environ.get("XDG_RUNTIME_DIR", "")
     return Path(runtime, f"quarterdeck-commands-{id_text(node_id)}") if os.access(runtime, os.W_OK) else None

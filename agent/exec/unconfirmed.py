@@ -50,10 +50,10 @@ FailureCallback = Callable[[str, str], object]
 
 
 class UnconfirmedChanges:
-    """Tracks one node's unconfirmed changes, and undoes them at their deadlines.
+    """Tracks the changes of `qd copy` and `qd run` that need confirmation, and undoes them at their deadlines.
 
     `end_command` terminates a command that is still running at its deadline, and waits for the exit. `closed_addresses`
-    is `Witnesses.closed_addresses`.
+    returns the addresses of this host that another node can no longer connect to.
     """
 
     def __init__(
@@ -187,9 +187,10 @@ class UnconfirmedChanges:
         return [each.witness for each in self._pending.values() if each.confirm_id in ids and each.witness]
 
     def require_then_succeeded(self, ids: Sequence[str]) -> None:
-        """Raises Refused with the code `then_failed` if the `--then` command of one of these copies failed.
+        """Refuses to confirm a `qd copy` whose follow-up command (`--then`, such as a reload) has failed.
 
-        Such a file may not be loaded until the next boot, so a successful connection test proves nothing about it.
+        The new file may then not be in effect yet. So although the host is reachable now, the file could lock operators
+        out at the next boot. Raises Refused with the code `then_failed`.
         """
         for change in self._pending.values():
             # The `--then` command runs as part of the op that copies the last file.
@@ -247,7 +248,11 @@ class UnconfirmedChanges:
             write_later(self._store.folder_of(change), partial(self._store.save, change))
 
     def _to_undo(self) -> list[Change]:
-        """Returns the oldest expired change and all later changes, except those already being undone."""
+        """Returns the changes to roll back: the oldest that missed its confirmation deadline, and all later ones.
+
+        Later changes are included because they may depend on the expired one. Changes that are already being undone are
+        omitted.
+        """
         candidates = (change for change in self._pending.values() if change.op_id not in self._undoing)
         return list(itertools.dropwhile(lambda change: change.op_id not in self._expired, candidates))
 
@@ -279,7 +284,11 @@ class UnconfirmedChanges:
         self.drop(change.op_id)
 
     async def _undo_copy(self, change: Change) -> tuple[bool, str]:
-        """Restores a file. Returns (is_undone, outcome), where `outcome` completes the recorded reason."""
+        """Restores the file that `qd copy` replaced, and reruns the copy's `--then` command if that is due.
+
+        Returns (True if the undo succeeded, a clause for the recorded message such as "so the previous state was
+        restored").
+        """
         is_restored = await self._restore_file(change)
         outcome = "so the previous state was restored"
         if not is_restored:
@@ -312,7 +321,10 @@ class UnconfirmedChanges:
         return True, "so it was undone"
 
     async def _report_lockout(self, change: Change, witness: Witness) -> None:
-        """Reports a failure if the host stays unreachable after a successful undo, such as one that reloads nothing."""
+        """Reports a failure if the node `witness` still can't connect to this host after a change was undone.
+
+        That can happen if a configuration file was restored, but nothing reloaded it.
+        """
         closed = None
         for _ in range(REOPEN_TRIES):
             await asyncio.sleep(REOPEN_PAUSE_S)

@@ -32,7 +32,10 @@ UNDO_COMMAND = "undo"
 
 
 def is_first_of_command(change: Change, pending: Iterable[Change]) -> bool:
-    """Returns True for the oldest change with its confirmation id, which is undone last. `pending` is oldest first."""
+    """Returns True if `change` is the oldest pending change of its command, such as a copy of several files.
+
+    Changes are undone newest first, so this one is undone last. `pending` must be ordered oldest first.
+    """
     for other in pending:
         if other.confirm_id == change.confirm_id:
             return other.op_id == change.op_id
@@ -40,7 +43,11 @@ def is_first_of_command(change: Change, pending: Iterable[Change]) -> bool:
 
 
 def needs_reload(change: Change, pending: Iterable[Change], *, is_restored: bool) -> bool:
-    """Returns True if the `--then` command must run again now, because this is the last file of a copy to be restored."""
+    """Returns True if undoing this file of a `qd copy` must rerun the copy's reload command (`--then`).
+
+    For a copy of several files, the command runs only once, after the last file has been rolled back. For a single
+    file, it runs only if the file `is_restored`.
+    """
     return bool(change.undo) and is_first_of_command(change, pending) and (is_restored or change.more)
 
 
@@ -83,9 +90,10 @@ async def _failure_text(command: RemoteCommand, ending: CommandExit) -> str:
 
 
 async def undo_overdue(folder: Path) -> None:
-    """Undoes the expired changes in `folder`, one of which may be preventing the agent from starting.
+    """Rolls back the changes in `folder` that weren't confirmed in time, when the agent fails to start.
 
-    Does nothing if the node's agent is running. The changes stay on disk, so that the next agent records the undo.
+    One of the changes may be the cause of that failure. Does nothing if the agent is running. The changes' records stay
+    on disk, so that the agent logs the rollback once it starts.
     """
     node_folder = folder.parent
     with (

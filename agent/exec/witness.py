@@ -44,7 +44,10 @@ class Witnesses:
         self._ssh_port = ssh_port
 
     async def connect_back(self, link: Link, request: ConnectBackRequest) -> ConnectBackResponse:
-        """Returns the addresses in the calling member's record that accept a new connection from this node."""
+        """Tests new connections to the calling node's agent and sshd, and returns the addresses that accept them.
+
+        The caller uses this to detect that a change, such as a firewall rule, has locked others out.
+        """
         member = self._swim.members.get(link.login.node or 0)
         port = request["ssh_port"]
         if member is None or not 0 < port < 2**16:
@@ -76,7 +79,10 @@ class Witnesses:
         )
 
     async def require_no_lockout(self, witnesses: Iterable[Witness]) -> None:
-        """Raises Refused with the code `locked_out` unless each witness can still connect to the same addresses."""
+        """Raises Refused `locked_out` if a change has made this host unreachable for one of the `witnesses`.
+
+        Each witness is another node, which retries the addresses that it could connect to before the change.
+        """
         for witness in dict.fromkeys(witnesses):
             closed = await self.closed_addresses(witness)
             # A witness that doesn't respond (None) counts as locked out.
@@ -85,7 +91,10 @@ class Witnesses:
                 raise Refused("locked_out", lockout_text(closed or witness.ways, witness.name))
 
     async def closed_addresses(self, witness: Witness) -> list[AccessAddress] | None:
-        """Returns the addresses that a witness can no longer connect to, or None if the witness doesn't respond."""
+        """Returns the addresses of this host that the node `witness` could reach before a change, but can't now.
+
+        Returns None if that node doesn't respond.
+        """
         members = [member for member in self._fanout.live_members() if id_text(member.id) == witness.node]
         ssh_port = next(
             (address.port for address in witness.ways if address.service == "sshd"), self._ssh_port

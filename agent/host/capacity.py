@@ -16,7 +16,7 @@ MIB = 1 << 20
 
 
 def capacity(cgroups: Path = CGROUPS, own: Path = OWN_CGROUPS) -> tuple[int | None, int | None]:
-    """Returns (CPU in millicores, memory in MiB). Either is None if unknown."""
+    """Returns this host's (CPU in millicores, memory in MiB), capped by cgroup limits. Unknown values are None."""
     quotas = [limit.maximum for limit in cpu_limits(cgroups, own)]
     sizes = [limit.maximum // MIB for limit in memory_limits(cgroups, own)]
     return _min_known([_millicores(), *quotas]), _min_known([_memory_mib(), *sizes])

@@ -49,7 +49,10 @@ class DiskLines:
         self._errors: dict[str, list[DiskError]] = {}
 
     def errors_after(self, number: int) -> list[DiskError]:
-        """Returns the errors logged after the record `number`: at most the last two per disk, from different minutes."""
+        """Returns the disk errors whose sequence number in the kernel log is greater than `number`.
+
+        At most two errors per disk are retained: the latest ones that occurred in different minutes.
+        """
         return [each for errors in self._errors.values() for each in errors if each.number > number]
 
     def add_line(self, number: int, at_ms: int, text: str) -> None:

@@ -77,7 +77,11 @@ class HostEvents:
         """The event for the current boot, if this process detected that the reboot was unclean."""
 
     def begin(self) -> None:
-        """Marks the node as running. Records an unclean reboot if the mark of an earlier boot was never cleared."""
+        """At agent startup, detects and records a reboot that happened without a clean shutdown.
+
+        The boot id is stored now, and cleared by a clean shutdown. So a stored id from an earlier boot means that the
+        host went down unexpectedly.
+        """
         this_boot, up_ms = boot()
         if self._journal.get(RUNNING_FACT, this_boot) != this_boot:
             logger.debug("the previous boot ended without a clean shutdown")
@@ -86,7 +90,10 @@ class HostEvents:
         self._journal.set(RUNNING_FACT, this_boot)
 
     async def record_shutdown(self, shutdown: Shutdown) -> None:
-        """Marks the node as stopped as soon as shutdown is requested, because the host may not wait for the agent."""
+        """Waits for a shutdown request, and records it so that the next boot isn't reported as unclean.
+
+        The record is written immediately, because the host may power off before the agent has exited.
+        """
         await shutdown.wait()
         self._journal.set(RUNNING_FACT, None)
 

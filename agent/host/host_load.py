@@ -50,9 +50,9 @@ class ProcessorTimes:
         ]
 
     def select(self, loads: list[float], numbers: Set[int]) -> list[float]:
-        """Returns the entries of `loads` for the given CPU numbers, or an empty list if /proc/stat lacks any of them.
+        """Returns the entries of `loads` for the given CPU numbers, or [] if /proc/stat lacks any of these CPUs.
 
-        In an LXC container, the affinity mask has the host's CPU numbers, while /proc/stat counts from 0.
+        That happens in an LXC container: the affinity mask has the host's CPU numbers, while /proc/stat counts from 0.
         """
         if not numbers <= self._last.keys():
             return []

@@ -78,7 +78,10 @@ class KernelLog:
         return list(self.errors)[max(0, len(self.errors) - new_count) :]
 
     def disk_lines(self) -> DiskLines:
-        """Returns the disk errors and stopped file systems. Reads to the end of the log, since a remount clears a stop."""
+        """Returns the disk errors in the kernel log, and the file systems that the kernel has shut down.
+
+        Reads the log to its end first, because a later line may show that such a file system was mounted again.
+        """
         self._read_records(RECORDS_IN_LOG)
         return self._disk_lines
 

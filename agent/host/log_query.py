@@ -65,7 +65,10 @@ class LogQuery(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, request: LogFilter) -> LogQuery:
-        """Returns the query in a request, or raises RemoteError. 0.2.0 sends only `limit` and `follow`."""
+        """Builds a LogQuery from an RPC request. Raises RemoteError if a field is invalid.
+
+        Fields may be missing: clients of version 0.2.0 send only `limit` and `follow`.
+        """
         text = request.get("text", "")
         if len(text) > TEXT_MAX_CHARS:
             raise RemoteError(f"text: at most {TEXT_MAX_CHARS} characters expected")
@@ -126,7 +129,7 @@ class LogQuery(msgspec.Struct, frozen=True):
 
     @property
     def selects(self) -> bool:
-        """True if the query does more than request the last lines: it has a filter, a range, or `oldest`."""
+        """True if the query is more than a plain `tail`: it has a filter or a line range, or reads from the start."""
         return self.looks_at_lines or self.oldest or self.from_line is not None or self.to_line is not None
 
     @property
@@ -136,7 +139,11 @@ class LogQuery(msgspec.Struct, frozen=True):
 
     @property
     def first_known_ms(self) -> int | None:
-        """The time assumed for lines that precede the first timestamp in a log: 0 with `from_line`, otherwise None."""
+        """The time that time filters assume for the lines before a log's first timestamp.
+
+        It is normally None (unknown), which passes every time filter. If the query has a start position (`from_line`),
+        it is 0, so those lines count as very old.
+        """
         return None if self.from_line is None else 0
 
     @property
@@ -162,7 +169,11 @@ class LogQuery(msgspec.Struct, frozen=True):
 
 
 async def select_lines(lines: AsyncIterator[SentLine], query: LogQuery) -> AsyncGenerator[SentLine, None]:
-    """Yields the lines that match the query, up to its limit. `lines` must be ordered oldest first."""
+    """Yields the log lines that match the query. `lines` must be ordered oldest first.
+
+    By default, yields the last `query.limit` matches, like `tail`. With `query.oldest`, yields the first ones instead.
+    With `query.follow` or without a limit, yields each match as it arrives.
+    """
     tail: deque[SentLine] = deque(maxlen=query.limit)
     number = sent = 0
     first, end = query.lines_between()

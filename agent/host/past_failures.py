@@ -78,7 +78,7 @@ class PastFailures:
 
 
 def _within_limits(oldest_first: Sequence[PastFailure], now_ms: int) -> list[PastFailure]:
-    """Returns the newest failures that the limits allow, oldest first."""
+    """Prunes the failure history by age, by count per service, and by total count. Keeps the newest entries."""
     counts = Counter[tuple[str, str]]()
     retained = []
     for failure in reversed(oldest_first):

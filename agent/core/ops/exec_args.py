@@ -47,7 +47,10 @@ AccessAddresses = Annotated[tuple[AccessAddress, ...], Meta(max_length=WAYS_MAX)
 
 
 class Witness(msgspec.Struct, frozen=True):
-    """A peer node, with the addresses (`ways`) at which it could connect to a host before a change."""
+    """Another node that tests whether a configuration change has made a host unreachable.
+
+    `ways` lists the host's addresses that this node could connect to before the change.
+    """
 
     node: str
     name: str
@@ -75,10 +78,10 @@ class RunArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class CopyArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Arguments of `copy`, which replaces the file at `path`.
+    """Arguments of `qd copy`, which replaces the file at `path`.
 
-    `hash` is the hash of the content, and `list` the hash of its list of chunk hashes. Version 0.2.0 lacks `keep`
-    and `name`, and always has a `mode`.
+    `hash` is the hash of the whole file. The file is transferred in chunks, and `list` is a hash over all chunk hashes.
+    Requests from version 0.2.0 lack `keep` and `name`, and always have a `mode`.
     """
 
     path: Annotated[

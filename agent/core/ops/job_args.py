@@ -1,7 +1,7 @@
-"""Arguments of the ops on jobs, which run on hosts in consecutive batches. Pure.
+"""Arguments of the signed commands that start and control rolling jobs. Pure.
 
-An operator signs a job once. The signature covers the hosts, the command and the deadline, so that no node can reuse
-it for anything else.
+A rolling job runs a command, upgrade or reboot on many hosts, one batch after another. An operator signs it once. The
+signature covers the hosts, the command and the deadline, so that no node can reuse it for anything else.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class PatchArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Window(msgspec.Struct, frozen=True):
-    """One occurrence of a `[[patch]]` entry's schedule."""
+    """One scheduled maintenance window for package upgrades, from a `[[patch]]` entry of the spec."""
 
     name: Annotated[str, Meta(max_length=64)]
     start_ms: Annotated[int, Meta(ge=0, lt=2**47)]
@@ -72,7 +72,7 @@ class JobArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     @property
     def level(self) -> int:
-        """The version level that a node needs to read this job."""
+        """The lowest protocol level that a node must support to decode this job. Newer options raise it."""
         if self.patch is not None:
             return levels.PATCHING
         return levels.JOBS if self.settle_ms is None else levels.SETTLING

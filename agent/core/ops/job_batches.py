@@ -1,4 +1,4 @@
-"""Batches of a job: which hosts work at the same time, and in which order. Pure."""
+"""Splits the hosts of a rolling job, such as a fleet reboot, into batches that run in sequence. Pure."""
 
 from __future__ import annotations
 

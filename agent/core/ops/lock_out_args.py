@@ -1,4 +1,7 @@
-"""Arguments of the two commands that lock out stolen machines. `agent.mesh.access.lock_out` applies them."""
+"""Arguments of the commands that start and finish locking stolen machines out with a new mesh key.
+
+`agent.mesh.access.lock_out` applies the commands.
+"""
 
 from __future__ import annotations
 

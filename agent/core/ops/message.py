@@ -151,7 +151,10 @@ class Verb(msgspec.Struct, frozen=True):
 
     @property
     def on_admin_chain(self) -> bool:
-        """True if nodes commit the op to the admin chain. `append` writes to a user's chain instead."""
+        """True if this type of command is committed to the admin chain, the replicated log of operator commands.
+
+        False for commands that have their own RPC method, and for `append`, which writes to a user's log.
+        """
         return not self.own_method and self.args is not Append
 
 
@@ -286,7 +289,7 @@ def role_suffices(role: str | None, needed: str) -> bool:
 
 
 def higher_role(role: str, other: str) -> str:
-    """Returns the higher of two roles."""
+    """Returns whichever of two roles grants more rights."""
     return max(role, other, key=ROLES.index)
 
 
@@ -309,7 +312,10 @@ def ulid_bytes(text: str) -> bytes:
 
 
 def signed_ms(op_id: str) -> int:
-    """Returns the timestamp in an op id. It comes from the operator's clock, or before 0.4.0 from the target's."""
+    """Returns when a command was signed, in Unix milliseconds, from the timestamp in its id (a ULID).
+
+    The time comes from the operator's clock. Versions before 0.4.0 used the target node's clock.
+    """
     return int.from_bytes(ulid_bytes(op_id)[:6])
 
 

@@ -143,7 +143,7 @@ class Service(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def plain(self) -> str:
-        """The canonical name, without the optional `daemon:` prefix."""
+        """The service's name without the optional `daemon:` prefix: `web` for `daemon:web`."""
         return self.name.removeprefix("daemon:")
 
 
@@ -177,9 +177,9 @@ class Tags(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Put(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Arguments of `put`, which stores a file (an artifact) under a name.
+    """Arguments of `put`, which stores a file (an artifact) in the mesh under a name.
 
-    `hash` is the hash of the content, and `list` the hash of its list of chunk hashes
+    `hash` is the hash of the whole file. The file is transferred in chunks, and `list` is a hash over all chunk hashes
     (`agent.programs.copies.chunks.list_digest`).
     """
 

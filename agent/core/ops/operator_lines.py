@@ -60,7 +60,7 @@ _HOST_PATTERN = re.compile(r"(?=.*[g-zG-Z])[A-Za-z0-9_.*?-]+")
 
 
 class Line(msgspec.Struct):
-    """One valid line of the file."""
+    """A parsed line of the `authorized_operators` file: a public key, its role and its restrictions."""
 
     number: int
     key: PublicKey

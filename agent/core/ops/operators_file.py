@@ -44,7 +44,10 @@ FILE_MAX_BYTES = 1024 * 1024
 
 
 class LoginSource(Enum):
-    """Replaces the client's address when another node has already checked the key's address restrictions."""
+    """A sentinel that is passed instead of a client's IP address, to skip a key's source address check.
+
+    Used when another node received the request from the client, and has already done that check.
+    """
 
     ALREADY_CHECKED = "checked by the node that received it"
 
@@ -222,25 +225,25 @@ class Operators:
 
     @property
     def lines(self) -> list[Line]:
-        """The current valid lines."""
+        """The valid key lines of the operators file, which is reloaded if it has changed."""
         self._refresh()
         return self._lines
 
     @property
     def text(self) -> str:
-        """The text that `lines` was read from."""
+        """The raw contents of the operators file, which is reloaded if it has changed."""
         self._refresh()
         return self._text
 
     @property
     def problems(self) -> list[str]:
-        """A sentence about each problem in the current file."""
+        """An error message for each problem in the operators file, such as an invalid line."""
         self._refresh()
         return self._problems
 
     @property
     def missing(self) -> bool:
-        """True if there is no file."""
+        """True if the `authorized_operators` file doesn't exist."""
         self._refresh()
         return self._missing
 

@@ -11,7 +11,11 @@ from agent.core.quantities import YEAR_MS
 
 
 class OrderArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A command queued for one offline host. The op's target is the node that commits it to the admin chain."""
+    """Arguments of a request to queue a command, such as `drain`, until an offline host returns.
+
+    `node` is the offline host. The request itself is addressed to a running node, which stores it in the replicated
+    admin log.
+    """
 
     node: Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
     name: Annotated[str, Meta(min_length=1, max_length=128, pattern=r"^[^\x00-\x1f\x7f\ud800-\udfff]+\Z")]

@@ -27,7 +27,7 @@ def op_of_order(order: OrderArgs, op_id: str, mesh: str, now_ms: int) -> Op:
 
 
 def check_order(order: OrderArgs) -> None:
-    """Raises Refused `malformed` if a queued command can't be converted to a valid op."""
+    """Validates a command that is queued for an offline host. Raises Refused `malformed` if it is invalid."""
     try:
         op_of_order(order, NO_ID, "mesh", 0)
     except LocalError as error:

@@ -17,7 +17,10 @@ REDIRECTS_MAX = 10
 
 
 class Expectation(msgspec.Struct, frozen=True, kw_only=True):
-    """The request options and success criteria of a probe. `qd reach` uses the defaults."""
+    """The options and success criteria of a network probe, such as HTTP headers and accepted statuses.
+
+    `qd reach` uses the defaults.
+    """
 
     statuses: tuple[int, ...] = ()
     """The accepted HTTP statuses; empty for 200 to 399. A redirect with a listed status isn't followed."""
@@ -41,7 +44,7 @@ class Expectation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ProbeResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of one probe from one host."""
+    """The result of one network probe, such as an HTTP request or a ping, sent from one host."""
 
     result: Result
     detail: str | None = None

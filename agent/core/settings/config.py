@@ -79,17 +79,23 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def ends_with_console(self) -> bool:
-        """True for the node that an open console runs, and False for `qd agent --kind console`."""
+        """True if `qd console` started this node, so that the node exits when the console closes.
+
+        False for a standalone `qd agent --kind console`.
+        """
         return self.kind == "console" and self.stdin_goodbye
 
     @property
     def restriction(self) -> str:
-        """Name of the node's restriction; empty if it has none."""
+        """The name of the rule set that forbids actions on this node, such as running programs.
+
+        It is `console` for the node that `qd console` starts, and empty for all other nodes.
+        """
         return restrictions.CONSOLE if self.ends_with_console else ""
 
     @property
     def back_within_s(self) -> float | None:
-        """Seconds for which a node that has left may be gone before it counts as dead; None for `never`."""
+        """Seconds that a host may stay offline after a shutdown before it counts as dead; None for no limit."""
         return None if self.back_within is None else self.back_within / 1000
 
 
@@ -136,7 +142,10 @@ def _sources(
 
 
 def _restart_arguments(flags: Mapping[str, Any]) -> dict[str, list[str]]:
-    """Converts the flags that also apply to a restart back into command-line arguments, by option name."""
+    """Rebuilds the command-line arguments for restarting the agent, as in `{"port": ["--port", "7433"]}`.
+
+    Unset options and those in UNSAVED_OPTIONS are omitted.
+    """
     arguments = {}
     for option in AGENT_OPTIONS:
         value = flags.get(option.name)
@@ -157,7 +166,10 @@ def _restart_arguments(flags: Mapping[str, Any]) -> dict[str, list[str]]:
 
 
 def _check_tags(settings: Settings) -> None:
-    """Raises LocalError if the tags don't fit into the member record with its largest other fields."""
+    """Raises LocalError if the configured tags are too large for the record that this node sends to its peers.
+
+    The check leaves room for the record's other fields at their maximum size.
+    """
     from agent.process.system.bind_scope import BindScope, own_addrs
 
     kind = settings.kind

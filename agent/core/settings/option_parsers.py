@@ -24,12 +24,15 @@ _FALSE = frozenset({"0", "false", "no", "off"})
 
 
 def deadline(value: Any) -> int:
-    """Parses a duration that nodes accept as a deadline, in milliseconds."""
+    """Parses a command's time limit, such as `5m`, into milliseconds. The maximum is DEADLINE_MAX_MS."""
     return duration_ms(value, DEADLINE_MAX_MS)
 
 
 def back_within(value: Any) -> int | None:
-    """Parses a duration of at least BACK_WITHIN_MIN_MS, in milliseconds, or `never` as None."""
+    """Parses how long a host may stay offline after a shutdown. Returns milliseconds, or None for `never`.
+
+    Raises ValueError for a duration below BACK_WITHIN_MIN_MS.
+    """
     if str(value).lower() == "never":
         return None
     ms = duration_ms(value)
@@ -66,7 +69,7 @@ def host_port(text: str, default_port: int | None = None) -> Addr:
 
 
 def listen_at(value: Any) -> Addr:
-    """Parses `PORT` (on this host only) or `HOST:PORT`."""
+    """Parses a listen address, `HOST:PORT` or `PORT`. A bare port listens on 127.0.0.1."""
     text = str(value)
     if ":" in text:
         return host_port(text)
@@ -112,7 +115,7 @@ def percent(value: Any) -> float:
 
 
 def threshold_percent(value: Any) -> float:
-    """Parses a threshold from 1 to 100 percent. Unlike in `percent`, 100 doesn't disable the threshold."""
+    """Parses a percentage from 1 to 100, for a threshold where 100 is an ordinary value and doesn't mean "off"."""
     try:
         return percent(value)
     except ValueError:
@@ -144,7 +147,10 @@ def host(value: Any) -> str:
 
 
 def bind(value: Any) -> str:
-    """Parses an address, a host name, the name of an interface, or a network. A network of one address is that address."""
+    """Parses the `--bind` option: an IP address, host name, interface name or CIDR network.
+
+    A single-address network, such as `10.0.0.1/32`, is returned as the plain address.
+    """
     address = text(value)
     try:
         if "/" not in address:

@@ -51,7 +51,7 @@ class Pty(NamedTuple):
     """The console process's stdin, stdout and stderr."""
 
     def close_child_fds(self) -> None:
-        """Closes the descriptors of the console process, which has its own copies now."""
+        """Closes the agent's copies of the file descriptors that the child process has inherited."""
         for fd in set(self.child_fds):
             os.close(fd)
 
@@ -115,7 +115,10 @@ class ConsoleProcess:
         env: Mapping[str, str],
         check_access: Callable[[], Refused | None],
     ) -> None:
-        """Raises OSError if no pseudo-terminal is available."""
+        """Opens the session's terminal, and starts `command` on it in the background.
+
+        Raises OSError if no pseudo-terminal is available.
+        """
         self._session = session
         self._check_access = check_access
         self._loop = asyncio.get_running_loop()
@@ -245,7 +248,7 @@ class ConsoleProcess:
         os.close(fd)
 
     def _handle_link_request(self) -> None:
-        """Opens a new link to the agent, and passes its socket to the console process."""
+        """Serves the console process's request for an RPC connection to the agent, by passing it a new socket."""
         try:
             link_request = self._control.recv(16)
         except BlockingIOError:
@@ -281,7 +284,7 @@ class ConsoleProcess:
     # --- exit
 
     def end(self, refusal: Refused) -> None:
-        """Terminates the console process, and shows the refusal to the client."""
+        """Terminates the console process, and shows the SSH user the message of `refusal` as the reason."""
         if self._refusal is None:
             logger.debug("ending an ssh console session: %s", refusal.code)
             self._refusal = refusal

@@ -40,9 +40,10 @@ class SshConsole:
         self._processes: set[ConsoleProcess] = set()
 
     def start_session(self, session: StockSession) -> SessionHandler:
-        """Starts the console process for a session.
+        """Starts the console process for an SSH session.
 
-        Raises Refused with the code `busy` or `failed`, or if the node's restriction forbids SSH sessions.
+        Raises Refused if too many sessions are open (`busy`), the process can't start (`failed`), or this node doesn't
+        permit SSH sessions.
         """
         require_allowed(self._context.name, self._context.settings.restriction, Effect.OPEN_SSH)
         self._processes = {process for process in self._processes if process.running}

@@ -74,7 +74,10 @@ def _shorten(text: str | None) -> str | None:
 
 
 def text_of(change: Change) -> str:
-    """Describes a change, as in `libssl3 3.0.15 → 3.0.17`, `nginx 1.22 installed` or `/etc/hosts changed, 212 bytes`."""
+    """Describes a change, as in `libssl3 3.0.15 → 3.0.17`, `nginx 1.22 installed` or `/etc/hosts changed, …`.
+
+    `change.before` is None for something that was added, and `change.after` is None for something that was removed.
+    """
     subject = change.subject
     before = change.before
     after = change.after
@@ -109,7 +112,7 @@ def text_of(change: Change) -> str:
 
 
 def row_of(change: Change) -> Row:
-    """Returns the row of `qd changes`, without the node."""
+    """Converts a change to an output row of `qd changes`. The row has no `node` field yet."""
     return {
         "at_ms": change.at_ms,
         "kind": change.kind,

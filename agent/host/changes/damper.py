@@ -29,7 +29,7 @@ class Damper:
         self._held: dict[tuple[str, str], Change] = {}
 
     def is_due(self, now_ms: int) -> bool:
-        """Returns True if `admit` would release changes that were held back."""
+        """Returns True if rate-limited changes are waiting and a new hour has begun, so they can be recorded now."""
         return bool(self._held) and self._hour != now_ms // HOUR_MS
 
     def admit(self, changes: Iterable[Change], now_ms: int) -> list[Change]:

@@ -95,9 +95,10 @@ def _differ(old: FileState | None, new: FileState | None) -> bool:
 
 
 def _classify(folder: str, name: str) -> tuple[str, str, str]:
-    """Returns (change kind, subject, prefix of the state text) for a file.
+    """Returns how to report a change to a file: ("file" or "unit", path or unit name, description prefix).
 
-    A systemd unit's file, drop-ins and enablement links are all reported as changes to that unit.
+    A systemd unit's file, drop-ins and enablement symlinks are all reported as changes to that unit. The prefix
+    distinguishes them, as in `override.conf: ` for a drop-in.
     """
     unit_folder = UNIT_FOLDERS.fullmatch(folder)
     if unit_folder is not None:

@@ -73,9 +73,10 @@ class Listing(NamedTuple):
     """True if the folder has more than ENTRIES_MAX entries, so its files were skipped."""
 
     def estimate_files_at(self, since_ms: int) -> dict[str, FileState]:
-        """Estimates the file states at `since_ms`, for a folder without a stored snapshot.
+        """Reconstructs a folder's file states at `since_ms` from timestamps, as a baseline for its first scan.
 
-        A file that changed later counts as new if the folder changed too, and otherwise as modified.
+        A file with a later timestamp is left out, and so appears as new, if the folder's own timestamp is later too.
+        Otherwise no file was added, so the file gets a different mtime and appears as modified.
         """
         states = {}
         for name, state in self.files.items():
@@ -130,6 +131,9 @@ class FolderTree:
         self, snapshots: Folders, changed: set[str] | None, since_ms: int | None, seen_ms: int
     ) -> Iterator[Change]:
         """Rescans the `changed` folders (all if None), yields their file changes, and updates `snapshots` in place.
+
+        Each folder is listed and compared with its snapshot. New and vanished subfolders are queued and handled in the
+        same way.
 
         `since_ms` is set for the very first scan, which reports only files changed after that time. `seen_ms` is the
         time of the previous scan: older files in a newly symlinked folder aren't reported.
@@ -270,10 +274,11 @@ def _compare(folder: str, before: bytes, listing: Listing) -> Iterator[Change]:
 def _list_folder(
     folder: str, real_path: str, shares: Container[str], links: LinkResolver, link_depth: int | None
 ) -> Listing:
-    """Scans one folder. An unreadable folder is reported as nonexistent.
+    """Lists one folder's files with their metadata, and the subfolders to scan next.
 
-    `real_path` is the folder with symlinks resolved. `link_depth` is its depth below a symlink, or None if there is
-    none.
+    An unreadable folder is reported as nonexistent. `real_path` is the folder with symlinks resolved. `shares` has the
+    network mount points to skip. `link_depth` is the folder's depth below a symlink, or None if its path has no
+    symlink.
     """
     files: dict[str, FileState] = {}
     file_times_ms: dict[str, int] = {}
@@ -322,7 +327,7 @@ def _list_folder(
 
 
 def _file_state(status: os.stat_result, changed_ns: int) -> FileState:
-    """Converts a stat result, and wraps timestamps that MessagePack can't encode."""
+    """Converts a stat result to a FileState. Timestamps too large for MessagePack are reduced modulo 2**64."""
     mtime_ns = status.st_mtime_ns
     if mtime_ns not in _STORED_NS:
         mtime_ns %= 2**64
@@ -332,7 +337,11 @@ def _file_state(status: os.stat_result, changed_ns: int) -> FileState:
 
 
 def _folder_changed_ms(status: os.stat_result) -> int:
-    """Returns when an entry was last added to or removed from a folder. Uses ctime if the settable mtime is implausible."""
+    """Returns when an entry was last added to or removed from a folder.
+
+    That is normally the mtime. Programs can set the mtime to anything, so the ctime is used if the mtime isn't positive
+    or is later than the ctime.
+    """
     at_ns = status.st_mtime_ns if 0 < status.st_mtime_ns <= status.st_ctime_ns else status.st_ctime_ns
     return host_time_ms(at_ns, 10**9) or time.time_ns() // 1_000_000
 

@@ -63,7 +63,11 @@ def hint_text(row: RelatedChange, before_ms: int) -> str:
 
 
 def _is_related(row: RelatedChange, service: str, error: str) -> bool:
-    """Returns True if a change resembles the service's name (smb.conf for smbd), or is to a file that `error` mentions."""
+    """Returns True if the change in `row` appears to concern the failed `service`, whose message is `error`.
+
+    It does if its description contains the service's name (smb.conf for smbd), or if the error mentions the changed
+    file, unit or disk.
+    """
     # Packages name these files after their service. A job such as logrotate does read its own.
     other_tool = HOUSEKEEPING_FILES.match(str(row.subject))
     if other_tool and not service.startswith(other_tool[1]):
@@ -101,7 +105,11 @@ def _has_word(text: str, word: str) -> bool:
 
 
 def _unrelated_window_ms(row: RelatedChange, service: str, error: str) -> int:
-    """Returns how long before a problem an unrelated change counts as a possible cause, or -1 if it never does."""
+    """Returns how shortly before a failure a change must happen to be suspected by its timing alone.
+
+    This applies to changes that have no visible connection to the failure. Returns None if timing is never enough for
+    this change. `service` is the failed service, or empty for other problems, and `error` is the failure's message.
+    """
     is_other_service = row.kind == "unit" or (bool(service) and row.kind in ("image", "agent"))
     if is_other_service or NON_SERVICE_FILES.match(str(row.subject)) or RESOURCE_ERROR.search(error):
         return -1
@@ -155,14 +163,20 @@ def _is_harmless(row: RelatedChange) -> bool:
 
 
 def _dating_error_ms(kind: str) -> int:
-    """Returns how long after a problem a change of this kind may be dated, although the change caused the problem."""
+    """Returns how far the timestamp of this kind of change can lag behind the change itself.
+
+    Because of that lag, a change can appear to come after the problem that it caused.
+    """
     if kind in EXACTLY_DATED:
         return ROUNDED_MS
     return IMAGE_LATE_MS if kind == "image" else LATE_MS
 
 
 def may_precede(kind: object, at_ms: float, problem_ms: int) -> bool:
-    """Returns True if a change dated `at_ms` may have happened before a problem."""
+    """Returns True if a change with the timestamp `at_ms` may predate a problem that began at `problem_ms`.
+
+    A new container image gets a tolerance, because it is timestamped only when the agent detects it.
+    """
     tolerance_ms = IMAGE_LATE_MS if kind == "image" else 0
     return at_ms <= problem_ms + tolerance_ms
 

@@ -275,7 +275,10 @@ class HostWatch:
         return ScanScope(self._tree.changed_folders(), before != self._package_stamps, inventory)
 
     def may_have_changed(self) -> bool:
-        """Returns False if the kernel has reported no event since the last poll. Accesses no file system that can hang."""
+        """Returns True if the host may have changed since the last poll, going by inotify and other kernel events.
+
+        Accesses no file system that can hang.
+        """
         self._inventory_changed |= self._inventory_watch.changed()
         has_stepped = abs(_clock_offset_ms() - self._clock_ms) >= CLOCK_STEP_MS
         return (
@@ -287,7 +290,10 @@ class HostWatch:
         )
 
     def _renew_watches(self) -> None:
-        """Renews the inotify watches after an event. An event causes two polls, since a package log may be written late."""
+        """Renews the inotify watches on the package managers' folders, and on the parents of missing root folders.
+
+        After an inotify event, this also forces one extra poll, because a package manager may write its log late.
+        """
         had_event = self._package_watcher.has_changed()
         if had_event or not self._can_trust_watcher:
             existing_parents = (

@@ -36,7 +36,7 @@ class JournalChanges:
         self._commands: dict[str, Change] = {}
 
     def add(self, record: Record) -> None:
-        """Adds the changes in one record."""
+        """Collects the host changes that one journal record describes. Drops a command that was later refused."""
         body = record.body or {}
         if record.kind == CHANGES_KIND:
             self._detected += filter(self._wanted, changes_in(body))
@@ -92,7 +92,10 @@ def _change_from_effect(at_ms: int, body: Mapping[str, object]) -> Change:
 
 
 def _subject(message: Any) -> str:
-    """Returns the service name or tag changes in a signed command's JSON, or an empty string if there are none."""
+    """Returns what a signed command acts on, for display: a service name, or tag edits such as `rack=a`.
+
+    `message` is the command's JSON. Returns an empty string if it has neither.
+    """
     with contextlib.suppress(msgspec.DecodeError, TypeError, AttributeError):
         args = msgspec.json.decode(message).get("args", {})
         tags = [f"{key}={value}" for key, value in args.get("add", {}).items()]

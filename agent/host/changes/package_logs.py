@@ -45,7 +45,10 @@ class _Step:
     """True if this was the last action of a dpkg run."""
 
     def change(self) -> Change | None:
-        """Returns the resulting change, or None if dpkg rolled the action back or only configured the package."""
+        """Converts this dpkg action to a package change, by the last status that dpkg logged for the package.
+
+        Returns None if dpkg rolled the action back, or only configured the package.
+        """
         # dpkg also logs an old version for a removed package whose configuration files remained.
         before = None if self.action == "install" or self.old == _NONE else self.old
         if self.status.startswith("half-") and (self.ends_run or self.action == "configure"):

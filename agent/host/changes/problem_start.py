@@ -56,7 +56,7 @@ def service_failed_ms(name: str, failures: Iterable[Mapping[str, object]], notic
 
 
 def first_of_series(times_ms: Iterable[int], pause_ms: int = PAUSE_MS) -> int:
-    """Returns the start of the most recent run of timestamps with no gap longer than `pause_ms`."""
+    """Returns when the latest burst of events began. A pause longer than `pause_ms` separates two bursts."""
     start_ms, *earlier = sorted(times_ms, reverse=True)
     for at_ms in earlier:
         if start_ms - at_ms > pause_ms:

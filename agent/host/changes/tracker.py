@@ -47,9 +47,10 @@ The gap is small so that a late or slow check doesn't delay the next: a change m
 
 
 class ChangeTracker:
-    """Polls this host for changes, and appends them to the journal.
+    """Polls this host for changes, such as package upgrades and edited files, and appends them to the journal.
 
-    `is_reporter()` is False while another node on the host does so. `images()` returns the image of each container.
+    If several nodes share a host, only the one whose `is_reporter()` returns True records changes. `images()` returns
+    the image of each container.
     """
 
     def __init__(
@@ -127,7 +128,7 @@ class ChangeTracker:
                 await run_on_disk(self._watch.save)
 
     def unread(self) -> list[UnreadSource]:
-        """Returns a monitoring gap if no check has finished for STUCK_S."""
+        """Reports change tracking as an unreadable data source if no scan has finished for STUCK_S seconds."""
         return unread_if_stuck("changes", self._checked_at, STUCK_S)
 
     def limit_warnings(self) -> list[str]:

@@ -96,9 +96,13 @@ def pool_key(kind: str, device: str) -> str:
 
 
 def evaluate_absence(seen: KnownMount, host: HostState, now_ms: int) -> KnownMount | None:
-    """Returns the updated record of an absent mount or pool, or None if it was removed on purpose.
+    """Decides whether a previously seen mount or pool that is now absent counts as missing.
 
-    The record has `missing_ms` set once the absence counts as a problem.
+    Returns None if it was removed on purpose, and should be forgotten. Otherwise returns its record, with `missing_ms`
+    set once the absence counts as a problem.
+
+    A removal is deliberate if fstab doesn't require the mount, or if the pool was exported. An export shows in two
+    ways: the pool disappears without a reboot, or it is dropped from zpool.cache.
     """
     is_shutting_down = "shutdown.target" in host.jobs
     if is_shutting_down or (host.wanted is None and not seen.is_pool):

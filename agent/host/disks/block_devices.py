@@ -50,7 +50,10 @@ def zfs_states(root: Path) -> dict[str, str]:
 
 
 def is_disk_unplugged(root: Path, mount: Mount) -> bool:
-    """Returns True if a mount's disk was unplugged. A btrfs that is still writable has other disks, and doesn't count."""
+    """Returns True if a mount's disk was unplugged.
+
+    Returns False for a btrfs file system that is still writable, because it is running on its remaining disks.
+    """
     disk = _DISK_DEVICE.fullmatch(mount.source)
     if disk is None or (mount.kind == "btrfs" and not mount.is_all_read_only):
         return False

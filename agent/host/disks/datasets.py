@@ -37,7 +37,9 @@ def parse_limits(output: str) -> dict[str, Space]:
 def split_pool(pool: FileSystem, limits: Mapping[str, Space]) -> Iterator[FileSystem]:
     """Yields the ZFS pool and each of its datasets with a quota, as separate file systems.
 
-    If `limits` lacks the pool, as in a container, yields every mounted dataset instead.
+    `limits` has the space of each pool and of each dataset with a quota, by name. If it lacks the pool, as in a
+    container, every mounted dataset is yielded instead. A pool or dataset without a mount point gets a placeholder
+    mount with its own name.
     """
     if pool.device in limits:
         datasets = [name for name in limits if name.startswith(f"{pool.device}/")]

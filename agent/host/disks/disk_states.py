@@ -53,7 +53,11 @@ class DiskHistory(msgspec.Struct, array_like=True):
 
 
 class Disk(NamedTuple):
-    """The evaluated state of a file system. `level` is the used fraction; None unless it is local and can fill up."""
+    """The evaluated state of a file system, and the time at which it entered that state.
+
+    `level` is the used fraction, from 0 to 1. It is None if unknown, and for network shares and deliberately read-only
+    mounts.
+    """
 
     row: ListedDisk
     since_ms: int
@@ -63,7 +67,11 @@ class Disk(NamedTuple):
 def evaluate_disk(
     sample: DiskSample, history: DiskHistory, boot: str, now_ms: int, full_percent: float | None = None
 ) -> Disk | None:
-    """Evaluates a file system's measurement, and updates `history`. Returns None for a read-only image or zero size."""
+    """Derives a file system's state, such as full or read-only, from a measurement, and updates `history`.
+
+    Returns None for a file system that isn't listed: a read-only image, or one of zero size. `boot` is the current boot
+    id, and `full_percent` the configured threshold for a full disk.
+    """
     file_system = sample.file_system
     space = sample.space
     is_stopped = _is_stopped(sample, history, boot)
@@ -176,7 +184,7 @@ def _is_stopped(sample: DiskSample, history: DiskHistory, boot: str) -> bool:
 
 
 def _state_from_usage(space: Space, short: Shortage, full_in_s: float | None, kind: str) -> tuple[str, str]:
-    """Returns (state, reason) for a writable file system."""
+    """Classifies a writable file system as full, filling within a day, or ok. Returns (state, reason)."""
     free = f"{size_text(space.free_bytes)} of {size_text(space.size_bytes)} free"
     used = f"{round_up(space.used or 0, 100)}% used, {free}"
     inodes = f"{round_up(space.inodes_used or 0, 100)}% of its {'metadata' if kind == THIN_POOL else 'inodes'} used"

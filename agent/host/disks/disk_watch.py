@@ -58,10 +58,11 @@ MOUNTS_OF_INIT = "proc/1/mountinfo"
 
 
 class DiskWatch:
-    """Polls this host's file systems, and keeps the evaluated state of each.
+    """Polls this host's file systems, and keeps the state of each, such as ok, full or read-only.
 
-    `machine()` returns the `machine` field of the rows. `on_problem` receives a summary of the worst problem whenever
-    that changes, or an empty string on recovery. `root` is the folder that contains /proc, /sys, /dev and /etc.
+    `machine()` returns the identifier of this machine for the rows of `qd disks`. `on_problem` receives a summary of
+    the worst problem whenever that changes, or an empty string on recovery. `root` is the folder that contains /proc,
+    /sys, /dev and /etc.
     """
 
     def __init__(
@@ -134,9 +135,10 @@ class DiskWatch:
         return max((disk.since_ms for disk in self.disks if disk.row.state != OK), default=None)
 
     async def report(self, query: Query) -> Report[ListedDisk]:
-        """Returns this host's rows of `qd disks`. A `brief` query gets only problems and errors, from the last poll.
+        """Returns this host's rows of `qd disks`, after a new poll if the last one is old.
 
-        Raises Refused if the first poll hasn't finished, because an empty list would resolve open alerts.
+        A `brief` query uses the last poll, and gets only the file systems with problems or errors. Raises Refused if
+        the first poll hasn't finished: an empty list would look like healthy disks, and resolve open alerts.
         """
         is_first = self._polled_at == float("-inf")
         if is_first or (not query.brief and time.monotonic() - self._polled_at > FRESH_S):
@@ -157,7 +159,7 @@ class DiskWatch:
         return Report(rows, unread=self.unread())
 
     def unread(self) -> list[UnreadSource]:
-        """Returns the gaps in disk monitoring: failed reads, pending mounts, and a stuck poll."""
+        """Returns what disk monitoring can't see at present: failed reads, mounts not up yet, and a stuck poll."""
         failed_reads = [each for reading in self._readings.values() for each in reading.unread()]
         return (
             self._mounts.unread()
@@ -194,7 +196,10 @@ class DiskWatch:
         self._publish(histories, evaluated)
 
     async def _refresh_fstab(self, read_only: set[str], present: set[str]) -> None:
-        """Rereads fstab if a mount point is in `read_only`, or a remembered one is not in `present`."""
+        """Rereads /etc/fstab if a mount is read-only or has disappeared, to find out whether that is intended.
+
+        `read_only` has the read-only mount points, and `present` all current ones.
+        """
         # fstab only matters for file systems that are read-only or gone. A failed read is retried.
         if read_only or self._missing.has_absent_mount(present) or self._fstab.reason:
             with self._fstab.attempt():  # After a failure, the previous contents apply.
@@ -276,9 +281,10 @@ class DiskWatch:
         return histories, evaluated
 
     def _rows_of(self, file_system: FileSystem, disk: Disk) -> list[Disk]:
-        """Returns a file system's row, plus one for each secondary mount point that has recently stopped being missing.
+        """Returns the rows of `qd disks` for one file system: normally just one, for its first mount point.
 
-        The extra rows let the alerts about those mount points resolve.
+        If another of its mount points was missing and has recently reappeared, that gets a healthy row too, so that its
+        alert resolves.
         """
         rows = [disk]
         if disk.row.state == OK:

@@ -85,7 +85,10 @@ class FileSystem(NamedTuple):
 
 
 def storage_key(mount: Mount) -> tuple[str, str]:
-    """Returns a key that is equal for mounts which share the same storage. btrfs subvolumes have one device number."""
+    """Returns a key for grouping mounts that share free space: the ZFS pool, or else the device number.
+
+    All subvolumes of a btrfs file system have the same device number.
+    """
     return (ZFS, _device(mount)) if mount.kind == ZFS else ("", mount.number)
 
 

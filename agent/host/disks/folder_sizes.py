@@ -63,7 +63,10 @@ def read_sizes(request: SizesRequest) -> Sizes:
 
 
 def _select_rows(largest_first: list[ListedEntry], limit: int) -> list[ListedEntry]:
-    """Returns the first `limit` rows, plus up to as many for deleted files and for the folder with the most files."""
+    """Selects the rows that `qd du` shows: the `limit` largest entries, and at most `limit` extra rows.
+
+    The extra rows are deleted files that are still open, and the folder with the most files.
+    """
     max_files = max([MANY_FILES, *(row.files or 0 for row in largest_first)])
     selected = []
     for rank, row in enumerate(largest_first):
@@ -199,9 +202,10 @@ class _Walk:
 
 
 def _scan_boundaries(top: str, mounts: list[Mount]) -> tuple[set[str], set[str]]:
-    """Returns (mount points to skip, device numbers to cover) for a scan of `top`.
+    """Returns (mount points to skip, device numbers to include) for a disk usage scan of the folder `top`.
 
-    The scan enters other ZFS datasets and btrfs subvolumes of the same pool, but never the same data twice.
+    Like `du -x`, the scan stays on one file system. It also enters other ZFS datasets and btrfs subvolumes of the same
+    pool, because they share its space, but never counts the same data twice.
     """
     enclosing = [each for each in mounts if Path(top).is_relative_to(each.path)]
     if not enclosing:
@@ -249,7 +253,10 @@ def _deleted_files(top: str, numbers: set[str], deadline: float) -> Iterator[Lis
 
 
 def _is_on_devices(mount_id: str, numbers: set[str], process: Path) -> bool:
-    """Returns True if a mount id in the process's own mount namespace refers to one of the device `numbers`."""
+    """Returns True if the mount `mount_id` is on a device whose `major:minor` number is in `numbers`.
+
+    Mount ids differ between namespaces, so the id is looked up in `process`, a /proc/PID folder.
+    """
     return any(each.id == mount_id and each.number in numbers for each in read_mounts(process / "mountinfo"))
 
 

@@ -54,7 +54,10 @@ class FolderWalks:
         await self._tasks.close()
 
     def prepare_alerts(self) -> None:
-        """Starts a background scan of each local file system that has become full. Called only when disks are listed."""
+        """Starts a background `du` scan of each newly full local disk, so that its alert can name large folders.
+
+        Has no timer of its own: it is called whenever this host's list of disks is requested.
+        """
         rows = (each.row for each in self._disks.disks if each.row.mount.startswith("/"))
         full = {row.mount for row in rows if row.state == FULL and not row.share}
         self._background_walks = {
@@ -68,9 +71,10 @@ class FolderWalks:
                 self._start_background_walk(path)
 
     async def report(self, query: Query) -> Report[ListedEntry]:
-        """Returns the largest entries of `query.path`. A `brief` query uses the cached scan, and may get no rows.
+        """Returns the largest files and folders in `query.path`, for `qd du`.
 
-        Raises Refused if the request isn't allowed, the path can't be read, or too many scans are running.
+        A `brief` query uses the result of a background scan, and gets no rows if none is available. Raises Refused if
+        the request isn't allowed, the path can't be read, or too many scans are running.
         """
         path = query.path
         if not path:

@@ -1,8 +1,10 @@
 """Predicts when a file system will be full. Pure.
 
 Only steady growth counts: the rate is the slowest of three consecutive intervals, so a single large file causes no
-forecast. Short intervals catch a runaway log, but aren't extrapolated far. Usage that stays near a peak from which the
-file system recovered in the last week is attributed to a job that cleans up after itself.
+forecast. Short intervals catch a runaway log, but aren't extrapolated far.
+
+Some tasks, such as nightly backups, use space and then free it. To avoid false alerts, short-term growth is ignored
+until usage clearly exceeds the last week's temporary peaks.
 """
 
 from __future__ import annotations
@@ -61,7 +63,11 @@ class Trend(msgspec.Struct, array_like=True):
     """The highest used fraction that was followed by a clean-up, by day since the epoch."""
 
     def add(self, now_s: int, level: float) -> None:
-        """Records a sample. `level` is the used fraction of the file system."""
+        """Records a usage sample. `level` is the used fraction of the file system.
+
+        Each time scale in WINDOWS keeps its own last few samples. A drop in usage is a clean-up, and the usage before
+        it is stored in `peaks`, so that forecasts can ignore routine growth up to that level.
+        """
         if len(self.points) != len(WINDOWS) or any(not each or now_s < each[-1][0] for each in self.points):
             # This is the first sample, or the clock was set back.
             self.points = [[(now_s, level)] for _ in WINDOWS]

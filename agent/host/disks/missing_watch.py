@@ -158,9 +158,9 @@ class MissingWatch:
         ]
 
     def unread(self) -> list[UnreadSource]:
-        """Returns a monitoring gap for each absent mount that doesn't count as missing yet.
+        """Reports each absent mount that doesn't count as missing yet, as just after a boot, as unreadable.
 
-        The gap keeps an existing alert about that mount open in the meantime.
+        The mount's state is then unknown rather than healthy, so an existing alert about it stays open.
         """
         waiting = (each for each in self._absent if not each.missing_ms)
         return [
@@ -177,7 +177,10 @@ class MissingWatch:
 
 
 async def _systemd_jobs() -> dict[str, str]:
-    """Returns the state of each systemd job, by unit. Empty if systemd doesn't respond, so no missing disk is hidden."""
+    """Returns the state of each pending systemd job by unit, to detect a mount or shutdown in progress.
+
+    Returns an empty dict if systemd doesn't respond, so an absent disk is then reported as missing.
+    """
     with log_and_ignore(logger, "listing the systemd jobs", Refused, Unreachable, OSError):
         bus = await find_bus(own=False)
         if bus is not None:

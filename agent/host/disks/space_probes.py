@@ -81,7 +81,10 @@ class SpaceProbes:
         await self._tasks.close()
 
     async def probe(self, file_systems: Sequence[FileSystem]) -> list[tuple[FileSystem, ProbeResult]]:
-        """Returns the space or error of each file system within a few seconds. ZFS pools are split by dataset quota."""
+        """Returns the free space or the error of each file system, within a few seconds even if some hang.
+
+        A ZFS pool gets an extra result for each dataset that has a quota.
+        """
         by_path: dict[str, FileSystem] = {}
         for file_system in file_systems:
             if file_system.kind != THIN_POOL:
@@ -126,7 +129,11 @@ class SpaceProbes:
         return results.copy()
 
     async def _probe_with_stat(self, servers: dict[str, str]) -> dict[str, ProbeResult]:
-        """Queries mount points with `stat` processes. `servers` maps each mount point to its file server."""
+        """Queries the space of mount points that may hang, with `stat` child processes.
+
+        `servers` maps each mount point to its file server, to limit the waiting processes per server. A process that
+        doesn't finish in time keeps running, and its mount is reported as NO_RESPONSE.
+        """
         healthy = [path for path in servers if path not in self._failed]
         results = await _stat_batch(healthy) if len(healthy) > 1 else {}
 
@@ -183,7 +190,11 @@ class SpaceProbes:
     def _zfs_results(
         self, pool: FileSystem, results: Mapping[str, ProbeResult]
     ) -> Iterator[tuple[FileSystem, ProbeResult]]:
-        """Yields the results for a ZFS pool and its datasets, combining `zfs list` with the mount points' `results`."""
+        """Yields the space or error of a ZFS pool, and of each of its datasets that is listed separately.
+
+        Sizes come from the last `zfs list`, which is cached in `_limits`. `results` has the probe of each mount point,
+        where a string is an error message. Such an error takes precedence over the sizes.
+        """
         unanswered = Unknown("`zfs list` has not answered")
         if self._limits is None:
             yield pool, unanswered

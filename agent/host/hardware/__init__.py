@@ -1,1 +1,4 @@
-"""Monitors this host's drives, RAID arrays, pools and sensors. `monitor` runs in the agent, and reads in a child process."""
+"""Monitors this host's drives, RAID arrays, storage pools and sensors.
+
+The module `monitor` runs in the agent, and starts a child process to query the hardware.
+"""

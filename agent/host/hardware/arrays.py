@@ -29,7 +29,10 @@ _SYNC_LABELS = {
 
 
 def read_arrays(root: Path, known: dict[str, KnownArray], counts: MemberCounts) -> Iterator[Device]:
-    """Yields the health of each array, and updates the arrays' history in `known`. A check or resync counts as healthy."""
+    """Yields the health of each software RAID array in /proc/mdstat. A check or resync counts as healthy.
+
+    Updates `known`, the arrays' earlier member counts, and `counts`, the error counters of their disks.
+    """
     for name, head, details in _HEAD.findall(read_sysfs(root / MDSTAT)):
         folder = root / "sys/block" / name / "md"
         level_match = _LEVEL.search(head)
@@ -85,7 +88,11 @@ def _update_history(
 def _expected_members(
     history: KnownArray, level: str | None, slots: int, working: int, failed: int, *, is_syncing: bool
 ) -> int:
-    """Returns the number of working members below which an array is degraded. That can be fewer than its `slots`."""
+    """Returns how many working disks a RAID array needs in order not to count as degraded.
+
+    That is normally `slots`, the configured number. It is lower while a new disk is being added, and for a mirror with
+    slots that were never filled.
+    """
     expected = slots
     if is_syncing and 0 < history.whole_with <= working and not failed:
         expected = working  # The array is growing by a new member, and has lost none.
@@ -95,8 +102,10 @@ def _expected_members(
 
 
 def _has_spare_slots(slots: int, max_members: int) -> bool:
-    """Returns True if a mirror has slots that were never filled. NAS vendors size the system array for their largest
-    model.
+    """Returns True if a RAID mirror seems to have more slots than disks by design, and so isn't degraded.
+
+    NAS vendors create the system array with enough slots for their largest model. `max_members` is the most disks that
+    the array was ever seen with.
     """
     return slots - max_members >= 2 and (max_members >= 2 or slots >= 8)
 
@@ -112,7 +121,11 @@ def _members(folder: Path) -> Iterator[Member]:
 
 
 def _evaluate_array(head: str, details: str, slots: tuple[int, int] | None) -> tuple[HealthState, list[str]]:
-    """Returns (state, reasons) for an entry of /proc/mdstat. `slots` is (expected members, working members), if listed."""
+    """Returns (state, reasons) for one RAID array of /proc/mdstat.
+
+    `head` is the array's first line, such as `active raid1 sda1[0] sdb1[1](F)`, where `(F)` marks a failed disk.
+    `details` has the following lines. `slots` is (expected disks, working disks), or None if mdstat has no counts.
+    """
     failed = sorted(member for member, flags in _MEMBER.findall(head) if "(F)" in flags)
     failures = [f"{some_names(failed)} failed"] if failed else []
     activity = head.partition(" ")[0]

@@ -17,7 +17,11 @@ from discovery.wording import some_names
 
 
 def apply_disk_use(hardware: Hardware, request: HardwareRequest, now_ms: int) -> Hardware:
-    """Returns `hardware` with each drive's `is_needed` updated, and with the kernel's I/O errors applied."""
+    """Returns `hardware` adjusted for what each disk is used for, such as mounts, swap or pools.
+
+    Sets `is_needed` on the drives whose disappearance must be reported. For disks in use, adds the I/O errors from the
+    kernel log to their health.
+    """
     root = Path(request.root)
     uses = DiskUses(root)
     disks = dict[str, BlockDisk]()
@@ -68,10 +72,10 @@ def _report_errors(
 def _mark_needed_drives(
     hardware: Hardware, disks: Mapping[str, BlockDisk], contents: Mapping[str, set[str]], root: Path
 ) -> list[Drive]:
-    """Returns the drives with `is_needed` set on those whose loss nothing else would report.
+    """Returns the drives, with `is_needed` set if a drive is in use and no other check would report its loss.
 
-    `qd disks` already reports lost fstab mounts, and arrays and pools report lost members. USB disks are expected to be
-    unplugged.
+    `qd disks` already reports lost fstab mounts, and arrays and pools report lost members. USB disks are never marked,
+    because unplugging them is normal.
     """
     fstab_paths = frozenset[str]()
     if hardware.known:

@@ -70,7 +70,10 @@ class ScannedDrive(Struct, frozen=True):
 
     @property
     def label(self) -> str:
-        """The drive's display name. Includes the type behind a RAID controller, where drives share one device path."""
+        """The drive's display name, such as `/dev/sda` or `/dev/bus/0 [megaraid,1]`.
+
+        Drives behind a RAID controller share one device path, so their smartctl device type is appended.
+        """
         return self.name if "," not in self.type else f"{self.name} [{self.type}]"
 
 
@@ -237,7 +240,11 @@ def _describe_counters(drive: Drive, now_ms: int) -> tuple[list[str], list[str]]
 
 
 def _evaluate_health(drive: Drive, now_ms: int) -> tuple[HealthState, list[str]]:
-    """Returns (health state, reasons) for a drive's SMART data."""
+    """Returns (health state, reasons) for a drive's SMART data.
+
+    The drive is failing if its SMART self-assessment failed, or if its error counters are growing. Heat, wear, and
+    unreadable sectors that were never seen to increase only cause a warning.
+    """
     growth, steady = _describe_counters(drive, now_ms)
     unreadable = [count for label, count in drive.counts.items() if label in _UNREADABLE and count.value]
 

@@ -82,7 +82,11 @@ def read_drives(request: HardwareRequest, now_ms: int, deadline: float) -> Hardw
 
 
 def _present_devices(results: Iterable[_DriveResult], renamed: set[str], now_ms: int) -> list[Device]:
-    """Returns the health of each physical drive. `renamed` has the names whose previous record no longer applies."""
+    """Returns the health of each physical drive that is attached now.
+
+    `renamed` has the device names, such as `/dev/sda`, that may now belong to another drive. Cached health isn't used
+    for these.
+    """
     devices = []
     for device, drive, _ in results:
         if device is None:
@@ -141,7 +145,11 @@ def _preserve_failures(results: Sequence[_DriveResult], known: Sequence[Drive]) 
 def _retain_unread(
     known: Sequence[Drive], fresh: Sequence[Drive], present_names: set[str], now_ms: int
 ) -> Iterator[Drive]:
-    """Yields the records to retain for the `known` drives that have no `fresh` data, and marks vanished drives."""
+    """Yields the cached SMART records to keep for drives that weren't read this time, such as sleeping ones.
+
+    `known` has the earlier records, and `fresh` the new ones. A drive that has disappeared gets `missed_until_ms`, the
+    time until which it stays listed.
+    """
     previous_records = [reports.find_previous(drive, known) for drive in fresh]
     fresh_names = {drive.name for drive in fresh}
     for drive in known:
@@ -160,8 +168,9 @@ def _retain_unread(
 
 
 def _vanished_devices(known: Sequence[Drive], now_ms: int) -> Iterator[Device]:
-    """Yields the recently vanished drives. Failing ones stay failing; others are `unknown`, as they may have been
-    removed.
+    """Yields the health of each drive that has recently disappeared from the host.
+
+    A drive that was failing stays failing. Any other is `unknown`, because it may have been removed on purpose.
     """
     for drive in known:
         if now_ms < drive.missed_until_ms:
@@ -173,8 +182,9 @@ def _vanished_devices(known: Sequence[Drive], now_ms: int) -> Iterator[Device]:
 
 
 def _still_failing(device: Device, known: Sequence[Drive]) -> Device | None:
-    """Returns a drive's previous state if it was failing and is now unknown, which is no recovery. Otherwise returns
-    None.
+    """Returns a drive's previous `failing` state if its health is now unknown, and otherwise None.
+
+    This keeps a failing drive that stops responding from appearing to have recovered.
     """
     last = next((drive for drive in known if drive.name == device.name), None)
     if last is None or device.state != "unknown" or device.serial not in (None, last.serial):
@@ -216,7 +226,10 @@ def _unknown_device(name: str, reason: str, now_ms: int, model: str = "") -> Dev
 
 
 def _read_drive(scanned: ScannedDrive, request: HardwareRequest, now_ms: int) -> _DriveResult:
-    """Queries one drive, unless it is virtual or offline, or a query would keep it from sleeping."""
+    """Queries one drive with smartctl, unless it is virtual or offline, or that would keep it from sleeping.
+
+    A sleeping drive is reported with its last known health. For a virtual drive, the result has no device.
+    """
     name = scanned.label
     node = Path(scanned.name).name
     block = block_disk(Path(request.root), f"{node}n1" if node.startswith("nvme") else node)
@@ -252,7 +265,11 @@ def _read_drive(scanned: ScannedDrive, request: HardwareRequest, now_ms: int) ->
 def _evaluate_report(
     report: reports.SmartReport, name: str, model: str, traffic: str, known: Sequence[Drive], now_ms: int
 ) -> _DriveResult:
-    """Evaluates smartctl's report on a drive that is awake. `model` and `traffic` are the values from sysfs."""
+    """Derives a drive's health from its smartctl report, and from its earlier record in `known`.
+
+    `model` is the model name from sysfs, as a fallback. `traffic` has the kernel's I/O counters, which are stored to
+    detect an idle drive later.
+    """
     if VIRTUAL.search(report.model or ""):
         return _DriveResult(None)
 
@@ -270,7 +287,11 @@ def _evaluate_report(
 def _skip_reason(
     block: BlockDisk, last: Drive | None, traffic: str, request: HardwareRequest, now_ms: int
 ) -> str | None:
-    """Returns why a rotating disk must not be queried now, so that it can sleep. Returns None if a query is allowed."""
+    """Returns why a rotating disk must not be queried now, so that it can sleep; None if a query is allowed.
+
+    `last` is the result of the previous query. `traffic` has the kernel's current I/O counters: the disk is idle if
+    they haven't changed since then. `request.busy` lists the disks that are known to be awake.
+    """
     disk = block.folder
     is_rotating = read_sysfs(disk / "queue/rotational") == "1" and not (last and last.is_solid)
     if not is_rotating:

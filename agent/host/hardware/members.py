@@ -24,7 +24,10 @@ class Member(NamedTuple):
 
 
 class MemberCounts:
-    """Tracks the error counters of array and pool members. `before` is the `counts` attribute from the previous reading."""
+    """Tracks the error counters of the disks in RAID arrays and storage pools, to detect new errors.
+
+    `before` has the counters from the previous hardware poll. The updated counters are collected in `counts`.
+    """
 
     def __init__(self, before: Mapping[str, Count], now_ms: int) -> None:
         self._before = before
@@ -34,10 +37,11 @@ class MemberCounts:
     def evaluate(
         self, device: Device, members: Iterable[Member], lost: int = 0, clear_command: str = ""
     ) -> Device:
-        """Returns an array or pool with its state and reason adjusted for its members' errors.
+        """Returns the RAID array or pool `device`, with its health adjusted for the error counters of its disks.
 
-        `lost` is the number of failed members that aren't in `members`. If there is a `clear_command` to reset the
-        counters, old errors cause a warning too.
+        Errors from the last week make it failing, except that a few wrong checksums only cause a warning. Older errors
+        cause a warning only if there is a `clear_command` with which the operator can reset the counters. `lost` is the
+        number of failed disks that aren't in `members`.
         """
         failing = []
         recent = []

@@ -89,8 +89,8 @@ class HardwareMonitor:
     """Monitors this host's drives, arrays, pools and sensors, and serves the rows of `qd hardware`.
 
     `file` persists states and counters across restarts. `ignored` has name patterns of devices to skip. `machine()`
-    returns the `machine` field of the rows. `on_change` receives a summary of the failing devices, or an empty string
-    on recovery.
+    returns the identifier of this machine for the rows. `on_change` receives a summary of the failing devices, or an
+    empty string on recovery.
     """
 
     def __init__(
@@ -209,7 +209,10 @@ class HardwareMonitor:
         return self._kernel().errors_after(number if boot == boot_id() else -1)
 
     def _has_new_io_errors(self) -> bool:
-        """Returns True if new I/O errors in the kernel log call for a reading. Already failing disks wait for RETRY_S."""
+        """Returns True if the hardware should be polled now, because the kernel has logged new disk I/O errors.
+
+        Errors on a disk that is already known to be failing trigger a poll at most every RETRY_S seconds.
+        """
         failing = tuple(each.name for each in self._latest.devices if each.state == "failing")
         errors = [each for each in self._new_errors() if DISK.fullmatch(each.disk)]
         is_due = time.monotonic() - self._hardware.tried_at >= RETRY_S
@@ -246,7 +249,10 @@ class HardwareMonitor:
         return Report(rows, unread=[*unread, *self._hardware.unread(), *self._indicators.unread()])
 
     def _reading_for(self, query: Query) -> asyncio.Task[None]:
-        """Returns the reading that a request should wait for. Reuses a running or recent one, unless `refresh` is set."""
+        """Returns the hardware polling task that a `qd hardware` request should wait for.
+
+        Reuses a running or recently finished task, unless `query.refresh` is set.
+        """
         if query.refresh:
             return self._tasks.spawn(self._read(drives="all"))
         if self._requested_reading is None or (self._requested_reading.done() and self._is_old()):
@@ -255,8 +261,9 @@ class HardwareMonitor:
         return self._requested_reading
 
     def unread(self) -> list[UnreadSource]:
-        """Returns the gaps in hardware monitoring: failed readings, and devices of unknown health that aren't just
-        asleep.
+        """Returns what hardware monitoring can't see at present: failed or stuck polls, and unreadable devices.
+
+        Drives that were skipped so that they can sleep aren't included.
         """
         now_ms = wall_ms()
         gaps = [*self._hardware.unread(), *self._indicators.unread()]
@@ -300,7 +307,11 @@ class HardwareMonitor:
         return self._hardware.value
 
     async def _read(self, drives: Drives, busy: Sequence[str] = ()) -> None:
-        """Reads the hardware in a child process, and publishes and stores the result. `drives` selects the drives."""
+        """Reads the hardware's health in a child process, and publishes and stores the result.
+
+        Arrays, pools and sensors are always read. `drives` selects the SMART queries: `all`, `none`, or `used` to skip
+        idle rotating disks. `busy` names disks that have just had I/O, and so are awake.
+        """
         async with self._lock:
             last = self._latest
             errors = [] if drives == "none" else self._new_errors()
@@ -367,7 +378,7 @@ def with_since(devices: Sequence[Device], before: Sequence[Device], now_ms: int)
 
 
 def _persistent_fields(hardware: Hardware) -> object:
-    """Returns the fields of a reading whose change requires rewriting the state file."""
+    """Returns the parts of `hardware` that must survive a restart. The state file is saved only if they change."""
     failing = [(each.kind, each.name) for each in hardware.devices if each.state == "failing"]
     drives = [
         (drive.name, drive.serial, drive.passed, drive.counts, drive.missed_until_ms, drive.is_needed)

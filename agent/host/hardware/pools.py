@@ -110,7 +110,10 @@ def _parse_count(text: str) -> int:
 
 
 def _evaluate_zfs(block: str, failed: list[str]) -> tuple[HealthState, list[str], tuple[str, ...]]:
-    """Returns (state, reasons, faults) for one pool's block of `zpool status`. `failed` describes its failed members."""
+    """Evaluates one pool's section of `zpool status`. `failed` has a description of each failed disk.
+
+    Returns (health state, reasons to display, short fault labels such as `data lost`).
+    """
     state = "".join(re.findall(r"^ *state: *(\S+)", block, re.MULTILINE)[:1])
     data_errors = re.findall(r"^errors: *(\d+ data errors)", block, re.MULTILINE)
     reasons = [some_names(failed)] if failed else []

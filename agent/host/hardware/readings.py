@@ -20,7 +20,10 @@ HealthState = Literal["ok", "warning", "failing", "unknown"]
 
 
 class Count(msgspec.Struct, frozen=True, array_like=True):
-    """An error counter. `before` is its value before the latest series of increases, which ended at `grew_at_ms`."""
+    """A hardware error counter that also tracks its recent growth.
+
+    It last increased at `grew_at_ms`, and `value - before` is the total of its latest burst of increases.
+    """
 
     value: int
     before: int = 0
@@ -71,7 +74,10 @@ def is_sleep_reason(reason: str) -> bool:
 
 
 def lost_members(count: int) -> tuple[str, ...]:
-    """Returns one fault label per lost member of an array or pool: `1 member lost`, `2 members lost` and so on."""
+    """Returns cumulative labels for lost RAID disks: ("1 member lost", "2 members lost") for a count of 2.
+
+    Each further loss adds a new label, from which alerting detects that the problem got worse.
+    """
     return tuple(f"{counted(lost, 'member')} lost" for lost in range(1, min(count, LOST_MAX) + 1))
 
 
@@ -113,7 +119,7 @@ class LoggedErrors(msgspec.Struct, frozen=True, array_like=True):
 
 
 class KnownArray(msgspec.Struct, frozen=True, array_like=True):
-    """The history of a RAID array, which distinguishes lost members from unused or newly added slots."""
+    """A RAID array's earlier disk counts, which show whether an empty slot has lost its disk or never had one."""
 
     first_name: str
     most_members: int

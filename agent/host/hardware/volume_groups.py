@@ -84,7 +84,10 @@ def _slaves(volume: Path) -> list[Path]:
 
 
 def _status() -> str | None:
-    """Returns the output of `dmsetup status`, None if the command fails, or an empty string without root."""
+    """Returns the output of `dmsetup status`, or None if the command fails.
+
+    Returns an empty string if the agent isn't running as root, which the command requires.
+    """
     if os.geteuid() != 0:
         return ""
     try:

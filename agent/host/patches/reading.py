@@ -1,4 +1,4 @@
-"""Reads the pending upgrades."""
+"""Entry point of the child process that lists this host's pending package upgrades."""
 
 from agent.patches.reading import read_state
 

@@ -56,9 +56,10 @@ class ObservedState(NamedTuple):
 
 
 def as_job(observed: ObservedState, job: TimerJob, now_ms: int) -> ObservedState:
-    """Adjusts the state of a timer-driven service, which counts as running while its timer is active.
+    """Returns the state to report for a service that a systemd timer starts, such as a nightly backup.
 
-    A failed run makes the service unhealthy rather than crashed, because retrying is up to the timer.
+    The service counts as running while its timer is active. A failed execution makes it unhealthy rather than crashed,
+    because retrying is up to the timer.
     """
     problem = job.problem(now_ms)
     return observed._replace(
@@ -73,7 +74,7 @@ def as_job(observed: ObservedState, job: TimerJob, now_ms: int) -> ObservedState
 
 
 class AdoptionNote(msgspec.Struct, frozen=True):
-    """Last known state of a service, saved for the next agent process."""
+    """The last known state of a managed systemd unit or container, saved so that it survives an agent restart."""
 
     what: str
     """Kind and name of the service, such as `unit:nginx.service`."""
@@ -98,9 +99,10 @@ class AdoptionNote(msgspec.Struct, frozen=True):
 
 
 def restore_timer_job(observed: ObservedState, note: AdoptionNote | None) -> TimerJob | None:
-    """Returns the timer schedule and last result of a service, or None if no timer starts the service.
+    """Returns the timer schedule and last result of a service, or None if no systemd timer starts it.
 
-    systemd loses failed runs and disabled timers at a reboot, so both are restored from `note`.
+    After a reboot, systemd no longer reports earlier failures or disabled timers. Both are restored from `note`, the
+    state that the agent saved earlier.
     """
     job = observed.job
     if note is None or not observed.exists:
@@ -152,10 +154,10 @@ def must_stay_stopped(note: AdoptionNote | None, service_id: str, boot: str, obs
 def transition(
     previous: ObservedState | None, current: ObservedState, *, up: bool, stopped_on_host: bool, requested: str
 ) -> Transition:
-    """Compares two observations of a service, and returns the lifecycle events to report.
+    """Compares two observations of a service, and returns the lifecycle events to report, such as a crash.
 
-    `up` is True if the service was last reported as running. `requested` is the agent's pending request, `start` or
-    `stop`, whose effect hasn't been observed yet.
+    `up` is True if the service was last reported as running, and `stopped_on_host` if it was stopped outside
+    Quarterdeck. `requested` is the agent's pending request, `start` or `stop`, whose effect hasn't been observed yet.
     """
     if current.exists and current.state in UP_STATES:
         return Transition(
@@ -182,7 +184,7 @@ def _signals_while_running(
 def _transition_while_down(
     previous: ObservedState | None, current: ObservedState, requested: str, stopped_on_host: bool
 ) -> Transition:
-    """Returns the transition of a service that wasn't running before and isn't running now."""
+    """Returns the events and new state of a service that is still down, such as a crash after a failed start."""
     if requested == "start" and _has_failed(current):
         return _down_transition("crashed", f"not started: {current.reason or 'it failed'}")
     if requested == "start" and current.exists and current.state == "stopped":
@@ -197,7 +199,7 @@ def _transition_while_down(
 def _transition_after_exit(
     previous: ObservedState | None, current: ObservedState, requested: str
 ) -> Transition:
-    """Returns the transition of a service that was running before and isn't running now."""
+    """Classifies why a service is no longer running: it was removed, was stopped, crashed or is restarting."""
     if not current.exists:
         return _down_transition("released", "it no longer exists on this host")
     if requested == "stop":

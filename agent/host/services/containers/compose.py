@@ -75,7 +75,7 @@ def all_dependencies(containers: Sequence[Container], orders: Mapping[str, int])
 
 
 def _dependencies(container: Container, members: Sequence[Container]) -> set[str]:
-    """Returns the ids of the project's members that have to run before `container`."""
+    """Returns the ids of the containers in a Compose project (`members`) that must start before `container`."""
     # The label looks like `db:service_started:false,cache:service_healthy:true`.
     services = {entry.partition(":")[0] for entry in _label(container, "depends_on").split(",") if entry}
     references = set(container.joined_namespaces.values())
@@ -96,8 +96,10 @@ def _label(container: Container, key: str) -> str:
 
 
 def with_dependencies(rows: list[Service], dependencies: dict[str, set[str]]) -> list[Service]:
-    """Returns the rows with their dependencies set. A container with a problem also gets its dependents and their
-    ports.
+    """Returns the container rows with `depends_on` filled in from `dependencies`.
+
+    To show the impact of a failure, an unhealthy container's row also lists the containers that depend on it, and the
+    ports that those publish.
     """
     updated = []
     for row in rows:

@@ -147,7 +147,7 @@ class ContainerControl:
         return await self._check_started(verb, container)
 
     async def _restart_note(self, container: Container) -> str | None:
-        """Returns a note if something will start the container again after a stop."""
+        """Returns a warning for the operator if systemd or a restart policy will start a stopped container again."""
         name = container.name
         unit = container.unit
         if unit and await unit_will_restart(container.engine, unit):
@@ -159,7 +159,10 @@ class ContainerControl:
         return f"{name} is stopped, but its restart policy `always` starts it again with {when}; `{update}` changes that"
 
     async def _check_started(self, verb: str, container: Container) -> Outcome:
-        """Raises Refused `failed` if the container crashes right after its start."""
+        """Waits briefly after starting a container, and returns a `done` outcome with the container's state.
+
+        Raises Refused with the code `failed` if the container has crashed or was removed in the meantime.
+        """
         name = container.name
         started_ms = wall_ms()
         await asyncio.sleep(START_CHECK_S)
@@ -179,9 +182,10 @@ class ContainerControl:
         return "done", state, None
 
     def _send_once(self, verb: str, container: Container) -> asyncio.Task[None]:
-        """Sends a command to the engine, or returns the task of an identical command that is still running.
+        """Sends a start, stop or restart to the container engine, and returns the request's task.
 
-        A repeated stop would send a second signal, at which some programs exit without a clean shutdown.
+        If the same request is still in progress, returns its task instead. A repeated stop would send a second signal,
+        which makes some programs exit without a clean shutdown.
         """
         key = (container.id, verb)
         if key not in self._commands:

@@ -42,9 +42,10 @@ def is_meant_to_run(details: Mapping[str, object], *, is_established: bool = Fal
 
 
 class ExitTracker:
-    """Tracks the container exits that happened while both the agent and the container engine were running.
+    """Decides which container exits raise an alert, and remembers those exits across agent restarts.
 
-    `store` persists the exits, and the next agent process gets them back as `stored`.
+    An exit counts only if the agent and the container engine were both running at the time. `store` is a callback that
+    saves the list of exits, and `stored` is the list that it saved before the restart.
     """
 
     def __init__(self, stored: Sequence[str] = (), store: Callable[[list[str]], object] = list) -> None:
@@ -78,7 +79,7 @@ class ExitTracker:
         return not await ended_with_engine(container.engine, _ended_ms(container))
 
     def record_alert(self, container: Container) -> None:
-        """Stores an exit that alerts, so that the alert survives a restart of the agent."""
+        """Stores that a container's last exit was a failure, so that its alert survives a restart of the agent."""
         is_settled = wall_ms() - _ended_ms(container) >= SHUTDOWN_MS
         if is_settled and not self.has_alerted(container):
             logger.debug("container %s was meant to keep running; storing its exit", container.name)

@@ -157,7 +157,11 @@ class ExitCauses:
         return await self._was_stopped_by_events(container, ended_ms)
 
     async def _was_stopped_by_events(self, container: Container, ended_ms: int) -> bool:
-        """Returns True if the engine's events around a container's exit indicate a stop request."""
+        """Returns True if the engine's events around a container's exit show a stop request rather than a crash.
+
+        If the events are lost, guesses from the exit status and restart policy where that is safe. The result is cached
+        once no further event can arrive.
+        """
         until_ms = ended_ms + EVENTS_AFTER_S * 1000
         # Until then the stop event may still arrive, so an earlier result isn't cached.
         is_final = until_ms < wall_ms()
@@ -184,7 +188,7 @@ class ExitCauses:
         return stopped
 
     def _may_infer_cause(self, container: Container) -> bool:
-        """Returns True if the cause of an exit may be inferred from the container's state when its events are missing."""
+        """Returns True if it is safe to guess "stopped or crashed" for an exit whose engine events are missing."""
         if self._ends.has_alerted(container):
             return False  # expired events must not resolve an alert
         # Docker can drop an event within seconds. If Podman has none for a recent exit, its log is off or broken.
@@ -219,10 +223,10 @@ class ExitCauses:
         return self._podman_stops[key]
 
     async def _has_stop_flag(self, container: Container, timeout_s: float) -> bool | None:
-        """Returns True if Podman flags a container as `StoppedByUser`, and there was no `podman kill` since its start.
+        """Returns True if Podman's `StoppedByUser` flag shows that `podman stop` ended a container.
 
-        `podman kill` also sets the flag, even for a signal that only makes the program reload its configuration.
-        Returns None if the flag is set, but the events are unreadable.
+        `podman kill` sets the flag too, even for a mere reload signal. So the flag counts only if Podman's event log
+        has no kill since the container started. Returns None if the flag is set, but that log is unreadable.
         """
         try:
             details = mapping(await container.engine.get(f"/libpod/containers/{container.id}/json"))

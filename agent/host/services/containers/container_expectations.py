@@ -35,7 +35,10 @@ LOST_STATUS = 255
 
 
 class ExpectedContainers:
-    """Tracks which containers of one engine are expected to run. `source` is the engine's key in `expectations`."""
+    """Tracks which containers of one Docker or Podman engine should be running, to alert if they aren't.
+
+    The state is stored in the shared `expectations` object, under the key `source`.
+    """
 
     def __init__(self, source: str, expectations: Expectations) -> None:
         self._source = source
@@ -75,7 +78,7 @@ class ExpectedContainers:
             self.due_s = min(self.due_s, time.monotonic() + delay_ms / 1000)
 
     async def _observe(self, container: Container, row: Service, rules: BootRules, boot: Boot) -> Observation:
-        """Classifies the current state of a container for `Expectations.update`."""
+        """Classifies a container as running, deliberately stopped, unexpectedly ended and so on, for alerting."""
         is_watched_elsewhere = row.wanted_as is not None or container.unit in rules.units
         if row.may_exit or is_watched_elsewhere:
             return Observation("released")
@@ -89,7 +92,11 @@ class ExpectedContainers:
     async def _observe_down(
         self, container: Container, row: Service, rules: BootRules, boot: Boot
     ) -> Observation:
-        """Classifies a container that isn't running, for `Expectations.update`."""
+        """Classifies why a container isn't running, which decides whether it raises an alert.
+
+        The status `released` means that the container isn't expected to run. `unknown` leaves the previous decision,
+        and any open alert, unchanged.
+        """
         tracked = self._expectations.remembered(self._source).get(row.name)
         if tracked is None:
             return Observation("released")
@@ -133,7 +140,10 @@ def _stop_observation(row: Service) -> Observation:
 
 
 def _latest_run(container: Container, row: Service) -> Run | None:
-    """Returns the latest run of a container that its engine keeps restarting; None for any other container."""
+    """Returns the restart count and timing of a container's latest start, for detecting restart loops.
+
+    Returns None unless the container engine has been restarting the container automatically.
+    """
     started_ms = parse_time_ms(container.state.get("StartedAt"))
     ended_ms = parse_time_ms(container.state.get("FinishedAt"))
     if not row.restarts or row.wanted_as is not None or started_ms is None or ended_ms is None:
@@ -148,7 +158,10 @@ def _latest_run(container: Container, row: Service) -> Run | None:
 
 
 def _as_looping(row: Service) -> Service:
-    """Marks a container in a restart loop. A container that crashes keeps its exit status as the reason."""
+    """Returns a container's row marked as being in a restart loop.
+
+    A row that already reports a crash is returned unchanged, so that it still shows the exit status.
+    """
     if row.bad and row.reason != "ended":
         return row
     state = row.state if row.state == "running" else "restarting"
@@ -156,7 +169,7 @@ def _as_looping(row: Service) -> Service:
 
 
 def _classify_after_boot(container: Container, rules: BootRules, boot: Boot) -> Observation:
-    """Classifies a container that ran before the boot, and hasn't started since."""
+    """Decides by its restart policy whether a container that is down since the reboot should have started."""
     policy = container.policy
     if policy in (rules.policies or ()):
         # Engines skip such a container only after a requested stop, which the agent may have missed.

@@ -1,6 +1,7 @@
-"""Finds the systemd unit that manages a container.
+"""Finds the systemd unit that manages a container, so that stops and restarts can go through systemd.
 
-Such a unit treats a stop or restart through the engine as the end of its service, and then stops or removes the container.
+After a direct `docker stop` or `docker restart`, the unit would consider its service ended, and would stop or remove
+the container.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ async def _search_units(manager: SystemdConnection, container: Container) -> str
 
 
 def _may_manage(unit: UnitRow, container: Container) -> bool:
-    """Returns True if a unit's state allows it to be a container's manager: active, or down along with the container."""
+    """Returns True if a systemd unit could be managing the container: the unit is active, or both are down."""
     if unit.active not in _DOWN_STATES:
         return True
     return unit.load == "loaded" and container.pid is None

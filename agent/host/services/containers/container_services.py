@@ -102,9 +102,9 @@ class LookupResult(NamedTuple):
     has_engine: bool = True
 
     def required(self, name: str) -> Container:
-        """Returns the container that was found.
+        """Returns the container that was found, or raises Refused.
 
-        If none was found, raises Refused `no_answer` if the lookup got no response, and otherwise `unknown`.
+        The error code is `no_answer` if a container engine didn't respond, and `unknown` if no such container exists.
         """
         if self.container is not None:
             return self.container
@@ -148,7 +148,7 @@ class Containers:
 
     @property
     def needs_polling(self) -> bool:
-        """True if the next poll may have a different result although no container has started or exited."""
+        """True if the containers must be polled again even without a start or exit, as when a grace period ends."""
         return self._needs_polling or any(each.due_s <= time.monotonic() for each in self._expected.values())
 
     def release(self, name: str) -> None:
@@ -168,7 +168,7 @@ class Containers:
 
     @property
     def unsettled(self) -> set[str]:
-        """Names of containers that exited a moment ago and don't count as failed yet: Podman may still report a stop."""
+        """Names of Podman containers whose exit is too recent to distinguish a crash from a requested stop."""
         return {name for names in self._unsettled_by_engine.values() for name in names}
 
     async def rows(self, wait_s: float | None = None) -> Report[Service]:
@@ -247,7 +247,10 @@ class Containers:
         return has_ever_responded and await self._retire_engine(socket)
 
     def _confirmed_failures(self, previous: list[_CachedContainer], containers: list[Container]) -> set[str]:
-        """Returns the names of containers that had failed at the previous poll, or were restarted since."""
+        """Returns the names of containers whose exit counts as a failure without waiting for a late stop event.
+
+        These containers had already failed at the previous poll, or were restarted automatically since then.
+        """
         failed = {each.row.name for each in previous if each.row.bad} - self.unsettled
         restarts = {each.id: each.row.restarts or 0 for each in previous}
         # A container that crashes several times a second has always just exited, and would never settle.
@@ -273,9 +276,10 @@ class Containers:
             self._expected.pop(socket).forget()
 
     async def _retire_engine(self, socket: Path) -> bool:
-        """Marks an engine as absent instead of unreachable if it was stopped deliberately, and then returns True.
+        """Handles an unreachable container engine that was stopped deliberately. Returns False if it wasn't.
 
-        The failed containers of a stopped engine stay listed as failed.
+        Such an engine is recorded as absent, which isn't a failure. Only its containers that had already failed stay
+        listed.
         """
         reading = self._engines[socket]
         engine = DockerApi(socket)
@@ -336,9 +340,10 @@ class Containers:
         return False
 
     async def refresh_names(self, ids: Set[str]) -> list[UnreadSource]:
-        """Refreshes the cached container names if they are stale, or if one of `ids` is unknown.
+        """Refreshes the cache of container names by id, if it is stale or lacks one of `ids`.
 
-        Returns the unreadable engines if an id stays unknown. The cache avoids requests, which start Podman's service.
+        If an id is still unknown afterwards, returns the container engines that couldn't be read. Names are cached
+        because an API request would start Podman's socket-activated service.
         """
         is_stale = time.monotonic() - self._discovery.tried_at >= NAMES_FRESH_S
         has_unknown_id = bool(ids - self.names.keys())
@@ -347,7 +352,7 @@ class Containers:
         return self.unread() if ids - self.names.keys() else []
 
     async def failed(self) -> list[Service]:
-        """Returns the containers that crashed, are missing, fail their health check or have a note."""
+        """Returns the containers that crashed, are unexpectedly down or unhealthy, or have a notice like "paused"."""
         report = await self.rows(READ_TIMEOUT_S + 1)
         return [row for row in report.rows if (row.bad or row.note) and row.name not in self.unsettled]
 
@@ -400,7 +405,11 @@ class Containers:
         return self._expected[engine.socket]
 
     async def _with_failure_details(self, engine: DockerApi, container: Container, row: Service) -> Service:
-        """Decides if a failed container without a restart policy alerts, and adds the log line that explains a failure."""
+        """Returns a container's row with details of any failure: the start error, or an explanatory log line.
+
+        A container without a restart policy is flagged `one_off`, which suppresses alerts. The flag is cleared if the
+        failed container appears to be a permanent service.
+        """
         error = await self.exit_causes.start_error(container) if row.wanted_as is None else None
         if error is not None and not self._stopped_by(row.name):
             return _with_start_error(row, error)
@@ -522,7 +531,11 @@ class Containers:
 
 
 def _with_start_error(row: Service, error: str) -> Service:
-    """Marks a container that can't start as failed. A mistyped `docker run` without a restart policy doesn't alert."""
+    """Returns the row of a container that couldn't start, marked as failed with `error` as the reason.
+
+    A container that has no restart policy and isn't a Compose service raises no alert, because it may just be a
+    mistyped `docker run`.
+    """
     is_compose_service = row.project is not None and not row.may_exit
     return msgspec.structs.replace(
         row,

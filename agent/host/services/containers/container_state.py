@@ -128,7 +128,11 @@ def error_cause(error: str) -> str:
 
 
 def may_exit(name: str, details: Mapping[str, object]) -> bool:
-    """Returns True if a container ends by design: it runs a single command, or is replaced under a new name."""
+    """Returns True if a container is meant to be temporary, so that its exit is expected.
+
+    Examples are a foreground `docker run --rm`, a `compose run`, and a container that an orchestrator replaces under a
+    new name.
+    """
     config = mapping(details.get("Config"))
     labels = mapping(config.get("Labels"))
     is_removed_at_exit = bool(mapping(details.get("HostConfig")).get("AutoRemove"))
@@ -228,7 +232,10 @@ def ended_on_request(details: Mapping[str, object], events: Iterable[EndEvent]) 
 
 
 def _is_stop_request(kill: EndEvent, details: Mapping[str, object]) -> bool:
-    """Returns True if a `kill` event asked a container to stop. A reload signal such as SIGHUP counts only if fatal."""
+    """Returns True if a `kill` event was a request to stop the container.
+
+    Other signals, such as SIGHUP for a reload, count only if the container died of that signal.
+    """
     state = mapping(details.get("State"))
     killed_by = _fatal_signal(state.get("ExitCode"))
     if kill.signal is None:  # Podman doesn't report the signal, so the timing decides

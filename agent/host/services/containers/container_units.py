@@ -127,7 +127,11 @@ async def _would_socket_activate(engine: DockerApi, first_start: bool) -> bool:
 
 
 async def read_boot_rules(engine: DockerApi, units: Collection[str]) -> BootRules:
-    """Reads which restart policies of an engine, and which of the container-running `units`, take effect at boot."""
+    """Queries systemd for the rules that decide which of an engine's containers start when the host boots.
+
+    The result has the restart policies, such as `always`, that the engine applies at boot. It also has those `units`
+    (systemd units that run containers) which start at boot.
+    """
     # For policies, None means unknown, and an empty set means that no policy starts a container at boot.
     default_policies = None if engine.is_podman else DOCKER_POLICIES
     bus = await bus_of(engine)
@@ -178,7 +182,10 @@ async def was_stopped_cleanly(engine: DockerApi) -> bool:
 
 
 async def ended_with_engine(engine: DockerApi, ended_ms: int) -> bool:
-    """Returns True if a container exited because Docker was stopped or restarted. Podman's containers need no daemon."""
+    """Returns True if a container's exit at `ended_ms` was caused by a stop or restart of the Docker daemon.
+
+    Always False for Podman, whose containers don't depend on a daemon.
+    """
     if engine.is_podman:
         return False
     times = await _read_unit(engine, DOCKER_SERVICE, "Unit.ActiveExitTimestamp", "Unit.ActiveEnterTimestamp")

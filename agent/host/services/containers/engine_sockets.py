@@ -32,7 +32,10 @@ PODMAN_DATA = Path("/var/lib/containers/storage/libpod")
 
 
 class EngineSockets(NamedTuple):
-    """Container engine sockets that exist, and a message with a fix for each engine whose containers can't be shown."""
+    """The result of searching for Docker and Podman API sockets.
+
+    `found` has the sockets. `notes` explains to the user why other containers can't be listed, and how to fix that.
+    """
 
     found: list[Path]
     notes: list[str]
@@ -158,7 +161,7 @@ def _configured_socket(docker_host: str) -> EngineSockets:
 
 
 def _mask_address(docker_host: str) -> str:
-    """Returns the address of a remote engine without its password, because every role can read the notes."""
+    """Masks the password in a DOCKER_HOST address, which is quoted in messages that every user can read."""
     # Docker accepts an address without a scheme, but the masker recognises a login only in a URL.
     added_scheme = "" if "://" in docker_host else "tcp://"
     return mask(Source.CONTAINER_STATE, added_scheme + docker_host).removeprefix(added_scheme)

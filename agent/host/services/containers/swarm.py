@@ -75,7 +75,7 @@ class Swarm:
         self._counts: dict[str, _CrashCount] = {}
 
     async def rows(self, engine: DockerApi, listed: Sequence[tuple[Container, Service]]) -> list[Service]:
-        """Returns a row for each slot with a recent problem. `listed` holds all containers of the engine."""
+        """Returns a row for each Swarm replica with a recent problem. `listed` has all containers of the engine."""
         local = [_task_of_container(each, row) for each, row in listed if each.label(TASK_NAME_LABEL)]
         if local and not self._had_local_tasks:  # the host may just have joined a swarm
             self._role_read_at = NEVER
@@ -94,9 +94,9 @@ class Swarm:
         return [await self._with_log_line(row) for row in self._with_recent_problems(rows)]
 
     def log_container(self, slot: str) -> str | None:
-        """Returns the name of a slot's container that crashed last; None if no Swarm slot has that name.
+        """Returns the name of the last crashed container of a Swarm replica such as `web.1`, to read its log.
 
-        Raises Refused `unsupported` if no task of the slot has crashed on this host.
+        Returns None if there is no such replica. Raises Refused `unsupported` if it hasn't crashed on this host.
         """
         if slot in self._last_crashed:
             return self._last_crashed[slot].name
@@ -117,8 +117,9 @@ class Swarm:
         return row
 
     def _row(self, local: Sequence[Task], manager_tasks: Sequence[Task]) -> Service:
-        """Returns the row of a replica. A problem in the `local` tasks takes precedence, as the manager's may be
-        stale.
+        """Builds a Swarm replica's row from its tasks, as seen on this host (`local`) and by the Swarm manager.
+
+        A problem that is seen locally takes precedence, because the manager's data may be stale.
         """
         crash_count = self._counts[(local or manager_tasks)[0].slot].crashes
         if local:
@@ -240,7 +241,10 @@ async def _read_tasks(engine: DockerApi) -> list[Task]:
 def _without_retired_slots(
     spec: Mapping[str, object], tasks: Sequence[Mapping[str, object]]
 ) -> Sequence[Mapping[str, object]]:
-    """Drops the slots that a service no longer needs. Scaling down removes a slot's current task, but not its history."""
+    """Returns a Swarm service's tasks, without those of replicas that were removed by scaling down.
+
+    Swarm still lists the old tasks of such replicas.
+    """
     replicas = mapping(mapping(spec.get("Mode")).get("Replicated")).get("Replicas")
     live_slots = {task.get("Slot") for task in tasks if task.get("DesiredState") in ("ready", "running")}
     if not isinstance(replicas, int) or len(live_slots) < replicas:
@@ -249,7 +253,10 @@ def _without_retired_slots(
 
 
 def _parse_task(service: str, task: Mapping[str, object]) -> Task:
-    """Parses one entry of a Swarm manager's `/tasks` response."""
+    """Parses one entry of a Swarm manager's `/tasks` response. A task is one attempt to run a replica.
+
+    Replicas are named `SERVICE.NUMBER`. A global service has one unnumbered replica per node, named `SERVICE.NODE_ID`.
+    """
     status = mapping(task.get("Status"))
     state = _TASK_STATES.get(str(status.get("State")), "stopped")
     error = error_cause(str(status.get("Err") or ""))
