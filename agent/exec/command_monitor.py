@@ -255,7 +255,11 @@ def child_exit_fd(pid: int) -> int:
 
 
 def read_output(command: Command, output: Output, signal_fd: int) -> None:
-    """Copies the command's output to `output` until the command has exited. `signal_fd` is readable after SIGTERM."""
+    """Copies the command's stdout and stderr to `output` until the command has exited.
+
+    Background processes may keep the pipes open after the exit, so reading then ends after OUTPUT_GRACE_S without
+    output. `signal_fd` becomes readable when this process receives SIGTERM, which terminates the command.
+    """
     poll = select.poll()
     poll.register(signal_fd, select.POLLIN)
     poll.register(command.exit, select.POLLIN)
@@ -276,6 +280,7 @@ def read_output(command: Command, output: Output, signal_fd: int) -> None:
             if command.status is not None:
                 timeout_s = max(0.0, grace_ends_at - time.monotonic())
         else:
+            # No event signals that there is room again, so check at slowly growing intervals.
             pause_s = min(FULL_PAUSE_MAX_S, pause_s * 1.05)
             timeout_s = min(timeout_s, pause_s)
 

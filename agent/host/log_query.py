@@ -176,6 +176,7 @@ async def select_lines(lines: AsyncIterator[SentLine], query: LogQuery) -> Async
     """
     tail: deque[SentLine] = deque(maxlen=query.limit)
     number = sent = 0
+    # The range counts from 0 and excludes `end`, which is None for an open range.
     first, end = query.lines_between()
     line_ms = query.first_known_ms
     async for item in lines:
@@ -191,6 +192,7 @@ async def select_lines(lines: AsyncIterator[SentLine], query: LogQuery) -> Async
         if number <= first or not query.matches(line_ms, item["line"]):
             continue
 
+        # A query with a start position gets each line's number too.
         selected: SentLine = item if query.from_line is None else {**item, "number": number - 1}
         if query.follow or query.oldest or query.limit is None:
             yield selected

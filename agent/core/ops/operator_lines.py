@@ -111,8 +111,13 @@ def parse_operators(text: str) -> tuple[list[Line], list[str]]:
 
 
 def _parse_line(number: int, line: str) -> Line:
+    """Parses a line of the form `[OPTIONS] KEY_TYPE BASE64 [COMMENT]`, as in OpenSSH's `authorized_keys`.
+
+    `number` is the line number. Raises InvalidLine for an unsupported key type or option.
+    """
     raw = line
     options: list[tuple[str, str | None]] = []
+    # A line that doesn't start with a key type starts with options.
     if _BLANKS.split(line, 1)[0] not in KEY_TYPES | CERT_TYPES:
         options_text, line = _split_options(line)
         options = list(_parse_options(options_text))
@@ -127,7 +132,8 @@ def _parse_line(number: int, line: str) -> Line:
     for name, value in options:
         _apply_option(parsed, name, value)
     if parsed.principals is not None and not parsed.authority:
-        parsed.newer.append("principals without cert-authority")  # it has no effect, as in sshd
+        # The option has no effect, as in sshd. `newer` lists syntax that versions up to 0.2.0 can't read.
+        parsed.newer.append("principals without cert-authority")
     if parsed.verify_required and not parsed.authority and not key.hardware:
         raise InvalidLine("verify-required needs a security key (sk-…)")
     return parsed

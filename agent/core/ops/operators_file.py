@@ -136,6 +136,10 @@ def match_operator(lines: Iterable[Line], blob: bytes, peer_addr: Peer, now_ms: 
 def _authorize_with_line(
     line: Line, key: PublicKey, certificate: Certificate | None, peer_addr: Peer, now_ms: int
 ) -> Operator:
+    """Checks a key against the restrictions of its line in the operators file, and returns its identity and rights.
+
+    Raises Refused if the certificate is invalid, the line has expired, or the client's address isn't allowed.
+    """
     if certificate is not None:
         _check_certificate(line, certificate, peer_addr, now_ms)
     if line.has_expired(now_ms):
@@ -144,6 +148,8 @@ def _authorize_with_line(
         raise Refused(
             "from_address", f"the key of {line.comment} may not be used from {peer_addr or 'there'}"
         )
+    # For hardware keys, the stricter of line and certificate wins: either can require user verification
+    # (such as a PIN), and both must agree to waive the touch.
     verify_required = line.verify_required or (
         certificate is not None and "verify-required" in certificate.critical
     )

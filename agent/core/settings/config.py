@@ -209,6 +209,7 @@ def resolve(
     for option in options:
         flag_value = flags.get(option.name)
         variable = environ.get(option.variable, "").strip()
+        # click passes None for an unset option, or () if the option is repeatable (`many`).
         if flag_value is not None and flag_value != ():
             # click also passes environment variables as flags, and an error must name the real source.
             is_from_env = variable and variable == (
@@ -277,7 +278,7 @@ def read_file(path: Path) -> dict[str, Any]:
             raise LocalError(f"{path}: {name}: set twice, in different spellings; keep one of them")
         if name in SECTIONS:
             values[name] = _check_section(path, name, value)
-        elif name == COMMAND:
+        elif name == COMMAND:  # The `[[command]]` tables are returned unvalidated.
             values[name] = value
         elif name not in valid:
             raise _unknown_key_error(

@@ -100,6 +100,7 @@ def text_of(change: Change) -> str:
         case "address" | "disk" if before is None or after is None:
             return f"{subject} {'added' if before is None else 'removed'}, {after or before}"
         case "unit" if (after or before or "").startswith(ENABLED):
+            # The symlink that enables a systemd unit was created or, without `after`, deleted.
             if after:
                 return f"{subject} {after}"
             return f"{subject} disabled{(before or '').removeprefix('enabled')}"

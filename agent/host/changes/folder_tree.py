@@ -145,6 +145,7 @@ class FolderTree:
         stored_subfolders = _group_by_parent(stored_folders)
         if changed is None:
             self._listed_at = time.monotonic()
+            # A full scan renews all inotify watches. Any watch that fails below clears this flag.
             self._is_watched = True
 
         seen = set[str]()
@@ -164,14 +165,13 @@ class FolderTree:
 
             seen.add(folder)
             self._skip_reasons.pop(folder, None)
-            real_path = links.resolve(folder)
-            link_depth = None if real_path == folder else links.depth_below_link(folder)
-            if real_path is None or (link_depth is not None and links.target(folder) is None):
-                # The folder is behind a symlink that must not be followed.
+            location = _resolve_folder(folder, links)
+            if location is None:
                 snapshots.pop(key, None)
                 continue
+            real_path, link_depth = location
 
-            announce_path(folder)
+            announce_path(folder)  # names the folder in the error if this thread hangs
             is_watched = self._watcher.watch([folder])  # before it is listed, so that nothing is missed
             listing = _list_folder(folder, real_path, shares, links, link_depth)
             is_watched = self._watcher.watch(listing.linked_files, folder) and is_watched
@@ -183,13 +183,9 @@ class FolderTree:
                 continue
 
             self._is_watched = self._is_watched and is_watched
-            new_subfolders = [each for each in listing.folders if encode_path(each) not in snapshots]
-            # Folders behind links come last, so that they can't crowd out the others.
-            if link_depth is None:
-                queue.extend(new_subfolders)
-            else:
-                queue.extendleft(reversed(new_subfolders))
+            _queue_new_subfolders(queue, listing, snapshots, is_behind_link=link_depth is not None)
 
+            # A new symlink exposes files that existed before, which must not all be reported as new.
             is_newly_linked = link_depth is not None and key not in snapshots
             baseline_ms = seen_ms if since_ms is None and is_newly_linked else since_ms
             yield from self._update_snapshot(snapshots, folder, listing, baseline_ms)
@@ -271,6 +267,48 @@ def _compare(folder: str, before: bytes, listing: Listing) -> Iterator[Change]:
     )
 
 
+def _resolve_folder(folder: str, links: LinkResolver) -> tuple[str, int | None] | None:
+    """Returns a folder's (real path, depth below a symlink), or None if that symlink must not be followed.
+
+    The depth is None if the path has no symlink.
+    """
+    real_path = links.resolve(folder)
+    link_depth = None if real_path == folder else links.depth_below_link(folder)
+    if real_path is None or (link_depth is not None and links.target(folder) is None):
+        return None
+    return real_path, link_depth
+
+
+def _queue_new_subfolders(
+    queue: deque[str], listing: Listing, snapshots: Folders, *, is_behind_link: bool
+) -> None:
+    """Adds the subfolders that have no snapshot yet to the scan queue, which is consumed from the right."""
+    new_subfolders = [each for each in listing.folders if encode_path(each) not in snapshots]
+    # Folders behind symlinks come last, so that they can't use up FOLDERS_MAX before the others.
+    if is_behind_link:
+        queue.extendleft(reversed(new_subfolders))
+    else:
+        queue.extend(new_subfolders)
+
+
+def _entry_names(folder: str) -> tuple[list[str], bool]:
+    """Returns (entry names, True if the folder exceeds ENTRIES_MAX). For such a folder, only subfolders are named."""
+    names = os.listdir(folder)  # noqa: PTH208 - each entry of scandir would keep its status
+    is_too_large = len(names) > ENTRIES_MAX
+    if is_too_large:
+        with os.scandir(folder) as entries:
+            names = [entry.name for entry in entries if entry.is_dir(follow_symlinks=False)][:FOLDERS_MAX]
+    return names, is_too_large
+
+
+def _stat_target(target: str) -> os.stat_result | None:
+    """Returns the status of a symlink's target, or None if the target is missing or inaccessible."""
+    try:
+        return os.stat(target)  # noqa: PTH116
+    except OSError:
+        return None
+
+
 def _list_folder(
     folder: str, real_path: str, shares: Container[str], links: LinkResolver, link_depth: int | None
 ) -> Listing:
@@ -286,11 +324,7 @@ def _list_folder(
     link_targets = []
     try:
         changed_ms = _folder_changed_ms(os.stat(folder))  # noqa: PTH116
-        names = os.listdir(folder)  # noqa: PTH208 - each entry of scandir would keep its status
-        is_too_large = len(names) > ENTRIES_MAX
-        if is_too_large:
-            with os.scandir(folder) as entries:
-                names = [entry.name for entry in entries if entry.is_dir(follow_symlinks=False)][:FOLDERS_MAX]
+        names, is_too_large = _entry_names(folder)
     except OSError:
         return Listing({}, {}, [], time.time_ns() // 1_000_000, exists=False)
 
@@ -301,7 +335,7 @@ def _list_folder(
         with contextlib.suppress(OSError):  # The entry may vanish during the scan.
             status = os.lstat(path)
             if stat.S_ISDIR(status.st_mode):
-                if link_depth != LINKED_DEPTH:
+                if link_depth != LINKED_DEPTH:  # the depth limit below a symlink
                     folders.append(path)
                 continue
             if not is_tracked(name):
@@ -309,17 +343,18 @@ def _list_folder(
 
             changed_ns = status.st_ctime_ns
             target = links.target(path) if stat.S_ISLNK(status.st_mode) else None
-            if target is not None:
-                with contextlib.suppress(OSError):  # A dangling symlink is tracked by its own status.
-                    target_status = os.stat(target)  # noqa: PTH116
-                    if stat.S_ISREG(target_status.st_mode):
-                        status = target_status
-                        changed_ns = max(changed_ns, target_status.st_ctime_ns)
-                        if os.access(target, os.R_OK):  # inotify needs read permission.
-                            link_targets.append(target)
-                    elif stat.S_ISDIR(target_status.st_mode) and link_depth is None:
-                        folders.append(path)
+            target_status = None if target is None else _stat_target(target)
+            if target is not None and target_status is not None:
+                if stat.S_ISREG(target_status.st_mode):
+                    # Changes to the target file are reported under the symlink's name.
+                    status = target_status
+                    changed_ns = max(changed_ns, target_status.st_ctime_ns)
+                    if os.access(target, os.R_OK):  # inotify needs read permission.
+                        link_targets.append(target)
+                elif stat.S_ISDIR(target_status.st_mode) and link_depth is None:
+                    folders.append(path)  # Only the first folder symlink in a path is followed.
             files[name] = _file_state(status, changed_ns)
+            # Convert from nanoseconds. The folder's time replaces an invalid timestamp.
             file_times_ms[name] = host_time_ms(changed_ns, 10**9) or changed_ms
     return Listing(
         files, file_times_ms, folders, changed_ms, linked_files=tuple(link_targets), is_too_large=is_too_large

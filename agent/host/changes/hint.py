@@ -68,23 +68,27 @@ def _is_related(row: RelatedChange, service: str, error: str) -> bool:
     It does if its description contains the service's name (smb.conf for smbd), or if the error mentions the changed
     file, unit or disk.
     """
-    # Packages name these files after their service. A job such as logrotate does read its own.
+    # A file such as /etc/logrotate.d/nginx is named after nginx, but only logrotate reads it.
     other_tool = HOUSEKEEPING_FILES.match(str(row.subject))
     if other_tool and not service.startswith(other_tool[1]):
         return str(row.subject) in error
-    if service in row.affects:
+    if service in row.affects:  # The service's package or command line refers to the changed object.
         return True
     if row.kind == "unit":
         return _is_own_unit(str(row.subject), service, error)
-    if row.kind == "disk":  # a disk belongs to a service that mentions it, whatever its name
+    if row.kind == "disk":  # The error must name the disk or a partition: sda matches sda1, but not sdaa.
         device = re.escape(str(row.subject).removeprefix("/dev/"))
         return re.search(rf"(?<!\w){device}(?![a-z])", error) is not None
-    name = _stem(service)
-    name = name.removesuffix("d") if len(name) > NAME_CHARS_MIN else name
-    file = (row.subject or "") if row.kind == "file" else ""
-    base = file.rpartition("/")[2]
-    is_in_error = bool(file) and (file in error or ("." in base and f" {base}" in error))
-    return is_in_error or (len(name) >= NAME_CHARS_MIN and name in str(row.text).lower())
+    if row.kind == "file" and row.subject:
+        file_name = row.subject.rpartition("/")[2]
+        # A file name without a dot could be an ordinary word of the message.
+        if row.subject in error or ("." in file_name and f" {file_name}" in error):
+            return True
+
+    service_name = _stem(service)
+    if len(service_name) > NAME_CHARS_MIN:
+        service_name = service_name.removesuffix("d")  # smbd becomes smb
+    return len(service_name) >= NAME_CHARS_MIN and service_name in str(row.text).lower()
 
 
 def _is_own_unit(unit: str, service: str, error: str) -> bool:
@@ -104,21 +108,22 @@ def _has_word(text: str, word: str) -> bool:
     return re.search(rf"(?<![\w-]){re.escape(word)}(?![\w-])", text) is not None
 
 
-def _unrelated_window_ms(row: RelatedChange, service: str, error: str) -> int:
+def _unrelated_window_ms(row: RelatedChange, service: str, error: str) -> int | None:
     """Returns how shortly before a failure a change must happen to be suspected by its timing alone.
 
     This applies to changes that have no visible connection to the failure. Returns None if timing is never enough for
     this change. `service` is the failed service, or empty for other problems, and `error` is the failure's message.
     """
+    # A unit, container image or agent update that isn't related belongs to a different service.
     is_other_service = row.kind == "unit" or (bool(service) and row.kind in ("image", "agent"))
     if is_other_service or NON_SERVICE_FILES.match(str(row.subject)) or RESOURCE_ERROR.search(error):
-        return -1
+        return None  # The change can't affect this service, or the error (such as a full disk) has its own cause.
     if row.kind == "command" and str(row.subject).startswith("start "):
-        return -1  # Stopping or restarting one service often breaks another, but starting one rarely does.
+        return None  # Stopping or restarting one service often breaks another, but starting one rarely does.
     if row.kind == "disk":
         # USB sticks come and go, so an unrelated disk counts only if its loss fits the error.
         is_lost = row.to is None and not str(row.subject).startswith("/media/")
-        return UNRELATED_WINDOW_MS if is_lost and STORAGE_ERROR.search(error) else -1
+        return UNRELATED_WINDOW_MS if is_lost and STORAGE_ERROR.search(error) else None
     return UNRELATED_FILE_WINDOW_MS if service and row.kind == "file" else UNRELATED_WINDOW_MS
 
 
@@ -143,13 +148,14 @@ def likely_cause(
             continue
         is_related = _is_related(row, service, error)
         before_ms = at_ms - row.at_ms
+        early_ms: int | None
         if is_related:
             late_ms = _dating_error_ms(row.kind)
             early_ms = RELATED_WINDOW_MS
         else:
             late_ms = 0
             early_ms = UNRELATED_WINDOW_MS if is_hardware else _unrelated_window_ms(row, service, error)
-        if early_ms >= 0 and -late_ms <= before_ms <= early_ms:
+        if early_ms is not None and -late_ms <= before_ms <= early_ms:
             rank = (row.kind != "command", is_related, row.at_ms)
             candidates.append((rank, row))
     if not candidates:

@@ -51,6 +51,8 @@ class _Step:
         """
         # dpkg also logs an old version for a removed package whose configuration files remained.
         before = None if self.action == "install" or self.old == _NONE else self.old
+        # `half-installed` and `half-configured` are normal while dpkg works. As the outcome of dpkg's last
+        # action, or of `configure`, they mean that the package was left broken.
         if self.status.startswith("half-") and (self.ends_run or self.action == "configure"):
             return Change(self.at_ms, "package", self.name, before, f"{self.version} ({self.status})")
         if self.action == "configure":
@@ -59,6 +61,7 @@ class _Step:
             if self.status == "installed":  # The removal was rolled back.
                 return None
             return Change(self.at_ms, "package", self.name, before, None)
+        # An install or upgrade was rolled back if it ended with another version, or with none installed.
         is_settled = bool(self.status) and not self.status.startswith("half-")
         if is_settled and (self.version != self.new or self.status in ("not-installed", "config-files")):
             return None

@@ -112,7 +112,8 @@ def evaluate_absence(seen: KnownMount, host: HostState, now_ms: int) -> KnownMou
     if seen.is_pool:
         has_left_cache = seen.is_cached and seen.device not in host.cached
         if seen.boot != host.boot:
-            # When a boot imports the other pools, it rewrites the cache without this one.
+            # A boot that fails to import this pool also drops it from the cache. So only a cache file
+            # from before the boot proves an export.
             has_left_cache &= host.cache_age_s > host.up_s
             seen = replace(seen, boot=host.boot, was_imported=False, is_cached=seen.device in host.cached)
         if has_left_cache or seen.was_imported:
@@ -122,6 +123,7 @@ def evaluate_absence(seen: KnownMount, host: HostState, now_ms: int) -> KnownMou
         logger.debug("forgetting the mount %s, which fstab doesn't require", seen.mount)
         return None
 
+    # Nothing changes if it is already reported as missing, or may still appear.
     if seen.missing_ms or host.up_s < BOOT_GRACE_S or _is_being_mounted(seen, host.jobs):
         return seen
     logger.debug("%s is missing", seen.mount)

@@ -43,6 +43,7 @@ def split_pool(pool: FileSystem, limits: Mapping[str, Space]) -> Iterator[FileSy
     """
     if pool.device in limits:
         datasets = [name for name in limits if name.startswith(f"{pool.device}/")]
+        # The pool's own entry keeps the mounts that aren't in or below a dataset with a quota.
         prefixes = tuple(f"{name}/" for name in datasets)
         pool_mounts = tuple(mount for mount in pool.mounts if not f"{mount.source}/".startswith(prefixes))
         yield pool._replace(mounts=pool_mounts or (Mount(pool.device, ZFS, pool.device),))

@@ -74,14 +74,9 @@ def evaluate_disk(
     """
     file_system = sample.file_system
     space = sample.space
-    is_stopped = _is_stopped(sample, history, boot)
-    is_read_only = is_stopped or (sample.is_read_only and not file_system.is_share)
-    if not is_read_only:
-        history.writable_in = boot
-
-    # Read-only is a problem only for a local file system that is supposed to be writable.
-    was_writable = history.writable_in == boot or sample.is_wanted_writable
-    became_read_only = is_stopped or (is_read_only and file_system.is_local and was_writable)
+    is_stopped = _is_stopped(sample, history, boot)  # shut down by the kernel after errors
+    is_read_only, became_read_only = _track_read_only(sample, history, boot, is_stopped=is_stopped)
+    # Images that are read-only by design can't fill up.
     is_image = file_system.is_image_if_read_only or not file_system.is_local
     if is_image and is_read_only and not became_read_only:
         return None
@@ -105,16 +100,36 @@ def evaluate_disk(
     if state == OK and sample.block.errors:
         reason = f"it has had {counted(sample.block.errors, 'error')}; see `dmesg`, and check it while it is unmounted"
 
-    # The start time is also reset if it is unset, or in the future because the clock was set back.
-    if state != history.state or not 0 < history.since_ms <= now_ms:
-        logger.debug("%s: state %s -> %s", host_text(file_system.path), history.state, state)
-        history.state = state
-        history.since_ms = now_ms
+    _record_state(history, file_system.path, state, now_ms)
 
     # Network shares and deliberately read-only mounts never count as the host's fullest disk.
     can_fill_up = file_system.is_local and (became_read_only or not is_read_only)
     level = space.level if space and can_fill_up else None
     return Disk(_build_row(sample, state, reason, full_in_s), history.since_ms, level)
+
+
+def _track_read_only(
+    sample: DiskSample, history: DiskHistory, boot: str, *, is_stopped: bool
+) -> tuple[bool, bool]:
+    """Returns (is read-only, is unexpectedly read-only) for a file system. Records in `history` if it is writable."""
+    if is_stopped:
+        return True, True
+    if not sample.is_read_only or sample.file_system.is_share:
+        history.writable_in = boot
+        return False, False
+
+    # Read-only is a problem only for a local file system that is supposed to be writable.
+    should_be_writable = history.writable_in == boot or sample.is_wanted_writable
+    return True, sample.file_system.is_local and should_be_writable
+
+
+def _record_state(history: DiskHistory, path: str, state: str, now_ms: int) -> None:
+    """Stores the state of the file system at `path` in `history`, with the time at which that state began."""
+    # The start time is also reset if it is unset, or in the future because the clock was set back.
+    if state != history.state or not 0 < history.since_ms <= now_ms:
+        logger.debug("%s: state %s -> %s", host_text(path), history.state, state)
+        history.state = state
+        history.since_ms = now_ms
 
 
 def _decide_state(

@@ -140,7 +140,7 @@ class DiskWatch:
         A `brief` query uses the last poll, and gets only the file systems with problems or errors. Raises Refused if
         the first poll hasn't finished: an empty list would look like healthy disks, and resolve open alerts.
         """
-        is_first = self._polled_at == float("-inf")
+        is_first = self._polled_at == float("-inf")  # No poll has finished yet.
         if is_first or (not query.brief and time.monotonic() - self._polled_at > FRESH_S):
             await asyncio.wait([self._start_poll()], timeout=FIRST_WAIT_S if is_first else RESPONSE_WAIT_S)
         if self._polled_at == float("-inf"):
@@ -153,6 +153,8 @@ class DiskWatch:
         stale_ms = {reading.source: reading.ago_ms for reading in self._readings.values()}
         rows = []
         for disk in listed:
+            # In a row, `ago_ms` is the age of a stale measurement (None if fresh), and `since_ms` is how long
+            # the state had lasted at that measurement.
             ago_ms = stale_ms.get(disk.row.mount)
             since_ms = max(0, now_ms - disk.since_ms - (ago_ms or 0))
             rows.append(replace(disk.row, since_ms=since_ms, machine=machine, ago_ms=ago_ms))
@@ -175,25 +177,32 @@ class DiskWatch:
         return self._poll_task
 
     async def _poll(self) -> None:
+        """Measures and evaluates all file systems once, detects missing ones, and publishes the results."""
         # A container sees its host's pools in /proc, but can't query them without /dev/zfs.
         pools = zfs_states(self._root) if (self._root / "dev/zfs").exists() else {}
         self._read_mounts(sorted(pools))
         unplugged = [each for each in self._mounts.value if is_disk_unplugged(self._root, each.mounts[0])]
-        mounted = [each for each in self._mounts.value if each not in unplugged]
-        thin = [each for each in active_thin_pools(self._root) if self._is_watched(each)]
-        probed = await self._probes.probe([*mounted, *thin])
-        results = [(each, result) for each, result in probed if self._is_watched(each)]
+        results = await self._measure(unplugged)
 
         read_only = _find_read_only([each for each, _ in results], self._root)
+        # An unplugged disk stays in the mount table, but counts as absent.
         unplugged_paths = {mount.path for each in unplugged for mount in each.mounts}
         present = set(map(host_text, self._mount_points - unplugged_paths))
         await self._refresh_fstab(read_only, present)
 
         histories, evaluated = self._evaluate(results, read_only)
+        # The mount points that fstab requires; None if fstab hasn't been read.
         required = None if self._fstab.value is None else set(map(host_text, self._fstab.value.always))
         problem_flags = [(each, disk is not None and disk.row.state != OK) for each, disk in evaluated]
         await self._missing.update(problem_flags, present, pools, required)
         self._publish(histories, evaluated)
+
+    async def _measure(self, unplugged: Sequence[FileSystem]) -> list[tuple[FileSystem, ProbeResult]]:
+        """Queries the space of the monitored file systems and LVM thin pools, except the `unplugged` ones."""
+        mounted = [each for each in self._mounts.value if each not in unplugged]
+        thin = [each for each in active_thin_pools(self._root) if self._is_watched(each)]
+        probed = await self._probes.probe([*mounted, *thin])
+        return [(each, result) for each, result in probed if self._is_watched(each)]
 
     async def _refresh_fstab(self, read_only: set[str], present: set[str]) -> None:
         """Rereads /etc/fstab if a mount is read-only or has disappeared, to find out whether that is intended.

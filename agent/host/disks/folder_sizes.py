@@ -201,21 +201,14 @@ class _Walk:
         yield from (_entry(path, size, FILE) for size, path in self._files)
 
 
-def _scan_boundaries(top: str, mounts: list[Mount]) -> tuple[set[str], set[str]]:
-    """Returns (mount points to skip, device numbers to include) for a disk usage scan of the folder `top`.
-
-    Like `du -x`, the scan stays on one file system. It also enters other ZFS datasets and btrfs subvolumes of the same
-    pool, because they share its space, but never counts the same data twice.
-    """
-    enclosing = [each for each in mounts if Path(top).is_relative_to(each.path)]
-    if not enclosing:
-        return {each.path for each in mounts}, set()
-    own = max(enclosing, key=lambda each: len(each.path))
-    entered = [own]
+def _mounts_to_enter(top_mount: Mount, mounts: list[Mount]) -> list[Mount]:
+    """Returns `top_mount` and the other mounts of its ZFS or btrfs pool, except those that repeat the same data."""
+    entered = [top_mount]
+    # `root` is the folder of the file system that a mount exposes. Parents come first, and cover their subfolders.
     for mount in sorted(mounts, key=lambda each: len(each.root)):
         is_in_pool = (
-            own.kind in ("zfs", "btrfs")
-            and storage_key(mount) == storage_key(own)
+            top_mount.kind in ("zfs", "btrfs")
+            and storage_key(mount) == storage_key(top_mount)
             and "@" not in mount.source  # excludes ZFS snapshots
         )
         if not is_in_pool:
@@ -225,6 +218,20 @@ def _scan_boundaries(top: str, mounts: list[Mount]) -> tuple[set[str], set[str]]
         )
         if not is_covered:
             entered.append(mount)
+    return entered
+
+
+def _scan_boundaries(top: str, mounts: list[Mount]) -> tuple[set[str], set[str]]:
+    """Returns (mount points to skip, device numbers to include) for a disk usage scan of the folder `top`.
+
+    Like `du -x`, the scan stays on one file system. It also enters other ZFS datasets and btrfs subvolumes of the same
+    pool, because they share its space, but never counts the same data twice.
+    """
+    enclosing = [each for each in mounts if Path(top).is_relative_to(each.path)]
+    if not enclosing:
+        return {each.path for each in mounts}, set()
+    top_mount = max(enclosing, key=lambda each: len(each.path))  # the innermost mount that contains `top`
+    entered = _mounts_to_enter(top_mount, mounts)
     return {each.path for each in mounts} - {each.path for each in entered}, {each.number for each in entered}
 
 

@@ -60,12 +60,14 @@ class FolderWalks:
         """
         rows = (each.row for each in self._disks.disks if each.row.mount.startswith("/"))
         full = {row.mount for row in rows if row.state == FULL and not row.share}
+        # Forget the finished scans, and their results, of file systems that are no longer full.
         self._background_walks = {
             path: (began_at, task)
             for path, (began_at, task) in self._background_walks.items()
             if path in full or not task.done()
         }
         self._cache = {path: sizes for path, sizes in self._cache.items() if path in self._background_walks}
+        # The host's `max_role` setting may forbid `qd du`.
         if role_suffices(self._max_role, DU.role):
             for path in full - self._background_walks.keys():
                 self._start_background_walk(path)

@@ -73,7 +73,7 @@ class Trend(msgspec.Struct, array_like=True):
             self.points = [[(now_s, level)] for _ in WINDOWS]
             self.first_s = now_s
         for window, points in zip(WINDOWS, self.points, strict=True):
-            if now_s - points[-1][0] >= window.step_s - 2:
+            if now_s - points[-1][0] >= window.step_s - 2:  # A sample may be up to 2 s early.
                 points[:] = [*points[-STEPS:], (now_s, level)]
 
         today = now_s // DAY_S

@@ -69,33 +69,38 @@ class MissingWatch:
         `file_systems` has pairs of (file system, has a problem), and `pools` names the imported ZFS pools. `required`
         has the mount points that fstab requires, or is None if fstab is unreadable.
         """
+        await self._refresh_cached_pools(pools)
+
+        current = dict(current_records(file_systems, pools, self._cached_pools, boot_id()))
+        present = {*current, *mount_points, *(pool_key(ZFS, name) for name in pools)}
+        absent = {
+            key: each
+            for key, each in self._seen.items()
+            if key not in present and not self._is_ignored(each.mount, each.device)
+        }
+        # Mounts and pools that were removed on purpose drop out here.
+        still_expected = await self._evaluate_absent(absent, required)
+
+        # A lost pool is reported once, without its datasets.
+        lost_pools = {each.device for each in still_expected.values() if each.is_pool}
+        self._absent = [
+            each
+            for each in still_expected.values()
+            if each.is_pool or each.device.partition("/")[0] not in lost_pools
+        ]
+        self._record_returns(current)
+        if current | still_expected != self._seen:
+            self._seen = current | still_expected
+            self._journal.set(FACT, self._seen or None)
+
+    async def _refresh_cached_pools(self, pools: Collection[str]) -> None:
+        """Rereads the pool names in zpool.cache, if this host has imported ZFS `pools` or had any earlier."""
         if pools or any(each.is_pool and each.kind == ZFS for each in self._seen.values()):
             # After a failure, the previous names apply.
             with log_and_ignore(logger, "reading zpool.cache", OSError):
                 self._cached_pools, self._cache_mtime_s = await call_on_path(
                     self._cache_file, self._read_cache
                 )
-
-        seen = dict(current_records(file_systems, pools, self._cached_pools, boot_id()))
-        present = {*seen, *mount_points, *(pool_key(ZFS, name) for name in pools)}
-        absent = {
-            key: each
-            for key, each in self._seen.items()
-            if key not in present and not self._is_ignored(each.mount, each.device)
-        }
-        expected = await self._evaluate_absent(absent, required)
-
-        # A lost pool is reported once, without its datasets.
-        lost_pools = {each.device for each in expected.values() if each.is_pool}
-        self._absent = [
-            each
-            for each in expected.values()
-            if each.is_pool or each.device.partition("/")[0] not in lost_pools
-        ]
-        self._record_returns(seen)
-        if seen | expected != self._seen:
-            self._seen = seen | expected
-            self._journal.set(FACT, self._seen or None)
 
     async def _evaluate_absent(
         self, absent: dict[str, KnownMount], required: Collection[str] | None

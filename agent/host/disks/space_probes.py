@@ -85,20 +85,9 @@ class SpaceProbes:
 
         A ZFS pool gets an extra result for each dataset that has a quota.
         """
-        by_path: dict[str, FileSystem] = {}
-        for file_system in file_systems:
-            if file_system.kind != THIN_POOL:
-                by_path |= dict.fromkeys(file_system.probe_paths, file_system)
-        for unmounted in self._pending.keys() - by_path.keys():
-            self._pending.pop(unmounted).cancel()
-        self._stuck &= by_path.keys()
+        results = await self._probe_mount_points(file_systems)
 
-        safe_paths = [path for path, each in by_path.items() if not each.may_hang and path not in self._stuck]
-        results = await self._probe_in_thread(safe_paths)
-        remaining = {path: each.server for path, each in by_path.items() if path not in results}
-        if remaining:
-            results |= await self._probe_with_stat(remaining)
-
+        # The space of ZFS pools and LVM thin pools comes from their own tools.
         zfs_pools = [each for each in file_systems if each.kind == ZFS]
         if zfs_pools:
             await self._refresh_zfs(zfs_pools, results)
@@ -128,12 +117,31 @@ class SpaceProbes:
             logger.debug("querying disks in a thread failed: %s", type(error).__name__)
         return results.copy()
 
+    async def _probe_mount_points(self, file_systems: Sequence[FileSystem]) -> dict[str, ProbeResult]:
+        """Returns the space or error of each mount point. Uses a thread, or child processes for mounts that may hang."""
+        by_path: dict[str, FileSystem] = {}
+        for file_system in file_systems:
+            if file_system.kind != THIN_POOL:
+                by_path |= dict.fromkeys(file_system.probe_paths, file_system)
+        # Forget the hanging queries of mount points that no longer exist.
+        for unmounted in self._pending.keys() - by_path.keys():
+            self._pending.pop(unmounted).cancel()
+        self._stuck &= by_path.keys()
+
+        safe_paths = [path for path, each in by_path.items() if not each.may_hang and path not in self._stuck]
+        results = await self._probe_in_thread(safe_paths)
+        remaining = {path: each.server for path, each in by_path.items() if path not in results}
+        if remaining:
+            results |= await self._probe_with_stat(remaining)
+        return results
+
     async def _probe_with_stat(self, servers: dict[str, str]) -> dict[str, ProbeResult]:
         """Queries the space of mount points that may hang, with `stat` child processes.
 
         `servers` maps each mount point to its file server, to limit the waiting processes per server. A process that
         doesn't finish in time keeps running, and its mount is reported as NO_RESPONSE.
         """
+        # First try a single process for all mounts that responded last time.
         healthy = [path for path in servers if path not in self._failed]
         results = await _stat_batch(healthy) if len(healthy) > 1 else {}
 
@@ -215,6 +223,7 @@ class SpaceProbes:
             elif is_late:  # The previous listing is too old to use.
                 yield file_system, unanswered
             else:
+                # Only the mount point's probe has the file system id. 0 stands for unknown.
                 yield file_system, listed._replace(id=first.id if isinstance(first, Space) else 0)
 
 

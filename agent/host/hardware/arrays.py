@@ -34,40 +34,51 @@ def read_arrays(root: Path, known: dict[str, KnownArray], counts: MemberCounts) 
     Updates `known`, the arrays' earlier member counts, and `counts`, the error counters of their disks.
     """
     for name, head, details in _HEAD.findall(read_sysfs(root / MDSTAT)):
-        folder = root / "sys/block" / name / "md"
-        level_match = _LEVEL.search(head)
-        level = level_match[1] if level_match else None
-        slots = _SLOTS.search(details)
-        sync = _SYNC.search(details)
-        uuid = read_sysfs(folder / "uuid")
-        if not uuid.strip("0-"):  # A UUID of zeros identifies no array.
-            uuid = ""
-        slot_count = int(slots[1]) if slots else 0
-        working = int(slots[2]) if slots else 0
-        failed_count = head.count("(F)")
+        yield _read_array(root, name, head, details, known, counts)
 
-        history = _update_history(known, uuid or name, name, slot_count, working)
-        expected = _expected_members(
-            history, level, slot_count, working, failed_count, is_syncing=sync is not None
-        )
 
-        state, reasons = _evaluate_array(head, details, (expected, working) if slots else None)
-        if sync is not None:
-            action, percent = sync.groups()
-            reasons.append(f"{_SYNC_LABELS[action]}, {percent} %" if percent else f"{action} pending")
-        is_stopped = state == "failing" and not head.startswith("active")
-        array = Device(
-            "raid",
-            name,
-            state,
-            "; ".join(reasons) or None,
-            model=level,
-            serial=uuid or None,
-            faults=(STOPPED,) if is_stopped else (),
-            first_name=None if history.first_name == name else history.first_name,
-        )
-        lost = expected - working if slots else failed_count
-        yield counts.evaluate(array, _members(folder), lost)
+def _read_array(
+    root: Path, name: str, head: str, details: str, known: dict[str, KnownArray], counts: MemberCounts
+) -> Device:
+    """Returns the health of one RAID array from its entry in /proc/mdstat.
+
+    `head` is the entry's first line, such as `active raid1 sda1[0] sdb1[1](F)`, where `(F)` marks a failed disk.
+    `details` has the progress of a sync and, for a redundant array, `[2/1]` for two slots with one working disk.
+    """
+    folder = root / "sys/block" / name / "md"
+    level_match = _LEVEL.search(head)
+    level = level_match[1] if level_match else None
+    slots = _SLOTS.search(details)
+    sync = _SYNC.search(details)
+    uuid = read_sysfs(folder / "uuid")
+    if not uuid.strip("0-"):  # A UUID of zeros identifies no array.
+        uuid = ""
+    slot_count = int(slots[1]) if slots else 0
+    working = int(slots[2]) if slots else 0
+    failed_count = head.count("(F)")
+
+    history = _update_history(known, uuid or name, name, slot_count, working)
+    expected = _expected_members(
+        history, level, slot_count, working, failed_count, is_syncing=sync is not None
+    )
+
+    state, reasons = _evaluate_array(head, details, (expected, working) if slots else None)
+    if sync is not None:
+        action, percent = sync.groups()
+        reasons.append(f"{_SYNC_LABELS[action]}, {percent} %" if percent else f"{action} pending")
+    is_stopped = state == "failing" and not head.startswith("active")
+    array = Device(
+        "raid",
+        name,
+        state,
+        "; ".join(reasons) or None,
+        model=level,
+        serial=uuid or None,
+        faults=(STOPPED,) if is_stopped else (),
+        first_name=None if history.first_name == name else history.first_name,
+    )
+    lost = expected - working if slots else failed_count
+    return counts.evaluate(array, _members(folder), lost)
 
 
 def _update_history(

@@ -25,7 +25,7 @@ def apply_disk_use(hardware: Hardware, request: HardwareRequest, now_ms: int) ->
     root = Path(request.root)
     uses = DiskUses(root)
     disks = dict[str, BlockDisk]()
-    contents = dict[str, set[str]]()
+    contents = dict[str, set[str]]()  # the mount points, pools and swap areas on each disk
     for disk in block_disks(root):  # An NVMe drive has one block device per namespace.
         disks.setdefault(disk.name, disk)
         contents.setdefault(disk.name, set()).update(uses.of(disk.folder))
@@ -34,6 +34,7 @@ def apply_disk_use(hardware: Hardware, request: HardwareRequest, now_ms: int) ->
         return hardware
 
     in_use = [name for name in disks if contents[name]]
+    # Keep the disks' earlier errors, except expired ones, for which `with_errors` returns None.
     logged = {
         key: each for key, each in hardware.past.logged.items() if logged_errors.with_errors(each, (), now_ms)
     }

@@ -239,15 +239,8 @@ def _describe_counters(drive: Drive, now_ms: int) -> tuple[list[str], list[str]]
     return growth, steady
 
 
-def _evaluate_health(drive: Drive, now_ms: int) -> tuple[HealthState, list[str]]:
-    """Returns (health state, reasons) for a drive's SMART data.
-
-    The drive is failing if its SMART self-assessment failed, or if its error counters are growing. Heat, wear, and
-    unreadable sectors that were never seen to increase only cause a warning.
-    """
-    growth, steady = _describe_counters(drive, now_ms)
-    unreadable = [count for label, count in drive.counts.items() if label in _UNREADABLE and count.value]
-
+def _heat_and_wear_warnings(drive: Drive) -> list[str]:
+    """Returns a warning for each of a drive's SMART failures that is only due to heat or wear."""
     # smartctl reports heat and wear as failures. But heat passes, and a drive may work for years past its rated writes.
     warnings = []
     for complaint in drive.complaints:
@@ -255,6 +248,21 @@ def _evaluate_health(drive: Drive, now_ms: int) -> tuple[HealthState, list[str]]
             warnings.append(_TOO_HOT)
         elif complaint == _UNRELIABLE and (drive.wear or 0) >= 100:
             warnings.append("it is past its rated writes")
+    return warnings
+
+
+def _evaluate_health(drive: Drive, now_ms: int) -> tuple[HealthState, list[str]]:
+    """Returns (health state, reasons) for a drive's SMART data.
+
+    The drive is failing if its SMART self-assessment failed, or if its error counters are growing. Heat, wear, and
+    unreadable sectors that were never seen to increase only cause a warning.
+    """
+    # Descriptions of the error counters that grew within a day, and of the unchanged ones.
+    growth, steady = _describe_counters(drive, now_ms)
+    unreadable = [count for label, count in drive.counts.items() if label in _UNREADABLE and count.value]
+
+    warnings = _heat_and_wear_warnings(drive)
+    # `complaints` has the drive's reasons for failing its self-assessment.
     has_only_warnings = bool(warnings) and len(warnings) == len(drive.complaints)
 
     if drive.passed is False and not has_only_warnings:

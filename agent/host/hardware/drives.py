@@ -64,15 +64,18 @@ def read_drives(request: HardwareRequest, now_ms: int, deadline: float) -> Hardw
         return _report_failed_scan(physical, request.known, str(error), now_ms)
 
     results = _read_in_parallel(scanned, request, now_ms, deadline)
+    # Disks that the kernel lists, but smartctl didn't find.
     undetected = sorted(physical.keys() - {each.name for each in scanned})
     results += [
         _DriveResult(_unknown_device(name, NOT_FOUND, now_ms, physical[name].model)) for name in undetected
     ]
     results = list(_preserve_failures(results, request.known))
 
+    # Drives without new SMART data, such as sleeping or vanished ones, retain their earlier records.
     fresh = [result.drive for result in results if result.drive is not None]
     present_names = {*undetected, *(each.label for each in scanned)}
     retained = list(_retain_unread(request.known, fresh, present_names, now_ms))
+    # Device names whose earlier record was replaced or dropped, and so must not be shown.
     renamed = {drive.name for drive in request.known} - {drive.name for drive in retained}
     return Hardware(
         devices=[*_present_devices(results, renamed, now_ms), *_vanished_devices(retained, now_ms)],
@@ -232,9 +235,11 @@ def _read_drive(scanned: ScannedDrive, request: HardwareRequest, now_ms: int) ->
     """
     name = scanned.label
     node = Path(scanned.name).name
+    # smartctl names an NVMe controller (nvme0), and sysfs its first namespace (nvme0n1).
     block = block_disk(Path(request.root), f"{node}n1" if node.startswith("nvme") else node)
     disk = block.folder
     model = block.model
+    # Only behind a RAID controller does the label differ from the path. Such a drive has no I/O counters in sysfs.
     is_behind_controller = name != scanned.name
     if not is_behind_controller and not block.is_real:
         return _DriveResult(None)
@@ -250,6 +255,7 @@ def _read_drive(scanned: ScannedDrive, request: HardwareRequest, now_ms: int) ->
 
     skip_reason = _skip_reason(block, last, traffic, request, now_ms)
     if skip_reason is not None:
+        # An idle USB disk is queried later, when I/O shows that it is awake.
         waits_for = disk.name if skip_reason == USB_IDLE else None
         return _DriveResult(last_known_state(skip_reason), waits_for=waits_for)
 

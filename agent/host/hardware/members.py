@@ -43,6 +43,30 @@ class MemberCounts:
         cause a warning only if there is a `clear_command` with which the operator can reset the counters. `lost` is the
         number of failed disks that aren't in `members`.
         """
+        failing, recent, old, has_ever_grown = self._collect_errors(device, members)
+
+        # `lapse` is a note for the operator that the errors have merely expired, and nothing was repaired.
+        lapse = NO_NEW_ERRORS if has_ever_grown and not recent else None
+        reasons = [device.reason, *_summarize_errors(recent, old, clear_command), lapse]
+        # Old errors warn only if the operator can clear them. Otherwise the warning would never resolve.
+        needs_attention = recent or (old and clear_command)
+        state = "warning" if device.state == "ok" and needs_attention else device.state
+        return replace(
+            device,
+            state="failing" if failing else state,
+            reason="; ".join(each for each in reasons if each) or None,
+            faults=(*lost_members(lost + len(failing)), *device.faults),
+            lapse=lapse,
+        )
+
+    def _collect_errors(
+        self, device: Device, members: Iterable[Member]
+    ) -> tuple[list[str], list[str], list[str], bool]:
+        """Updates the error counters of the disks in an array or pool, and groups their errors by age.
+
+        Returns (names of failing disks, descriptions of the last week's errors, descriptions of older errors, True if
+        a counter was ever seen to increase).
+        """
         failing = []
         recent = []
         old = []
@@ -62,20 +86,7 @@ class MemberCounts:
                     failing.append(member.name)
             elif member.errors or member.checksums:
                 old.append(f"{_describe_errors(member.errors, member.checksums)} on {member.name}")
-
-        # The lapse explains a recovery that is due only to the age of the errors.
-        lapse = NO_NEW_ERRORS if has_ever_grown and not recent else None
-        reasons = [device.reason, *_summarize_errors(recent, old, clear_command), lapse]
-        # Old errors warn only if the operator can clear them. Otherwise the warning would never resolve.
-        needs_attention = recent or (old and clear_command)
-        state = "warning" if device.state == "ok" and needs_attention else device.state
-        return replace(
-            device,
-            state="failing" if failing else state,
-            reason="; ".join(each for each in reasons if each) or None,
-            faults=(*lost_members(lost + len(failing)), *device.faults),
-            lapse=lapse,
-        )
+        return failing, recent, old, has_ever_grown
 
     def is_unplugged(self, pool: str, member: str, has_device: bool) -> bool:
         """Returns True if a pool member had a device node earlier and has none now. Remembers the members that have one."""

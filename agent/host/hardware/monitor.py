@@ -325,15 +325,17 @@ class HardwareMonitor:
             except ReaderFailed as error:
                 logger.debug("reading the hardware failed, so the previous states remain")
                 self._hardware.fail(f"its hardware could not be read: {error}")
+                # Backdate the last reading, so that the drives are due again no sooner than in RETRY_S.
                 self._drives_read_at = max(self._drives_read_at, time.monotonic() - DRIVES_EVERY_S + RETRY_S)
                 return
 
             if drives == "none":
+                # No drive was queried, so all drives keep their previous state.
                 previous_drives = [each for each in last.devices if each.kind == "drive"]
                 hardware = replace(
                     hardware, devices=[*previous_drives, *hardware.devices], waiting=last.waiting
                 )
-            elif request.ignored == self._ignored:  # otherwise another reading is due
+            elif request.ignored == self._ignored:  # If the setting changed meanwhile, the drives stay due.
                 self._drives_read_at = time.monotonic()
             # Devices whose reading timed out keep their previous state.
             reported = {(each.kind, each.name) for each in hardware.devices}
@@ -342,6 +344,7 @@ class HardwareMonitor:
                 for each in last.devices
                 if each.kind in hardware.late and (each.kind, each.name) not in reported
             ]
+            # Store the position in the kernel log, so that no I/O error is counted twice.
             log_read = (boot_id(), max(each.number for each in errors)) if errors else last.log_read
             devices = with_since([*hardware.devices, *timed_out], last.devices, wall_ms())
             hardware = self._without_ignored(replace(hardware, devices=devices, late=[], log_read=log_read))

@@ -71,12 +71,13 @@ def parse_zpool_status(text: str, counts: MemberCounts, root: Path) -> Iterator[
         members = []
         failed = []
         for member, member_state, read, written, checksums in lines:
+            # The table also has rows for the pool itself, and for groups of disks such as `mirror-0`.
             if member == name or _GROUP.fullmatch(member):
                 continue
             is_unplugged = counts.is_unplugged(name, member, _has_device(root, member))
             if member_state in BAD_STATES:
                 failed.append(f"{member} is {member_state.lower()}")
-            elif member_state == "ONLINE" and is_unplugged:  # an idle pool doesn't notice that
+            elif member_state == "ONLINE" and is_unplugged:  # An idle pool still lists such a disk as online.
                 failed.append(f"{member} {UNPLUGGED}")
             elif member_state == "ONLINE":
                 members.append(
@@ -135,23 +136,37 @@ def _evaluate_zfs(block: str, failed: list[str]) -> tuple[HealthState, list[str]
 def read_btrfs_pools(root: Path, counts: MemberCounts) -> Iterator[Device]:
     """Yields the health of each btrfs file system that has several devices or any errors. Needs Linux 5.14 or later."""
     for folder in (each.parent for each in sorted_glob(root / BTRFS, "*/devinfo")):
-        members = sorted_glob(folder / "devinfo", "*")
-        missing = [each for each in members if read_sysfs(each / "missing") == "1"]
-        # A disk that is unplugged from a mounted file system doesn't count as missing, and only its link breaks.
-        unplugged = [each.name for each in sorted_glob(folder / "devices", "*") if not each.exists()]
-        if len(unplugged) == len(members):
-            continue  # `qd disks` reports the file system as missing, if it is required.
+        pool = _read_btrfs_pool(root, folder, counts)
+        if pool is not None:
+            yield pool
 
-        lost = [*(f"device {each.name}" for each in missing), *unplugged]
-        reason = f"degraded: it lacks {some_names(lost)}, of {len(members)} devices" if lost else None
-        name = read_sysfs(folder / "label") or folder.name
-        pool = Device("pool", name, "failing" if lost else "ok", reason, model="btrfs")
-        present = [_btrfs_member(each) for each in members if each not in missing]
-        evaluated = counts.evaluate(pool, present, len(missing), "btrfs device stats -z")
-        if evaluated.state != "ok":
-            evaluated = _with_mount_point(evaluated, root, folder)
-        if len(members) > 1 or evaluated.reason or counts.had_errors(pool):
-            yield replace(evaluated, faults=max(evaluated.faults, lost_members(len(lost)), key=len))
+
+def _read_btrfs_pool(root: Path, folder: Path, counts: MemberCounts) -> Device | None:
+    """Returns the health of the btrfs file system with this sysfs `folder`, or None if it isn't worth listing."""
+    members = sorted_glob(folder / "devinfo", "*")
+    missing = [each for each in members if read_sysfs(each / "missing") == "1"]
+    # btrfs doesn't flag a disk as missing if it is unplugged while mounted. Only its sysfs symlink breaks.
+    unplugged = [each.name for each in sorted_glob(folder / "devices", "*") if not each.exists()]
+    if len(unplugged) == len(members):
+        return None  # `qd disks` reports the file system as missing, if it is required.
+
+    lost = [*(f"device {each.name}" for each in missing), *unplugged]
+    reason = f"degraded: it lacks {some_names(lost)}, of {len(members)} devices" if lost else None
+    name = read_sysfs(folder / "label") or folder.name
+    pool = Device("pool", name, "failing" if lost else "ok", reason, model="btrfs")
+    present = [_btrfs_member(each) for each in members if each not in missing]
+    evaluated = counts.evaluate(pool, present, len(missing), "btrfs device stats -z")
+    if evaluated.state != "ok":
+        evaluated = _with_mount_point(evaluated, root, folder)
+    if len(members) <= 1 and not evaluated.reason and not counts.had_errors(pool):
+        return None
+
+    # There is one fault label per lost disk. An unplugged disk may already have one because of its I/O
+    # errors, so the larger count applies instead of the sum.
+    lost_labels = lost_members(len(lost))
+    if len(lost_labels) > len(evaluated.faults):
+        return replace(evaluated, faults=lost_labels)
+    return evaluated
 
 
 def _with_mount_point(pool: Device, root: Path, folder: Path) -> Device:

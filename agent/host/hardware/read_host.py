@@ -16,7 +16,7 @@ from agent.host.hardware.disk_use import apply_disk_use
 from agent.host.hardware.drives import read_drives
 from agent.host.hardware.members import MemberCounts
 from agent.host.hardware.pools import read_btrfs_pools, read_zfs_pools
-from agent.host.hardware.readings import WEEK_MS, Device, Hardware, HardwareRequest
+from agent.host.hardware.readings import WEEK_MS, Count, Device, Hardware, HardwareRequest
 from agent.host.hardware.volume_groups import read_volume_groups
 from agent.host.sysfs import read_sysfs, sorted_glob
 from agent.host.temperature import read_celsius
@@ -102,6 +102,7 @@ def read_host(request: HardwareRequest) -> Hardware:
         ("sensor", "hwmon"): lambda: read_sensors(root / "sys/class"),
     }
 
+    # Each subsystem gets a thread, so a hung one blocks no other. This thread reads the drives meanwhile.
     pool = ThreadPoolExecutor(len(readers))
     futures = {key: pool.submit(_read_all, read) for key, read in readers.items()}
     if request.drives == "none":
@@ -111,7 +112,7 @@ def read_host(request: HardwareRequest) -> Hardware:
     done, _ = wait(futures.values(), max(0.0, deadline - time.monotonic()))
     pool.shutdown(wait=False)
 
-    others = []
+    others = []  # all devices other than drives
     for (kind, name), future in futures.items():
         results = (
             future.result() if future in done else [Device(kind, name, "unknown", "no response in time")]
@@ -120,22 +121,30 @@ def read_host(request: HardwareRequest) -> Hardware:
             reason = device.reason and host_text(device.reason)
             others.append(replace(device, at_ms=now_ms, name=host_text(device.name), reason=reason))
 
-    # Counters of vanished members are dropped, unless they grew recently or this reading is incomplete.
-    is_complete = all(each.state != "unknown" for each in others)
-    retained_counts = {
-        key: each
-        for key, each in request.past.counts.items()
-        if not is_complete or each.growth(now_ms, WEEK_MS)
-    }
+    retained_counts = _retained_counts(request, others, now_ms)
     past = replace(request.past, counts=retained_counts | counts.counts, arrays=arrays.copy())
     hardware = apply_disk_use(
         replace(hardware, devices=[*hardware.devices, *others], past=past), request, now_ms
     )
     devices = _with_unique_names(hardware.devices)
+    # The caller keeps the previous state of the device kinds that timed out.
     late = [kind for (kind, _), future in futures.items() if future not in done]
     return replace(
         hardware, devices=[each for each in devices if not each.is_among(request.ignored)], late=late
     )
+
+
+def _retained_counts(request: HardwareRequest, devices: list[Device], now_ms: int) -> dict[str, Count]:
+    """Returns the earlier error counters to keep even if their disk is no longer in an array or pool.
+
+    These are the counters that grew within a week, or all counters if one of the `devices` couldn't be read.
+    """
+    is_complete = all(each.state != "unknown" for each in devices)
+    return {
+        key: each
+        for key, each in request.past.counts.items()
+        if not is_complete or each.growth(now_ms, WEEK_MS)
+    }
 
 
 def _read_all(read: Callable[[], Iterable[Device]]) -> list[Device]:

@@ -30,21 +30,34 @@ def read_volume_groups(root: Path) -> Iterator[Device]:
     diskless = {name for name, path in all_volumes.items() if _is_diskless(name, path)}
 
     # `dmsetup` is needed only for the health of mirrors, and to recognise volumes that have no disk by design.
-    status = _status() if diskless or any(map(_MIRRORED.search, all_volumes)) else ""
+    needs_dmsetup = bool(diskless) or any(map(_MIRRORED.search, all_volumes))
+    status = _status() if needs_dmsetup else ""
+    has_dmsetup_failed = status is None
     diskless -= set(_VIRTUAL.findall(status or ""))
-    dead_members = {
-        name: len(re.findall("[^Aa-]", letters)) for name, letters in _HEALTH.findall(status or "")
-    }
+    dead_members = _count_dead_members(status or "")
+
     for group, volumes in groups.items():
-        unplugged = set[str]()
-        for path in volumes.values():
-            unplugged.update(link.name for link in _slaves(path) if not link.exists())
+        unplugged = _unplugged_disks(volumes)
         lacks_disk = bool(unplugged or diskless & volumes.keys())
-        if status is None and not lacks_disk:
+        if has_dmsetup_failed and not lacks_disk:
             yield Device("pool", group, "unknown", "`dmsetup status` did not respond", model="lvm")
         else:
             degraded = {name: dead_members[name] for name in volumes if dead_members.get(name)}
             yield _evaluate_group(group, unplugged, degraded, lacks_disk=lacks_disk)
+
+
+def _count_dead_members(status: str) -> dict[str, int]:
+    """Returns the number of failed disks of each mirrored volume, from the output of `dmsetup status`."""
+    # Each disk has one letter: `A` or `a` if working, `-` if removed, and any other if failed.
+    return {name: len(re.findall("[^Aa-]", letters)) for name, letters in _HEALTH.findall(status)}
+
+
+def _unplugged_disks(volumes: dict[str, Path]) -> set[str]:
+    """Returns the names of the unplugged disks below these LVM volumes, which leave dangling symlinks in sysfs."""
+    unplugged = set[str]()
+    for path in volumes.values():
+        unplugged.update(link.name for link in _slaves(path) if not link.exists())
+    return unplugged
 
 
 def _active_volumes(root: Path) -> dict[str, dict[str, Path]]:

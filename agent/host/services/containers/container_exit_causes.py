@@ -166,6 +166,7 @@ class ExitCauses:
         # Until then the stop event may still arrive, so an earlier result isn't cached.
         is_final = until_ms < wall_ms()
         events = await self._events_around_exit(container, ended_ms, min(until_ms, wall_ms()))
+        # None means that the request failed, and [] that the engine has no events. `is_libpod` identifies Podman.
         if events is None and container.engine.is_libpod:
             # Podman keeps its events, so a later poll can still find the stop. Until then this exit is a crash.
             return False

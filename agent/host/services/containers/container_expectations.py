@@ -107,6 +107,7 @@ class ExpectedContainers:
         if started_ago_ms is None:
             return Observation("released")  # recreated under the same name, and not started
         if tracked.boot != boot.id and started_ago_ms > boot.age_ms:
+            # The container ran before the reboot, and hasn't started since.
             self._recheck_in(BOOT_GRACE_MS - boot.age_ms)
             return _classify_after_boot(container, rules, boot)
 
@@ -115,6 +116,7 @@ class ExpectedContainers:
         if await is_host_stopping(container.engine):
             logger.debug("container %s stopped with its host, and stays remembered", row.name)
             return Observation("unknown")
+        # Only a container that has run for a while is expected to keep running.
         if not tracked.is_expected:
             return _stop_observation(row)
         return await self._classify_exit(container, row, rules)

@@ -87,6 +87,11 @@ class ContainerManager(ManagerWatch):
         return lookup.container
 
     async def observe(self, name: str) -> ObservedState:
+        """Inspects a container, and returns its state.
+
+        The exit status alone doesn't distinguish a crash from a stop, so the state of an exited container is
+        corrected by the cause of the exit.
+        """
         container = await self._find(name)
         if container is None:
             return ObservedState(exists=False)
@@ -103,9 +108,9 @@ class ContainerManager(ManagerWatch):
             has_failed = True
             stopped_on_request = False
         elif is_exit_cause_pending:
-            state = "stopping"
+            state = "stopping"  # Report no crash while the engine may still report a stop request.
         elif stopped_on_request and state == "failed":
-            state = "stopped"
+            state = "stopped"  # `docker stop` often results in a non-zero exit status.
         return ObservedState(
             exists=True,
             state=state,

@@ -374,18 +374,21 @@ class Containers:
             row = await self._with_failure_details(engine, each, row)
             described.append((each, row))
 
+        # Docker Swarm replicas (slots) get rows of their own, which report the failures of their containers.
         slots: list[Service] = []
         if not engine.is_podman:
             swarm = self._swarm_of(engine)
             slots = await swarm.rows(engine, described)
             described = [(each, swarm.without_task_failure(each, row)) for each, row in described]
 
+        # Mark the containers that should be running, but aren't.
         rows = await self._expected_of(engine).apply(described, rules)
         rows = with_dependencies(rows, all_dependencies(listed, orders))
         containers = [
             _CachedContainer(each.id, each.image, row, each.storage_ids)
             for each, row in zip(listed, rows, strict=True)
         ]
+        # A Swarm replica has no container id, image or storage.
         return containers + [_CachedContainer("", "", row, ()) for row in slots]
 
     def _swarm_of(self, engine: DockerApi) -> Swarm:
@@ -447,6 +450,7 @@ class Containers:
         state, reason, has_failed = self._effective_state(container, was_stopped)
         condition = container_health(container.state) if state == "running" else None
         health, _ = condition or (None, "")
+        # `transitions` has the state to show, such as `stopping`, for each operator command in progress.
         in_flight = [shown for (id_, _), shown in self.transitions.items() if id_ == container.id]
         if state == "running" and in_flight:
             state = in_flight[0]  # Docker reports a stopping container as running until it has exited
@@ -463,9 +467,9 @@ class Containers:
             pid=container.pid,
             restarts=container.restarts,
             enabled=enabled,
-            by_hand=state == "running" and enabled is False,
+            by_hand=state == "running" and enabled is False,  # won't come back after a reboot
             health=None if health is None else health.value,
-            wanted_as=self._adopted_names().get(container.name),
+            wanted_as=self._adopted_names().get(container.name),  # the spec's daemon that manages it
             bad=has_failed or health is DaemonHealth.UNHEALTHY,
             one_off=container.policy == "no",
             ports=container.published_ports,

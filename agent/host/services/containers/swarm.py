@@ -262,12 +262,14 @@ def _parse_task(service: str, task: Mapping[str, object]) -> Task:
     error = error_cause(str(status.get("Err") or ""))
     has_ended = state in ("crashed", "completed")
     is_global = not task.get("Slot")
+    # Swarm is ending the task on purpose. A task that has already crashed or completed is also marked
+    # `shutdown`, and keeps its state.
     if task.get("DesiredState") == "remove" or (task.get("DesiredState") == "shutdown" and not has_ended):
         state = "stopped"
     elif status.get("State") == "pending" and error:
         # A global service also gets a task for each node that can't run its image.
         state = "stopped" if is_global and "unsupported platform" in error else "unplaced"
-    has_run = status.get("State") == "failed"
+    has_run = status.get("State") == "failed"  # In other states, an error means that the task never started.
     return Task(
         slot=f"{service}.{task.get('NodeID') if is_global else task.get('Slot')}",
         state=state,
