@@ -116,7 +116,7 @@ class KnownHosts:
         return sorted(hosts, key=lambda host: host.max_role != "admin")
 
     def meshes(self) -> list[str]:
-        """Returns the sorted names of the meshes that have at least one listed host."""
+        """Returns the sorted mesh names of the stored hosts, ignoring hosts that their mesh no longer lists."""
         return sorted({host.mesh for host in self.all() if host.listed})
 
     def forgotten_meshes(self) -> list[str]:

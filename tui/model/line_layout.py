@@ -18,7 +18,7 @@ def clip(line: Line, cells: int) -> Line:
 
 
 def as_line(text: str | Line, role: str) -> Line:
-    """Returns a string as a line in the given role, and a line unchanged."""
+    """Converts a string to a styled line with the colour `role`. Returns an already styled line unchanged."""
     if not isinstance(text, str):
         return text
     return [(text, role)] if text else []

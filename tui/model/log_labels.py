@@ -29,7 +29,10 @@ def describe_logs(names: Sequence[str]) -> str:
 
 
 def source_column(column: Column[LogLine], sources: Callable[[], Sequence[LogSource]]) -> Column[LogLine]:
-    """Returns the FROM column with a colour for each log, and without the kind of a service."""
+    """Returns the FROM column, which labels each log line with `NODE/SERVICE`, in one colour per log.
+
+    Prefixes such as `unit:` are removed from service names.
+    """
 
     def source_label(line: LogLine) -> str:
         return "/".join(filter(None, (line.source.node, _without_kind(line.source.daemon))))
@@ -52,7 +55,10 @@ def source_column(column: Column[LogLine], sources: Callable[[], Sequence[LogSou
 
 
 def lines_shown(total: int, shown: int, has_older: bool, numbers: tuple[int, int] | None) -> str:
-    """Returns the line count. `numbers` are the positions of the first and the last line in their log."""
+    """Returns a label such as `12 of 200 lines` for a filtered log, or `200 lines, 301 to 500`.
+
+    `numbers` are the line numbers of the first and the last loaded line.
+    """
     if total != shown:
         return f"{shown} of {total} lines"
     count = counted(total, "line")
@@ -76,7 +82,10 @@ def no_log_selected(key_of: Callable[[str], str]) -> list[Line]:
 
 
 def no_line_matches(locator: Locator, older_key: str) -> list[Line]:
-    """Returns the placeholder for a filter that hides all lines. `older_key` is empty if no older lines exist."""
+    """Returns the message that is shown when the filter hides all log lines.
+
+    `older_key` is the keyboard key that loads older lines, or empty if there are none.
+    """
     lines: list[Line] = [
         [("no line matches ", "text"), (locator.filter_text(), "name")],
         [("Esc", "key"), (" clears the filter", "soft")],

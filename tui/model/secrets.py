@@ -21,7 +21,10 @@ _LITERAL = re.compile(r"true|false|none|null", re.IGNORECASE)
 
 
 def secrets_of(spec: Mapping[str, Any]) -> set[str]:
-    """Returns the values in a spec that are secrets: in variables, commands and URLs, and addresses of receivers."""
+    """Returns the strings in a spec that must be masked.
+
+    These are credentials in environment variables, commands and URLs, and the whole URLs to which alerts are sent.
+    """
     secrets = set(_embedded_secrets(spec))
     for daemon in mappings(spec.get("daemon")):
         env = daemon.get("env")
@@ -45,8 +48,9 @@ def _maskable_values(values: Iterable[str]) -> set[str]:
 
 
 def _embedded_secrets(value: object) -> Iterator[str]:
-    """Yields the secrets in all texts and commands of a document."""
+    """Searches a JSON-like value recursively, and yields the credentials in its strings and command lines."""
     if isinstance(value, str):
+        # Each pattern in FORMS captures a credential in its first group.
         yield from (match[1].strip("\"'") for pattern in FORMS for match in pattern.finditer(value))
     elif isinstance(value, Mapping):
         for item in value.values():
@@ -55,6 +59,7 @@ def _embedded_secrets(value: object) -> Iterator[str]:
         for item in value:
             yield from _embedded_secrets(item)
         if all(isinstance(argument, str) for argument in value):
+            # The list may be a command line, in which a secret follows its option, as in `--password VALUE`.
             yield from _embedded_secrets(shlex.join(value))
             for flag, argument in pairwise(value):
                 if re.fullmatch(r"-[\w-]+", flag) and is_secret(flag, "") and not argument.startswith("-"):
@@ -75,22 +80,25 @@ def is_secret(name: str, value: str) -> bool:
 
 def document_masker(secrets: Iterable[str]) -> Callable[[Any], Any]:
     """Returns a function that copies a document, masking the given secrets and anything that looks like a password."""
+    # Try long secrets first, so that a secret that begins with a shorter one is masked completely.
     longest_first = sorted(secrets, key=len, reverse=True)
     patterns = (
         (re.compile(f"({'|'.join(map(re.escape, longest_first))})"), *FORMS) if longest_first else FORMS
     )
 
-    def remove(value: Any) -> Any:
+    def mask(value: Any) -> Any:
+        """Returns a copy of a JSON-like value in which all secrets are replaced with HIDDEN."""
         if isinstance(value, str) and len(value) >= SECRET_MIN_CHARS:
             for pattern in patterns:
                 value = pattern.sub(hide, value)
         elif isinstance(value, Mapping):
-            return {key: remove(item) for key, item in value.items()}
+            return {key: mask(item) for key, item in value.items()}
         elif isinstance(value, list | tuple):
             if value and all(isinstance(word, str) for word in value):
+                # The list may be a command line, in which only the preceding option identifies a secret.
                 for secret in _maskable_values(_embedded_secrets(value)):
                     value = [word.replace(secret, HIDDEN) for word in value]
-            return [remove(item) for item in value]
+            return [mask(item) for item in value]
         return value
 
-    return remove
+    return mask

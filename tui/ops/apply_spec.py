@@ -144,6 +144,7 @@ async def find_target(client: Client, rows: Sequence[ListedNode], mesh: str) -> 
         raise Unreachable(f"mesh {mesh}: {client.name} sees no running node of it; specify one with --via")
     publishers = [row.get("publisher") for row in await client.meshes() if row.get("mesh") == mesh]
     publisher_ids = [publisher.get("id") for publisher in publishers if publisher]
+    # False sorts first. The publisher is the node that announces its mesh to other meshes.
     running.sort(
         key=lambda row: (
             row.id not in publisher_ids,
@@ -262,9 +263,9 @@ def _candidate(row: ListedNode, current: CurrentSpec) -> Candidate | None:
 async def spec_warnings(
     target: SpecTarget, current: CurrentSpec, spec: FleetSpec, text: str, *, is_edit: bool = False
 ) -> list[str]:
-    """Returns the preview lines for a valid spec: the hosts that its entries cover, then warnings about likely mistakes.
+    """Returns the preview lines for a valid spec: which hosts its rules cover, then likely mistakes.
 
-    With `is_edit`, coverage lines that also apply to the active spec are omitted.
+    With `is_edit`, a line about covered hosts is only included if it differs from the active spec.
     """
     from agent.spec.check_warnings import check_warnings, host_name_warnings
     from agent.spec.command_warnings import command_warnings

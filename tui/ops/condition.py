@@ -22,7 +22,10 @@ class Condition(TypedDict):
 
 
 def new_condition(within_ms: int) -> Condition:
-    """Returns a confirmation requirement with a random id, which all hosts of one command share."""
+    """Returns the argument that makes hosts roll back a change unless it is confirmed within `within_ms`.
+
+    It contains a new random id, which all hosts of one command share.
+    """
     return {"id": base64.b32encode(os.urandom(5)).decode().lower(), "within_ms": within_ms}
 
 

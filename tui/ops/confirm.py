@@ -86,7 +86,10 @@ async def _confirm_in_mesh(
 async def _confirm_on_node(
     client: Client, changes: Sequence[_Change], signer: Signer, force: bool, start_slots: asyncio.Semaphore
 ) -> list[Row]:
-    """Confirms the changes of one node, unless they have locked this machine out."""
+    """Confirms the pending changes of one node, so that it doesn't roll them back.
+
+    Unless `force` is set, refuses if this machine can no longer reach a port that it reached before the changes.
+    """
     first = changes[0].listed
     mesh = str(first.mesh)
     # The node has just listed its changes, so it counts as alive.
@@ -115,7 +118,11 @@ async def _confirm_on_node(
 async def _confirm_spec(
     client: Client, changes: Sequence[_Change], signer: Signer, home: Home | None
 ) -> list[Row]:
-    """Confirms a pending spec by applying it again without `confirm`, which versions without rollback can read too."""
+    """Confirms a pending spec, so that the mesh doesn't roll it back.
+
+    This applies the same text again without the `confirm` argument. Even agents that are too old for rollbacks can read
+    such an operation.
+    """
     if not changes:
         return []
     from tui.ops.apply_spec import find_target, read_current, send_spec

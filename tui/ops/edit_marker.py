@@ -1,7 +1,10 @@
-"""Marks the id of an `apply` that edited the active spec in place, so that no spec file contains its change.
+"""Encodes in the id of an `apply` operation that it edited the active spec directly, without a spec file.
 
-The marker is part of the id because released agents reject an operation with an unknown argument. It replaces 32 of the id's
-80 random bits with a checksum of the other 48, so ids still differ at both ends. Only a warning depends on the marker.
+The operator's own file lacks such an edit, so applying that file later warns that it reverts the edit. Only that
+warning depends on the marker.
+
+The marker is part of the id because released agents reject an operation with an unknown argument. It replaces 32 of the
+id's 80 random bits with a checksum of the other 48, so ids still differ at both ends.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ RANDOM_BYTES = 6
 
 
 def edit_id_bytes() -> bytes:
-    """Returns the 10 random bytes of an operation id, with the checksum that marks an in-place edit."""
+    """Returns 10 bytes for the random part of an operation id, with a checksum that marks a direct spec edit."""
     return _with_checksum(os.urandom(RANDOM_BYTES))
 
 

@@ -110,7 +110,10 @@ class LockOutSession:
             return None
 
     async def _connect_elsewhere(self, client: Client) -> Client | None:
-        """Returns a connection to a more suitable host, or None if there is no need or no such host."""
+        """Connects to another host if the node behind `client` is stolen, too old, or excluded by `use_one_of`.
+
+        Returns None if the current node is suitable, or if there is no better host.
+        """
         scope = self.scope
         mesh = client.mesh
         require_mesh(client, scope.mesh, "--stolen")
@@ -157,7 +160,7 @@ class LockOutSession:
     # --- signing
 
     async def signer(self) -> KeySigner:
-        """Returns the key that signs. Of several keys in an ssh-agent, the same one is used throughout."""
+        """Returns the operator's signing key. If an ssh-agent has several keys, one is chosen for all steps."""
         if self._signer is None:
             client = await self.client()
             self._signer = await choose_signer(await self.scope.signer(), client, client.id, "lock_out")

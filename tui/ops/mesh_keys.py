@@ -48,7 +48,10 @@ async def request_invitation(scope: Scope, client: Client, ttl_ms: int) -> Issue
 
 
 async def pin_first_keys(scope: Scope, token_text: str) -> str:
-    """Adds the mesh's trusted founding operator keys to a token, so that the new host accepts no other founders."""
+    """Adds the trusted operator keys with which the mesh was founded to an invitation token.
+
+    The host that joins with the token then accepts no other keys as the mesh's first operators.
+    """
     token = decode_token(token_text)
     trusted = trusted_first_keys(scope.home, token.mesh, (await scope.signer()).fingerprint)
     if len(trusted) > FIRST_KEYS_MAX:

@@ -24,7 +24,7 @@ RESPONSE_TIMEOUT_S = 8.0
 
 
 class CommittingNode(NamedTuple):
-    """The workstation or console that commits an op."""
+    """The workstation or console that first stores a mesh-wide operation, before it is replicated to a host."""
 
     name: str
     has_hosts: bool
@@ -32,10 +32,10 @@ class CommittingNode(NamedTuple):
 
 
 async def check_can_replicate(client: object, verb: str, target: str) -> CommittingNode | None:
-    """Checks that a workstation or console that commits a mesh-wide operation can replicate it to a host.
+    """Checks that a mesh-wide operation that is sent to a workstation or console can be replicated to a host.
 
-    Returns the committing node, or None if the target is a host or the check doesn't apply. Raises Unreachable if no
-    host responds. `forget` is allowed without a running host, because the last host can be forgotten too.
+    Returns that workstation or console, or None if the target is a host or the check doesn't apply. Raises Unreachable
+    if no host responds. The operation `forget` needs no running host, so that a mesh's last host can be removed too.
     """
     if not isinstance(client, Client) or not VERBS[verb].mesh_wide or target != client.id:
         return None

@@ -112,10 +112,10 @@ def save_for_rebuild(
     signer: KeySigner,
     op_id: str | None,
 ) -> None:
-    """Stores a revocation in this machine's configuration folder, so that a rebuild from its backup keeps it.
+    """Saves a key's revocation locally, so that a mesh rebuilt from this machine's backup still refuses the key.
 
-    `key` and `keys` are rows from before the revocation. They may be the last ones that this machine can fetch, because
-    a key can revoke itself.
+    `key` is the revoked key, and `keys` are the mesh's operator keys. Both are from before the revocation, because an
+    operator who revokes their own key can't fetch them afterwards.
     """
     # The console over ssh runs on a host, and must not write there.
     if attach.ssh_session_client is not None or mesh not in home.meshes():

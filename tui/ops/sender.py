@@ -197,7 +197,7 @@ class OpSender:
         started_at = loop.time()
         try:
             async with asyncio.timeout(max(0.05, timeout_s)) as limit:
-                own_machine = await check_can_replicate(self._client, verb, target_id)
+                committing_node = await check_can_replicate(self._client, verb, target_id)
                 signer = await choose_signer(self._signer, self._client, target_id, verb)
                 op = await sign_op(
                     self._client,
@@ -222,8 +222,9 @@ class OpSender:
             )
             result |= {"state": response.state, "reason": response.reason, "code": response.code}
             result |= {"recorded": response.recorded, "route": response.route or result["route"]}
-            if own_machine is not None:
-                result = downgrade_if_unreplicated(result, own_machine)
+            if committing_node is not None:
+                # The target is a workstation or console, so the operation is only done once a host has stored it too.
+                result = downgrade_if_unreplicated(result, committing_node)
         except msgspec.ValidationError:
             result |= {
                 "result": "unknown",
@@ -231,6 +232,7 @@ class OpSender:
             }
         except TimeoutError:
             result["code"] = TIMED_OUT
+            # `op_id` is set right before sending, so it shows whether the target may have received the operation.
             if result["op_id"]:
                 result |= {"result": "unknown", "reason": "no response in time; the command may have arrived"}
             else:
@@ -379,7 +381,10 @@ class TargetResolver:
         return target
 
     async def via_own_mesh(self, target: Target) -> Target:
-        """Returns the target with a client in the target's own mesh, if possible. A host exposes its services only there."""
+        """Returns a copy of `target` whose client is connected to the target's own mesh, if that is possible.
+
+        A host exposes its services only to clients in its own mesh.
+        """
         client = (
             target.client if target.mesh == target.client.mesh else await self.client_for_mesh(target.mesh)
         )
@@ -467,7 +472,10 @@ class TargetResolver:
         return next(iter(targets), None)
 
     async def _connect_to_other_meshes(self) -> list[Client]:
-        """Connects to the remaining meshes that accept the operator: local ones, and those that hide their node lists."""
+        """Connects to the known meshes that aren't connected yet, and returns a client for each successful login.
+
+        Includes the meshes that hide their node lists from the connected agent.
+        """
         client = await self.primary_client()
         try:
             hidden = [row["mesh"] for row in await client.meshes() if row.get("listed") is False]

@@ -41,7 +41,10 @@ async def send_in_order(
     *,
     is_edit: bool = False,
 ) -> ApplyResult:
-    """Applies a spec through the host that serializes changes. Falls back to `target` if that host can't commit it."""
+    """Applies a spec through the coordinator, the host that all clients use so that changes don't conflict.
+
+    Falls back to `target` if the coordinator can't commit the spec.
+    """
     coordinator = await _find_coordinator(target, current)
     result = await send_spec(coordinator, current, text, signer, timeout_s, condition, is_edit=is_edit)
     is_not_committed = result["result"] in ("refused", "unreachable")
@@ -78,7 +81,10 @@ def _is_eligible(row: ListedNode) -> bool:
 
 
 async def _catch_up(candidate: SpecTarget, target: SpecTarget, current: CurrentSpec) -> str | None:
-    """Waits until the host has the client's spec, or that spec is outdated. Returns the name of the node that responded."""
+    """Waits until the spec `current` has reached `candidate`, or is no longer the active spec on `target`.
+
+    Returns the node name in the candidate's response.
+    """
     while True:
         response = await candidate.request_spec(TIMEOUT_S)
         if (response["op_id"] or "") == current.op_id:

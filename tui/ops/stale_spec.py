@@ -50,7 +50,8 @@ async def revert_warnings(
 ) -> list[str]:
     """Returns a warning for each entry of the active spec that `spec` removes or reverts.
 
-    Entries that this operator last changed by applying a file are exempt. Without `find_signer`, no entry is exempt.
+    There is no warning if this operator made the entry's last change by applying a file. `find_signer` supplies the key
+    that identifies the operator. If it is None, all such entries get a warning.
     """
     if not current.op_id or current.spec is None or current.spec == spec:
         return []
@@ -82,7 +83,10 @@ async def _history(target: SpecTarget) -> SpecHistory:
 
 
 async def _read_versions(history: SpecHistory, listed: list[ListedSpec]) -> list[Entries]:
-    """Returns the entries of the listed specs, newest first, up to the limits or the first unreadable spec."""
+    """Fetches and parses the earlier specs in `listed`, and returns the entries of each, newest first.
+
+    Stops at the first unreadable spec, or after VERSIONS_MAX different specs or HISTORY_MAX_CHARS characters.
+    """
     by_hash: dict[str, Entries] = {}
     versions: list[Entries] = []
     chars = 0

@@ -58,12 +58,12 @@ class TheftPlan:
 
     @property
     def older(self) -> list[ListedNode]:
-        """The remaining hosts that can't enforce a lock-out."""
+        """The hosts that get the new mesh key, but whose agent is too old to lock out stolen nodes."""
         return [host for host in self.hosts if not supports(host.data, LOCK_OUTS)]
 
     @property
     def coordinators(self) -> list[ListedNode]:
-        """The remaining hosts that can run the lock-out."""
+        """The hosts that get the new mesh key, and whose agent is new enough to lock out stolen nodes."""
         return [host for host in self.hosts if supports(host.data, LOCK_OUTS)]
 
 
@@ -85,7 +85,12 @@ def plan_theft(
 
 
 def _classify_nodes(plan: TheftPlan, theft: Theft, view: MeshView, local_nodes: Collection[str]) -> None:
-    """Adds each node that is neither stolen nor locked out to the matching list of the plan."""
+    """Sorts the nodes that are neither stolen nor locked out into the plan's lists.
+
+    Only `plan.hosts` get the new mesh key. The rest are `visitors` (consoles and workstations), `exposed` (hosts that
+    store a stolen operator key) or `offline`. `local_nodes` run on this machine, whose keys the command replaces, so
+    they are never visitors or exposed.
+    """
     for node in sorted(view.nodes, key=lambda node: node.name):
         if node.id in theft.hosts or node.id in view.locked_out:
             continue

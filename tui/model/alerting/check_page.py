@@ -30,7 +30,7 @@ _TARGET_LABELS = {"heartbeat": "schedule", COMMAND: "program"}
 def check_page(
     data: Mapping[str, object], passed_ms: float, cells: int, glyphs: Glyphs = UNICODE
 ) -> list[Line]:
-    """Returns the page of a check. `passed_ms`: the age of its row."""
+    """Returns the detail page of a check, given its row `data`, which arrived `passed_ms` ago."""
     row = CheckRow(data, 0.0)
     check = row.fields
     if not check.state:
@@ -109,7 +109,10 @@ def check_details(
 
 
 def period_states(periods: Sequence[Period]) -> str:
-    """Returns the worst state of each period, as letters like those of `ListedCheck.recent`."""
+    """Returns one letter per time period, for the check's worst state in that period.
+
+    The letters are the same as in `ListedCheck.recent`.
+    """
     return "".join(map(_worst_state, periods))
 
 
@@ -153,7 +156,7 @@ def _label(text: str) -> Span:
 
 
 def _periods(periods: Sequence[Period], start_label: str, cells: int, glyphs: Glyphs) -> list[Line]:
-    """Returns the states and the response times as two bars, with their time axis."""
+    """Draws a check's history as a bar of states and a sparkline of response times, above a time axis."""
     period_cells = max(1, min(4, (cells - LABEL_CELLS - 2) // max(1, len(periods))))
     bar_cells = period_cells * len(periods)
     lines: list[Line] = [[_label("state"), *state_bar(period_states(periods), glyphs, period_cells)]]

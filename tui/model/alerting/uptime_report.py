@@ -69,7 +69,7 @@ def uptime_report(history: CheckHistory, since: date, until: date, now_ms: int) 
 
 
 def _gaps(days: Iterable[Period], begin_ms: int, end_ms: int) -> Iterator[Gap]:
-    """Yields the gaps before, within and after the days that have data."""
+    """Yields the date ranges from `begin_ms` to `end_ms` in which monitoring data is partly or wholly missing."""
     next_ms = begin_ms
     for day in days:
         if next_ms < day.at_ms:
@@ -87,7 +87,10 @@ def _empty_days(begin_ms: int, end_ms: int) -> Gap:
 
 
 def _join_adjacent(gaps: Iterable[Gap]) -> list[Gap]:
-    """Joins gaps of the same kind on consecutive days, so that a nightly pause takes one line."""
+    """Merges adjacent date ranges that lack data, so that a nightly pause takes one line of the report.
+
+    Days without any data aren't merged with days that lack only some.
+    """
     joined: list[Gap] = []
     for gap in gaps:
         if joined and joined[-1].whole_days == gap.whole_days and joined[-1].until + ONE_DAY == gap.since:

@@ -34,7 +34,7 @@ class HostFailures:
 
     @property
     def is_complete(self) -> bool:
-        """True if the host itself has responded, so that no rows means no failures."""
+        """True if the host itself has responded, in which case an empty `rows` means that nothing failed."""
         return not (self.is_loading or self.is_offline or self.error)
 
 
@@ -93,12 +93,15 @@ def _is_in_timeline(failure: FailureRow, now: float) -> bool:
 
 
 def quiet_mark(glyphs: Glyphs) -> str:
-    """Returns the mark for a time without failures. The ASCII filter would turn `·` into the separator `|`."""
+    """Returns the dot that a timeline shows for a period without failures.
+
+    ASCII terminals get `.`, because the automatic conversion to ASCII would turn `·` into the separator `|`.
+    """
     return "·" if glyphs is UNICODE else "."
 
 
 def timeline(host: HostFailures, now: float, cells: int, glyphs: Glyphs = UNICODE) -> Line:
-    """Returns the last hour as `···■··■■`. Times about which nothing is known are blank."""
+    """Draws the host's last hour, such as `···■··■■`: a square is a failure, a dot none, and a blank unknown."""
     quiet = (quiet_mark(glyphs) if host.is_complete else " ", "dim")
     slots = _failed_slots(host.rows, now, cells)
     return list(merge_spans(("■", "dead") if has_failure else quiet for has_failure in slots))

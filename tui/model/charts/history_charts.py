@@ -47,9 +47,10 @@ def _values(history: LoadSeries, key: str) -> list[float | None]:
 def history_chart(
     history: LoadSeries | None, metric: HistoryMetric, host: str, current: float | None = None
 ) -> MetricChart:
-    """Returns the chart of a metric. Its axis has clock times, because a dead host's history doesn't end now.
+    """Returns the chart of one metric from a host's stored history. Without data, the panel has no plot.
 
-    `current` is the latest measurement, which the stored history lags by minutes.
+    The axis shows clock times instead of ages, because a dead host's history ends in the past. `current` is the latest
+    measurement. It is appended because the stored history lags by minutes.
     """
     subject = [(host, "soft")] if host else []
     if history is None:
@@ -63,7 +64,7 @@ def history_chart(
     if first is None or from_ms is None or to_ms is None:
         return MetricChart(subject)
 
-    # The short history of a new host fills the chart.
+    # Start at the first known value, so that the short history of a new host fills the chart.
     from_ms += (to_ms - from_ms) * first / len(values)
     peak = max(value for value in values if value is not None)
     top, top_label = (

@@ -33,7 +33,7 @@ class MetricChart:
 
 @dataclass(frozen=True)
 class HostCharts:
-    """The three charts, which cover the same range of Unix times."""
+    """The CPU, memory and network charts of a host, which all cover the same time range."""
 
     cpu: MetricChart = MetricChart()
     memory: MetricChart = MetricChart()
@@ -77,7 +77,11 @@ def _memory_note(row: NodeRow) -> str:
 def host_charts(
     row: NodeRow, stored: Series, live: Series, span_ms: int, wall_ms: float, *, is_live: bool
 ) -> HostCharts:
-    """Returns charts that end at the newest sample. Unless that sample is current, the axis has clock times."""
+    """Returns a host's CPU, memory and network charts for the `span_ms` up to its newest sample.
+
+    `stored` is the history that agents recorded, and `live` has the samples that this console collected. The time axis
+    is labelled relative to now if the newest sample is current, and otherwise with clock times.
+    """
     titles = current_values(row, is_live=is_live)
     series = {metric: merge(stored.get(metric, ()), live.get(metric, ())) for metric in METRICS}
     non_empty = [samples for samples in series.values() if samples]
@@ -86,6 +90,7 @@ def host_charts(
     newest = max(samples[-1] for samples in non_empty)
     to_ms = newest.at_ms
     if span_ms == DEFAULT_SPAN_MS:
+        # Shorten the default span if there is too little data to fill it.
         first_ms = min(samples[0].at_ms for samples in non_empty)
         span_ms = min(DEFAULT_SPAN_MS, fitted_span_ms(to_ms - first_ms))
     from_ms = to_ms - span_ms
@@ -141,7 +146,10 @@ def _highest(values: Sequence[float | None]) -> float | None:
 
 
 def fitted_span_ms(data_ms: float) -> int:
-    """Rounds the length of the data up, so that both the span and its half have a short, exact label."""
+    """Returns the time span for a chart that has `data_ms` of data.
+
+    The span is rounded up, so that the start and the middle of the time axis get short, exact labels.
+    """
     if data_ms <= 120_000:
         unit_ms = 2_000
     elif data_ms <= 1_200_000:

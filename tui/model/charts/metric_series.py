@@ -51,7 +51,10 @@ class LiveSamples:
         return self._hosts.get(node_id, {})
 
     def record_fleet(self, rows: Collection[NodeRow], now: float, wall_ms: float) -> None:
-        """Records all hosts of a small fleet. In a large fleet, only selected hosts are recorded."""
+        """Records the current metrics of all hosts. Does nothing if there are more than LIVE_HOSTS_MAX.
+
+        In such a large fleet, only the hosts that the user selects are recorded, with `record`.
+        """
         if len(rows) <= LIVE_HOSTS_MAX:
             for row in rows:
                 self.record(row, now, wall_ms)
@@ -92,7 +95,10 @@ def _append(samples: deque[Sample], sample: Sample) -> None:
 
 
 def _earlier_cpu(row: NodeRow, at_ms: float, max_gap_ms: float) -> Iterable[Sample]:
-    """Yields the CPU history that an agent sends with a node's first row, without the current value."""
+    """Yields the CPU samples in the row's `history`, except for the last, which is the current value.
+
+    An agent includes this history the first time that it sends a node's row.
+    """
     earlier = list_of(row.data.get("history"))[:-1]
     for index, raw in enumerate(earlier):
         permille = finite_number(raw)

@@ -21,9 +21,9 @@ MINUTE_MS = 60_000
 
 
 class PlotPoint(NamedTuple):
-    """A cursor position, which covers the time from `at_ms - step_ms` to `at_ms`.
+    """A position of the time cursor in a chart. It covers the time from `at_ms - step_ms` to `at_ms`.
 
-    `rows` are the rows of the list `usage` for that time. `note` is shown if there are no rows.
+    `rows` has the CPU and memory usage of the host's services at that time. `note` is shown if there are no rows.
     """
 
     at_ms: int
@@ -32,14 +32,20 @@ class PlotPoint(NamedTuple):
     note: str = "Loading…"
 
     def query(self, node: str) -> Query:
-        """Returns the usage query for this position. A step of several minutes selects its busiest minute."""
+        """Returns the query for the CPU and memory usage of the node's services at the cursor's time.
+
+        If the cursor covers several minutes, the query selects the busiest of them.
+        """
         if self.step_ms <= MINUTE_MS:
             return Query(nodes=(node,), at_ms=self.at_ms - self.step_ms // 2)
         return Query(nodes=(node,), at_ms=self.at_ms, since_ms=self.at_ms - self.step_ms)
 
 
 def move_point(point: PlotPoint | None, by: int, span_ms: int, now_ms: int) -> PlotPoint | None:
-    """Moves the cursor by `by` steps. None means no cursor, and lies one step to the right of the newest position."""
+    """Returns a chart's time cursor, moved by `by` steps. Negative steps go back in time.
+
+    None is a hidden cursor. Moving past `now_ms` hides the cursor, and one step back shows it again at `now_ms`.
+    """
     step_ms = span_ms // STEPS
     at_ms = (now_ms + step_ms if point is None else point.at_ms) + by * step_ms
     return None if at_ms > now_ms else PlotPoint(max(at_ms, now_ms - span_ms + step_ms), step_ms)

@@ -35,7 +35,11 @@ class LiveUsage(NamedTuple):
 def service_charts(
     history: ServiceHistory | None, live: Sequence[LiveUsage], span_ms: int, wall_ms: float
 ) -> HostCharts:
-    """Returns charts that end at the newest measurement. Only the longest span shrinks to the data that exists."""
+    """Returns a service's CPU and memory charts for the `span_ms` up to its newest measurement.
+
+    `history` has stored hourly values, and `live` has recent samples. If `span_ms` is MAX_SPAN_MS, the charts are
+    shortened to the period that has data.
+    """
     is_running = bool(live) and wall_ms - live[-1].at_ms <= LIVE_GAP_MS
     times = [sample.at_ms for sample in live]
     if history is not None and history.first_ms is not None and history.last_ms is not None:
@@ -48,7 +52,7 @@ def service_charts(
     from_ms = to_ms - span_ms
     labels = relative_labels(span_ms) if is_running else clock_labels(from_ms, to_ms, wall_ms)
     stored = [_hour_at(history, from_ms + (step + 1) * span_ms / STEPS) for step in range(STEPS)]
-    # Beside many hourly means, a spike of a few seconds would only flatten the scale.
+    # Omit live samples from a chart of several stored hours: a brief spike would raise the scale and flatten the rest.
     drawn_live = live if span_ms <= SERVICE_STEP_MS or not any(stored) else ()
 
     def metric_chart(metric: ServiceMetric, role: str) -> MetricChart:
@@ -89,7 +93,7 @@ def _hour_at(history: ServiceHistory | None, at_ms: float) -> ServiceHour | None
 
 
 def _with_scale(chart: Chart, metric: ServiceMetric, current: ServiceHour | None) -> MetricChart:
-    """Adds the scale, the current or last value, and the peak."""
+    """Returns a panel for `chart`, with the y axis fitted to the peak, and the current or last value as title."""
     means = [value for value in chart.values if value is not None]
     if not means:
         return MetricChart()

@@ -19,7 +19,7 @@ ENTRIES_MAX = 40
 
 @dataclass
 class FeedEntry:
-    """An event and its earlier repetitions."""
+    """One line of the dashboard's list of events. Repetitions of an event share one entry, with a count."""
 
     newest: EventRow
     place: str
@@ -49,14 +49,17 @@ def feed_entries(events: Reversible[EventRow], mesh: str | None = None) -> list[
 
 
 def _mesh_wide_kind(event: EventRow) -> str:
-    """Returns the kind of an event about a spec that every node of the mesh reports alike; empty for other events."""
+    """Returns the event's kind if it says that a spec was applied, superseded or voided; otherwise empty.
+
+    Every node of a mesh reports these events, so they need deduplication.
+    """
     if event.is_spec_change:
         return "spec.applied"
     return event.kind if event.kind in ("spec.superseded", "spec.void") else ""
 
 
 def _once_per_spec(events: Iterable[EventRow]) -> Iterator[EventRow]:
-    """Yields the events, but only one node's report about each spec."""
+    """Yields the events without the duplicates that arise because every node reports the same spec change."""
     seen = set()
     for event in events:
         kind = _mesh_wide_kind(event)
@@ -67,7 +70,7 @@ def _once_per_spec(events: Iterable[EventRow]) -> Iterator[EventRow]:
 
 
 def _summary(event: EventRow) -> tuple[str, str]:
-    """Returns headline and detail, without the causes that the Problems and Failures panels show."""
+    """Returns (headline, detail) for an event. Omits failure causes, which other dashboard panels show."""
     headline, _, detail = event.story.partition(": ")
     if event.kind == "login.refused":
         # The key's fingerprint would leave no room for the address and the reason.

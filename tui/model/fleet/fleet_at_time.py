@@ -1,8 +1,8 @@
 """Reconstructs and formats the state of the fleet at an earlier time, from stored events.
 
-Events are replayed in the order in which one node received them, not by their timestamps. Before its first event, a
-node has the previous state that this event names. A node's current state is used if it began after the node's last
-event and before the selected time. Otherwise the state is unknown.
+Events are replayed in the order in which one node received them, not by their timestamps. If all of a node's events are
+later than the selected time, the `from` field of the first one gives its state. A node's current state is used if it
+began after the node's last event and before the selected time. If no rule applies, the state is unknown.
 """
 
 from __future__ import annotations
@@ -122,7 +122,10 @@ def _replay(
 
 
 def _infer_from_later_event(event: EventRow, states: dict[str, _State], absent: set[str]) -> None:
-    """Adds a node to `states` or `absent`, based on its first event after the selected time."""
+    """Infers a node's state at the selected past time from a later event, unless the state is already known.
+
+    Stores the state in `states`, or adds the node's id to `absent` if the node hadn't joined yet.
+    """
     node_id = event.node_id
     if not node_id or node_id in states or node_id in absent:
         return
@@ -148,7 +151,7 @@ def _reconcile_with_live(replayed: _State, node: LiveNode, moment_ms: float | No
 
 
 def state_counts(nodes: Iterable[PastNode], glyphs: Glyphs = UNICODE) -> Line:
-    """Returns `●5 ◐1 –2`, healthy nodes first, unknown ones last."""
+    """Returns the number of nodes in each state, such as `●5 ◐1 –2`. Healthy comes first, and unknown last."""
     states = [node.state for node in nodes]
     line: Line = []
     for state in (*reversed(STATES), ""):
@@ -225,8 +228,10 @@ def _node_line(
 
 
 def replica_note(nodes: Iterable[PastNode], loads: Mapping[str, PastLoad]) -> str:
-    """Returns a note about loads that were read from another node's replica; empty if all come from the nodes
-    themselves."""
+    """Returns a note naming the nodes whose past metrics were read from a replica on another node.
+
+    Empty if each node supplied its own metrics.
+    """
     recorded = []
     for node in nodes:
         load = loads.get(node.id)

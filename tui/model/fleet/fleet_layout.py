@@ -53,9 +53,12 @@ class FleetLayout:
 def fleet_layout(
     width: int, height: int, hosts: int, problem_lines: int, wrapped_lines: int = 0
 ) -> FleetLayout:
-    """Returns a layout that fills `height` exactly. Drops the charts first, then the lower panels, then the borders.
+    """Returns the heights of the dashboard's panels, which add up to exactly `height`.
 
-    Problems grow from `problem_lines` towards `wrapped_lines` only as far as that hides no host and no panel."""
+    If space is short, drops the charts first, then the lower panels, then the borders. The Problems panel needs
+    `problem_lines`, or `wrapped_lines` with long texts wrapped. It gets those extra lines only as far as no host or
+    panel is hidden.
+    """
     layout = _divide(width, height, hosts, problem_lines)
     table_height = min(layout.hosts, hosts + HEADER_LINES + BORDER_LINES)
     for lines in range(wrapped_lines, problem_lines, -1):
@@ -120,7 +123,7 @@ class RecentPeak:
         self._reached_at = 0.0
 
     def update(self, size: int, now: float) -> int:
-        """Records the current size, and returns the size to reserve."""
+        """Records the size that a panel needs now, and returns the size to reserve for it: the recent maximum."""
         if size >= self._peak or now - self._reached_at >= SHRINK_DELAY_S:
             self._peak = size
             self._reached_at = now

@@ -1,4 +1,7 @@
-"""Draws the dashboard's graphic cells, which the fleet's columns select by name with `FleetColumn.graphic`."""
+"""Draws the graphical cells of the dashboard's host table, such as meters and sparklines.
+
+Each column names its type of cell in `FleetColumn.graphic`.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +70,7 @@ def _dimmed(column: FleetColumn, row: NodeRow, context: CellContext, cells: int)
 
 
 def _while_online(column: FleetColumn, row: NodeRow, context: CellContext, cells: int) -> Line:
-    """Hides the last value of an offline host, which would look current."""
+    """Returns the column's cell, or an empty cell for an offline host, whose last value would look current."""
     return [] if _is_offline(row) else column.cell(row, context, cells)
 
 
@@ -92,7 +95,7 @@ def _cpu(row: NodeRow, context: CellContext, cells: int) -> Line:
 
 @lru_cache(256)
 def _history(permille: tuple[int | None, ...], cells: int, glyph_set: str) -> Line:
-    """Cached, because each visible row is built at every key press."""
+    """Returns a sparkline of CPU samples. Cached, because every key press rebuilds all visible rows."""
     shares = [None if sample is None else sample / 1000 for sample in permille]
     return sparkline(shares, cells, "cpu", GLYPH_SETS[glyph_set])
 
@@ -127,7 +130,10 @@ def _failures(failures_of: FailureLookup, row: NodeRow, context: CellContext, ce
 
 
 def _services(failing_services: FailingServices, row: NodeRow, context: CellContext, cells: int) -> Line:
-    """Returns the number of failing services, else the running daemons. Healthy units are too costly to count."""
+    """Returns a host's services cell, such as `2 failing`, or else `3/3` for its running and total daemons.
+
+    Healthy systemd units aren't counted, because that would be too costly.
+    """
     if _is_offline(row):
         return [(formatting.UNKNOWN, "soft")]
     failing = failing_services(row)

@@ -41,7 +41,11 @@ def host_columns(failures_of: FailureLookup, failing_services: FailingServices) 
 
 
 def host_order(row: NodeRow) -> tuple[float, str, str]:
-    """Sorts problems first: after the degraded hosts, but before those that are only degraded by load."""
+    """Returns the sort key that puts the hosts with the worst state first.
+
+    A running host with a problem, such as a full disk, sorts after degraded hosts, but before hosts that are only
+    degraded by high load.
+    """
     rank = row.rank
     if row.role == PROBLEM:
         rank = RANK["degraded"] + 0.25
@@ -57,7 +61,11 @@ def host_search_text(row: NodeRow) -> str:
 
 
 def host_facts(rows: list[NodeRow], me: str, publishers: Collection[str]) -> frozenset[str]:
-    """Returns the optional columns that have content. Marks such as STALE displace the meters; `publisher` doesn't."""
+    """Returns the flags that enable optional columns of the host table, based on the content of `rows`.
+
+    The flag `marks` makes room for badges at the expense of the meters. A status badge such as STALE sets it, but the
+    badge `publisher` doesn't.
+    """
     facts = fleet_facts(rows, me, publishers)
     if any(row.is_host and older_version(row.number("level")) for row in rows):
         facts |= {"builds", "older"}
@@ -67,7 +75,10 @@ def host_facts(rows: list[NodeRow], me: str, publishers: Collection[str]) -> fro
 def place_columns(
     columns: Sequence[Column[NodeRow]], cells: int, context: CellContext, rows: Sequence[NodeRow]
 ) -> list[PlacedColumn[NodeRow]]:
-    """Fills the width with columns that are two cells apart, or one if an essential column needs the room."""
+    """Positions the host table's columns so that they fill a width of `cells`.
+
+    Columns are at least two cells apart. The spacing drops to one if an essential column wouldn't fit otherwise.
+    """
     cells -= 1  # the right margin
     if "marks" in context.facts:
         columns = [
@@ -81,13 +92,13 @@ def place_columns(
 
 
 def _with_room_for_marks(notes: Column[NodeRow], rows: Sequence[NodeRow]) -> Column[NodeRow]:
-    """Makes the column wide enough for the most important mark of each row."""
+    """Returns the notes column, widened to fit each host's most important badge, such as STALE."""
     longest = max((len(word) for row in rows for word, _, _ in node_marks(row)[:1]), default=0)
     return replace(notes, widths=(max(longest, notes.widths[0]), notes.widths[-1]))
 
 
 def _stretch(placed: Sequence[PlacedColumn[NodeRow]], cells: int) -> list[PlacedColumn[NodeRow]]:
-    """Widens the graphics and the gaps, so that the columns fill `cells`."""
+    """Widens the graphical columns, and then the spacing between columns, so that the table fills `cells`."""
     if not placed:
         return []
     spare = max(0, cells - placed[-1].x - placed[-1].width)

@@ -16,9 +16,11 @@ from tui.model.agent_version import older_version
 def host_summary(
     row: NodeRow, fleet: Fleet, now: float, cells: int, glyphs: Glyphs, *, in_problems: bool
 ) -> Line:
-    """Returns the name, the reason for the state, and as many facts as fit.
+    """Returns a line with the host's name, the reason for its state, and as many other details as fit.
 
-    `in_problems`: the Problems panel already explains what is wrong with this host."""
+    Set `in_problems` if the Problems panel already explains what is wrong with the host, so that this line doesn't
+    repeat it.
+    """
     line: Line = [(f" {elide(row.name, max(1, cells // 2), glyphs.ellipsis)}  ", "accent")]
     room = max(1, cells - line_width(line) - 1)
     pieces: list[Line] = []
@@ -41,7 +43,10 @@ def host_summary(
 
 
 def _mark_pieces(row: NodeRow, fleet: Fleet, reason: str, glyphs: Glyphs) -> list[Line]:
-    """Returns the host's warnings, followed by the neutral marks that `reason` doesn't already mention."""
+    """Returns the host's warnings, such as STALE, and then its neutral badges, such as `publisher`.
+
+    Omits neutral badges that already appear in `reason`, the text about the host's state.
+    """
     marks = node_marks(row, fleet.my_id, fleet.publishers, glyphs.lease)
     pieces = [[(word, role), (f" {advice}", "text")] for word, role, advice in marks if role == "hot"]
     version = older_version(row.fields.level)

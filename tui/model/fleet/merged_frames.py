@@ -31,7 +31,7 @@ Entry = TypeVar("Entry", AckedAlert, ActiveSilence)
 
 @dataclass
 class _Stream:
-    """The state of one mesh's stream."""
+    """The node rows, events and counters received so far on one mesh's `watch` stream."""
 
     summary: WatchFrame
     """The latest value of each key since the last full frame, without rows and events."""
@@ -76,7 +76,7 @@ class FrameMerger:
         return bool(self._changed)
 
     def published_meshes(self) -> dict[str, MeshInfo]:
-        """Returns the meshes that any connected agent knew at the last `take`, by name."""
+        """Returns the meshes that the connected agents report, by name, as of the last call to `take`."""
         return self._published
 
     def add(self, mesh: str, frame: WatchFrame, now: float) -> None:
@@ -124,16 +124,19 @@ class FrameMerger:
         previous = self._failures.get(mesh)
         stream = self._streams.get(mesh)
         if stream is not None:
+            # The mesh was connected until now. Its hosts were last seen when its last frame arrived.
             silent_ms = round((now - stream.received_at) * 1000)
             hosts = [row for row in stream.rows.values() if row.get("mesh") == mesh and is_host_row(row)]
             hosts = [{**row, "since_ms": silent_ms, "last_seen_ms": silent_ms} for row in hosts]
             failure = replace(failure, hosts=hosts or failure.hosts)
         elif previous is not None and previous.hosts:
+            # The mesh was already unavailable. Reuse the rows from then, with updated ages.
             failure = replace(
                 failure, hosts=[_advance_times(row, now - self._failed_at[mesh]) for row in previous.hosts]
             )
         if previous is not None and previous.access == failure.access:
-            return
+            return  # this kind of failure is already recorded
+
         self.remove(mesh)
         logger.debug(
             "mesh %s is %s; %s hosts have an unknown state", mesh, failure.access, len(failure.hosts)
@@ -145,7 +148,10 @@ class FrameMerger:
             self._changed[str(row["id"])] = mesh
 
     def remove(self, mesh: str) -> None:
-        """Drops all data received from `mesh`. The next frame has other meshes' rows for its nodes, if there are any."""
+        """Drops all data received from `mesh`.
+
+        If another mesh also reports those nodes, the next merged frame uses that mesh's rows for them.
+        """
         self._meshes_due_at = 0.0
         self._failed_at.pop(mesh, None)
         failure = self._failures.pop(mesh, None)
@@ -159,7 +165,11 @@ class FrameMerger:
         self._streams.pop(mesh, None)
 
     def take(self, order: Sequence[str], now: float, max_rows: int | None = None) -> WatchFrame:
-        """Returns the changes since the last call, up to `max_rows`. The first live mesh in `order` is the primary one."""
+        """Returns a merged frame with the changes since the last call, limited to `max_rows` node rows.
+
+        `order` lists mesh names. The first one with a live stream is the primary mesh, which supplies the frame's time
+        and connected node.
+        """
         streams = {mesh: self._streams[mesh] for mesh in order if mesh in self._streams}
         primary = next(iter(streams.values()))
         self._resend_primary_node(primary)
@@ -195,7 +205,10 @@ class FrameMerger:
         return is_connecting or is_receiving or self.has_changed_rows
 
     def _resend_primary_node(self, primary: _Stream) -> None:
-        """Sends the row of the connected node again after a failover, so that the session can label it."""
+        """Queues the connected node's row for the next frame, if the client has failed over to another node.
+
+        The console needs the row again to label that node as the connected one.
+        """
         me = primary.summary.get("me")
         if not me or me["id"] == self._primary_id:
             return
@@ -246,7 +259,7 @@ def _advance_times(row: Row, passed_s: float) -> Row:
 
 
 def _agents_by_counter(streams: dict[str, _Stream]) -> dict[str, list[str]]:
-    """Returns, for each counter, the names of the agents on which it isn't zero."""
+    """Maps the name of each counter to the names of the agents that report a non-zero value for it."""
     agents: dict[str, list[str]] = {}
     for mesh, stream in streams.items():
         agent = stream.summary.get("me")
@@ -264,7 +277,7 @@ def _sum_counters(streams: dict[str, _Stream]) -> dict[str, int]:
 
 
 def _unheard_ms(streams: dict[str, _Stream]) -> int | None:
-    """Returns the time since a host of any mesh responded, or None unless a response is overdue in every mesh."""
+    """Returns how long all meshes have gone without a response from a host; None if any mesh isn't overdue."""
     times = []
     for stream in streams.values():
         unheard_ms = stream.summary.get("unheard_ms")
@@ -286,7 +299,7 @@ def _add_alerts(frame: WatchFrame, streams: dict[str, _Stream]) -> None:
 
 
 def _label_with_mesh(by_mesh: dict[str, list[Entry] | None]) -> list[Entry]:
-    """Returns the entries of all meshes, each with its mesh if there are several."""
+    """Joins the meshes' lists into one. If there are several meshes, each entry names its own in `in_mesh`."""
     labelled: list[Entry] = []
     for mesh, entries in by_mesh.items():
         for entry in entries or ():

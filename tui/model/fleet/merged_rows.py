@@ -1,6 +1,7 @@
-"""Joins what the agents of several meshes report about nodes, meshes and events. Pure.
+"""Merges what the agents of several meshes report about nodes, meshes and events. Pure.
 
-Each agent also reports on other meshes, from its directory. A mesh's own report wins.
+Reports overlap, because an agent also reports on meshes other than its own. Data from an agent inside a mesh takes
+precedence.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ class MeshFailure:
     """The last known rows of its hosts."""
 
     def host_rows(self) -> list[Row]:
-        """Returns the rows of its hosts, with unknown state and metrics."""
+        """Returns the last known rows of the unavailable mesh's hosts, with state and metrics set to unknown."""
         return [self._with_unknown_state(row) for row in self.hosts]
 
     def _with_unknown_state(self, row: Row) -> Row:
@@ -67,7 +68,12 @@ def merge_node_rows(reports: Mapping[str, Sequence[Row]], failures: Mapping[str,
 def merge_mesh_rows(
     reports: Mapping[str, Sequence[MeshInfo]], failures: Mapping[str, MeshFailure]
 ) -> list[MeshInfo]:
-    """Returns each mesh once, in the order of the first report."""
+    """Merges the lists of meshes from several agents into one row per mesh, in order of first appearance.
+
+    `reports` has each agent's list under the name of that agent's mesh, with the client's primary mesh first.
+    `failures` has the meshes from which the client has no data. A row is `expired` if the reporting agent has lost
+    contact with that mesh.
+    """
     merged: dict[str, MeshInfo] = {}
     own_rows: dict[str, MeshInfo] = {}
     lost_by: dict[str, set[str]] = {}  # for each mesh, the meshes that have lost contact with it
@@ -78,12 +84,15 @@ def merge_mesh_rows(
                 own_rows[mesh] = row
             if row.get("expired"):
                 lost_by.setdefault(mesh, set()).add(source)
+            # Keep the first row, unless only a later agent is still in contact with the mesh.
             if mesh not in merged or (merged[mesh].get("expired") and not row.get("expired")):
                 merged[mesh] = row
+    # Prefer each mesh's row about itself. Only the first mesh, which is skipped here, keeps its `home` flag.
     for mesh in list(own_rows)[1:]:
         impostors = own_rows[mesh].get("impostors") or merged[mesh].get("impostors") or []
         merged[mesh] = {**own_rows[mesh], "home": False, "impostors": impostors}
     _use_routes_of(next(iter(reports.values()), ()), merged)
+    # These meshes respond to this client, although other meshes can't reach them.
     for mesh in own_rows.keys() & lost_by.keys():
         merged[mesh] = {**merged[mesh], "cut_from": sorted(lost_by[mesh])}
     for mesh, failure in failures.items():
@@ -92,9 +101,10 @@ def merge_mesh_rows(
 
 
 def _route_to(row: MeshInfo) -> str | None:
-    """Returns the route over which an agent receives another mesh's summaries.
+    """Returns how the reporting agent reaches the mesh in `row`, such as `direct`; None if that is unknown.
 
-    Meshes that don't accept each other's logins, as after two deploys, still exchange summaries over the backbone.
+    The row may lack a route if the two meshes refuse each other's logins, as after separate deploys. Such meshes still
+    exchange status summaries, so the route of those summaries is returned.
     """
     has_refused_login = row.get("listed") is False
     if row.get("route") or not has_refused_login:
@@ -103,9 +113,10 @@ def _route_to(row: MeshInfo) -> str | None:
 
 
 def _use_routes_of(primary_report: Sequence[MeshInfo], merged: dict[str, MeshInfo]) -> None:
-    """Sets each mesh's route and round-trip time to those from the primary mesh.
+    """Sets the route and round-trip time of each mesh in `merged` to those seen from the client's primary mesh.
 
-    A mesh's own report has no route, and a route in any other report begins elsewhere.
+    The other reports are of no use here: a mesh has no route to itself, and a third mesh's route starts at the wrong
+    place.
     """
     reachable = {row.get("mesh"): row for row in primary_report if not row.get("expired")}
     for mesh, row in merged.items():
@@ -150,9 +161,10 @@ def _failed_mesh_row(mesh: str, failure: MeshFailure, from_directory: MeshInfo |
 
 
 def is_own_event(event: Event, source: str, connected: Sequence[str]) -> bool:
-    """Returns True if the mesh `source` is the authority for an event, so that merged streams have no duplicates.
+    """Returns True if an event from the mesh `source` belongs in the merged stream, and False for a duplicate.
 
-    `connected` lists the meshes that report their own events, the primary one first.
+    `connected` lists the meshes that report their own events. The first of them also supplies the `mesh.*` events, and
+    the events of unconnected meshes.
     """
     mesh = event.get("mesh")
     if mesh in (source, None):

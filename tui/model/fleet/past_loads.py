@@ -61,7 +61,7 @@ class _Window:
     holders: dict[str, str] = field(default_factory=dict)
 
     def needs_request(self, moment_ms: float, now_ms: float) -> bool:
-        """Returns True if the window must be fetched again to show the loads at `moment_ms`."""
+        """Returns True if this cached hour of metrics must be fetched again to show the time `moment_ms`."""
         may_retry = now_ms - self.requested_ms >= RETRY_MS
         if self.error or not self.has_response:
             return may_retry
@@ -86,7 +86,7 @@ class PastLoads:
         self._windows = BoundedDict[tuple[int, str | None], _Window](WINDOWS_MAX)
 
     def next_query(self, moment_ms: float, mesh: str | None, now_ms: float) -> LoadQuery | None:
-        """Returns the request for this time; None if the loads are known, or were requested just now."""
+        """Returns the query for the hour of metrics around `moment_ms`; None if it is cached or was just requested."""
         window = self._windows.get(_key(moment_ms, mesh))
         if window is not None and not window.needs_request(moment_ms, now_ms):
             return None
@@ -101,7 +101,7 @@ class PastLoads:
         self._windows[key] = window
 
     def fold(self, query: LoadQuery, response: PastFrame) -> None:
-        """Applies a response. Invalid parts are skipped and never raise."""
+        """Caches the metrics in the response to `query`. Invalid parts of the response are skipped."""
         window = self._windows.get(_key(query.to_ms - 1, query.mesh))
         if window is None:
             return
@@ -128,7 +128,7 @@ class PastLoads:
             window.error = clean(reason) or "no response"
 
     def at(self, moment_ms: float, mesh: str | None) -> dict[str, PastLoad]:
-        """Returns the last load recorded up to this time, by node id, if it is recent enough."""
+        """Returns each node's last metrics up to `moment_ms`, by node id. Omits any older than RECORD_MAX_AGE_MS."""
         window = self._windows.get(_key(moment_ms, mesh))
         if window is None:
             return {}

@@ -64,7 +64,10 @@ def problem_items(problems: Iterable[ProblemLine], idle_ms: float | None = None)
 
 
 def state_title(word: str) -> str:
-    """Returns the title for a host's state. A dead node's host may still run, with its agent frozen, killed or cut off."""
+    """Returns the title for a host's state in the Problems panel.
+
+    `dead` becomes `No response`, because the machine may still be running while its agent is frozen, killed or cut off.
+    """
     return "No response" if word == "dead" else word.capitalize()
 
 
@@ -79,6 +82,10 @@ def _split_by_host(problem: ProblemLine) -> list[ProblemLine]:
 
 
 def _item(problem: ProblemLine, idle_ms: float | None) -> ProblemItem:
+    """Converts a problem into an entry of the Problems panel, choosing the texts for its host and title columns.
+
+    `problem.names` are the affected hosts, services or checks. `idle_ms` is the time since the user last used the console.
+    """
     item = ProblemItem(
         role=problem.role,
         title="",
@@ -97,6 +104,7 @@ def _item(problem: ProblemLine, idle_ms: float | None) -> ProblemItem:
         return replace(item, title=item.brief, detail=detail)
 
     item = replace(item, age_ms=min((ms for ms in problem.since_ms if ms is not None), default=None))
+    # Exactly one thing is affected. In the view `fleet`, that thing is a host.
     if problem.view == "fleet":
         return replace(item, host=problem.names[0], title=state_title(problem.status))
     hosts = sorted({case.node for case in problem.cases} - {""})
@@ -105,6 +113,7 @@ def _item(problem: ProblemLine, idle_ms: float | None) -> ProblemItem:
     if not hosts:
         return replace(item, title=item.brief)
     subject = problem.cases[0].subject.removesuffix(".service")
+    # Don't repeat a name that the host column already shows.
     title = problem.status if subject in hosts else f"{subject} {problem.status}".rstrip()
     host = ", ".join(hosts) if len(hosts) <= 2 else f"{len(hosts)} hosts"
     return replace(item, host=host, title=title)
@@ -118,7 +127,10 @@ def _badge(problem: ProblemLine, idle_ms: float | None) -> str:
 
 
 def count_label(items: Sequence[ProblemItem]) -> Line:
-    """Returns `2 and 1 note` for the title of a Problems panel; nothing if there are only notes."""
+    """Returns the number of problems for a panel's title, such as `2` or `2 and 1 note`; empty if it is 0.
+
+    Notes are informational items, which don't count as problems.
+    """
     count = sum(item.count for item in items)
     if not count:
         return []
@@ -131,16 +143,17 @@ def count_label(items: Sequence[ProblemItem]) -> Line:
 
 
 def shown_items(items: Sequence[ProblemItem], height: int) -> Sequence[ProblemItem]:
-    """Returns the items that get a line of their own."""
+    """Returns the items that fit into `height` lines. If some don't fit, leaves a line free for naming them."""
     return items if len(items) <= height else items[: max(1, height - 1)]
 
 
 def problem_lines(
     items: Sequence[ProblemItem], cells: int, height: int, glyphs: Glyphs = UNICODE
 ) -> list[tuple[Line, ProblemItem]]:
-    """Returns at most `height` lines, each with its item. The last line names the items that have no room.
+    """Formats the Problems panel as at most `height` (line, item shown on that line) pairs.
 
-    While lines are left over, a cause that doesn't fit is wrapped, and hints are shown."""
+    If some items don't fit, the last line names them. Spare lines are used to wrap long causes and to show hints.
+    """
     if height < 1:
         return []
     shown = shown_items(items, height)
@@ -162,7 +175,7 @@ def problem_lines(
 
 
 class _Columns:
-    """Aligns the items that are on screen together."""
+    """Formats the visible items of a Problems panel with shared column widths, so that they line up."""
 
     def __init__(self, items: Sequence[ProblemItem], cells: int, glyphs: Glyphs) -> None:
         self._cells = cells
@@ -175,7 +188,7 @@ class _Columns:
         self._has_ages = any(item.age_ms is not None for item in items)
 
     def lines(self, item: ProblemItem, spare: int) -> list[Line]:
-        """Returns the line of an item, and up to `spare` further ones."""
+        """Formats one problem as a main line, plus up to `spare` lines for a long cause (`item.detail`) and a hint."""
         end = self._end(item)
         cells = max(0, self._cells - line_width(end))
         line = self._start(item, cells)
@@ -187,6 +200,7 @@ class _Columns:
         if is_cut and spare > 0:
             parts = wrap(without_exit_status(item.detail), max(2, room))
             if len(parts) == 2 or not item.title:
+                # Start the cause on the main line, and continue it below.
                 line += [(parts[0], role), (GAP, "text")]
                 below.append(self._continuation(" ".join(parts[1:]), role, indent))
             else:

@@ -35,7 +35,10 @@ class Header:
 
 
 def header_line(header: Header, fleet: Fleet, width: int, glyphs: Glyphs) -> tuple[Line, list[Tab]]:
-    """Returns the line and the positions of its tabs. Warnings and modes have priority over everything optional."""
+    """Returns (the console's header line, the positions of its tabs).
+
+    On a narrow terminal, mesh names, state counts and the clock are dropped before warnings and mode indicators.
+    """
     warnings = join([alarms(fleet), header.modes])
     clock: Line = [(header.clock, "soft")] if width >= CLOCK_BEFORE_TABS else []
     counts = _state_counts(fleet, glyphs, header.is_stale)
@@ -56,7 +59,7 @@ def header_line(header: Header, fleet: Fleet, width: int, glyphs: Glyphs) -> tup
 
 
 def alarms(fleet: Fleet) -> Line:
-    """Returns a word for each problem of a whole mesh, and the number of acknowledged alerts."""
+    """Returns the header's warnings: mesh-wide problems such as `MESH EXPIRED`, and the acknowledged alert count."""
     meshes = fleet.directory.rows.values()
     problems = []
     if any(mesh.impostors for mesh in meshes):
@@ -82,7 +85,7 @@ def _state_counts(fleet: Fleet, glyphs: Glyphs, is_stale: bool) -> Line:
 
 
 def _mesh_labels(fleet: Fleet, glyphs: Glyphs) -> list[Line]:
-    """Returns the ways to name the meshes, longest first."""
+    """Returns alternative header labels for the meshes, longest first, such as `alpha 3  beta 5` and `2 meshes`."""
     sizes = fleet.meshes()
     if len(sizes) < 2:
         return [[(elide(name, MESH_NAME_CELLS, glyphs.ellipsis), "soft")] for name in sizes]

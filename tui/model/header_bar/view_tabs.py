@@ -13,7 +13,7 @@ WIDE_HEADER = 130
 
 
 class Tab(NamedTuple):
-    """The columns that a view's tab occupies."""
+    """The horizontal position of a view's tab in the header line, in terminal cells."""
 
     begin: int
     end: int
@@ -21,7 +21,10 @@ class Tab(NamedTuple):
 
 
 def tab_names(current: str, filled: Collection[str] = ()) -> list[str]:
-    """Returns the views that have a tab. The current view always has one. `filled` are the views with rows."""
+    """Returns the names of the views that get a tab in the header. The current view always gets one.
+
+    `filled` names the views that have rows. The views in ON_DEMAND are hidden while they are empty.
+    """
     names = [name for name in BAR if name == current or name in filled or name not in ON_DEMAND]
     return names if current in names else [*names, current]
 
@@ -29,9 +32,11 @@ def tab_names(current: str, filled: Collection[str] = ()) -> list[str]:
 def view_tabs(
     names: Sequence[str], current: str, width: int, reserved: int = 0, firing: int = 0
 ) -> tuple[Line, list[Tab]]:
-    """Returns the line and its tabs, leaving `reserved` cells of the terminal's `width` free.
+    """Returns (tab bar, position of each tab), leaving `reserved` cells of the terminal's `width` free.
 
-    Tabs are dropped from the right, except the current one, and Alerts while alerts are firing."""
+    Tabs that don't fit are dropped from the right. The current tab always stays, and so does the Alerts tab while
+    alerts are `firing`.
+    """
     pinned = {current, "alerts"} if firing else {current}
     shown = list(names)
     droppable = [name for name in names if name not in pinned]

@@ -21,7 +21,7 @@ from tui.model.host_page.report import PAGE, HostReport
 
 @dataclass(frozen=True)
 class PanelRow:
-    """A selectable row, with the object that actions apply to. Without one they apply to the host."""
+    """A selectable row of a panel. User actions apply to its `service` or `check`, or else to the host."""
 
     key: str
     lines: Sequence[Line]
@@ -52,7 +52,7 @@ class PanelContent:
 
 @dataclass(frozen=True)
 class HostState:
-    """The inputs from which the panels are built."""
+    """All data that the host page's panels are built from: the host's row, its responses, the fleet and the time."""
 
     row: NodeRow
     report: HostReport
@@ -70,7 +70,7 @@ class HostState:
 
     @property
     def page(self) -> NodePage:
-        """The node's page; a blank one until that has arrived."""
+        """The details that were fetched about the node, or an empty placeholder until they arrive."""
         return self.report.page or blank_page(self.row.data)
 
     @property
@@ -89,7 +89,12 @@ def text_rows(lines: Iterable[Line], link_target: Locator | None = None) -> list
 
 
 def with_load_state(content: PanelContent, host: HostState, *names: str) -> PanelContent:
-    """Adds the loading or error state of the sources `names`, so that missing data never looks like an empty list."""
+    """Adds a loading or error message to a panel, so that missing data never looks like an empty list.
+
+    `names` are the requests that supply the panel's data, as keys of `host.report.sources`. A panel without rows shows
+    the message as its body. Existing rows stay visible, and are dimmed if the console has lost its agent
+    (`host.is_stale`).
+    """
     loading = [name for name in names if host.report.sources[name].is_loading]
     warning = _source_warning(host, names)
     if host.is_stale and not content.rows and not warning:

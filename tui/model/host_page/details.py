@@ -41,7 +41,7 @@ def _text_panel(title: str, lines: list[Line], notice: str = "", note: str = "")
 
 
 def _with_remarks(content: PanelContent, remarks: Mapping[str, str], cells: int) -> PanelContent:
-    """Adds a remark below each row that has one under its key."""
+    """Returns the panel with the text `remarks[row.key]`, if any, indented below each row."""
     rows = []
     for row in content.rows:
         parts = wrap(remarks.get(row.key, ""), cells - 4)
@@ -51,7 +51,7 @@ def _with_remarks(content: PanelContent, remarks: Mapping[str, str], cells: int)
 
 
 def facts(host: HostState, cells: int) -> PanelContent:
-    """Returns the Facts panel: the host's name, address, capacity and marks, and the source of the data."""
+    """Returns the Facts panel: the host's name, address, capacity, badges such as STALE, and the data's source."""
     row = host.row
     cells += MARGIN_CELLS
     lines = host_facts(row, host.report.page, host.page_elapsed_ms, host.now, cells)
@@ -113,7 +113,10 @@ def disks(host: HostState, cells: int) -> PanelContent:
 
 
 def checks(host: HostState, cells: int) -> PanelContent:
-    """Returns the host's checks with their targets, and counts the other checks that it probes."""
+    """Returns the Checks panel with each check's target and state below its row.
+
+    The panel also says how many other checks the host probes.
+    """
     content = panels.checks(host, cells)
     remarks = {}
     for check in (row.check for row in content.rows if row.check):
@@ -187,13 +190,16 @@ _OPTIONAL = ("changes", "pending", "actions", "copies", "avoided", "decisions")
 
 
 def omitted_panels(host: HostState) -> set[str]:
-    """Returns the panels that don't apply to the host. An offline host's last report has its vitals and processes."""
+    """Returns the names of the panels to hide, because they are empty or don't apply to the host.
+
+    For an offline host, the panel with its last report replaces the panels for vitals and processes.
+    """
     empty = {name for name in _OPTIONAL if not _BUILDERS[name](host, PROBE_CELLS).rows}
     return empty | ({"report"} if host.row.present else {"vitals", "processes"})
 
 
 def contents(host: HostState, layout: DetailsLayout) -> dict[str, PanelContent]:
-    """Returns the content of the panels on all tabs, so that the cursor can skip the empty ones."""
+    """Returns the content of each panel, by name. Includes hidden tabs, so that the cursor can skip empty panels."""
     built = {
         name: _BUILDERS[name](host, layout.cells(name)) for name in layout.focus_order if name in _BUILDERS
     }

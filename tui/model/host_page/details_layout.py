@@ -77,13 +77,18 @@ class Place(NamedTuple):
 
 
 class DetailsLayout:
-    """Arranges the detail panels on tabs, and selects the tab that has the focused panel.
+    """Arranges a host's detail panels on tabs, and selects the tab that has the focused panel.
 
-    Charts can't be focused, so a tab with only charts appears in the focus order under its own title. `part` is HOST or
-    ENGINE. `omitted` names the panels that don't apply to the host.
+    `part` is HOST for the host's details, or ENGINE for its agent's state. `omitted` names the panels to hide.
+    `focus_order` lists the panels that the cursor visits. Charts can't be focused, so for a tab with only charts it
+    lists the tab's title.
     """
 
     def __init__(self, page: Layout, part: str, omitted: Collection[str] = ()) -> None:
+        """Builds the tabs from the template for this width. Each tab is a list of rows of panel names.
+
+        Rows and tabs whose panels are all `omitted` are dropped.
+        """
         self._page = page
         is_wide = page.width >= WIDE_FROM_CELLS and not page.is_compact
         self._tabs: dict[str, list[PanelNames]] = {}
@@ -103,7 +108,7 @@ class DetailsLayout:
 
     @property
     def problem_lines(self) -> int | None:
-        """The most lines for the Problems panel; None while it has the focus."""
+        """The maximum number of lines in the Problems panel. None, for no limit, while that panel has the focus."""
         return None if self._page.focus == "problems" else self._page.problem_lines
 
     def cells(self, name: str) -> int:
@@ -112,7 +117,7 @@ class DetailsLayout:
         return max(8, self._page.width // count - FRAME_CELLS)
 
     def places(self, line_counts: Mapping[str, int]) -> dict[str, Place]:
-        """Returns the place of each panel on the current tab, given the length of each panel with rows."""
+        """Returns the position and size of each panel on the current tab, given the panels' numbers of content lines."""
         rows = self._tabs[self.current_tab]
         room = self._page.height - 1 if len(self._tabs) > 1 else self._page.height
         if room < len(rows) * MIN_PANEL_LINES:

@@ -77,7 +77,10 @@ def _code_facts(document: NodePage, cells: int) -> list[Line]:
 
 
 def _empty_section_facts(row: NodeRow, document: NodePage, passed_ms: float, cells: int) -> list[Line]:
-    """Returns a line for each section that has no content, if the node itself responded."""
+    """Returns a placeholder line, such as `maintenance  none`, for each empty section of the node's page.
+
+    Returns no lines unless the data comes from the running node itself.
+    """
     if reporter_name(document) != row.name or document.get("last_vitals") is not None:
         return []
     parts = (

@@ -118,7 +118,7 @@ def place_text(row: NodeRow) -> str:
 
 
 def mark_lines(row: NodeRow, fleet: Fleet, cells: int, glyphs: Glyphs) -> list[Line]:
-    """Returns the node's marks, such as STALE, each with its advice."""
+    """Returns lines with the node's status badges, such as STALE, each followed by its advice."""
     lines: list[Line] = []
     for word, role, advice in node_marks(row, fleet.my_id, fleet.publishers, glyphs.lease):
         rest = wrap(advice, cells - len(word) - 4)

@@ -116,7 +116,7 @@ def checks(document: PageLists, node_id: str, node: str, cells: int, glyphs: Gly
 
 
 def patches_of(document: PageLists) -> PatchRow | None:
-    """Returns the upgrades in a node's page; None before the host has read its packages."""
+    """Returns the row about the host's pending patches; None if the host hasn't checked its packages yet."""
     rows = (PatchRow(data, 0.0) for data in rows_of(document, PATCHES))
     return next((row for row in rows if row.fields.reboot_needed is not None), None)
 
@@ -140,7 +140,10 @@ def patch_lines(document: PageLists, cells: int) -> list[Line]:
 
 
 def changes_before(document: NodePage, cells: int) -> list[Line]:
-    """Returns the changes that preceded the host's problem, newest first. Each names other hosts with that change."""
+    """Lists the changes made on the host shortly before its problem began, newest first.
+
+    Each entry also names other hosts on which the same change was made.
+    """
     rows = [change for change in selection.related_changes(document) if not is_bookkeeping(change)]
     lines: list[Line] = []
     for row in rows[:CHANGES_MAX]:

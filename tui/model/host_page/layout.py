@@ -66,7 +66,7 @@ class Layout:
         return self._compact_overview()
 
     def _compact_overview(self) -> tuple[str, ...]:
-        """Returns the panels of a compact page while the host itself is selected."""
+        """Returns the names of the panels to show on a small terminal while the host's overview has the focus."""
         if self.needs_log:
             return ("problems", OVERVIEW, "log")
         if self.height >= COMPACT_CHARTS_FROM_LINES:
@@ -127,7 +127,10 @@ class Layout:
 
 
 def share_lines(wanted: Mapping[str, int], total: int) -> dict[str, int]:
-    """Divides `total` lines among stacked panels: first among those that need more, then evenly."""
+    """Divides `total` lines among stacked panels, and returns their heights by name.
+
+    Panels below their `wanted` height grow first. Any remaining lines go to the shortest panels.
+    """
     if not wanted:
         return {}
     heights = dict.fromkeys(wanted, MIN_PANEL_LINES)

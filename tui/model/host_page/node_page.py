@@ -48,7 +48,7 @@ _LIST_TITLES = {"services": "units and containers"}
 def node_head(
     row: NodeRow, fleet: Fleet, now: float, cells: int, glyphs: Glyphs, *, for_scripts: bool = False
 ) -> list[Line]:
-    """Returns the state with its age, the line that explains it, and the node's marks."""
+    """Returns the top of a node's page: its state and duration, the reason for it, and badges such as STALE."""
     if for_scripts:
         state = f"{glyphs.state(row.role)} {row.word} {formatting.age(row.since_ms(now))}"
     else:
@@ -235,13 +235,16 @@ def _list_sections(
 
 
 def has_problem(document: PageData) -> bool:
-    """Returns True if the page has a problem for which the Fleet view marks the host."""
+    """Returns True if the host's data shows a problem that the Fleet view flags, such as a failed service."""
     problems = _problems_by_list(document)
     return any(selection.marks_host(name, problem) for name in problems for problem in problems[name])
 
 
 def _problems_by_list(document: PageData) -> dict[str, list[Problem]]:
-    """Returns the problems and notes by list name. Omits daemons, whose section always counts as urgent."""
+    """Returns the host's problems and informational notes, by the name of their list, such as `disks`.
+
+    Daemons are omitted, because the page shows their section among the urgent ones in any case.
+    """
     by_list = {}
     for name, spec in LISTS.items():
         if name == "services" or (name in WATCHED and name != "daemons"):

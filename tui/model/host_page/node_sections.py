@@ -209,7 +209,7 @@ def failures(doc: NodePage, passed_ms: float, cells: int, glyphs: Glyphs) -> lis
 
 
 def replicas(doc: NodePage, cells: int, glyphs: Glyphs) -> list[Line]:
-    """Returns a line for each chain or artifact: its replicas, its leader, and whether it is to be dropped."""
+    """Returns a line for each replicated log or artifact: its replica count, leader and any pending deletion."""
     items = doc.get("replicas")
     lines: list[Line] = []
     rows = sorted(limited_items(items), key=lambda replica: clean(replica.get("chain")))

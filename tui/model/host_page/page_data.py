@@ -31,7 +31,7 @@ class PageData(NodePage, total=False):
 
 
 def with_lists(page: NodePage, lists: Mapping[str, Sequence[Mapping[str, object]]]) -> PageData:
-    """Returns a copy of a page with the rows of further lists, by list name."""
+    """Returns a copy of a node's details with an added key for each of `lists`, such as `disks` or `services`."""
     # The names aren't declared as keys, so that a new list appears on the page without a change here.
     return cast(PageData, {**page, **lists})
 

@@ -63,7 +63,10 @@ def _cell(text: str, cells: int) -> str:
 
 
 def _with_page_state(content: PanelContent, host: HostState, name: str) -> PanelContent:
-    """Adds the loading state of the node's page and of the list `name`. For an offline host, adds the data's age."""
+    """Adds the loading or error state to a panel whose data comes from the node's details and the list `name`.
+
+    For an offline host, labels the panel with the age of its data.
+    """
     if host.row.present:
         return with_load_state(content, host, PAGE, name)
     if host.report.is_from_last_report(name):
@@ -78,14 +81,17 @@ def _with_page_state(content: PanelContent, host: HostState, name: str) -> Panel
 
 
 def with_list_state(content: PanelContent, host: HostState, *lists: str) -> PanelContent:
-    """Adds the loading or error state of `lists` to a panel. For an offline host, adds the age of its last report."""
+    """Adds the loading or error state to a panel whose data comes from the named lists, such as `disks`.
+
+    For an offline host, labels the panel with the age of the host's last report instead.
+    """
     if host.row.present:
         return with_load_state(content, host, *lists)
     return with_report_age(content, host, finite_number(host.report.last_seen.get("age_ms")))
 
 
 def services(host: HostState, cells: int) -> PanelContent:
-    """Returns daemons, units and containers, with containers below their Compose project."""
+    """Returns the Services panel: daemons, systemd units, and containers grouped by Compose project."""
     shown = selection.visible_services(host.services, shows_system_units=host.shows_system_units)
     name_cells, columns = _service_columns(shown, cells)
 
@@ -175,7 +181,10 @@ def processes(host: HostState, cells: int) -> PanelContent:
 
 
 def disks(host: HostState, cells: int, *, with_sizes: bool = False) -> PanelContent:
-    """Returns a meter for each file system, and one line for the drives."""
+    """Returns the Disks panel: a usage meter for each file system, and one line for the physical drives.
+
+    An offline host shows the file systems from its last report. `with_sizes` adds the total size of each.
+    """
     if host.row.present:
         file_systems = selection.disks(host.report.lists())
     else:
@@ -310,7 +319,10 @@ def _failure_rows(host: HostState) -> list[FailureRow]:
 
 
 def _failed_service(failure: FailureRow, services: Sequence[DaemonRow]) -> DaemonRow | None:
-    """Returns the service that a failure is about. A daemon, a container and a stored file may share a name."""
+    """Returns the service that `failure` is about, or None.
+
+    Compares the kind as well as the name, because a daemon, a container and a stored file may share a name.
+    """
     named = [service for service in services if service.name == failure.target]
     if failure.source == "oom":  # reported without the kind of service
         return named[0] if len(named) == 1 else None
@@ -319,7 +331,7 @@ def _failed_service(failure: FailureRow, services: Sequence[DaemonRow]) -> Daemo
 
 
 def _with_whole_reason(line: Line, reason: str, cells: int) -> list[Line]:
-    """Moves a reason that was shortened to lines of its own."""
+    """Returns the lines for a failure. If `line` truncates `reason`, the reason is wrapped below it instead."""
     time, subject, (shown_reason, _), (suffix, suffix_role) = line
     if shown_reason == reason:
         return [line]

@@ -99,7 +99,7 @@ def problems(host: HostState, cells: int, max_lines: int | None) -> PanelContent
 
 
 def _entries(host: HostState) -> list[tuple[ProblemItem, PanelRow]]:
-    """Returns the Problems panel's items in display order, each with a row that has no lines yet."""
+    """Returns (problem, selectable row) pairs in display order. The caller fills in the text of each row."""
     listed = [entry for entry in _listed_problems(host) if _is_shown(entry.problem, entry.source)]
     listed.sort(key=lambda entry: -entry.problem.rank)
     serious = [entry.problem for entry in listed if selection.is_serious(entry.problem)]
@@ -120,19 +120,25 @@ def _warning_mark_entries(host: HostState) -> list[tuple[ProblemItem, PanelRow]]
 
 
 def has_problem(host: HostState) -> bool:
-    """Returns True if the panels have a problem for which the Fleet view marks the host."""
+    """Returns True if the host has a problem that the Fleet view flags, such as a failed service."""
     return any(selection.marks_host(entry.source, entry.problem) for entry in _listed_problems(host))
 
 
 def _is_shown(problem: Problem, source: str) -> bool:
-    """Returns True for problems and notes, except for notes about things that the host was never able to monitor."""
+    """Returns True if the Problems panel lists this problem or informational note.
+
+    The panel hides notes about things that the host was never able to monitor.
+    """
     if source == UNWATCHED.name and problem.rank == Rank.NOTE:
         return problem.is_blind_spot
     return problem.rank > Rank.HEALTHY
 
 
 def _listed_problems(host: HostState) -> Iterator[_ListedProblem]:
-    """Yields an entry for each service, list row and check of the host. An offline host only has checks."""
+    """Yields the worst problem of each of the host's services, checks and other monitored items, such as disks.
+
+    Healthy items are included, with the rank HEALTHY. For an offline host, only checks are included.
+    """
     if host.row.present:
         for service in host.services:
             source = PAGE if service.kind == "daemon" else "services"
@@ -163,7 +169,11 @@ def _item(host: HostState, problem: Problem, source: str, newest_ms: float) -> P
 
 
 def _likely_change(host: HostState, problem: Problem, newest_ms: float) -> str:
-    """Returns the change that may have broken a service. Changes are dated from the newest problem, `newest_ms` ago."""
+    """Returns a hint about the change on the host that may have caused a service's problem; empty if none.
+
+    `newest_ms` is the age of the host's newest problem. It is needed because the times of changes are relative to that
+    problem.
+    """
     if not problem.daemons or problem.rank == Rank.NOTE:
         return ""
     began_ms = round(newest_ms - (problem.since_ms or newest_ms))
@@ -171,7 +181,11 @@ def _likely_change(host: HostState, problem: Problem, newest_ms: float) -> str:
 
 
 def _change_hint(host: HostState, began_ms: int = 0, service: str = "", error: str = "") -> str:
-    """Returns the `Changed:` line for a problem. `began_ms` counts from the start of the host's newest problem."""
+    """Returns a `Changed: …` line about the change on the host that likely caused a problem; empty if none.
+
+    `began_ms` is when the problem began, relative to the start of the host's newest problem. Earlier times are
+    negative.
+    """
     if host.report.page is None:
         return ""
     changes = selection.related_changes(host.report.page)
@@ -185,7 +199,7 @@ def _change_hint(host: HostState, began_ms: int = 0, service: str = "", error: s
 
 
 def _state_items(host: HostState, *, has_listed_problems: bool) -> list[ProblemItem]:
-    """Returns the reason for the host's state, unless the listed problems already say it."""
+    """Returns a Problems panel item that explains the host's state, or none if other items already explain it."""
     row = host.row
     reason = node_detail(row, host.now, host.fleet.mesh_of(row))
     is_in_service = row.state in ("alive", "degraded") and not row.maintenance and not row.fields.cordoned

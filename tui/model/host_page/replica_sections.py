@@ -14,9 +14,10 @@ REPLICAS_MAX = 1_000
 
 
 def held_chains(doc: NodePage | None, row: NodeRow) -> list[tuple[str, str]]:
-    """Returns (chain, description) for each replica that the node holds, sorted by chain.
+    """Returns sorted (name, description) pairs for the replicated logs (chains) that the node has a copy of.
 
-    Omits chains with unprintable characters in their names, because the user couldn't identify them.
+    Omits names with unprintable characters, because the user couldn't identify them. Malformed parts of the response
+    `doc` are skipped.
     """
     replicas = doc.get("replicas") if isinstance(doc, Mapping) else None
     descriptions: dict[str, str] = {}
@@ -28,13 +29,14 @@ def held_chains(doc: NodePage | None, row: NodeRow) -> list[tuple[str, str]]:
         names = [clean(holder) for holder in holders] if isinstance(holders, list) else None
         if not isinstance(chain, str) or not chain or clean(chain) != chain:
             continue
+        # Without a list of holders, assume that this node has a copy.
         if names is None or row.name in names or row.id in names:
             descriptions[chain] = _describe(replica)
     return sorted(descriptions.items())
 
 
 def copy_count(replica: ReplicaStatus) -> float | None:
-    """Returns the number of nodes that hold a copy of the chain; None if it is unknown."""
+    """Returns the number of nodes that store a copy of a replicated log; None if it is unknown."""
     count = finite_number(replica.get("held"))
     holders = replica.get("holders")
     if count is None and isinstance(holders, list):
@@ -55,6 +57,6 @@ def _describe(replica: ReplicaStatus) -> str:
 
 
 def chain_text(chain: str, descriptions: Mapping[str, str]) -> str:
-    """Returns a chain with the number of its replicas: `orders (2 of 3 held now)`."""
+    """Returns the name of a replicated log with its replica count, such as `orders (2 of 3 held now)`."""
     held = descriptions.get(chain, "").partition(",")[0]
     return f"{chain} ({held} now)" if held.endswith("held") else chain

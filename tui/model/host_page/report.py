@@ -41,7 +41,7 @@ class Source:
 
 
 class HostReport:
-    """The latest data about one host: its page, and one `Source` for each name in `SOURCES`."""
+    """The latest data fetched about one host: its details in `page`, and each request's result in `sources`."""
 
     def __init__(self, node_id: str) -> None:
         self.node_id = node_id
@@ -55,12 +55,15 @@ class HostReport:
             self._services.clear()
 
     def elapsed_ms(self, name: str, now: float) -> float:
-        """Returns the time since a source's rows arrived."""
+        """Returns the time since the latest response to the request `name` arrived; 0 if none has."""
         received = self.sources[name].received
         return 0.0 if received is None else (now - received) * 1000
 
     def page_age_ms(self, now: float) -> float | None:
-        """Returns the age of the page. A copy from another node was already old when it arrived."""
+        """Returns the age of the node's details, or None if they haven't arrived.
+
+        Includes the age that they had on arrival, which matters if another node supplied a stored copy.
+        """
         if self.page is None:
             return None
         return (finite_number(self.page.get("age_ms")) or 0.0) + self.elapsed_ms(PAGE, now)
@@ -72,7 +75,10 @@ class HostReport:
         return last if isinstance(last, Mapping) else {}
 
     def is_from_last_report(self, name: str) -> bool:
-        """Returns True if a dead host's last report has a list, and this page has polled no newer rows."""
+        """Returns True if the newest data for the list `name`, such as `services`, is in a dead host's last report.
+
+        False if that report lacks the list, or if the console fetched the list after the report was made.
+        """
         if self.last_seen.get(name) is None:
             return False
         age_s = (finite_number(self.last_seen.get("age_ms")) or 0.0) / 1000
@@ -81,7 +87,10 @@ class HostReport:
         return polled_at is None or polled_at < reported_at
 
     def services(self, *, is_online: bool) -> list[DaemonRow]:
-        """Returns daemons, units and containers, failed ones first. Those of an offline host have only a last state."""
+        """Returns the host's daemons, systemd units and containers, failed ones first.
+
+        Unless `is_online` is set, their states are labelled as last known instead of current.
+        """
         if is_online not in self._services:
             daemons: Listing = Listing([dict(row) for row in self.sources[PAGE].rows])
             listed = self.sources["services"].rows
@@ -106,7 +115,7 @@ class HostReport:
         return {name: source.rows for name, source in self.sources.items()}
 
     def document(self) -> PageData | None:
-        """Returns the data of the page's text form; None until the node's page has arrived."""
+        """Returns the data for rendering the host page as plain text; None until the node's details have arrived."""
         if self.page is None:
             return None
         document = with_lists(self.page, self.lists())

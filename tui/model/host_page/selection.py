@@ -45,7 +45,7 @@ def limited_items(items: list[Item] | None, start: int = 0) -> list[Item]:
 
 
 def row_problems(list_name: str, rows: Sequence[Mapping[str, object]]) -> list[Problem]:
-    """Returns the worst problem of each row of a list. A healthy row has one of the rank HEALTHY."""
+    """Returns the worst problem of each row. A healthy row gets a placeholder with the rank HEALTHY."""
     return [worst(LISTS[list_name].problems(row)) for row in rows]
 
 
@@ -55,7 +55,10 @@ def is_serious(problem: Problem) -> bool:
 
 
 def marks_host(list_name: str, problem: Problem) -> bool:
-    """Returns True if the Fleet view marks a host for this problem. A failed check counts for the mesh instead."""
+    """Returns True if this problem makes the Fleet view flag its host.
+
+    A failed check doesn't, because it counts as a problem of the whole mesh.
+    """
     return is_serious(problem) and list_name != "checks"
 
 
@@ -75,7 +78,7 @@ def devices(lists: PageLists) -> list[HardwareRow]:
 
 
 def host_checks(checks: Iterable[CheckRow], node_id: str) -> list[CheckRow]:
-    """Returns the checks that belong to a host or whose last probe from there failed. Checks that are up come last."""
+    """Returns the checks that belong to the host, or that failed when it last probed them. Passing ones are last."""
     selected = [
         check.on_host(node_id) for check in checks if check.belongs_to(node_id) or _fails_from(check, node_id)
     ]
@@ -113,8 +116,9 @@ def failures(
 ) -> list[FailureRow]:
     """Returns the host's recent failures, newest first.
 
-    Prefers `listed`, the rows of the list `failures`, because a live node's page lacks units, containers, checks and
-    reboots. `received` and `received_wall_ms` are the monotonic time and the Unix time at which `page` arrived.
+    Uses `listed`, the separately fetched list of failures, unless it is empty. The failures in `page` are only a
+    fallback, because for a live node they omit units, containers, checks and reboots. `received` and `received_wall_ms`
+    are the monotonic time and the Unix time at which `page` arrived.
     """
     if listed:
         rows = sorted(listed, key=lambda failure: failure.key)

@@ -104,9 +104,10 @@ class _SecretNames:
 def convert(
     source: Source, active_checks: Sequence[CheckSpec] = (), mesh: MeshTargets = NO_MESH
 ) -> Conversion:
-    """Converts monitors into check entries, skipping those that match an active check.
+    """Converts another tool's monitors into `[[check]]` entries, skipping those already in `active_checks`.
 
-    Appends to each monitor's notes and obstacles. Raises LocalError if the checks exceed the limits of a spec.
+    Appends to each monitor's `notes`, and to its `obstacles`, the reasons why it can't be imported. Raises LocalError
+    if the checks exceed the limits of a spec.
     """
     names = UniqueNames(check.name for check in active_checks)
     secret_names = _SecretNames()
@@ -143,18 +144,24 @@ def convert(
 def _convert_monitor(
     monitor: Monitor, names: UniqueNames, secret_names: _SecretNames, mesh: MeshTargets
 ) -> _Converted:
+    """Converts one imported monitor into a `[[check]]` entry, and the secrets that the entry refers to by name.
+
+    If the check can't work, the entry's `off` has the reasons, and the entry is written as a comment.
+    """
     title = re.sub(r"\w+://\S+", lambda url: masked_url(url[0]), monitor.title[:TEXT_MAX])[:TITLE_MAX]
-    keys = _masked_keys(monitor)
+    keys = _masked_keys(monitor)  # the check's settings; empty if no check is possible
     # A title in a non-Latin script has no characters that a name may contain, so the URL is used instead.
     base_name = title if re.search("[A-Za-z0-9]", title) else str(keys.get("url", title)).split("://", 1)[-1]
     name = names.new(base_name)
     secrets = []
 
-    def add_secret(suffix: str, purpose: str, meaning: str, value: bytes | None) -> str:
-        secrets.append(Secret(secret_names.new(f"{base_name} {suffix}", purpose), meaning, value))
+    def add_secret(suffix: str, checksum_input: str, description: str, value: bytes | None) -> str:
+        """Adds a secret, and returns its generated name. `value` is None if the file has no valid value."""
+        secrets.append(Secret(secret_names.new(f"{base_name} {suffix}", checksum_input), description, value))
         return secrets[-1].name
 
     if "heartbeat" in keys:
+        # A heartbeat check receives pings, which carry a secret token.
         token = (monitor.token or "").encode(errors="replace")
         valid_token = token if TOKEN.fullmatch(token) else None
         meaning = "its token (10 to 64 letters, digits, - and _)"
@@ -166,6 +173,7 @@ def _convert_monitor(
         )
     elif keys:
         url = str(keys["url"])
+        # Other checks probe a URL, and may send secret headers.
         adapt_target(monitor, keys, mesh)
         if monitor.secret_headers:
             keys["secrets"] = {
@@ -209,7 +217,10 @@ def _valid_header_value(value: str | None) -> bytes | None:
 def _mark_imported(
     converted: Sequence[_Converted], active_checks: Sequence[CheckSpec]
 ) -> Iterator[_Converted]:
-    """Marks the monitors for which an earlier import created a check. Each active check stands for one monitor."""
+    """Yields the converted monitors, with `imported_as` set if an earlier import already created their check.
+
+    Each of `active_checks` is matched with at most one monitor.
+    """
     unclaimed: dict[tuple[object, ...], list[CheckSpec]] = {}
     for check in active_checks:
         unclaimed.setdefault(_request_of(check), []).append(check)
@@ -228,13 +239,17 @@ def _mark_imported(
 
 
 def _request_of(check: CheckSpec) -> tuple[object, ...]:
-    """Returns the keys that determine what a check tests."""
+    """Returns the settings that determine what a check tests, such as its URL and method, for comparing checks."""
     host_header = check.headers.get("Host")
     return check.token, check.url, host_header, check.method, check.body, check.contains, check.absent
 
 
 def _is_same_monitor(existing: CheckSpec, wanted: CheckSpec) -> bool:
-    """Compares two checks with the same request. `existing` may have been tuned or renamed since its import."""
+    """Returns True if `existing` seems to be an earlier import of the monitor that `wanted` was converted from.
+
+    Both checks must be known to test the same thing. The user may have renamed `existing` or changed its other settings
+    since the import.
+    """
     is_only_renamed = existing == msgspec.structs.replace(wanted, name=existing.name)
     has_same_name = _NUMBER_SUFFIX.sub("", existing.name) == _NUMBER_SUFFIX.sub("", wanted.name)
     return wanted.token is not None or is_only_renamed or has_same_name

@@ -24,7 +24,10 @@ VALUES_MAX = 200_000
 
 
 class _TextLoader(yaml.SafeLoader):  # type: ignore[misc]  # PyYAML has no types
-    """Leaves values as text, as Gatus does for its strings. YAML 1.1 would read `23:00` and `010` as other numbers."""
+    """A YAML loader that leaves scalars as strings, as Gatus does for its string fields.
+
+    The default loader follows YAML 1.1, and would read `23:00` as 1380 and `010` as 8.
+    """
 
     yaml_implicit_resolvers: ClassVar = {
         first: [(tag, form) for tag, form in resolvers if tag.endswith((":merge", ":null"))]

@@ -234,11 +234,13 @@ def _read_request(monitor: Monitor, endpoint: _Endpoint) -> None:
 
 def _read_condition(monitor: Monitor, requirements: _Requirements, scheme: str, condition: str) -> bool:
     """Translates one Gatus condition into settings of the check. Returns False if a check can't test it."""
+    # A condition has the form `[STATUS] == 200`.
     comparison = next((comparison for comparison in COMPARISONS if f" {comparison} " in condition), "==")
     left, _, right = (part.strip() for part in condition.partition(f" {comparison} "))
     uses_http = scheme in ("http", "https")
     match left.upper(), comparison:
         case "[CONNECTED]", "==" | "!=":
+            # Every check requires a connection, so only that expectation is supported. It needs no setting.
             return right == ("true" if comparison == "==" else "false")
         case "[DNS_RCODE]", "==":
             return right == "NOERROR"
@@ -255,8 +257,10 @@ def _read_condition(monitor: Monitor, requirements: _Requirements, scheme: str, 
                 f"`certificate expires` fires only two weeks ahead; to keep `{condition}`, add an [[alert]] with {rule}"
             )
         case "[BODY]", "==" if scheme == "dns" and re.fullmatch(r"[0-9a-fA-F.:]+", right):
+            # A check has only one `contains`, so a second condition with another address is unsupported.
             return monitor.keys.setdefault("contains", right) == right
         case "[BODY]", "==" | "!=" if uses_http and (text := re.fullmatch(r"pat\(\*([^*?\[\\]+)\*\)", right)):
+            # `pat(*TEXT*)` is a substring test. As above, the first value for each setting wins.
             return monitor.keys.setdefault("contains" if comparison == "==" else "absent", text[1]) == text[1]
         case _:
             return False
@@ -264,7 +268,7 @@ def _read_condition(monitor: Monitor, requirements: _Requirements, scheme: str, 
 
 
 def _statuses(comparison: str, value: str) -> set[int]:
-    """Returns the statuses that pass a comparison; none if it can't be read."""
+    """Returns the HTTP status codes that satisfy a condition such as `< 300`; empty if it can't be parsed."""
     if re.fullmatch(r"[0-9]{1,4}", value):
         return {status for status in ALL_STATUSES if COMPARISONS[comparison](status, int(value))}
     match = re.fullmatch(r"any\(([0-9, ]+)\)|pat\(([0-9*?]{1,4})\)", value)
@@ -302,7 +306,11 @@ def _literal(text: str) -> str | None:
 
 
 def _require_literal(monitor: Monitor, text: str, field_name: str) -> str:
-    """Returns the text with `$$` unescaped. If it still contains a variable, records that as an obstacle."""
+    """Returns the text with `$$` replaced by `$`.
+
+    If the text has an unresolved environment variable, returns it unchanged, and records that the monitor can't be
+    imported.
+    """
     literal = _literal(text)
     if literal is None:
         monitor.obstacles.append(_missing_variable(text, field_name))
@@ -335,7 +343,7 @@ def _duration_ms(text: str) -> int:
 
 
 def _limit_ms(text: str) -> int:
-    """Returns the time in a condition, which is a duration or milliseconds; 0 if it is neither."""
+    """Parses the time limit of a Gatus condition, such as `48h` or `500` (milliseconds); 0 if it is invalid."""
     try:
         return _duration_ms(f"{text}ms" if text.isdecimal() else text)
     except ValueError:

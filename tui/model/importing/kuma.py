@@ -163,6 +163,10 @@ def _normalize_keys(row: Row) -> Row:
 def _monitor(
     groups: Mapping[int | None, _Row], windows: Sequence[_Window], timezone: str, row: _Row
 ) -> Monitor:
+    """Converts a Kuma monitor, including the pause and the maintenance `windows` that it inherits from its groups.
+
+    The result's `obstacles` prevent its import, while its `notes` only describe differences from Kuma.
+    """
     monitor = Monitor(row.name or row.hostname or row.url or row.type)
     if row.type == "push":
         _read_push(monitor, row)
@@ -186,7 +190,7 @@ def _monitor(
 
 
 def _lineage(row: _Row, groups: Mapping[int | None, _Row]) -> Iterator[_Row]:
-    """Yields a monitor and the groups above it, whose pause and maintenance it shares."""
+    """Yields a monitor and then its ancestor groups. A group's pause or maintenance also applies to the monitor."""
     seen = {row.id}
     yield row
     while row.parent in groups and row.parent not in seen:
@@ -276,6 +280,7 @@ def _read_keyword(monitor: Monitor, row: _Row) -> None:
 
 
 def _read_http(monitor: Monitor, row: _Row) -> None:
+    """Copies the settings of a Kuma HTTP monitor into `monitor`, and records the features that checks lack."""
     monitor.keys["url"] = row.url.strip().replace(" ", "%20")
     if row.type == "keyword" and row.keyword:
         _read_keyword(monitor, row)
@@ -295,6 +300,7 @@ def _read_http(monitor: Monitor, row: _Row) -> None:
     monitor.set_accepted_responses(_statuses(row), row.max_redirects)
     # Node.js takes the TLS server name from the Host header.
     host_header = {name.lower(): value for name, value in headers.items()}.get("host", "")
+    # A value in brackets is an IPv6 address, and not a name.
     if host_header and not host_header.startswith("[") and row.url.strip().lower().startswith("https:"):
         monitor.keys["tls_name"] = host_header.partition(":")[0]
 

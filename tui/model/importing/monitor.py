@@ -77,6 +77,8 @@ class Monitor:
             self.add_unsupported(f"send {method}")
         if body:
             self.keys["body"] = body
+        # Only READABLE_HEADERS appear in the spec as plain text. The probe sets OWN_HEADERS itself.
+        # Any other header may contain a credential, and is stored as a secret.
         readable = {}
         unique_headers = {name.lower(): (name, value) for name, value in headers.items()}
         for name, value in unique_headers.values():
@@ -101,7 +103,11 @@ class Monitor:
             self.keys["status"] = _as_ranges(statuses)
 
     def set_lookup(self, server: str, name: str, record: str) -> None:
-        """Sets the URL of a DNS check. Set `contains` first: an AAAA query is only supported with an expected address."""
+        """Makes this a DNS check that resolves `name` through `server`, and reports an unsupported `record` type.
+
+        AAAA is only supported with an expected address, so store that address in `keys["contains"]` before calling
+        this.
+        """
         self.keys["url"] = f"dns://{server}/{name}" if server else f"dns://{name}"
         if record != "A" and not (record == "AAAA" and "contains" in self.keys):
             self.add_unsupported(f"query {record} records, only resolve a name to any address")
@@ -130,7 +136,7 @@ class Source:
 
 
 def _as_ranges(statuses: Collection[int]) -> list[int | str]:
-    """Returns the value for `status`, with each run of more than three statuses as a range."""
+    """Returns sorted HTTP status codes, with four or more consecutive codes written as a range like `200-299`."""
     runs: list[list[int]] = []
     for status in sorted(statuses):
         if runs and runs[-1][-1] == status - 1:
@@ -146,7 +152,8 @@ def _as_ranges(statuses: Collection[int]) -> list[int | str]:
 def read_each(rows: Sequence[object], row_type: type[T], read: Callable[[T], Monitor]) -> list[Monitor]:
     """Converts each row to `row_type`, and calls `read` to build its monitor.
 
-    If either step raises ValueError, the row's monitor has only a title and the error as an obstacle.
+    If either step raises ValueError, the row becomes a placeholder monitor that has only a title and the reason why it
+    can't be imported.
     """
     if len(rows) > ENTRIES_MAX:
         raise LocalError(f"it has more than {ENTRIES_MAX} monitors; a spec can't hold more checks than that")

@@ -1,4 +1,7 @@
-"""Translates names that only the old monitor could resolve into addresses of the mesh's hosts and containers."""
+"""Replaces host names in imported monitors with the addresses of the mesh's hosts and containers.
+
+This applies to names that only the previous monitoring tool could resolve, such as the name of a Docker container.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ LOCAL_DOMAINS = (".localhost", ".docker.internal", ".containers.internal", ".svc
 
 @dataclass(frozen=True)
 class MeshTargets:
-    """The hosts and containers that a short name may refer to."""
+    """The mesh's hosts and containers, for resolving a short name such as `db` in an imported monitor's URL."""
 
     addresses: Mapping[str, str] = field(default_factory=dict)
     """The address of each host, by its lower-case name."""
@@ -29,7 +32,10 @@ class MeshTargets:
 
 
 def adapt_target(monitor: Monitor, keys: dict[str, Value], mesh: MeshTargets) -> None:
-    """Rewrites `keys` so that the mesh's hosts reach the target, or records in `monitor` why they can't."""
+    """Replaces a local name in a check's URL, such as a container name, with an address that the mesh can reach.
+
+    Changes the check's settings `keys` in place. If there is no such address, records the reason in `monitor`.
+    """
     try:
         endpoint = parse_check_url(str(keys["url"]))
     except LocalError:
@@ -84,7 +90,7 @@ def _point_at_container(
 
 
 def _point_at(keys: dict[str, Value], original: Endpoint, address: str) -> None:
-    """Replaces the URL's host and port. The server still receives the original name."""
+    """Points the check's URL at `address`, and keeps the original host name for TLS and the Host header."""
     keys["url"] = urlsplit(str(keys["url"]))._replace(netloc=address).geturl()
     if original.uses_tls:
         keys.setdefault("tls_name", original.host)

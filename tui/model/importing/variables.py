@@ -49,7 +49,10 @@ def unfilled_names(text: str) -> list[str]:
 
 
 class Variables:
-    """Replaces the variables that have a value. The result is still in Gatus' notation, with `$$` for a dollar sign."""
+    """Substitutes environment variables in a Gatus configuration, and leaves unknown ones as they are.
+
+    The result is still in Gatus' notation, with `$$` for a dollar sign.
+    """
 
     def __init__(self, values: Mapping[str, str]) -> None:
         self._values = values
@@ -59,7 +62,10 @@ class Variables:
         """Credentials that weren't filled in, because the spec would have contained them."""
 
     def fill(self, value: object, path: tuple[str, ...] = ()) -> object:
-        """Returns a copy of a parsed document. Keys without a value are dropped, because Gatus ignores them."""
+        """Returns a copy of a parsed configuration with its environment variables substituted.
+
+        Null values are dropped, because Gatus ignores them. `path` has the keys that lead to `value`.
+        """
         if isinstance(value, dict):
             return {
                 key: self.fill(item, (*path, str(key))) for key, item in value.items() if item is not None

@@ -24,6 +24,7 @@ def unreached_peers(rows: Mapping[str, NodeRow], pages: Pages) -> dict[str, list
     peers_by_node: dict[str, list[str]] = {}
     for node, page in pages.items():
         row = rows.get(node)
+        # Use only data that a running node supplied about itself. `told_by` names the supplier.
         if row is None or not row.present or clean(page.get("told_by")) != row.name:
             continue
         unreachable = {
@@ -62,9 +63,10 @@ def dependent_texts(
     holdings: Iterable[ChainRow] = (),
     after: Mapping[str, Collection[str]] = {},
 ) -> list[str]:
-    """Describes what the fleet would lose without this node: its lease, its role, its daemons and its replicas.
+    """Describes what the fleet would lose without the node `row`, such as daemons, replicas or its last gateway.
 
-    `me` is the id of the connected node. `after` maps each daemon to the daemons that it depends on.
+    Also covers the node's task of publishing its mesh to other meshes. `me` is the id of the connected node. `after`
+    maps each daemon to the daemons that it depends on.
     """
     local_daemons = {
         daemon.name: daemon for daemon in daemons if daemon.node_id == row.id and daemon.state == "running"

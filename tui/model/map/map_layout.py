@@ -120,7 +120,7 @@ class MapLayout:
                 self.cards[node] = CardPosition(node, box.x + FRAME_WIDTH // 2 + x, box.y + 1 + y, box)
 
     def step(self, node: str | None, key: str, page_height: int) -> str | None:
-        """Returns the node that a movement key selects."""
+        """Returns the id of the node that the cursor moves to from `node`, for a key such as `left` or `page_down`."""
         current = self.cards.get(node or "")
         if current is None or key == "first":
             return next(iter(self.cards), None)
@@ -132,7 +132,10 @@ class MapLayout:
         return self._step_vertically(current, distance)
 
     def _step_sideways(self, current: CardPosition, direction: int) -> str:
-        """Returns the nearest card on that side. At the edge of the map, continues in reading order."""
+        """Returns the node id of the nearest card to the left (`direction` -1) or right (1).
+
+        At the edge of the map, continues with the previous or next card in reading order.
+        """
         beside = [
             card
             for card in self.cards.values()
@@ -160,7 +163,10 @@ class MapLayout:
 
 
 def lay_out(meshes: Sequence[MeshShape], width: int, height: int) -> MapLayout:
-    """Returns the layout with the largest cards that need no scrolling, or else the densest. The hub comes first."""
+    """Returns the layout with the largest node cards that fit without scrolling, or else with the smallest.
+
+    The first of `meshes` must be the console's own mesh.
+    """
     if not meshes:
         return MapLayout()
     boxes: list[MeshBox] = []
@@ -215,7 +221,7 @@ def _spread(boxes: Sequence[MeshBox], left: int, right: int, y: int, gap: int) -
 def _top_rows(
     meshes: Sequence[MeshShape], sizes: Mapping[str, CardSize], width: int
 ) -> Iterator[list[MeshBox]]:
-    """Yields the possible top rows: the hub beside another mesh, then the hub alone."""
+    """Yields candidates for the Map's top row: the console's own mesh beside another mesh, and finally alone."""
     hub, *others = meshes
     hub_size = sizes[hub.name]
     for other in others[:MAX_SIDE_CANDIDATES]:

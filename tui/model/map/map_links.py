@@ -1,4 +1,7 @@
-"""Draws the links from the console's own mesh to the other meshes on the Map. Indirect and lost links are dashed. Pure."""
+"""Draws lines on the Map for the network connections from the console's own mesh to other meshes. Pure.
+
+Indirect and lost connections are dashed.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,11 @@ class MeshLink:
 
 
 def link_to(mesh: MeshRow, hub: MeshRow | None) -> MeshLink | None:
-    """Returns the link from the hub to a mesh, which is down if either end has lost the other. None for an expired mesh."""
+    """Returns the connection to draw from `hub`, the console's own mesh, to `mesh`.
+
+    It is shown as down if either mesh has lost contact with the other. Otherwise, returns None if `mesh` has expired,
+    or if nothing is known about the route.
+    """
     if hub is not None and (hub.name in mesh.cut_from or mesh.name in hub.cut_from):
         return MeshLink("", None, is_down=True)
     link = MeshLink(mesh.route, mesh.number("rtt_ms"))
@@ -67,7 +74,7 @@ class _Canvas:
 
 
 def draw_links(boxes: Sequence[MeshBox], links: Mapping[str, MeshLink]) -> dict[int, Line]:
-    """Returns the lines behind the panels, by y. All links begin at the first box."""
+    """Draws the connections from the first mesh's box to the others. Returns the Map's background by screen row."""
     canvas = _Canvas()
     lower: list[MeshBox] = []
     for box in boxes[1:]:
@@ -104,7 +111,7 @@ def _draw_drop(canvas: _Canvas, x: int, top: int, box: MeshBox, link: MeshLink) 
 
 
 def _draw_trunk(canvas: _Canvas, hub: MeshBox, boxes: Sequence[MeshBox]) -> None:
-    """Draws a line down from the hub, with a branch above each row of linked meshes."""
+    """Draws a vertical line down from the box `hub`, with a horizontal branch above each row of `boxes`."""
     branches: dict[int, list[int]] = defaultdict(list)
     for box in boxes:
         branches[box.y - LINK_HEIGHT].append(box.x + DROP_X)

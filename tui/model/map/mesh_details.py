@@ -51,7 +51,7 @@ def _ago(age_ms: float | None) -> str:
 def node_lines(
     mesh: MeshRow, rows: Sequence[NodeRow], scene: MapScene, width: int, height: int
 ) -> list[Line]:
-    """Returns as many of the Map's compact cells as fit, and the number of the remaining nodes."""
+    """Draws a mesh's nodes as a grid of one-line cards. Ends with `and N more` if some don't fit."""
     columns = max(1, width // CardSize.CELL.min_width)
     shown = rows
     if len(rows) > columns * height:

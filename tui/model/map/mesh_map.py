@@ -24,7 +24,7 @@ from tui.model.map.node_card import Control, NodeCard
 
 @dataclass(frozen=True)
 class MapMesh:
-    """A mesh on the Map. `rows` are the nodes that pass the filter, and `listing` is the directory's entry."""
+    """A mesh on the Map. `rows` are its nodes that pass the filter, and `listing` is its row in the mesh list."""
 
     name: str
     rows: Sequence[NodeRow]
@@ -51,7 +51,10 @@ class MapMesh:
         return [*line, ("  ", "text"), *problems] if problems else line
 
     def lease(self, now: float, width: int, glyphs: Glyphs) -> Line:
-        """Returns the lease's holder and remaining time, or its problem."""
+        """Returns a label with the node that holds the lease to publish this mesh to others, and the time left.
+
+        If the lease has expired or has no holder, the label says so instead.
+        """
         listing = self.listing
         if listing is None:
             return []
@@ -67,7 +70,10 @@ class MapMesh:
         return full if line_width(full) <= width else [(f"{glyphs.lease} {status}", role)]
 
     def footer(self, width: int, glyphs: Glyphs) -> Line:
-        """Returns the freshness of the builds, and the node that measured the round-trip times."""
+        """Returns the footer of the mesh's panel: whether its agents run the installed build or a stale one.
+
+        The footer also names the node from which round-trip times were measured.
+        """
         pieces = [self._freshness(glyphs)]
         origin = next((row for row in self.all_rows if row.text("source") == "self"), None)
         if origin is not None and len(self.all_rows) > 1:
@@ -90,7 +96,7 @@ class MapMesh:
         return [(glyphs.mark, "ok"), (" builds fresh", "soft")]
 
     def notice(self, now: float) -> str:
-        """Returns the mesh's problem with advice, or why the mesh has no cards. Usually empty."""
+        """Returns a message for the mesh's panel if it has expired, has impostors or shows no nodes; else empty."""
         listing = self.listing
         if listing is None:
             return ""
@@ -128,7 +134,10 @@ def group_by_mesh(fleet: Fleet, rows: Iterable[NodeRow], always_shown: Iterable[
 
 @dataclass(frozen=True)
 class MapScene:
-    """The state that all cards share at one moment. Cards are built on demand: most of a large fleet is off screen."""
+    """The shared inputs for drawing the Map's node cards, such as the time and the selection.
+
+    `card` builds each card on demand, because most of a large fleet is off screen.
+    """
 
     now: float = 0.0
     glyphs: Glyphs = UNICODE

@@ -34,7 +34,7 @@ CONTROLS_ROW = {CardSize.FULL: 5, CardSize.SMALL: 2}
 
 @dataclass(frozen=True)
 class Control:
-    """An action that the selected card offers."""
+    """An action, such as drain, that is shown with its shortcut key on the selected node's card."""
 
     action_id: str
     key: str
@@ -47,7 +47,7 @@ class Control:
 
 
 def controls_line(controls: Sequence[Control]) -> Line:
-    """Returns `drain update resume X kill`, with the keys highlighted."""
+    """Returns a line of action labels with their shortcut keys highlighted, such as `drain update X kill`."""
     line: Line = []
     for control in controls:
         line += [*control.line(), SPACE]

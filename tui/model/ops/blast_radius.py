@@ -74,7 +74,7 @@ class Forecast:
 
 
 class _ReplicaLosses(NamedTuple):
-    """The effect on replicated chains if all targets shut down."""
+    """The replicas that replicated logs (chains) would lose if all of an operation's target nodes shut down."""
 
     notes: dict[str, list[str]]
     """Texts such as `orders 3 → 1 of 3 held`, by target id."""
@@ -95,11 +95,12 @@ def forecast(
     chains: Sequence[str] = (),
     holdings: Iterable[ChainRow] = (),
 ) -> Forecast:
-    """Forecasts the effect of `verb` on the nodes `ids`.
+    """Forecasts the effect of the operation `verb`, such as `drain`, on the nodes `ids`.
 
     `rows` and `meshes` are all known nodes and meshes, decoded or in wire form. `attached` is the id of the node that
-    the console is connected to. `daemons` has the names of running daemons by node id, and `holdings` has the chains
-    with their holders; both are optional. `chains` are the chains that `drop_replicas` deletes.
+    the console is connected to. `daemons` has the names of running daemons by node id, and `holdings` lists the
+    replicated logs with the nodes that store them; both are optional. `chains` names the replicated logs whose copies
+    `drop_replicas` deletes.
     """
     view = [row if isinstance(row, NodeRow) else NodeRow(row, now) for row in rows]
     targets, unknown_ids = _find_targets(view, ids)
@@ -157,7 +158,10 @@ def _index_meshes(meshes: Iterable[MeshRow | MeshInfo], now: float) -> dict[str,
 def _lease_successors(
     view: Sequence[NodeRow], targets: Sequence[NodeRow], meshes: Mapping[str, MeshRow]
 ) -> dict[str, NodeRow | None]:
-    """Maps the id of each target that holds a lease to the next holder, or to None if no other node can hold it."""
+    """Maps the id of each target that publishes its mesh to other meshes to the node that would take over.
+
+    The value is None if no other node can take over.
+    """
     target_ids = {row.id for row in targets}
     successors = {}
     for row in targets:
@@ -171,7 +175,11 @@ def _lease_successors(
 def _publisher_warnings(
     view: Sequence[NodeRow], targets: Sequence[NodeRow], verb: str, successors: Mapping[str, NodeRow | None]
 ) -> list[str]:
-    """Returns warnings for the meshes that the op leaves without a publisher."""
+    """Returns a warning for each mesh that the operation leaves without a node to publish it to other meshes.
+
+    `successors` maps the id of each target that publishes a mesh to the node that would take over, or to None if no
+    node can.
+    """
     if verb not in AGENT_STOPPING_VERBS:
         return []
     target_ids = {row.id for row in targets}
@@ -229,7 +237,7 @@ def data_age_ms(rows: Iterable[NodeRow], now: float) -> float | None:
 
 
 def effect_counts(effects: Iterable[str]) -> str:
-    """Returns the commonest effects with their number, such as `197 × takes nothing new`."""
+    """Counts equal descriptions of an operation's effect, and lists the most common as `COUNT × DESCRIPTION`."""
     counts = Counter(effects).most_common()
     phrases = [f"{times} × {effect}" for effect, times in counts[:EFFECTS_MAX]]
     rest = sum(times for _, times in counts[EFFECTS_MAX:])
@@ -251,7 +259,7 @@ def _daemon_summary(verb: str, daemon_counts: Sequence[int]) -> str:
 
 
 def _lease_summary(verb: str, successors: Mapping[str, NodeRow | None]) -> str:
-    """Describes how many meshes get a new publisher, and how many are left without one."""
+    """Says in how many meshes another node takes over publishing to other meshes, and in how many none can."""
     if verb not in AGENT_STOPPING_VERBS:
         return ""
     unpublished = sum(successor is None for successor in successors.values())
@@ -271,13 +279,17 @@ def _replica_summary(chain_count: int) -> str:
 
 
 def _replica_losses(targets: Sequence[NodeRow], holdings: Iterable[ChainRow]) -> _ReplicaLosses:
-    """Finds the chains that have too few replicas, or none, once all targets have shut down."""
+    """Finds the replicated logs (chains) that have too few replicas, or none, once all targets have shut down.
+
+    Each row of `holdings` describes one log: the nodes that store it (`holders`), and its actual (`held`) and `desired`
+    replica counts.
+    """
     by_name = {(row.mesh, row.name): row for row in targets if row.present}
     shortfalls: dict[str, list[tuple[ChainRow, int]]] = {}
     lost_chains = []
     under_replicated_count = 0
     for chain in holdings:
-        holders = [by_name[chain.mesh, name] for name in chain.holders if (chain.mesh, name) in by_name]
+        holders = _holders_among(by_name, chain)
         if not holders or chain.held is None or chain.desired is None:
             continue  # no target has a replica, or the replica counts are unknown
 
@@ -296,10 +308,19 @@ def _replica_losses(targets: Sequence[NodeRow], holdings: Iterable[ChainRow]) ->
     return _ReplicaLosses(notes, lost_chains, under_replicated_count)
 
 
+def _holders_among(nodes: Mapping[tuple[str, str], NodeRow], chain: ChainRow) -> list[NodeRow]:
+    """Returns the nodes that store a copy of the replicated log `chain`. `nodes` is keyed by (mesh, node name)."""
+    return [nodes[chain.mesh, name] for name in chain.holders if (chain.mesh, name) in nodes]
+
+
 def _replicas_after_shutdown(
     held: int, holders: list[NodeRow], *, is_lost: bool
 ) -> tuple[list[NodeRow], int]:
-    """Returns (holders whose shutdown affects a chain, number of replicas that remain of `held`)."""
+    """Returns (nodes whose shutdown costs a replicated log a replica, number of replicas left).
+
+    `held` is the current replica count. `holders` are the nodes that store the log and will shut down. `is_lost` is
+    True if no other node stores it.
+    """
     # The replica on a draining node isn't counted in `held`. It only matters if no other replica remains.
     active_holders = [row for row in holders if row.state != "draining"]
     remaining = max(0, held - len({row.id for row in active_holders}))
@@ -308,7 +329,10 @@ def _replicas_after_shutdown(
 
 
 def _shortfall_notes(shortfalls: Sequence[tuple[ChainRow, int]]) -> list[str]:
-    """Describes (chain, remaining replicas) pairs. The agents' own journals are counted instead of listed."""
+    """Describes replicated logs that would have too few replicas, given (log, remaining replicas) pairs.
+
+    An example is `orders 3 → 1 of 3 held`. The agents' own journals are only counted.
+    """
     texts = []
     journals = set()
     for chain, remaining in shortfalls:
@@ -323,7 +347,10 @@ def _shortfall_notes(shortfalls: Sequence[tuple[ChainRow, int]]) -> list[str]:
 
 
 def next_holder(view: Iterable[NodeRow], mesh: str, excluded_ids: Collection[str] = ()) -> NodeRow | None:
-    """Predicts the next holder of a mesh's lease. Gateways come first, then consoles; the lowest id breaks ties."""
+    """Predicts which node would take over publishing `mesh` to other meshes; None if no node can.
+
+    Gateways come first, then consoles. The lowest id breaks ties.
+    """
     candidates = [
         row
         for row in view
@@ -338,7 +365,10 @@ def next_holder(view: Iterable[NodeRow], mesh: str, excluded_ids: Collection[str
 
 
 def _lease_effect(verb: str, successor: NodeRow | None) -> str:
-    """Describes the effect on the lease that a target holds. A drained node keeps its lease."""
+    """Says which node publishes a mesh to other meshes after `verb` is applied to its current publisher.
+
+    `successor` takes over if the agent stops. A drained node keeps publishing.
+    """
     if verb in AGENT_STOPPING_VERBS:
         if successor is not None and successor.kind not in LEASE_KINDS:
             return "another node then publishes its mesh"
@@ -347,7 +377,7 @@ def _lease_effect(verb: str, successor: NodeRow | None) -> str:
 
 
 def _routes_text(targets: Iterable[NodeRow], meshes: Mapping[str, MeshRow]) -> str:
-    """Returns the paths to other meshes: `beta direct, 18ms; gamma by relay, 42ms`."""
+    """Describes the network routes to the targets' remote meshes: `beta direct, 18ms; gamma by relay, 42ms`."""
     remote_meshes = dict.fromkeys(row.mesh for row in targets if row.is_remote)
     paths = [(name, meshes[name].path_text()) for name in remote_meshes if name in meshes]
     return "; ".join(f"{name} {path}" for name, path in paths if path)
@@ -358,14 +388,17 @@ def _mesh_loss_warnings(view: Sequence[NodeRow], targets: Sequence[NodeRow], ver
     if verb not in ("kill", "drain", "maintenance_enter"):
         return []
     target_ids = {row.id for row in targets}
+    # A draining node already takes no new work, so it only matters for a shutdown.
     in_service = [row for row in view if row.present and (verb == "kill" or row.state != "draining")]
 
     warnings = []
     whole_meshes = _fully_targeted_meshes(in_service, target_ids)
     effect = "shuts down" if verb == "kill" else "takes no new work"
     for name in _collapse_meshes(sorted(whole_meshes)):
+        # `name` is either one mesh's name, or a phrase that stands for many meshes.
         subject = "the mesh" if name in whole_meshes else "each"
         warnings.append(f"every node of {name}: {subject} {effect}")
+    # Of the other meshes, find those that lose all their gateways or all their consoles.
     for kind in LEASE_KINDS:
         meshes = _fully_targeted_meshes([row for row in in_service if row.kind == kind], target_ids)
         warnings += [f"the last {kind} of {name}" for name in _collapse_meshes(sorted(meshes - whole_meshes))]

@@ -61,14 +61,7 @@ def read_commands(
     for number, entry in enumerate(entries[:COMMANDS_MAX], 1):
         try:
             command = _read_command(entry, fields)
-            binding = key_in_use(command.key, command.views) or next(
-                (
-                    other.title
-                    for other in commands
-                    if other.key == command.key and other.views & command.views
-                ),
-                "",
-            )
+            binding = key_in_use(command.key, command.views) or _conflicting_title(command, commands)
             if binding:
                 raise LocalError(f"key {command.key!r} is bound to {binding}; choose another key")
         except LocalError as error:
@@ -80,6 +73,14 @@ def read_commands(
     if len(entries) > COMMANDS_MAX:
         errors.append(f"command: {len(entries)} entries; only the first {COMMANDS_MAX} are used")
     return commands, errors
+
+
+def _conflicting_title(command: CustomCommand, others: Sequence[CustomCommand]) -> str:
+    """Returns the title of another command that has the same shortcut key in the same view; empty if there is none."""
+    for other in others:
+        if other.key == command.key and other.views & command.views:
+            return other.title
+    return ""
 
 
 def _read_command(entry: object, fields: Fields) -> CustomCommand:
@@ -123,7 +124,10 @@ def _check_fields(program: Sequence[str], view: str, field_names: Collection[str
 
 
 def _check_program(program: Sequence[str]) -> None:
-    """Raises LocalError if a value from a row could decide what runs."""
+    """Raises LocalError if a placeholder such as `{host}` is in the program's name or in an inline script.
+
+    The placeholder's value comes from another machine, and would be run as code.
+    """
     if FIELD.search(program[0]):
         raise LocalError("program: its first word can't be a field; use the name of a program")
     base_names = [PurePath(argument).name for argument in program]

@@ -113,5 +113,5 @@ class CommandRun:
         return all(host.is_finished for host in self.hosts)
 
     def label(self, host: HostRun) -> str:
-        """Returns the host's name, with its mesh if the run spans several."""
+        """Returns the host's name, followed by `@MESH` if the command runs in several meshes."""
         return f"{host.node.name} @{host.node.mesh}" if self._spans_meshes else host.node.name

@@ -63,7 +63,7 @@ def output_lines(host: HostRun, cells: int) -> list[Line]:
 
 
 def overview_lines(run: CommandRun, cells: int, height: int, now: float) -> list[Line]:
-    """Returns the end of each host's output. The hosts share the height."""
+    """Returns a heading and the last output lines for each host, dividing `height` evenly among the hosts."""
     preview_count = max(PREVIEW_LINES_MIN, height // len(run.hosts) - 2)  # less a heading and a blank line
     lines: list[Line] = []
     for host in run.hosts:

@@ -23,7 +23,7 @@ JOB_MS = 3 * 24 * 3_600_000
 
 
 class JobOptions(msgspec.Struct, frozen=True):
-    """Options of a job."""
+    """The options of a rolling job, such as how many hosts run at once, and whether they drain and reboot."""
 
     batch: str = "1"
     apart: str | None = None
@@ -104,7 +104,10 @@ def host_text(host: JobHost) -> str:
 
 
 def state_text(job: ListedJob) -> str:
-    """Returns a job's state and reason. If an operator paused or cancelled the job, the reason includes the state."""
+    """Returns a job's state as `STATE: REASON`.
+
+    If an operator paused or cancelled the job, returns only the reason, which already names the state.
+    """
     state = clean(job.state)
     reason = clean(job.reason)
     if not reason:

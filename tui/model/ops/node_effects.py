@@ -50,10 +50,10 @@ def running_daemon_count(row: NodeRow, daemon_names: Sequence[str] | None) -> in
 
 
 def node_effect(row: NodeRow, verb: str, daemon_names: Sequence[str] | None, chains: Sequence[str]) -> str:
-    """Describes the effect of `verb` on one node.
+    """Describes the effect of the operation `verb` on one node.
 
-    `daemon_names` are the node's running daemons, or None if only their number is known. `chains` are the chains that
-    `drop_replicas` deletes.
+    `daemon_names` are the node's running daemons, or None if only their number is known. `chains` names the replicated
+    logs whose copies `drop_replicas` deletes.
     """
     if row.state in UNREACHABLE_EFFECTS:
         return UNREACHABLE_EFFECTS[row.state]

@@ -105,7 +105,7 @@ class OpEntry:
         self.ended = now
 
     def outcome(self, now: float) -> tuple[str, str]:
-        """Returns (text, role) for the op's stage or result."""
+        """Returns (text, colour role) for the operation's progress, or for its result once it has ended."""
         if self.is_open:
             return f"{self.stage}, {formatting.elapsed((now - self.started) * 1000)}", "text"
         if self.succeeded:
@@ -136,14 +136,14 @@ class SentOps:
         return sum(entry.is_open for entry in self.entries)
 
     def mark_seen(self) -> bool:
-        """Removes failed ops from the tray. Returns True if there were any."""
+        """Marks failed operations as seen, which hides them from the status area. Returns True if there were any."""
         failed = [entry for entry in self.entries if not (entry.is_open or entry.succeeded or entry.seen)]
         for entry in failed:
             entry.seen = True
         return bool(failed)
 
     def settle(self, fleet: Fleet, now: float, wall_ms: float) -> None:
-        """Removes failed ops from the tray once their goal has been reached.
+        """Hides failed operations from the console's status area once their goal has been reached anyway.
 
         That is the case if a retry succeeded, the node is in the intended state, or a newer spec is active in the mesh.
         """
@@ -213,7 +213,10 @@ class SentOps:
         ]
 
     def entry_lines(self, entry: OpEntry, now: float, cells: int, at: str = "") -> list[Line]:
-        """Returns one op, wrapped: `X kill alpha.broker.52c9 done, left, 7 ms`. `at`: its time, to be shown in front."""
+        """Formats an operation's shortcut key, verb, target and outcome, such as `X kill web-1  done, left, 7 ms`.
+
+        A long outcome is wrapped. `at` is a timestamp to show in front.
+        """
         text, role = entry.outcome(now)
         name = elide(entry.name, max(10, min(36, cells // 3)))
         lead = f"{entry.verb.replace('_', ' ')} {name}  "
@@ -235,7 +238,11 @@ def _summary_line(entries: list[OpEntry]) -> Line:
 
 
 def _is_fulfilled(entry: OpEntry, fleet: Fleet, since_ms: float) -> bool:
-    """Returns True if a failed op's goal has been reached anyway. Only specs applied after `since_ms` count."""
+    """Returns True if a failed operation's goal has been reached anyway.
+
+    For `apply`, any spec applied to the mesh after `since_ms` counts. For other operations, the node must be in the
+    intended state.
+    """
     if entry.verb == "apply":
         return any(
             event.kind == "spec.applied" and entry.name == f"mesh {event.mesh}" and event.at_ms > since_ms

@@ -98,8 +98,13 @@ class OutputMux:
         self._shown_since = self._wrote_at = 0.0
 
     def choose(self, hosts: Iterable[HostOutput], now: float) -> HostOutput | None:
-        """Returns the host to show now; None if no host has output. Call it again on new output, or after SILENT_S."""
+        """Returns the host whose output to print now; None if no host has output.
+
+        The current host stays until it has finished, has been silent for SILENT_S, or has been shown for TURN_S. Call
+        this again on new output, or after SILENT_S.
+        """
         current = self.shown
+        # A host has unprinted output if `pending_since` is set, and is still running while `outcome` is None.
         others = [host for host in hosts if host is not current and host.pending_since is not None]
         if current is not None and current.outcome is None:
             if current.pending_since is not None:
@@ -108,7 +113,9 @@ class OutputMux:
             if keeps_turn or not others:
                 return current
         elif current is not None and current.pending_since is not None:
-            return current
+            return current  # it has finished, so print the rest of its output
+
+        # Prefer finished hosts, and then the output that has waited longest.
         next_host = min(others, key=lambda host: (host.outcome is None, host.pending_since), default=None)
         if next_host is not None:
             self.shown = next_host

@@ -21,8 +21,12 @@ CEPH_UNITS = ("ceph-osd@*", "ceph-*@osd.*")
 
 
 def reboot_warnings(services: Sequence[ListedService]) -> list[str]:
-    """Returns the warnings for one host, given all its services."""
+    """Returns warnings about a host's services that may still be down when a job has finished rebooting it.
+
+    These are services that don't start at boot, guests of a manager such as Proxmox, and Ceph.
+    """
     warnings = []
+    # A service that was started by hand stays down, unless the spec (`wanted_as`) or a guest manager starts it.
     lost = [
         service.name
         for service in services

@@ -45,14 +45,21 @@ def health_before(name: str, page: NodePage) -> NodeHealthBefore:
 
 
 def health_problem(verb: str, before: NodeHealthBefore, page: NodePage, sent_ms: float) -> str | None:
-    """Returns the reason why the node hasn't recovered yet, or None. `sent_ms` is the time since it accepted the op."""
+    """Returns why a node hasn't recovered from the operation `verb` yet, or None if it has recovered.
+
+    Compares `page`, the node's current details, with its health `before` the operation. `sent_ms` is the time since the
+    node accepted the operation.
+    """
     node = _node(page)
     state = node.state or "unreachable"
+    # An update restarts the agent, which changes its incarnation number.
     if verb == "update" and before.incarnation is not None and node.incarnation in (None, before.incarnation):
         return "is not back yet" if state in ("updating", "joining") else f"is {state}, and has not restarted"
+    # Data that another node supplied doesn't prove that this node works.
     if before.name not in (clean(page.get("told_by")), clean(page.get("answered_by"))):
         return f"is {state}, and does not respond"
     if state == "degraded":
+        # Only problems that are new since the operation count.
         if _problems(node) - before.problems:
             return f"is degraded: {node.reason or ''}"
     elif state != "alive" and not (state == before.state == "draining"):
@@ -63,12 +70,17 @@ def health_problem(verb: str, before: NodeHealthBefore, page: NodePage, sent_ms:
 def _daemon_problem(
     verb: str, before: NodeHealthBefore, page: NodePage, sent_ms: float, since_ms: float
 ) -> str | None:
-    """Describes the daemons that ran before the op and aren't running again yet; None if there are none."""
+    """Describes the daemons that ran before the operation and aren't running again yet; None if there are none.
+
+    `sent_ms` is the time since the node accepted the operation, and `since_ms` is how long the node has been in its
+    current state.
+    """
     daemons_now = _daemons(page)
     missing = []
     for name, pid in before.daemon_pids.items():
         daemon = daemons_now.get(name)
         if daemon is None or daemon.intent == "none":
+            # Right after an update, a missing daemon may still start. Otherwise it counts as moved to another node.
             if since_ms < MOVED_MS and verb == "update":
                 missing.append(f"{name} (not started yet)")
             continue
@@ -77,6 +89,7 @@ def _daemon_problem(
             reason = clean(daemon.held_back) or clean(daemon.reason)
             missing.append(f"{name} ({state}{': ' if reason else ''}{reason})")
         elif verb == "restart_daemons" and daemon.pid == pid and (daemon.age_ms or 0) >= sent_ms:
+            # This is still the process from before the operation.
             missing.append(f"{name} (not restarted yet)")
     return f"is not running {some_names(missing, NAMES_MAX)}" if missing else None
 
@@ -94,7 +107,7 @@ def rolling_text(verb: str, names: Sequence[str], answering: str = "") -> str:
 
 
 def not_tried_text(name: str) -> str:
-    """Returns why a node was left unchanged."""
+    """Returns the message for nodes that a rolling operation skips because the earlier node `name` failed."""
     return f"not tried, because {name} failed"
 
 
@@ -109,7 +122,7 @@ def _node(page: NodePage) -> ListedNode:
 
 
 def _problems(node: ListedNode) -> frozenset[Cause]:
-    """Returns the causes of a degraded node, except for a wrong clock."""
+    """Returns the reasons why a node is degraded, ignoring clock errors. Empty if it isn't degraded."""
     if node.state != "degraded":
         return frozenset()
     return frozenset(cause for cause in causes_of(node.data) if cause.code != CauseCode.CLOCK)

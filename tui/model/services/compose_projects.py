@@ -95,7 +95,7 @@ def expand_projects(rows: Iterable[DaemonRow]) -> list[DaemonRow]:
 
 
 def selects_containers(locator: Locator) -> bool:
-    """Returns True if a filter names a project or image, so that healthy containers have to be fetched too."""
+    """Returns True if a filter tests the Compose project or image. Healthy containers must then be fetched too."""
     return any(term.column in ("project", "image") and term.kind != "tag" for term in locator.terms)
 
 

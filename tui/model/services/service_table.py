@@ -24,7 +24,10 @@ def with_projects(services: Mapping[str, DaemonRow]) -> dict[str, DaemonRow]:
 
 
 class ServiceTable(Table[DaemonRow]):
-    """Shows each `ProjectRow` of `items` above its containers that match the filter. A sorted table is flat."""
+    """The table of services, in which containers are grouped below a heading row for their Compose project.
+
+    Only containers that match the filter are shown. Sorting by a column turns the grouping off.
+    """
 
     def __init__(self) -> None:
         self._branches: dict[str, str] = {}
@@ -41,7 +44,7 @@ class ServiceTable(Table[DaemonRow]):
         self.heights_changed()
 
     def facts(self, services: list[DaemonRow]) -> frozenset[str]:
-        """Returns the optional columns that have content."""
+        """Returns the names of the optional columns, such as `ports`, for which any of the services has a value."""
         facts = set(VIEW.facts(services, ""))
         if any(service.fields.image for service in services):
             facts.add("image")
@@ -83,7 +86,7 @@ class ServiceTable(Table[DaemonRow]):
         self._leave_partial_project()
 
     def _leave_partial_project(self) -> None:
-        """Moves the cursor from a heading to its first match, if the filter hides some of the project's containers."""
+        """Moves the cursor from a Compose project's heading to its first visible container, if others are hidden."""
         row = self.current
         if isinstance(row, ProjectRow) and any(member.id not in self.index for member in row.members):
             self._last_index = self.index[row.id] + 1

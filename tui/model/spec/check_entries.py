@@ -62,14 +62,14 @@ def spec_text(entries: Iterable[Entry]) -> str:
 
 
 def for_mesh(text: str, mesh: str | None) -> str:
-    """Returns the result of `spec_text` with `--mesh` in the commands of its header, if a mesh is given."""
+    """Adds `--mesh` to the `qd apply` examples in the header comment of a generated spec, if `mesh` is given."""
     if mesh is None:
         return text
     return text.replace(HEADER, HEADER.replace("#   qd apply ", f"#   qd apply --mesh {mesh} "), 1)
 
 
 def entry_text(entry: Entry) -> str:
-    """Returns the comments of an entry, and its table. Each key takes one line."""
+    """Returns a `[[check]]` entry as TOML, with its notes as comments above it, and one line per key."""
     lines = [f"# {clean(note)}" for note in entry.notes]
     if entry.off:
         lines.append(f"# {'Commented out' if entry.keys else 'Left out'}: {clean(entry.off)}")

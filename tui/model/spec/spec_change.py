@@ -48,7 +48,7 @@ class StoppedDaemons:
 
 
 def text_lines(text: str) -> list[str]:
-    """Returns the lines of a spec as clean text."""
+    """Splits a spec into lines for display, with tabs expanded and without control characters."""
     return [clean(line.replace("\t", "    ")) for line in text.rstrip("\n").split("\n")]
 
 
@@ -66,7 +66,7 @@ def changed_lines(old: str, new: str) -> list[Line]:
 
 
 def forecast_lines(sentences: Sequence[str], cells: int) -> list[Line]:
-    """Colours and wraps the sentences of `SpecDiff.lines`, with warnings first."""
+    """Colours and wraps the sentences that describe a new spec's effects (`SpecDiff.lines`), warnings first."""
     lines: list[Line] = []
     for line in sorted(map(clean, sentences), key=lambda line: not line.startswith("!")):
         indent = len(line) - len(line.lstrip()) + 2

@@ -25,7 +25,7 @@ _POSSIBLE_HEADER = re.compile(r"^[ \t]*\[", re.MULTILINE)
 
 @dataclass
 class _Section:
-    """A header and its keys. The first section of a file has no header."""
+    """A TOML table header, such as `[[check]]`, and the keys below it. A file's first section has no header."""
 
     body: str
     trailer: str
@@ -89,7 +89,7 @@ class SpecDocument:
             entry[_spelling(key, entry)] = value
 
     def reset_key(self, table: str, index: int, key: str, default: Value) -> None:
-        """Deletes a key. A key with a comment stays, and gets its default value."""
+        """Resets an entry's key by deleting it. A key with a comment is set to `default`, which keeps the comment."""
         with self._entry(table, index) as entry:
             name = _spelling(key, entry)
             if entry.item(name).trivia.comment:
@@ -178,7 +178,7 @@ def _split(text: str) -> list[_Section]:
 
 
 def _split_trailer(text: str) -> _Section:
-    """Separates the trailing comments and blank lines from the keys."""
+    """Splits the text of a TOML section into its body, and the comments and blank lines that follow the body."""
     lines = [f"{line}\n" for line in text.split("\n")[:-1]]
     end = len(lines)
     while end and lines[end - 1].strip()[:1] in ("", "#"):

@@ -17,7 +17,10 @@ from tui.model.spec.spec_document import SpecDocument
 
 class SpecEdit(Protocol):
     def change(self, document: SpecDocument, spec: FleetSpec) -> None:
-        """Changes `document`, whose content is `spec`. Raises LocalError if the edit doesn't fit that spec."""
+        """Applies this edit to `document` in place. `spec` is the parsed form of the same document.
+
+        Raises LocalError if the edit can't be applied to that spec.
+        """
 
     def is_in(self, spec: FleetSpec) -> bool:
         """Returns True if the spec already has the result of this edit."""
@@ -89,7 +92,10 @@ class SetCheckEnabled:
 
 @dataclass(frozen=True)
 class Ignore:
-    """Adds names to a list of `[[host]]`, such as `ignore_disks`. Reuses an entry that has the same `on`."""
+    """A spec edit that adds names to an ignore list of a `[[host]]` entry, such as `ignore_disks`.
+
+    Extends the entry that has the same host selector (`on`), or else adds an entry.
+    """
 
     key: str
     names_by_selector: Mapping[str, Sequence[str]]

@@ -55,7 +55,10 @@ def _flattened(row: dict[str, Any]) -> Iterator[tuple[str, object]]:
 
 
 def find_reverts(new: Entries, versions: Sequence[Entries]) -> Iterator[Revert]:
-    """Compares a new spec with the history, which starts with the active spec and goes back in time."""
+    """Yields the entries in which the spec `new` undoes an earlier addition, change or removal.
+
+    `versions` are the specs that were applied before, newest first, starting with the active one.
+    """
     active = versions[0]
     for label in sorted(active.keys() | new.keys()):
         current = active.get(label)
@@ -75,7 +78,10 @@ def find_reverts(new: Entries, versions: Sequence[Entries]) -> Iterator[Revert]:
 
 
 def _has_earlier_value(wanted: Values, current: Values, earlier: Sequence[Values | None]) -> bool:
-    """Returns True if a key goes back to a former value. A value that the key never had is a deliberate change."""
+    """Returns True if `wanted` changes a key of `current` back to its value in one of the `earlier` versions.
+
+    A value that the key never had counts as a deliberate change, and not as a revert.
+    """
     changed = [key for key in wanted.keys() | current.keys() if wanted.get(key) != current.get(key)]
     return any(
         wanted.get(key) == values.get(key) for values in earlier if values is not None for key in changed

@@ -1,4 +1,4 @@
-"""Turns the suggestions of hosts into entries of a spec, and names them. Pure."""
+"""Turns the checks that hosts suggest for their services into uniquely named `[[check]]` entries. Pure."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ def suggest_node(word: str, rows: Iterable[ListedNode]) -> str:
 def suggest_correction(
     spec: AnyView, documents: Iterable[Mapping[str, object]], locator: Locator
 ) -> str | None:
-    """Returns a suggestion for a locator that finds nothing: its first unknown word, and the nearest known one."""
+    """Returns a "did you mean" hint for a filter that matches no rows; None if no known word is similar."""
     table = spec.new_table()
     items = spec.select_rows(documents, Locator(spec.name))
     for index, term in enumerate(locator.terms):
@@ -68,7 +68,10 @@ def suggest_correction(
 
 
 def _matchable_values(table: Table[Any], items: list[Any], term: Term) -> set[str]:
-    """Returns the values that a filter term could match in these items."""
+    """Returns the values in `items` that a filter term could match, as candidates for a "did you mean" hint.
+
+    A term is a plain search word, or tests a tag or a column. `term.column` names that tag or column.
+    """
     if term.kind == "word":
         return {word for item in items for word in table.search(item).split()}
     if term.kind == "tag":

@@ -48,7 +48,7 @@ _COMMON_SEQUENCE = re.compile(rb"\x1b(?:\[(?:[A-DFHIO-SZa-d]|\[[A-E]|[0-9]+[A-HP
 
 
 class Piece(NamedTuple):
-    """Holds one character (`typed`, Esc included), one whole sequence, or one whole paste."""
+    """One unit of terminal input: a typed character (which may be Esc), an escape sequence, or pasted text."""
 
     kind: Literal["typed", "sequence", "pasted"]
     text: str
@@ -80,7 +80,7 @@ class KeyStream:
         return pieces
 
     def tick(self, now: float) -> list[Piece]:
-        """Returns bytes that have waited long enough, as keys."""
+        """Returns the bytes of an incomplete escape sequence as typed keys, once the deadline `due_s` has passed."""
         if self.due_s is None or now < self.due_s:
             return []
         self.due_s = None

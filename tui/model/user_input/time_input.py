@@ -51,6 +51,7 @@ def _parse_clock_time_ms(text: str, now_ms: float) -> float | None:
     now = datetime.fromtimestamp(now_ms / 1000)
     try:
         moment = now.replace(hour=hour or 0, minute=minute or 0, second=second or 0, microsecond=0)
+        # Without a year or a date, choose the most recent occurrence that is not in the future.
         if month is not None and day is not None:
             moment = moment.replace(year=year or now.year, month=month, day=day)
             if year is None and moment > now:

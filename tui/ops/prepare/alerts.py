@@ -48,7 +48,7 @@ def prepare_silence(operation: SilenceOperation) -> Prepared:
 
 
 def own_locator(alert: AlertRow) -> str:
-    """Returns the locator of a silence that covers only this alert, and ends when the alert resolves."""
+    """Returns the filter text for a silence that covers only this alert, and ends when the alert resolves."""
     return alert_locator(alert.id, alert.name, alert.subject)
 
 

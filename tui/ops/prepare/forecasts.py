@@ -1,4 +1,7 @@
-"""Prepares the operations that go directly to their targets: on nodes, on services, and parallel commands. Pure."""
+"""Builds the previews of operations on nodes and services, and of commands that run in parallel. Pure.
+
+Unlike rolling jobs, these operations are sent directly to each target.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +58,7 @@ def prepare_node_operation(operation: NodeOperation, view: FleetView, details: D
 
 
 def _shown_text(fields: Mapping[str, Any]) -> str:
-    """Returns a line with the given reason and planned end, or an empty string without them."""
+    """Returns the preview line with the reason and planned duration that the operator entered; empty if none."""
     planned = f"planned for {age(fields['for_ms'])}" if "for_ms" in fields else ""
     terms = ": ".join(filter(None, (planned, fields.get("reason", ""))))
     return f"Shown with your name: {terms}" if terms else ""

@@ -49,7 +49,10 @@ def prepare_job(job: JobOperation, view: FleetView, details: Details) -> Prepare
 
 
 def _eligible_hosts(job: JobOperation, view: FleetView, warnings: list[str]) -> list[NodeRow]:
-    """Returns the hosts that take part. Raises if the job can't start with this selection."""
+    """Returns the selected hosts that may run the rolling job.
+
+    Raises Fail if any of them is offline, if they are in several meshes, or if there are too many.
+    """
     hosts = _without_role_limited(job, view.find_rows(job.node_ids), warnings)
     if len({host.mesh for host in hosts}) > 1:
         raise Fail(USAGE, f"{job.verb}: {ONE_MESH}")
@@ -77,7 +80,10 @@ def _without_role_limited(job: JobOperation, hosts: Sequence[NodeRow], warnings:
 
 
 def _batches(job: JobOperation, hosts: Sequence[NodeRow], warnings: list[str]) -> list[list[str]]:
-    """Returns the batches of host ids. A named host never goes before a host that was named earlier."""
+    """Splits the ids of the hosts into the batches that a rolling job runs one after another.
+
+    If the user listed the hosts by name, their order is preserved.
+    """
     options = job.options
     host_ids = [host.id for host in hosts]
     try:
@@ -116,9 +122,9 @@ def _require_level(
 def _settle_fields(
     job: JobOperation, hosts: Sequence[NodeRow], receiver: NodeRow | None, warnings: list[str]
 ) -> dict[str, int]:
-    """Returns the job's `settle_ms` argument, or no argument if `--settle` equals the hosts' default.
+    """Returns `{"settle_ms": …}` for a job's `--settle` option, or `{}` if it is unset or the hosts' default.
 
-    Version 0.3.0 can't read the argument, and behaves as if it were 0.
+    A default is omitted because agents of version 0.3.0 can't read the argument. They behave as if it were 0.
     """
     settle_ms = job.options.settle_ms
     old = [host.name for host in hosts if not supports(host.data, SETTLING)]

@@ -29,7 +29,12 @@ def describe_offline(names: Iterable[str]) -> str:
 
 
 def _describe_other_kinds(locator: Locator, target_ids: Sequence[str], view: FleetView) -> str:
-    """Names the hosts that only a condition on `kind` excludes, such as the gateways for `kind:compute`."""
+    """Returns a sentence naming the hosts that the filter `locator` excludes only because of their kind.
+
+    For example, `kind:compute` excludes gateways. Returns an empty string if there are no such hosts.
+    """
+    # Drop the terms that test the column `kind`. `term.kind` is unrelated: it is the type of the term, and a term
+    # that tests a tag named "kind" stays.
     other_terms = tuple(term for term in locator.terms if term.column != "kind" or term.kind == "tag")
     if other_terms == locator.terms:
         return ""
@@ -39,6 +44,7 @@ def _describe_other_kinds(locator: Locator, target_ids: Sequence[str], view: Fle
         row.data for row in view.rows.values() if row.is_host and row.mesh in meshes and row.id not in targets
     ]
     fleet = VIEWS["fleet"]
+    # Compare what the filter selects with and without the dropped terms.
     matching_ids = {row.id for row in fleet.select_rows(other_hosts, locator)}
     of_any_kind = fleet.select_rows(other_hosts, replace(locator, terms=other_terms))
     names = sorted(f"{row.name} ({row.kind})" for row in of_any_kind if row.id not in matching_ids)

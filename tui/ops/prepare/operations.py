@@ -34,7 +34,10 @@ class NodeOperation:
 
 @dataclass(frozen=True)
 class JobOperation:
-    """A patch, a reboot or a rolling command. `fields` has the command's `argv`, or `patch`."""
+    """A request for a rolling job, which patches hosts, reboots them or runs a command on them, batch by batch.
+
+    `fields` has the key `patch` for patching, and `argv` for a command.
+    """
 
     fields: Mapping[str, Any]
     options: JobOptions
@@ -93,7 +96,7 @@ class ServiceOperation:
 
 
 class _MeshWide:
-    """An operation that changes the state of a mesh, and no host."""
+    """Base class for operations that apply to a whole mesh and have no target hosts, such as silencing alerts."""
 
     node_ids: Sequence[str] = ()
     has_remote_warnings = False
@@ -119,7 +122,7 @@ class AlertOperation(_MeshWide):
 
 @dataclass(frozen=True)
 class SilenceOperation(_MeshWide):
-    """A silence of all current and future alerts about its subjects."""
+    """A request to silence all current and future alerts about the hosts, checks or filters in `subjects`."""
 
     kind: Literal["host", "check", "filter"]
     subjects: Sequence[str]
@@ -159,7 +162,7 @@ class FleetView:
         return f" --mesh {mesh}" if self.has_several_meshes else ""
 
     def age_ms(self, received: Iterable[float]) -> float:
-        """Returns the age of the oldest of these arrival times."""
+        """Returns the age of the oldest data, given the monotonic times at which its parts were received."""
         return (self.now - min(received, default=self.now)) * 1000
 
     def find_rows(self, node_ids: Sequence[str]) -> list[NodeRow]:
