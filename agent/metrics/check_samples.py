@@ -1,4 +1,7 @@
-"""Metrics of checks. Their labels have names and states only, because the port has no login. Pure."""
+"""Builds the Prometheus metrics of health checks. Pure.
+
+The labels contain only names and states, because the metrics can be read without a login.
+"""
 
 from __future__ import annotations
 

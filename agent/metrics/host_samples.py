@@ -42,7 +42,7 @@ _PATCH_METRICS: tuple[tuple[str, str, Callable[[ListedPatches], object]], ...] =
 
 
 class HostSamples:
-    """Fetches and caches the rows behind one page's metrics."""
+    """Provides the Prometheus metrics of disks and pending patches, and caches their data for CACHE_S."""
 
     def __init__(self, lists: Lists) -> None:
         self._lists = lists
@@ -62,7 +62,10 @@ class HostSamples:
         return host_samples(nodes, self._disks, self._patches)
 
     async def _rows(self, spec: ListSpec, query: Query) -> list[Row]:
-        """Returns no rows if a list fails or hangs, so that the page's other metrics are still served."""
+        """Fetches the rows of the list `spec`, such as the disks, from the nodes.
+
+        Returns no rows after an error or a timeout, so that the other metrics are still served.
+        """
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 return (await self._lists.gather(spec, query)).rows
@@ -74,7 +77,7 @@ class HostSamples:
 def host_samples(
     nodes: Iterable[ListedNode], disks: Iterable[ListedDisk], patches: Iterable[ListedPatches]
 ) -> list[Sample]:
-    """Returns the metrics of these rows. An unknown or outdated value has no series."""
+    """Returns the Prometheus metrics of the nodes' disks and patches, omitting unknown or outdated values."""
     labels: dict[str | None, tuple[str, ...]] = {row.id: node_labels(row) for row in nodes}
     samples = SampleSet()
     for disk in disks:

@@ -122,7 +122,10 @@ class Connection:
         return bytes(tail)
 
     def waited_ms(self) -> int:
-        """Returns the time since the last byte arrived. The kernel receives requests even while the agent is stalled."""
+        """Returns how long ago the kernel received the client's last byte.
+
+        This shows when a request really arrived, even if the agent was stalled and read it much later.
+        """
         return last_received(self._socket).data_ms
 
     async def respond(self, response: Response) -> None:

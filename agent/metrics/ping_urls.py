@@ -82,7 +82,7 @@ def _json_response(status: HTTPStatus, problem: str = "") -> Response:
 
 
 class _Dialect(NamedTuple):
-    """The URL and response format of one monitoring service."""
+    """The ping URL and response format of a service that the agent imitates: Healthchecks or Uptime Kuma."""
 
     prefix: str
     parse: Callable[[str, str], Ping | None]
@@ -96,7 +96,10 @@ _DIALECTS = (
 
 
 class PingUrls:
-    """Passes pings with a valid token to their heartbeat checks. Only unknown tokens are rate-limited."""
+    """Handles the HTTP requests (pings) with which monitored jobs report to their heartbeat checks.
+
+    A token in the URL identifies the check. Only requests with an unknown token are rate-limited.
+    """
 
     def __init__(self, checks: CheckManager) -> None:
         self._checks = checks

@@ -1,7 +1,7 @@
-"""Metrics of nodes, daemons and alerts. Pure.
+"""Builds the Prometheus metrics of nodes, daemons and alerts. Pure.
 
-All metrics have the labels of their node. So their number depends only on the number of nodes, daemons and alerts in the
-mesh.
+Every metric is labelled with its node. The number of time series depends only on the number of nodes, daemons and
+alerts in the mesh.
 """
 
 from __future__ import annotations

@@ -179,7 +179,11 @@ def _problem_cards(problems_by_list: Mapping[str, Sequence[Problem]], check_name
 
 
 def _alert_card(row: _ShownAlert, check_names: set[str]) -> _Card:
-    """Returns an alert's card. The subject is shown only if it names a check, because it can be arbitrary text."""
+    """Returns the card that shows an alert on the status page.
+
+    The page needs no login, and an alert's subject can be arbitrary text. So the subject is shown only if it is in
+    `check_names`, and the node's name is shown otherwise.
+    """
     subject = row.subject if row.subject in check_names else row.node
     name = f"{row.name}: {subject}" if subject else row.name
     if row.cause == CUT_OFF:
@@ -206,15 +210,25 @@ def _host_card(row: ListedNode) -> _Card:
 
 
 def _check_card(check: ListedCheck, now_ms: int) -> _Card:
+    """Returns the card that shows a health check on the status page.
+
+    The card's tone (its CSS class) follows the severity of the check's worst problem. Its facts are short texts, such as
+    the response time and the uptime.
+    """
     rank = worst(check_problems(check)).rank
     facts = _since(check.since_ms)
-    tone = GOOD if rank == Rank.NOTE else _RANK_TONES[rank]  # a note is in the reason, which isn't shown
+    # A mere note doesn't colour the card, because the page doesn't show the text that would explain it.
+    tone = GOOD if rank == Rank.NOTE else _RANK_TONES[rank]
+    # A check that has no problem, but isn't up either, gets a neutral colour.
     if tone == GOOD and check.state != UP:
         tone = QUIET
+
+    # These kinds run a program instead of probing an address, so their duration is no response time.
     is_job = check.kind in ("heartbeat", "command")
     if check.took_ms is not None and not is_job:
         facts.append(rtt(check.took_ms))
     if check.uptime is not None:
+        # Rounded down to two decimals, so that 99.999% never shows as 100%.
         facts.append(f"{int(check.uptime * 10_000) / 100:g}% up")
     if check.expiring and check.cert_expires_at_ms is not None:
         left_ms = check.cert_expires_at_ms - now_ms

@@ -22,9 +22,12 @@ logger = logging.getLogger(__name__)
 
 
 class AgentLog(logging.Handler):
-    """Writes each record as a line of the kind `log.LEVEL`, which stays on this host. Any thread may log.
+    """A logging handler that writes to the agent's local log. It may be called from any thread.
 
-    `report_bug(component, error)` is called on the event loop for each exception that is logged at the level ERROR."""
+    Each record becomes a line with an event kind such as `log.error`, and is never sent to other hosts.
+    `report_bug(component, error)` is called on the event loop for unexpected exceptions that are logged at the level
+    ERROR.
+    """
 
     def __init__(
         self,

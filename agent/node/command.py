@@ -88,9 +88,10 @@ def start(flags: Mapping[str, Any], *, self_check: bool = False, on_command_line
 
 
 def _undo_overdue(home: Home) -> None:
-    """Rolls back unconfirmed changes that are past their deadline, after the agent has failed to start.
+    """Rolls back the changes to this host that weren't confirmed by their deadline.
 
-    systemd keeps restarting the agent, so this runs again soon after each deadline.
+    Called when the agent has failed to start, and so can't roll them back as usual. systemd keeps restarting the agent,
+    so this function also runs soon after each later deadline.
     """
     with log_and_ignore(logger, "rolling back overdue changes", OSError):
         for folder in {change.parent for change in home.state.glob("*/*/unconfirmed/*")}:

@@ -64,7 +64,10 @@ class ComponentFailures:
         self._record_pending()
 
     def unread(self) -> list[UnreadSource]:
-        """Returns an entry for `qd unwatched` if background components keep failing."""
+        """Returns one entry that names the agent's repeatedly failing components; empty if there are none.
+
+        The entry appears in `qd unwatched`, which lists what the agent currently can't monitor.
+        """
         now = time.monotonic()
         failing = {
             component: series
@@ -80,9 +83,11 @@ class ComponentFailures:
         return [UnreadSource(AGENT_SOURCE, reason, round((now - since_s) * 1000))]
 
     def report_logged(self, component: str, error: BaseException) -> None:
-        """Adds the event and the failure row for an exception whose stack trace is in the log already.
+        """Reports an already logged exception as an event, and as a row of `qd failures`.
 
-        The error never counts toward the alert `not watched`: a failing request doesn't stop the monitoring."""
+        The exception never counts toward the alert `not watched`. That alert means that monitoring has stopped, which a
+        single failed request doesn't cause.
+        """
         if not self._is_stopping():  # during shutdown, requests run into closed components
             self._report(component, _first_leaf(error), pause_s=None, repeats=0)
 

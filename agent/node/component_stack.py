@@ -32,9 +32,10 @@ class ComponentStack(AsyncExitStack):
         self.push_async_callback(self._close, component)
 
     def add_log(self, events: EventLog, writer: LineWriter) -> None:
-        """Registers the log writer to be closed.
+        """Registers the log writer to be closed on exit, like any other component.
 
-        Errors are emitted to `events` until then, and printed to stderr afterwards.
+        While the writer is open, errors from closing components are emitted to `events`. Later errors are printed to
+        stderr.
         """
         self.add(writer)
         self._events = events

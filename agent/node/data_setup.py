@@ -87,7 +87,10 @@ def make_data_service(
 
 
 class RecordFlags:
-    """Implements `HoldingsFlags` with the member records' `holds` flag, which is set on nodes that store replicas."""
+    """Reads and sets the gossiped flag `holds`, which shows whether a node stores any replicated data.
+
+    Implements the interface `HoldingsFlags`.
+    """
 
     def __init__(self, swim: Swim) -> None:
         self._swim = swim

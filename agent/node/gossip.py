@@ -40,7 +40,10 @@ class Gossip(msgspec.Struct, frozen=True):
 
 
 def make_gossip(resources: NodeResources, stack: ComponentStack) -> Gossip:
-    """Creates the gossip components, which encrypt with the mesh keys and publish to the topic `gossip_effect`."""
+    """Creates the components of the gossip protocol, whose packets are encrypted with the mesh keys.
+
+    Their events, such as a member joining, are published on the in-process topic `gossip_effect`.
+    """
     context = resources.context
     topics = resources.context.topics
     settings = context.settings

@@ -1,8 +1,10 @@
 """Puts a node into idle mode while the mesh is stable and no console is open, to save CPU time.
 
-In idle mode, periodic work runs less often (`agent.process.ticker`), a mesh without neighbouring meshes pauses its
-lease, and few probes are sent. Host failures are then detected by TCP keepalives on the links to the sentinels, the few
-members that this node stays connected to. The kernel sends one per second, which wakes neither agent.
+In idle mode, periodic work runs less often (`agent.process.ticker`), and few gossip probes are sent. If there are no
+other meshes, the lease to publish this mesh isn't renewed either.
+
+Host failures are then detected by TCP keepalives to the few members that this node stays connected to, its sentinels.
+The kernel sends one keepalive per second, without waking the agent at either end.
 """
 
 from __future__ import annotations
@@ -97,6 +99,11 @@ class IdleMode:
         return member is not None and link.silent_s() > SILENT_S + (member.rtt_s or 0.0)
 
     def _set_idle(self, is_idle: bool, now: float) -> None:
+        """Switches periodic work, federation and failure detection into or out of idle mode.
+
+        Gossip probes are reduced only if TCP keepalives can detect failed hosts instead. The keepalives are sent on
+        the connections (links) that stay open to a few members, called sentinels.
+        """
         if is_idle != self._is_idle:
             logger.debug("%s idle mode", "entering" if is_idle else "leaving")
             self._is_idle = is_idle
@@ -104,13 +111,19 @@ class IdleMode:
         swim = self._swim
         ticker.set_idle(is_idle)
         network.federation.set_idle(is_idle and not self._needs_probes)
+
+        # Normal probing continues while a member depends on it, UDP fails, or slow responses have raised the timeouts.
         may_rely_on_links = is_idle and not (self._needs_probes or swim.udp_unreachable or swim.slowness > 1)
-        links = network.connections.sentinel_links() if may_rely_on_links else None
-        if (links or {}) != self._watched_links:
+        keepalive_links: dict[int, Link] = {}
+        if may_rely_on_links:
+            # Stays empty unless every sentinel is connected.
+            keepalive_links = network.connections.sentinel_links() or {}
+        if keepalive_links != self._watched_links:
+            # Turn keepalives off on the previous links, and on for the new ones.
             for link in self._watched_links.values():
                 link.watch_host(False)
-            self._watched_links = links or {}
+            self._watched_links = keepalive_links
             for link in self._watched_links.values():
                 link.watch_host(True)
-        swim.set_idle(bool(links), now)
+        swim.set_idle(bool(keepalive_links), now)
         self._components.gossip.pool.flush()

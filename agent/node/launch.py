@@ -160,7 +160,7 @@ def _listen(components: Components, stack: ComponentStack) -> None:
 
 
 async def _begin_work(components: Components, stack: ComponentStack) -> None:
-    """Starts the engine, and loads the daemons, chains and artifacts that are stored on this host."""
+    """Starts the engine that runs daemons, and loads this host's daemons, replicated logs and artifacts."""
     context = components.resources.context
     workload = components.workload
     engine = workload.engine
@@ -192,9 +192,10 @@ async def _begin_work(components: Components, stack: ComponentStack) -> None:
 
 
 class GuardedSyncNotes:
-    """Wraps a component's `SyncNotes`, the data that it attaches to each push/pull of the member list.
+    """Wraps a component's `SyncNotes`, so that its exceptions can't break the exchange of member lists.
 
-    Exceptions are reported as failures of that component, so that they can't break the push/pull.
+    `SyncNotes` attaches data, such as a checksum, to each exchange. Exceptions are reported as failures of the
+    component.
     """
 
     def __init__(self, component: str, notes: SyncNotes) -> None:
@@ -202,7 +203,10 @@ class GuardedSyncNotes:
         self._notes = notes
 
     def sync_note(self) -> Any:
-        """Returns the component's data for a push/pull. If that fails, returns None, like a node without the component."""
+        """Returns the value, such as a checksum, that the component attaches to an exchange of member lists.
+
+        If the component raises, reports the error and returns None, as if this node didn't have the component.
+        """
         with report_errors(self._component):
             return self._notes.sync_note()
         return None

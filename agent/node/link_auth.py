@@ -109,22 +109,29 @@ class LinkAuth:
         key_fingerprint = fingerprint(openssh_blob(key_line))
         if username in ("op", OPERATOR_USERNAME):
             return self._operator_login(key_line, pub, key_fingerprint, peer)
+        # Only operators may use a key type other than Ed25519.
         if pub is None:
             return None
         if username == "member":
             if pub == self._context.identity.pub:
+                # The check for cloned hosts uses this count to notice that the node has connected to itself.
                 self.own_calls += 1
             return self._member_login("member", self._swim.members.get(node_id(pub)), pub, key_line)
+        # A node in the gossip pool between meshes.
         if username == "backbone":
             return self._member_login(
                 "backbone", self._federation.backbone.member(node_id(pub)), pub, key_line
             )
+        # A `qd` command on this machine.
         if username == "home" and pub == self._client_pub():
             return Login("home", None, pub, key_fingerprint, None, key_line)
+        # A new host with an invitation.
         if username == "join" and self._invitations.admits_key(pub, peer):
             return Login("join", None, pub, key_fingerprint, None, key_line)
+        # A node that has the mesh key, and joins over SSH because UDP is blocked.
         if username == "knock" and self._ssh_join.accepts_key(pub):
             return Login("knock", None, pub, key_fingerprint, None, key_line)
+        # A node of another mesh, with that mesh's identity key.
         if username == "mesh":
             role = self._federation.authorized_meshes.role_of(key_line, pub, peer[0], wall_ms())
             if role is None:
@@ -167,7 +174,11 @@ class LinkAuth:
         return Login(kind, member.id, pub, key_fingerprint, None, key_line)
 
     def on_link(self, link: Link) -> None:
-        """Handles a new link: adds a member's link to the pool for outgoing calls, and monitors revocable logins."""
+        """Handles a newly authenticated SSH connection.
+
+        A member's connection is kept for this node's own calls to that member. A connection from an operator, a local
+        command or another mesh is monitored, and closed if its key is revoked.
+        """
         if link.login.kind == "member":
             self._connections.add_link(link)
         elif link.login.kind == "backbone":
@@ -246,10 +257,10 @@ class LinkAuth:
     async def _report_if_unknown(
         self, is_known: Callable[[], bool], code: str, addr: Addr, key_fingerprint: str | None
     ) -> None:
-        """Reports a refused node or mesh if it is still unknown after INTRODUCED_WITHIN_S.
+        """Waits INTRODUCED_WITHIN_S, and then reports a refused login unless its node or mesh is known by then.
 
-        Such refusals are normal after a start: members log in before their records arrive by gossip, and this node may
-        connect to itself at a former address.
+        The delay hides refusals that are normal after a start: members log in before their records arrive by gossip,
+        and this node may connect to itself at a former address.
         """
         await asyncio.sleep(INTRODUCED_WITHIN_S)
         if not is_known():

@@ -54,7 +54,7 @@ class MemberEvents:
         """Ids of the members for which `udp.lost` was emitted, and not yet `udp.back`."""
 
     def handle_effect(self, effect: Effect) -> None:
-        """Handles one output of the gossip protocol."""
+        """Handles one event or request of the gossip protocol, such as a member joining or being evicted."""
         match effect:
             case Joined(member=member):
                 self._on_joined(member)

@@ -156,7 +156,11 @@ async def _stop_daemons(components: Components, request: ShutdownRequest) -> Non
 
 
 def _set_absence(components: Components, *, killed: bool) -> None:
-    """Writes into this node's record how long it may stay offline. The leave message and the directory carry that time."""
+    """Stores in this node's member record how long it may stay offline after the shutdown that is under way.
+
+    Members receive that time with the leave message, and other meshes with this mesh's node list. `killed` means that
+    an operator stopped the node, which then isn't expected to return.
+    """
     swim = components.gossip.swim
     context = components.resources.context
     lifecycle = components.workload.engine.loop.life

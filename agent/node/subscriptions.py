@@ -1,8 +1,8 @@
-"""Lists the subscribers of each topic, in the order in which they are called.
+"""Subscribes a node's components to its in-process topics, in the order in which they are called.
 
 Each subscriber is wrapped, so that its errors are reported under its component's name and never reach the publisher.
-`guard` is for single events: an event is lost to a subscriber that fails on it. `retrying` is for state: a subscriber
-that fails is called again with the latest update.
+The wrapper `guard` is for single events: a subscriber that raises misses that event. The wrapper `retrying` is for
+state: a subscriber that raises is called again with the latest update.
 """
 
 from __future__ import annotations
@@ -173,7 +173,10 @@ def _subscribe_to_settings(components: Components) -> None:
             workload.failed_services.invalidate()
 
     def announce_settings(settings: Settings) -> None:
-        """Publishes `back_within`. The new record also makes the alert sender fetch this host's rows again."""
+        """Gossips how long this host may stay offline (`back_within`), after its settings have changed.
+
+        The update also makes the node that sends alerts fetch this host's data again.
+        """
         if not components.resources.shutdown.stopping:  # the leave message carries its own grace period
             pool.swim.update_self(time.monotonic(), back_within_s=allowed_absence_s(settings))
             pool.flush()
@@ -225,7 +228,7 @@ def _subscribe_to_daemons(components: Components) -> None:
 
 
 def _update_host_settings(components: Components) -> None:
-    """Applies the spec's `[[host]]` entries that match this node's current record."""
+    """Applies the settings of those `[[host]]` sections in the mesh's spec that currently select this node."""
     components.resources.context.host_settings.update(
         components.workload.chains.spec.host, components.gossip.swim.local.record
     )

@@ -43,9 +43,9 @@ The alert sender polls frequently after an announcement, so it still finds the c
 
 
 class ProblemAnnouncer:
-    """Announces changes in this node's problems, so that the alert sender doesn't have to poll constantly.
+    """Signals that this node's problems have changed, so the node that sends alerts needn't poll constantly.
 
-    An announcement is a new version of the node's record, which gossip delivers to every member.
+    The signal is a new version of this node's member record, which gossip delivers to every member.
     """
 
     def __init__(self, components: Components) -> None:
@@ -79,7 +79,11 @@ class ProblemAnnouncer:
             alerts.members_changed()
 
     async def _problem_keys(self) -> set[object]:
-        """Returns a comparable key for each problem of this node, and the name of each list that can't be read."""
+        """Returns a set that identifies this node's current problems, for comparison with an earlier set.
+
+        The problems come from the monitored lists, such as the disks. A list that can't be read adds its name to the
+        set.
+        """
         keys = set[object]()
         for spec in LISTS.values():
             if not spec.watch or spec.fan_out == "none":
@@ -153,7 +157,10 @@ async def _greet_new_nodes(components: Components) -> None:
 
 
 async def _maintain_disk(components: Components) -> None:
-    """Refills the reserved disk space, or restarts a read-only node once its disk is writable. Daemons keep running."""
+    """Refills the node's reserve of disk space or, in read-only mode, checks whether the disk has recovered.
+
+    Once the disk is writable again, the agent restarts to leave read-only mode. Its daemons keep running.
+    """
     place = components.resources.context.folder
     if await place.is_writable_again():
         logger.debug("restarting, because the disk is writable again")

@@ -1,4 +1,7 @@
-"""Startup stage that creates the engine, chains, artifact storage, host monitors and operation handlers."""
+"""Startup stage that creates the components which run, store and monitor things on a node.
+
+These are the daemon engine, the replicated logs (chains), artifact storage, host monitors and operation handlers.
+"""
 
 from __future__ import annotations
 
@@ -283,9 +286,11 @@ class _MachineIdentity:
         self._is_shared = False
 
     def key(self) -> str:
-        """Returns the host fingerprint once another node has been seen on this machine, and until then the node's id.
+        """Returns the key that identifies this machine in disk and hardware alerts.
 
-        The id is preferred because the fingerprint changes at each boot, which would resolve alerts and fire new ones.
+        The key is normally the node's id. Once another node has been seen on this machine, it is the host fingerprint,
+        so that both nodes share each alert. The fingerprint isn't the default because it changes at each boot, which
+        would resolve the alerts and fire new ones.
         """
         own_record = self._swim.local.record
         others = (member.record for member in self._swim.members.values())

@@ -158,9 +158,10 @@ class Dnf:
         return self._with_caveats(plan, listed, fixes)
 
     def _with_caveats(self, plan: Plan, listed: str, fixes: Collection[str]) -> Plan:
-        """Returns the plan with caveats about missing security metadata and a pinned release.
+        """Returns the plan with caveats about security fixes that may go unrecognized, and about a pinned release.
 
-        Only repositories with `updateinfo` mark security fixes.
+        Only repositories with `updateinfo` metadata identify security fixes. `listed` is the output of `dnf
+        check-update`, and `fixes` names the packages that are known to be security fixes.
         """
         indexes = {name: path.with_name("repomd.xml") for name, path in self._files().items() if path}
         sources_with_updateinfo = {
@@ -242,7 +243,11 @@ def _installed() -> dict[str, str]:
 
 
 def _restore_edited_configs(result: ProgramResult) -> None:
-    """Restores locally edited configuration files that rpm moved to `.rpmsave`, as it does without `noreplace`."""
+    """Restores the locally edited configuration files that an upgrade has replaced.
+
+    Unless a package marks a file as `noreplace`, rpm moves the edited file to `NAME.rpmsave`. This function moves it
+    back, and keeps the package's version as `NAME.rpmnew`.
+    """
     for name in _SAVED.findall(result.output):
         with contextlib.suppress(OSError):  # the new version has no such file
             Path(name).rename(f"{name}.rpmnew")

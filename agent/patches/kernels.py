@@ -50,10 +50,13 @@ def old_kernel_packages(
 
     A kernel keeps all its packages if it is the newest, its image isn't autoremovable, or its release is `in_use`.
     """
+    # In each match, `string` is the package name, and group 1 is its type: image, kernel, modules or headers.
     matches = [match for match in map(_RELEASE_PACKAGE.match, installed) if match]
     images = [match.string for match in matches if match[1] in ("image", "kernel")]
+    # The first three fields of a release are its version numbers, without the flavour such as `amd64`.
     protected: set[_Version] = {_parse_release(release)[:3] for release in in_use}
     protected |= {_version_of(name) for name in images if name not in unneeded}
+    # Without any image, no version is less than the empty tuple, so nothing is removed.
     newest = max(map(_version_of, images), default=())
     versions = {_version_of(match.string) for match in matches}
     old = {version for version in versions - protected if version < newest}

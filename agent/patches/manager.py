@@ -65,15 +65,19 @@ class Manager(Protocol):
         """Returns the last known fetch time of each source's package list, or None if the list is missing."""
 
     def mark(self) -> bool:
-        """Creates a marker file that the next fully successful list update removes, whoever runs the update.
+        """Creates a marker file that the package manager deletes when it next fetches all lists successfully.
 
-        Returns False if the file can't be created, or if this package manager records fetch times itself.
+        A missing marker then reveals a successful fetch, even by another program. Returns False if the file can't be
+        created, or isn't needed because this package manager records fetch times itself.
         """
 
     def is_marked(self) -> bool: ...
 
     def tried_ms(self) -> int | None:
-        """Returns an upper bound for the time of any program's last attempt to fetch the lists, or None if unknown."""
+        """Returns when any program last tried to fetch the package lists, or None if that is unknown.
+
+        The Unix time is an upper bound: the real attempt may have been earlier.
+        """
 
     def pending(self) -> Plan:
         """Returns the pending upgrades according to the cached package lists. Needs no lock, network or root."""

@@ -118,7 +118,7 @@ class PackageState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def security(self) -> int | None:
-        """The number of pending security fixes. None if none were found but the package metadata is incomplete."""
+        """The number of pending security fixes; None instead of 0 if incomplete metadata may be hiding some."""
         count = sum(each.security for each in self.packages or ())
         is_incomplete = self.is_partial or self.marks_security is False
         if count == 0 and is_incomplete:
@@ -179,7 +179,10 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def mask_errors(state: PackageState) -> PackageState:
-    """Returns the state with secrets masked in its errors. The child process that read it has no list of the secrets."""
+    """Returns a copy of `state` with secrets masked in its error messages.
+
+    The agent has to do the masking, because the child process that produces the state has no list of the secrets.
+    """
     failed_sources = [
         msgspec.structs.replace(source, error=mask(Source.PACKAGE_MANAGER, source.error))
         for source in state.failed_sources
@@ -206,8 +209,10 @@ def dnf_lists() -> list[Path]:
 
 
 def stamp_files(folder: Path) -> str:
-    """Returns a fingerprint that changes with the installed packages, package lists, their configuration, PATH and
-    each boot. Blocks."""
+    """Returns a fingerprint for detecting that the cached package state is outdated. Does blocking I/O.
+
+    It changes with the installed packages, the package lists, the package manager's configuration, PATH, and each boot.
+    """
     parts = [os.environ.get("PATH", ""), str(Path("/proc/sys/kernel/random/boot_id").read_bytes())]
     for path in (*WATCHED, *map(str, (*dnf_lists(), folder / REFRESH_FILE))):
         with contextlib.suppress(OSError):

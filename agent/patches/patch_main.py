@@ -24,7 +24,11 @@ from discovery.wording import some_names
 
 
 def _run_step(args: argparse.Namespace) -> None:
-    """Runs one step: `refresh` fetches lists, `prepare` also packages, `upgrade` installs, `clean` removes old kernels."""
+    """Runs the step of patching that `args.step` names.
+
+    `refresh` fetches the package lists. `prepare` does the same, and downloads the upgrades. `upgrade` installs them,
+    and `clean` removes old kernels.
+    """
     prepared = Plan()
     if args.plan is not None:
         prepared = load(args.plan, Plan) or Plan()
@@ -44,7 +48,10 @@ def _run_step(args: argparse.Namespace) -> None:
 
 
 def _prepare(manager: Manager, args: argparse.Namespace) -> None:
-    """Fetches the package lists and, for the step `prepare`, downloads the upgrades. Needs one reachable source."""
+    """Fetches the package lists and, if `args.step` is `prepare`, downloads the upgrades.
+
+    Raises ManagerFailed if no repository is reachable.
+    """
     fetched = refresh(manager, args.state)
     lists = read_lists(manager, args.state)
     failed_sources = [each.name for each in lists.failed]

@@ -136,7 +136,10 @@ class PatchWatch:
         await self._tasks.close()
 
     def rescan_units(self) -> None:
-        """Marks the scan for units that need a restart as outdated, because `never_restart` may have changed."""
+        """Marks the cached list of systemd units that need a restart as outdated, so that it is rebuilt.
+
+        Call this when the setting `never_restart`, which excludes units from restarts, may have changed.
+        """
         self._units_stamp = ""
         self._forecast = None
 
@@ -174,7 +177,10 @@ class PatchWatch:
                 await self._update_if_changed(check_units=is_responsible)
 
     async def _update_if_changed(self, *, check_units: bool) -> None:
-        """Updates the package state if the packages have changed or, with `check_units`, the unit scan is outdated."""
+        """Reads the pending upgrades again if the package manager's files have changed.
+
+        With `check_units`, also updates the list of systemd units that need a restart, if that list is outdated.
+        """
         stamp = await self._stamp()
         if not self._is_current(stamp):
             # Files that keep changing mean that a package manager is running. A later poll reads its result.
@@ -235,7 +241,11 @@ class PatchWatch:
         )
 
     def unread(self) -> list[UnreadSource]:
-        """Returns the gaps in patch monitoring: a failed read, no known package manager, and unreachable package sources."""
+        """Returns an entry for each reason why this host's pending upgrades can't be fully monitored.
+
+        The reasons are a failed read of the packages or units, no supported package manager, and unreachable
+        repositories.
+        """
         last = self._reading.value
         gaps = self._reading.unread() or self._units.unread()
         if last.stamp and last.manager is None:
@@ -256,7 +266,10 @@ class PatchWatch:
         return [name for name in last.sources if name not in {each.name for each in last.failed_sources}]
 
     def _full_state(self) -> PackageState:
-        """Returns the latest package state, including the package list if the copy on disk still matches."""
+        """Returns the latest package state with its list of pending upgrades, which is kept only on disk.
+
+        If the file is missing or belongs to a different reading, returns the state in memory, which may lack that list.
+        """
         last = self._reading.value
         stored = load(self._folder / STATE_FILE, PackageState)
         return mask_errors(stored) if stored is not None and stored.stamp == last.stamp else last
@@ -274,8 +287,11 @@ class PatchWatch:
         return stamp == self._tried_stamp and not is_retry_due
 
     def _are_units_outdated(self, max_age_s: float) -> bool:
-        """Returns True if the scan for units that need a restart is too old, packages have changed since, or a
-        process that the scan found has exited."""
+        """Returns True if the scan for systemd units that need a restart must be repeated.
+
+        That is the case if the last scan is older than `max_age_s`, packages have changed since, or a process that it
+        found has exited.
+        """
         has_ended = not all(Path(f"/proc/{pid}").exists() for pid in (self._units.value.pids or {}).values())
         is_old = time.monotonic() - self._units.tried_at > max_age_s
         return is_old or self._units_stamp != self._tried_stamp or (has_ended and not self._units.reason)
@@ -291,7 +307,10 @@ class PatchWatch:
             self._units.succeed(units)
 
     async def _read_forecast(self) -> None:
-        """Predicts the restarts of a patch, unless the pending upgrades or the running units are unknown."""
+        """Predicts which systemd units the pending upgrades would restart, and stores the result.
+
+        Makes no prediction if the pending upgrades or the running units are unknown.
+        """
         from agent.process.reader import Reader, ReaderFailed
 
         self._forecast_error = None

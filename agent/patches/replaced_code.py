@@ -58,9 +58,10 @@ def read_stale_units(never: list[str]) -> StaleUnits:
 def decide_restarts(
     stale: Mapping[str, Collection[int]], members: Mapping[str, Sequence[Process]], never: Sequence[str]
 ) -> dict[str, str | None]:
-    """Returns for each unit in `stale` why it must not be restarted, or None if it may be.
+    """Maps each systemd unit in `stale` to the reason why it must not be restarted, or to None if it may be.
 
-    Raises Refused or Unreachable if systemd doesn't respond.
+    `stale` has the pids that run outdated code, and `members` all processes, both by unit. `never` has patterns of
+    additional units to exclude. Raises Refused or Unreachable if systemd doesn't respond.
     """
     if not stale:
         return {}

@@ -127,10 +127,10 @@ def needrestart_exceptions(programs: Mapping[str, str]) -> set[str]:
 async def reasons_to_spare(
     stale: Mapping[str, Collection[int]], spared: Mapping[str, str], never: Sequence[str]
 ) -> dict[str, str | None]:
-    """Returns for each unit in `stale` why it must not be restarted, or None if it may be.
+    """Maps each systemd unit in `stale` to the reason why it must not be restarted, or to None if it may be.
 
-    `stale` has the processes that run replaced code, and `spared` the reasons that are known without systemd. Raises
-    Refused or Unreachable if systemd doesn't respond.
+    `stale` has the pids that run outdated code, by unit. `spared` has the reasons that the caller has already found,
+    and `never` has patterns of additional units to exclude. Raises Refused or Unreachable if systemd doesn't respond.
     """
     reasons = {}
     try:
@@ -183,7 +183,11 @@ async def _has_boot_socket(manager: SystemdConnection, path: str) -> bool:
 async def _why_harmful(
     manager: SystemdConnection, unit: str, spared: Mapping[str, str], never: Sequence[str], seen: set[str]
 ) -> str | None:
-    """Returns why a restart would harm the unit or a dependent that systemd restarts with it, or None if it is safe."""
+    """Returns why restarting a unit would be harmful, or None if the restart is safe.
+
+    Recursively checks the dependent units that systemd would restart too, and adds each visited unit to `seen`.
+    `spared` has the already known reasons by unit, and `never` has patterns of additional units to exclude.
+    """
     seen.add(unit)
     path = await manager.load_unit(unit)
     state, *dependents = await manager.get_all(

@@ -51,21 +51,27 @@ def _has_other_program_fetched_all(manager: Manager, last_refresh: Refresh) -> b
 
 
 def read_lists(manager: Manager, folder: Path) -> SourceLists:
-    """Returns the freshness of each source's package list. `folder` has the result of this agent's last fetch."""
+    """Returns when each repository's package list was last fetched, and which lists failed or are missing.
+
+    A list's time is the latest of three: the time of its file, this agent's last successful fetch (recorded in
+    `folder`), and a complete fetch by another program. A repository is called a source here.
+    """
     # A source's time is None if its list is missing. Below, a time of 0 means that no fetch is known.
     file_times = manager.lists()
     last_attempt_ms = manager.tried_ms()
     last_refresh = load(folder / REFRESH_FILE, Refresh) or Refresh(0, None)
-    all_fetched_ms = 0
+    other_program_fetch_ms = 0
     if _has_other_program_fetched_all(manager, last_refresh):
-        all_fetched_ms = last_attempt_ms or 0
+        other_program_fetch_ms = last_attempt_ms or 0
     # 0.4.0 stored one time for all sources.
     agent_fetch_times = last_refresh.sources or dict.fromkeys(file_times, last_refresh.fetched_ms or 0)
     latest_times = {
-        name: max(at_ms, agent_fetch_times.get(name, 0), all_fetched_ms)
+        name: max(at_ms, agent_fetch_times.get(name, 0), other_program_fetch_ms)
         for name, at_ms in file_times.items()
         if at_ms
     }
+
+    # Sources without a list are passed with the time 0, so that they still count as configured.
     failed = _still_failed(last_refresh, dict.fromkeys(file_times, 0) | latest_times)
     failed_names = {each.name for each in failed}
     return SourceLists(
@@ -93,20 +99,26 @@ def refresh(manager: Manager, folder: Path) -> FetchResult:
     # `fetched.failed` has an error per source. `fetched.error` is the error of the fetch as a whole.
     errors = fetched.failed
     if not errors and fetched.error:
+        # No single source is to blame, so the error is stored under a placeholder name.
         errors = {ALL_SOURCES: fetched.error}
     # After a failure, leave a marker file that the package manager deletes at its next fully successful update.
     # `read_lists` can then detect such an update by another program.
     is_marked = manager.mark() if errors else False
+
     sources = manager.lists()
     now_ms = wall_ms()
+    # The time of the last successful fetch of each source that is still configured.
     success_ms = {name: at_ms for name, at_ms in last_refresh.sources.items() if name in sources}
     failed = []
     for name, error in errors.items():
+        # Distinguishes a source that has stopped working from one that has never worked.
         was_fetched = bool(success_ms) if name == ALL_SOURCES else name in success_ms
         failed.append(FailedSource(name, error, failing_since_ms.get(name, now_ms), was_fetched))
     # If any source responded, each source without an error counts as fetched.
     if fetched.has_any_source:
         success_ms |= {name: now_ms for name in sources if name not in errors}
+
+    # The time of the last fetch in which no source failed.
     all_fetched_ms = last_refresh.fetched_ms if errors else now_ms
     with contextlib.suppress(OSError):
         store(

@@ -76,7 +76,7 @@ def running_build() -> str:
 
 @functools.cache
 def _startup_build() -> tuple[Stamp, str]:
-    """Returns (stamp, fingerprint) of the code at the time of the first call."""
+    """Returns (file metadata stamp, content hash) of the installed code, as of the first call."""
     code_archive.open_archive()
     stamp = _SourceFiles().stamp()
     key, build = code_archive.label() or ("", "")
@@ -112,7 +112,10 @@ def archive_running_code() -> None:
 
 
 def _archive_key(stamp: Stamp) -> str:
-    """Returns the cache key of the code archive, which changes whenever the fingerprint may have changed."""
+    """Returns a hash of file metadata that shows whether the archive of compiled modules is still current.
+
+    The hash changes with the Python version, the installation path, the source files and the dependencies' versions.
+    """
     return hashlib.sha256(repr((sys.version, _folders(), stamp[1:])).encode()).hexdigest()
 
 
@@ -134,10 +137,11 @@ def fingerprint() -> str:
 
 
 class DiskWatch:
-    """Tracks the fingerprint of the code on disk.
+    """Tracks the fingerprint (content hash) of the installed code, to detect upgrades.
 
     File mtimes and sizes are checked at most every `check_every_s`, and contents are read only after a change. `known`
-    is the initial (stamp, fingerprint). With the inotify watcher `changes`, most checks are skipped.
+    is an earlier result to start from: (file metadata stamp, fingerprint). If the inotify watcher `changes` is given,
+    most checks are skipped until it reports a change.
     """
 
     def __init__(
@@ -264,7 +268,10 @@ def _find_sources(name: str, folder: str, folder_mtimes: dict[str, int]) -> list
 
 
 def _sources(folder_mtimes: dict[str, int] | None = None) -> list[tuple[str, str]]:
-    """Returns (relative name, path) of each Python file of PACKAGES."""
+    """Returns (relative name, path) of each of Quarterdeck's own Python files.
+
+    If `folder_mtimes` is given, it is filled with the modification time of each visited folder.
+    """
     folder_mtimes = {} if folder_mtimes is None else folder_mtimes
     return [
         source for package, folder in _folders() for source in _find_sources(package, folder, folder_mtimes)
@@ -276,7 +283,7 @@ def _mtime_ns(folder: str) -> int:
 
 
 def _package_folders() -> Stamp:
-    """Returns the folders of installed packages with their mtimes, which change with every installation."""
+    """Returns (folder, mtime) for each folder on `sys.path`, to detect that a package was installed."""
     package_folders = []
     for folder in sys.path:
         if folder:
@@ -366,14 +373,15 @@ class _SourceFiles:
 
     @property
     def folders(self) -> set[str]:
-        """The folders of the sources, as of the last check."""
+        """The folders that contained the source files when they were last listed."""
         return set(self._folders)
 
     def stamp(self) -> Stamp:
-        """Returns (package folders, digest), which changes whenever the fingerprint may have changed.
+        """Returns a value that changes whenever the installed code may have changed, without reading that code.
 
-        The digest covers the dependencies' versions, and the path, mtime and size of every source file. The package
-        folders also change when an unrelated package is installed.
+        The value is a pair. Its first item has the mtimes of the folders on `sys.path`, which also change when an
+        unrelated package is installed. The second is a digest of the dependencies' versions, and of each source file's
+        path, mtime and size.
         """
         if not self._folders or any(self._has_folder_changed(*folder) for folder in self._folders.items()):
             self._folders = {}

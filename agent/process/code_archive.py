@@ -109,10 +109,10 @@ class _Archive:
 
 
 def open_archive(file: str = FILE, wanted: tuple[str, str] | None = None) -> None:
-    """Makes this process import modules from the archive.
+    """Makes this process import modules from the archive of compiled modules in `file`.
 
-    Does nothing if a matching archive is already open, or if the archive is missing, is outdated, or has a label other
-    than `wanted`.
+    `wanted` is the (cache key, build fingerprint) that the archive must have; None accepts any. Does nothing if such an
+    archive is already open, or if the file is missing, outdated or doesn't match.
     """
     if label() is not None and wanted in (None, label()):
         return
@@ -130,7 +130,11 @@ def label() -> tuple[str, str] | None:
 
 
 def _install_finder(fd: int, wanted: tuple[str, str] | None = None) -> bool:
-    """Adds the archive to `sys.meta_path`. Returns False if it is damaged, outdated or has the wrong label."""
+    """Adds an importer for the open module archive `fd` to `sys.meta_path`, and returns True on success.
+
+    Returns False if the archive is damaged or outdated, or if `wanted` is set and differs from the archive's (cache
+    key, build fingerprint).
+    """
     try:
         # The file holds the modules, each preceded by its length, then the index, and then the length of the index.
         end = os.fstat(fd).st_size - _LENGTH_BYTES
@@ -170,10 +174,11 @@ def write_archive(
     is_current: Callable[[], bool],
     file: str = FILE,
 ) -> None:
-    """Writes an archive of `sources`, which are (module name, path), and makes this process import from it.
+    """Compiles `sources`, which are (module name, path), into one archive that this process then imports from.
 
-    If `file` can't be created, a private temporary archive without the libraries is used. The archive is discarded if
-    `is_current` returns False after the modules were read. Raises OSError or SyntaxError if a module can't be archived.
+    `label` is the (cache key, build fingerprint) to store. Loaded libraries are archived too, unless `file` can't be
+    created and a private temporary file is used instead. The archive is discarded if `is_current()` returns False after
+    the modules were read. Raises OSError or SyntaxError if a module can't be archived.
     """
     import tempfile
     from pathlib import Path

@@ -20,10 +20,10 @@ SCANS_MAX = 5
 
 
 def kill_descendants(leader: int, mark: str | None = None) -> set[ProcessId]:
-    """Kills a session's processes, the processes whose MARK variable is `mark`, and all their descendants.
+    """Kills all processes that a program has started, and returns them. Blocks.
 
-    Blocks, and returns the killed processes. `leader` is the pid of the session leader. The caller must not have reaped
-    the leader, or its pid could have been reused.
+    These are the processes in the session led by the pid `leader`, those whose environment variable MARK has the value
+    `mark`, and all their descendants. The caller must not have reaped the leader, or its pid could have been reused.
     """
     killed: set[ProcessId] = set()
     for _ in range(SCANS_MAX):

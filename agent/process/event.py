@@ -7,7 +7,10 @@ _Transition = TypedDict("_Transition", {"from": str | None, "to": str | None})
 
 
 class _EventDetails(TypedDict, total=False):
-    """Keys that only some kinds of events have. Keys that are merely displayed, as `key=value`, aren't declared."""
+    """The optional fields of an event, which only some kinds of events have.
+
+    An event may have further fields. They aren't declared here if they are only printed, as `key=value`.
+    """
 
     daemon: str
     op: str | None

@@ -39,7 +39,7 @@ class Responses(Generic[Response]):
     missing: Unanswered = field(default_factory=Unanswered)
 
     def rows(self, key: str = "rows") -> list[tuple[Member, Row]]:
-        """Returns the rows of all responses in wire form, each with the node that sent it."""
+        """Returns (sender, row) for each row that the responses list under `key`. The rows are plain dicts."""
         return [(member, row) for member, response in self.received for row in rows_of(response, key)]
 
 
@@ -58,7 +58,10 @@ class Fanout:
         return self._federation.inventory
 
     async def live_nodes(self, mesh: str | None = None) -> list[Member]:
-        """Returns every other live node in view, or those of one mesh. Raises Refused `unknown_mesh`."""
+        """Returns the running nodes of all visible meshes, or only of `mesh`, excluding this node.
+
+        Raises Refused with the code `unknown_mesh` if `mesh` names no known mesh.
+        """
         if mesh == self._swim.local.record.mesh:
             return self.live_members()
         federation = self._federation
@@ -82,9 +85,10 @@ class Fanout:
     def away_notes(
         self, consequence: str, mesh: str | None, nodes: Container[str] | None = None
     ) -> list[Note]:
-        """Returns a note "away, so <consequence>" for each host of this mesh that is dead or has left.
+        """Returns a note for each absent host of this mesh, to explain what a result lacks without that host.
 
-        If `mesh` or `nodes` is set, only hosts of that mesh or with those ids are included.
+        A host is absent if it is dead or has left. Each note reads "away, so <consequence>". If `mesh` or `nodes` is
+        set, only hosts of that mesh or with those ids are included.
         """
         inventory = self._federation.inventory
         # Just after this node has started or joined, some hosts are absent although no departure is recorded yet.
@@ -151,7 +155,7 @@ def _is_complete(response: object, needs: str | None) -> bool:
 
 
 def rows_of(response: object, key: str = "rows") -> list[Row]:
-    """Returns the rows of a response in wire form."""
+    """Returns the row dicts that an RPC response lists under `key`; empty if the response isn't a dict."""
     return checked_rows(response.get(key)) if isinstance(response, dict) else []
 
 

@@ -54,7 +54,10 @@ EPOCH_KEY = "lease_epoch"
 
 
 class Federation:
-    """Publishes this mesh while this node holds the lease, and provides this node's view of the other meshes."""
+    """Connects this mesh to other meshes: publishes its status summary, and keeps track of theirs.
+
+    This node publishes only while it holds the publisher lease, which the members of a mesh assign among themselves.
+    """
 
     def __init__(
         self,
@@ -116,7 +119,10 @@ class Federation:
 
     @property
     def candidate(self) -> bool:
-        """True if this node may publish its mesh, and therefore subscribes to the other meshes directly."""
+        """True if this node is a gateway, a console, or the node that currently publishes this mesh's summary.
+
+        Such a node subscribes to the other meshes directly, instead of through another member.
+        """
         return self.candidates.active
 
     # --- start and end
@@ -135,10 +141,10 @@ class Federation:
             self.backbone.start()
 
     async def resign(self, *, leaving: bool) -> None:
-        """Releases the lease immediately, because this node is leaving or restarting for an update.
+        """Gives up the lease to publish this mesh, before a shutdown (`leaving`) or a restart for an update.
 
-        A leaving node announces its departure first, because subscribers close their streams as soon as another node
-        publishes.
+        At a shutdown, the node first announces its departure to its subscribers. Afterwards it would be too late,
+        because they close their streams to this node as soon as another node takes over publishing.
         """
         if leaving:
             self.directory_server.announce_leave()
@@ -225,7 +231,10 @@ class Federation:
         self.flush_soon()
 
     def set_idle(self, is_idle: bool) -> None:
-        """Allows lease renewals to pause while the mesh is idle, unless another mesh has ever been seen or is expected."""
+        """Sets whether the mesh is idle, in which case renewals of the publisher lease may pause.
+
+        Renewals never pause if another mesh has ever been seen or is expected.
+        """
         may_rest = is_idle and not self._has_other_meshes()
         if may_rest != self._may_rest:
             self._may_rest = may_rest
@@ -237,20 +246,27 @@ class Federation:
         return bool(was_seen) or self.backbone.has_readers
 
     def members_changed(self) -> None:
-        """Schedules an update of the lease candidates and the summary. Changes in one event loop iteration are batched."""
+        """Schedules an update of this mesh's summary, and of the members that are eligible to publish it.
+
+        Membership changes within one event loop iteration cause a single update.
+        """
         self._members_changed = True
         self.flush_soon()
 
     def flush_soon(self) -> None:
-        """Schedules the pending lease and directory effects.
+        """Schedules `_flush`, which runs the queued actions of the publisher lease and the mesh directory.
 
-        They are deferred so that they can't re-enter the gossip code.
+        The actions wait for the next event loop iteration, so that a call from the gossip code can't re-enter that
+        code.
         """
         if self._flush_handle is None and not self._closed:
             self._flush_handle = asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
-        """Executes the pending effects of the lease and the directory, and sets the timer for their next deadline."""
+        """Runs the actions that the publisher lease and the directory of other meshes have queued.
+
+        Also applies pending membership changes, and sets the timer for the next deadline.
+        """
         if self._flush_handle is not None:
             self._flush_handle.cancel()
             self._flush_handle = None
@@ -320,7 +336,10 @@ class Federation:
                 self.summary_publisher.publish()
 
     def _set_standing_in(self, is_standing_in: bool) -> None:
-        """Subscribes to or unsubscribes from the other meshes, when an ordinary host gains or loses the lease."""
+        """Subscribes to the other meshes when this node starts to stand in, and unsubscribes when it stops.
+
+        A stand-in is an ordinary host that publishes its mesh's summary in place of a gateway or console.
+        """
         self.update_listening()
         logger.debug("publishing this mesh in place of a gateway: %s", is_standing_in)
         if is_standing_in:
@@ -339,14 +358,19 @@ class Federation:
         return self.summary_publisher.may_take_over(holder, epoch)
 
     def backbone_changed(self) -> None:
-        """Publishes immediately after a switch between NATS and gossip, because the new backbone has no summary yet."""
+        """Handles a switch of the channel between meshes (the backbone) from NATS to gossip, or back.
+
+        If this node is the publisher, it sends the mesh's summary immediately, because the new channel has none yet.
+        """
         if self.lease.is_holder:
             self.summary_publisher.publish()
         self.mark_changed()
 
     def reclaim_lease(self) -> None:
-        """Claims the lease again with a higher epoch, because other meshes ignore epochs below the highest they have
-        seen.
+        """Gives up the publisher lease, in order to claim it again with a higher epoch (election number).
+
+        This is needed when other meshes have seen a higher epoch of this mesh, because they ignore summaries with a
+        lower one.
         """
         now = time.monotonic()
         logger.debug("claiming the lease again: other meshes have a higher epoch")
@@ -360,7 +384,11 @@ class Federation:
         return report_hosts(self._swim, self.inventory, self._admin_state, leaving=self._leaving)
 
     def admin_changed(self, state: AdminState) -> None:
-        """Applies a new admin chain state: this node's lock-out, forgotten meshes, and planned maintenance."""
+        """Applies a change in the replicated log of operators' decisions (the admin chain).
+
+        This node stops publishing its mesh if it was locked out, and stops monitoring meshes that an operator has
+        removed. `state` is also kept for the planned maintenance that it lists.
+        """
         self._admin_state = state
         is_locked_out = state.is_locked_out(id_text(self._swim.local.id))
         if is_locked_out != self.candidates.is_locked_out:
@@ -432,7 +460,11 @@ class Federation:
         self._topics.view_changed.publish(changed)
 
     def confirm_expiries(self) -> None:
-        """Reports the meshes that expired while this node wasn't subscribed, and are still expired after a full sync."""
+        """Reports the outages of other meshes that were uncertain until the directory was fully synchronized.
+
+        While this node isn't subscribed to the directory, a mesh's summary can expire merely because no updates arrive.
+        Such an expiry is reported only if the sync brought no newer summary.
+        """
         self._flush()  # This handles the meshes that the sync has just revived.
         self._directory_events.confirm_expiries()
 
@@ -511,9 +543,9 @@ class Federation:
 
 
 def _claim_topic(stand_in: bool) -> int:
-    """Returns the gossip topic of a lease claim.
+    """Returns the gossip topic on which a node claims the lease to publish its mesh.
 
-    Stand-ins (ordinary hosts that publish in place of a gateway) use a separate topic, because older versions would
-    mistake them for a holder that never renews.
+    `stand_in` is True for an ordinary host that publishes in place of a gateway. Such hosts use a separate topic,
+    because older versions would mistake them for a lease holder that never renews its lease.
     """
     return STAND_IN_TOPIC if stand_in else LEASE_TOPIC

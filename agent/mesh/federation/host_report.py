@@ -1,4 +1,8 @@
-"""Computes the host report of a mesh summary, from which other meshes decide whether silence is an outage. Pure."""
+"""Computes a mesh's `HostReport`: its host counts, and how long it may be offline as planned. Pure.
+
+The report is part of the summary that the mesh publishes. When the summaries stop, other meshes use the last report to
+distinguish planned downtime from an outage.
+"""
 
 from __future__ import annotations
 
@@ -30,10 +34,12 @@ def shortest_grace_s(periods: Iterable[int | None]) -> int | None:
 def running_host_grace_s(
     record: Record, planned: Mapping[str, Planned], now_ms: int, *, may_be_stopping: bool
 ) -> int | None:
-    """Returns how long a running host may be silent before that counts as an outage, or None for no limit.
+    """Returns how many seconds a running host may go offline without causing an outage; None for no limit.
 
-    `may_be_stopping` is True if the mesh's publisher is shutting down. If no other node continues to publish, this host
-    is assumed to have been shut down too.
+    The result is normally 0. A drain or maintenance in `planned` extends it to the scheduled end.
+
+    `may_be_stopping` is True if the node that publishes the mesh's summary is shutting down. If the summaries then
+    stop, this host is assumed to have been shut down too, so it gets its `back_within` time to return.
     """
     if record.back_within_s == 0:
         return None  # The host may be suspended at any time.
@@ -53,7 +59,10 @@ def running_host_grace_s(
 
 
 def infer_report(listing: MeshEntry, backbone_members: Iterable[Member]) -> HostReport:
-    """Estimates the host report of a mesh that runs a version before 0.6.0, whose node counts include consoles."""
+    """Estimates the host counts of a mesh that runs a version before 0.6.0, and so sends no `HostReport`.
+
+    Such a mesh only counts all its nodes. The nodes known not to be hosts, such as consoles, are subtracted.
+    """
     summary = listing.summary
     non_hosts = {member.id for member in listing.members.values() if not member.record.is_host}
     for member in backbone_members:

@@ -44,7 +44,10 @@ class Owner(Protocol):
 
 
 class _SourceFields(NamedTuple):
-    """The connection details of a mesh row, which an ordinary host copies from the member that sends it the directory."""
+    """The fields of a `qd meshes` row that describe the connection to that mesh.
+
+    An ordinary host has no such connection. It copies these fields from the member that sends it the list of meshes.
+    """
 
     impostors: list[ImpostorInfo] | None = None
     backbone: str | None = None
@@ -146,12 +149,18 @@ class MeshRows:
         }
 
     def _remote_row(self, listing: MeshEntry, received: tuple[float, MeshInfo] | None) -> MeshInfo:
-        """Returns the row of another mesh. `received` is (arrival time, row) if a member has sent its row for that mesh."""
+        """Returns the `qd meshes` row of another mesh.
+
+        `received` is (arrival time, row) if a member of this mesh has sent its own row for that mesh. That row supplies
+        the connection details, such as the route, that this node lacks unless it subscribes to the other mesh itself.
+        """
         now = time.monotonic()
         summary = listing.summary
         subscription = self._federation.directory_client.subscriptions.get(listing.mesh)
         source = _source_fields(received)
         counts, hosts = _count_states(listing)
+        # `listing.expired` only means that the summary is too old to show its numbers. The row is marked as expired
+        # only if the mesh stopped reporting unexpectedly, and not during planned downtime.
         expired = self._federation.is_expired(listing)
         expires_s = self._federation.directory.expires_in_s(listing.mesh, now)
         rtt_s = subscription.rtt_s if subscription else None
@@ -255,7 +264,11 @@ def _count_states(listing: MeshEntry) -> tuple[Counter[State], Counter[State]]:
 
 
 def _host_states(summary: Summary) -> Counter[State]:
-    """Returns the counts of a summary without consoles and workstations, which are assumed to be the healthiest nodes."""
+    """Estimates the number of hosts in each state, from a mesh summary that counts all nodes by state.
+
+    The summary doesn't say which states its consoles and workstations are in. They are subtracted from the joining
+    nodes first, then from the alive nodes, and then from the degraded nodes.
+    """
     states = Counter(summary.counts)
     if summary.hosts is None:
         return states
@@ -268,7 +281,11 @@ def _host_states(summary: Summary) -> Counter[State]:
 
 
 def _complete_own_row(own: MeshInfo, received_at: float, received: MeshInfo) -> None:
-    """Fills in the version, backbone and lease expiry of this mesh's row, from the row of a member on the backbone."""
+    """Fills in the version, backbone and lease expiry of `own`, the `qd meshes` row of this node's mesh.
+
+    The values come from `received`: the same row as built by a member that is connected to the other meshes. That row
+    arrived at the monotonic time `received_at`.
+    """
     if own["version"] is None:
         own["version"] = received.get("version")
     if own["backbone"] is None:
@@ -279,7 +296,10 @@ def _complete_own_row(own: MeshInfo, received_at: float, received: MeshInfo) -> 
 
 
 def _counts(states: Mapping[State, int], *, known: bool = True) -> dict[str, int]:
-    """Returns the number of nodes, in total and by state. For an expired mesh (`known` is False) the states are 0."""
+    """Returns the number of nodes in each state by the state's name, and their sum under `total`.
+
+    `known` is False if the mesh's data has expired. Only the total is then kept, and every other count is 0.
+    """
     counts = {"total": sum(states.values())}
     for state in State:
         counts[state.word] = states.get(state, 0) if known else 0

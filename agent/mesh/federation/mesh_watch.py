@@ -56,7 +56,7 @@ class MeshWatch:
         return self.table.state(name, time.monotonic(), wall_ms())
 
     def addrs(self) -> list[Addr]:
-        """Returns the addresses of the last publishers of the meshes that still have hosts."""
+        """Returns the last known addresses of the monitored meshes, except meshes that have no hosts left."""
         entries = self.table.entries.values()
         return [addr for entry in entries if entry.hosts.total for addr in entry.summary.addrs]
 
@@ -92,7 +92,10 @@ class MeshWatch:
             self.table.record_shutdown(listing.mesh, shortest_grace_s(periods))
 
     def flush(self) -> bool:
-        """Runs due timers, then stores and announces changes. Returns True if there were any."""
+        """Marks overdue meshes as silent, then saves changed table entries and announces them to members.
+
+        Returns True if any entry has changed.
+        """
         table = self.table
         self.deadline = table.expire(time.monotonic())
         if not table.to_store:

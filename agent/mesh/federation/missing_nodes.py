@@ -1,8 +1,10 @@
 """Tracks the nodes of other meshes that are dead or have left.
 
-A publisher sends the complete list of its mesh's missing nodes whenever that list changes. Older versions ignore the
-list. No publisher remains to list the last nodes that leave a mesh, so those are taken from their last rows. This
-detects a mesh whose hosts were all shut down and haven't returned.
+One node of each mesh, its publisher, sends the complete list of missing nodes whenever that list changes. Older
+versions ignore the list.
+
+When the last nodes of a mesh leave, no publisher remains to list them, so this node remembers those departures itself.
+It can thereby detect a mesh whose hosts were all shut down and haven't returned.
 """
 
 from __future__ import annotations
@@ -61,13 +63,13 @@ def from_inventory(entry: Entry) -> RemoteNode:
 
 
 def encode_missing(nodes: Iterable[RemoteNode]) -> bytes:
-    """Returns these nodes as bytes for the wire."""
+    """Serializes a list of dead or departed nodes, for sending to another node."""
     now = time.monotonic()
     return encode_entries([to_node_entry(member, now, str) for member in nodes])
 
 
 class MissingNodes:
-    """Missing nodes of other meshes, by mesh."""
+    """Tracks, for each other mesh, the nodes that are dead or have left."""
 
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
@@ -100,7 +102,10 @@ class MissingNodes:
         return True
 
     def add_departed(self, mesh: str, members: Iterable[RemoteNode], now: float) -> None:
-        """Records nodes that have just left, except consoles and hosts that may stay away indefinitely."""
+        """Records nodes that have just left `mesh` and are expected to return.
+
+        Skips consoles, and hosts that may stay offline indefinitely.
+        """
         recent = {
             node: member
             for node, member in self._recently_left.get(mesh, {}).items()
@@ -115,7 +120,7 @@ class MissingNodes:
         self._mark_changed()
 
     def drop(self, mesh: str) -> None:
-        """Forgets a mesh that has left the directory."""
+        """Deletes the missing nodes of a mesh that is no longer in the directory of known meshes."""
         self._recently_left.pop(mesh, None)
         if self._listed.pop(mesh, None):
             self._mark_changed()
@@ -142,7 +147,7 @@ class MissingNodes:
                 yield member, member.since + member.record.back_within_s
 
     def in_mesh(self, mesh: str) -> list[RemoteNode]:
-        """Returns the missing nodes of a mesh, without those that are back."""
+        """Returns the nodes of `mesh` that died or left, and haven't rejoined since."""
         listing = self._directory.meshes.get(mesh)
         present = listing.members if listing is not None else {}
         missing = self._listed.get(mesh, {})
@@ -156,9 +161,11 @@ class MissingNodes:
         return {member.id: member for mesh in meshes for member in self.in_mesh(mesh)}
 
     def ended(self, listing: MeshEntry) -> bool:
-        """Returns True if a mesh has no nodes left, or went silent right after a node announced that it was leaving.
+        """Returns True if all nodes of another mesh appear to have shut down on purpose.
 
-        Nodes that left after the mesh's publisher may still have rows.
+        That is the case if its node list is empty, or if its updates stopped right after a node announced that it was
+        leaving. The list needn't be empty then: once the node that sends the updates has left, later departures aren't
+        reported.
         """
         if not listing.members:
             return True
@@ -168,8 +175,9 @@ class MissingNodes:
         return any(member.since >= cutoff for member in self._recently_left.get(listing.mesh, {}).values())
 
     def has_overdue_nodes(self, mesh: str) -> bool:
-        """Returns True if one of a mesh's missing nodes is dead, or runs a version that can't announce its planned
-        downtime.
+        """Returns True if a mesh has an absent node whose absence isn't covered by planned downtime.
+
+        Such a node either counts as dead, or runs a version that can't announce planned downtime.
         """
         return any(
             member.state is State.DEAD or not supports(member.record, ABSENCE)

@@ -149,7 +149,10 @@ class NameConflicts:
             self._context.events.emit("mesh.namesake", addr=addr_text(addr), reason=text)
 
     def _describe(self, notice: ConflictNotice, addr: Addr) -> str | None:
-        """Returns a message that explains the conflict, or None if the sender has a valid mesh key and can still join."""
+        """Returns a message that explains why the sender of `notice` can't join this mesh, and how to fix that.
+
+        Returns None if there is no conflict, because the sender has a valid key of this mesh.
+        """
         home = self._context.home
         mesh = self._context.mesh
         if notice.key in map(key_checksum, self._keys.secrets()):
@@ -169,7 +172,7 @@ class NameConflicts:
         )
 
     def on_refused(self, addr: Addr, now: float) -> None:
-        """Does nothing: this receiver has no members that could be unreachable."""
+        """Ignores an ICMP "port unreachable". The UDP `Receiver` interface requires this method."""
 
     def flush(self) -> None:
-        """Does nothing: each notice is sent at once."""
+        """Does nothing, because no datagrams are buffered. The UDP `Receiver` interface requires this method."""

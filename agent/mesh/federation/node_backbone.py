@@ -128,12 +128,16 @@ class NodeBackbone:
 
     @property
     def connections(self) -> ConnectionPool | None:
-        """Links to the members of the gossip pool; None while this node is not in the pool."""
+        """The SSH connections to the backbone's other members; None while this node isn't in its gossip pool."""
         return self._pool_connections
 
     @property
     def has_readers(self) -> bool:
-        """True if another mesh is on the backbone, or the settings configure a backbone that other meshes may use."""
+        """True if another mesh may be reading the summaries that this mesh publishes.
+
+        That is assumed if another mesh has joined the backbone (the channel between meshes), or `backbone` is
+        configured.
+        """
         members = self._pool.members.values() if self._pool is not None else ()
         return bool(self._hosts or self._urls) or any(
             member.record.mesh != self._context.mesh for member in members
@@ -141,7 +145,7 @@ class NodeBackbone:
 
     @property
     def healthy(self) -> bool:
-        """True if the backbone works as configured."""
+        """True if this node is on the channel between meshes, and hasn't had to fall back from NATS to gossip."""
         return self.mode is not None and not (self._urls and not self._nats_up)
 
     @property
@@ -294,7 +298,10 @@ class NodeBackbone:
             self._pool.update_self(addrs=addrs)
 
     def greet(self, addrs: list[Addr]) -> None:
-        """Sends a backbone join message to each address. A node that responds proves its own identity."""
+        """Sends a request to join the gossip pool between meshes (the backbone) to each address.
+
+        The addresses needn't be trusted, because a node that responds has to authenticate itself.
+        """
         if self._pool is not None:
             own_addrs = set(self._swim.local.record.addrs) | {self._context.local_addr}
             others = [addr for addr in dict.fromkeys(addrs) if addr not in own_addrs]
@@ -302,9 +309,9 @@ class NodeBackbone:
                 self._pool.join(others)
 
     def greet_lan_addrs(self, addrs: list[Addr]) -> None:
-        """Contacts nodes of other meshes that mDNS has discovered, and keeps their addresses for later.
+        """Sends join messages to nodes of other meshes that mDNS has discovered, and remembers their addresses.
 
-        A host browses mDNS only for a while, and may join the backbone after that.
+        A host may join the gossip pool between meshes after it has stopped browsing mDNS, and needs the addresses then.
         """
         self._lan_addrs = [*self._lan_addrs, *addrs][-INTRODUCED_MAX:]
         self.greet(addrs)
@@ -322,7 +329,11 @@ class NodeBackbone:
         return addrs
 
     async def _greet_possible_members(self) -> None:
-        """Periodically sends join messages to possible backbone members, less often once a member has been found."""
+        """Periodically sends join messages to nodes that may be in the gossip pool between meshes.
+
+        While this node is alone in the pool, it retries at every poll. Otherwise it waits GREET_EVERY_S, unless a
+        gateway or console on this machine is missing from the pool.
+        """
         loop = asyncio.get_running_loop()
         saved_addrs = self._peer_cache.addrs()
         while self._pool is not None:
@@ -341,13 +352,13 @@ class NodeBackbone:
                 for addr in member.record.addrs
             }
             self.greet([addr for addr in addrs if addr not in member_addrs])
+
+            # Wait for the next round.
             greeted_at = time.monotonic()
             while self._pool is not None and time.monotonic() - greeted_at < GREET_EVERY_S:
                 await tick(POLL_S if addrs else longer_when_idle(LONE_POLL_S))
-                if (
-                    not any(member.present for member in self._pool.members.values())
-                    or self._has_new_candidate()
-                ):
+                is_alone = not any(member.present for member in self._pool.members.values())
+                if is_alone or self._has_new_candidate():
                     break
 
     def _nearby_addrs(self) -> list[Addr]:
@@ -367,9 +378,9 @@ class NodeBackbone:
         return [entry for entry in self._local_nodes() if entry.kind in TIERS and entry.id != own_id]
 
     def _local_stand_ins(self) -> list[RunEntry]:
-        """Returns this machine's nodes of other meshes that have no gateway or console here.
+        """Returns the nodes on this machine that may be publishing another mesh in place of a gateway.
 
-        Any of them may be a publisher.
+        These are all local nodes of each other mesh that has no gateway or console on this machine.
         """
         covered_meshes = {entry.mesh for entry in self._local_candidates()} | {self._context.mesh}
         return [entry for entry in self._local_nodes() if entry.mesh not in covered_meshes]
@@ -444,7 +455,10 @@ class NodeBackbone:
     # --- the lease and its summaries
 
     async def confirm_lease(self, epoch: int) -> bool:
-        """Returns True if this node may publish. With NATS, that requires holding the mesh's lease entry there too."""
+        """Returns True if this node may publish its mesh's summary under the lease numbered `epoch`.
+
+        With NATS, the node must also hold the mesh's lease entry in NATS. With gossip, the result is always True.
+        """
         if self._nats is not None and self._nats_up:
             return await self._nats.hold(epoch)
         return True
@@ -460,19 +474,20 @@ class NodeBackbone:
             self._pool.update_self(state=State.UPDATING, deadline_ms=deadline_ms)
 
     def withdraw(self) -> None:
-        """Stops publishing, because another node now publishes this mesh."""
+        """Stops gossiping this mesh's summary to other meshes, because another node has taken over that task."""
         if self._pool is not None:
             self._pool.withdraw()
 
     def send_newer_summary(self, node: int, signed: SignedSummary, age_s: float) -> None:
-        """Sends a publisher the newest known summary of its own mesh, after it has published an outdated one."""
+        """Sends `node` the newest known summary of that node's mesh, after `node` has published an older one."""
         if self._pool is not None:
             self._pool.send_summary(node, signed, age_s)
 
     def publish(self, signed: SignedSummary, *, urgent: bool) -> None:
-        """Sends this mesh's summary to the other meshes.
+        """Sends this mesh's summary to the other meshes, over NATS or by gossip.
 
-        Unless `urgent` is set, gossip skips the members that already get the summary through a directory stream.
+        Unless `urgent` is set, gossip skips the nodes that subscribe to this node, because their stream delivers the
+        summary.
         """
         if self._nats is not None and self._nats_up:
             self._tasks.spawn(self._nats.publish(signed, urgent))
@@ -489,7 +504,10 @@ class NodeBackbone:
                 self._pool.renew(signed, others)
 
     async def publish_last(self, signed: SignedSummary) -> None:
-        """Sends the summary of a node that is shutting down, and may only just have joined the backbone."""
+        """Sends this mesh's final summary to the other meshes, while this node shuts down.
+
+        This node may only just have started to connect to them, so it waits up to LAST_SUMMARY_MAX_S for a connection.
+        """
         try:
             async with asyncio.timeout(LAST_SUMMARY_MAX_S):
                 while not self._reaches_another_mesh():  # noqa: ASYNC110

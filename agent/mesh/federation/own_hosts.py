@@ -19,32 +19,44 @@ from discovery.swim import Swim
 
 
 def report_hosts(swim: Swim, inventory: Inventory, admin: AdminState, *, leaving: bool) -> HostReport:
-    """Returns the number of this mesh's hosts, and how long the mesh may be silent before that counts as an outage.
+    """Returns this mesh's host counts, and how long the mesh may be silent before that counts as an outage.
 
-    `leaving` is True if this node is shutting down.
+    Each host, running or absent, has a grace period: the seconds for which it may be offline, or None for no limit. The
+    shortest period applies to the mesh. `leaving` is True if this node is shutting down.
     """
     own = swim.local.record
     running = [member.record for member in swim.present.values() if member.record.is_host]
     if not own.is_host and not running and not inventory.has_seen_any_host():
-        return EMPTY_REPORT  # The inventory dates from this machine's last session.
+        # This console or workstation hasn't reached a host since it started, so its inventory may be outdated.
+        return EMPTY_REPORT
 
     now_ms = wall_ms()
     away = [entry for entry in inventory.away() if entry.record.is_host]
     grace_periods = [seconds_until(inventory.dead_from_ms(entry), now_ms) for entry in away]
     if own.is_host and leaving:
+        # This host already counts as absent. A `back_within_s` of 0 means that it may stay offline indefinitely.
         grace_periods.append(own.back_within_s or None)
     elif own.is_host:
         running.append(own)
 
     for record in running:
         grace_periods.append(_grace_s(record, inventory, admin, now_ms, leaving=leaving))
-    return HostReport(len(running), len(grace_periods), shortest_grace_s(grace_periods), own.is_host)
+    return HostReport(
+        running=len(running),
+        total=len(grace_periods),
+        grace_s=shortest_grace_s(grace_periods),
+        by_host=own.is_host,
+    )
 
 
 def _grace_s(
     record: Record, inventory: Inventory, admin: AdminState, now_ms: int, *, leaving: bool
 ) -> int | None:
-    """Returns how long a running host may be silent, or None for no limit, as for a host that an operator is stopping."""
+    """Returns how many seconds a running host may go offline without causing an outage; None for no limit.
+
+    `leaving` is True if this node is shutting down. There is then no limit for a host that an operator has ordered to
+    stop.
+    """
     desired = admin.desired(id_text(record.id))
     entry = inventory.entry(record.id)
     if leaving and entry is not None and is_expected_away(entry, desired.ended):

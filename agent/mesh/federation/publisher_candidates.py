@@ -1,9 +1,9 @@
-"""Selects the members that may hold the lease to publish this mesh.
+"""Selects the members that may hold the publisher lease: the right to send this mesh's summary to others.
 
-Gateways and consoles are the regular candidates, and are always on the backbone. While none of them is running, a few
-other nodes become candidates, called stand-ins. A stand-in subscribes to the other meshes only while it holds the
-lease. It stays on the backbone until its process exits, because other members would interpret a leave message as a
-shutdown.
+Gateways and consoles are the regular candidates, and are always on the backbone, the channel between meshes. While none
+of them is running, a few other nodes become candidates, called stand-ins. A stand-in subscribes to the other meshes
+only while it holds the lease. It stays on the backbone until its process exits, because other members would interpret a
+leave message as a shutdown.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from discovery.swim import Swim
 
 
 class PublisherCandidates:
-    """Tracks which members may publish this mesh, and whether this node is one of them."""
+    """Tracks which members, including this node, are eligible to send this mesh's summary to other meshes."""
 
     def __init__(
         self,
@@ -62,14 +62,18 @@ class PublisherCandidates:
         return any(member.record.kind == "gateway" for member in self._regulars.values())
 
     def update_if_holder_changed(self) -> None:
-        """Recomputes the candidates if the lease holder has changed, because an ordinary host that holds it stays
-        eligible.
+        """Recomputes the candidates for the publisher lease if the lease has changed hands.
+
+        The candidates depend on the holder, because an ordinary host stays a candidate while it holds the lease.
         """
         if self._lease.last_holder != self._holder:
             self.update()
 
     def update(self) -> None:
-        """Updates the lease's candidates, and the gateways that relay to this node, after members have changed."""
+        """Recomputes the candidates for the publisher lease after a membership change.
+
+        Also updates the gateways that this node may stay connected to, so that they can relay connections to it.
+        """
         swim = self._swim
         self._holder = self._lease.last_holder
         for node in (swim.local.id, *self._changed):
@@ -89,13 +93,14 @@ class PublisherCandidates:
             self._connections.keep_gateway_link(tuple(member.id for member in self.relays()))
 
     def relays(self) -> list[Member]:
-        """Returns the other members that relay, best first."""
+        """Returns the other members that can relay connections to this node: gateways first, then consoles."""
         return relays_among(member for node, member in self._regulars.items() if node != self._swim.local.id)
 
     def _stand_ins(self) -> dict[int, str]:
-        """Returns the nodes that may publish when no gateway or console can, as node kinds by id.
+        """Returns {node id: kind} of the nodes that may publish this mesh when no gateway or console can.
 
-        These are the first few eligible members by id, this node and the current lease holder.
+        The result has the first few eligible members in the order of their ids. This node and the current publisher are
+        added if they are eligible.
         """
         swim = self._swim
         holder = self._holder
@@ -108,7 +113,7 @@ class PublisherCandidates:
         return {member.id: member.record.kind for member in candidates}
 
     def _may_hold(self, member: Member) -> bool:
-        """Returns True if this member may hold the lease."""
+        """Returns True if `member` is eligible for the lease to publish this mesh's summary to other meshes."""
         if not member.present or member.state is State.UPDATING:
             return False
         if member is self._swim.local:
@@ -116,9 +121,10 @@ class PublisherCandidates:
         return member.record.kind in TIERS or supports(member.record, STANDING_IN)
 
     def set_publishing(self, is_holder: bool) -> bool:
-        """Records whether this node holds the lease.
+        """Records whether this node holds the lease to publish its mesh's summary.
 
-        Returns True if an ordinary host has thereby started or stopped publishing.
+        Returns True if the value has changed and this node is neither a gateway nor a console. The caller must then
+        subscribe to the other meshes, or unsubscribe. Gateways and consoles are always subscribed.
         """
         if self._is_regular or is_holder is self._is_stand_in:
             return False
@@ -126,8 +132,9 @@ class PublisherCandidates:
         return True
 
     def sources(self) -> list[Member]:
-        """Returns the members that can provide the directory of other meshes: the lease holder first, suspected members
-        last.
+        """Returns the members from which this node can fetch the list of other meshes, best first.
+
+        The member that publishes this mesh comes first. Members that are suspected to have failed come last.
         """
         lease = self._lease
         members = dict(self._regulars)

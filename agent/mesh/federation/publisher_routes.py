@@ -25,7 +25,11 @@ MAX_NEXT_HOPS = 3
 
 
 class PublisherRoutes:
-    """Implements `agent.mesh.network.relay.OtherMeshes`, and keeps this node reachable while it is a publisher."""
+    """Finds routes for relaying to publishers, the nodes that represent their meshes to other meshes.
+
+    Implements `agent.mesh.network.relay.OtherMeshes`. While this node is itself a publisher behind NAT, this class also
+    keeps connections open over which other meshes can reach it.
+    """
 
     def __init__(self, swim: Swim, router: Router, federation: Federation) -> None:
         self._swim = swim
@@ -34,7 +38,7 @@ class PublisherRoutes:
         self._held: tuple[int, ...] = ()
 
     async def find_publisher(self, node: int) -> Member | None:
-        """Returns the node if it publishes another mesh that has not expired."""
+        """Returns the node with this id if it published another mesh's unexpired summary, and otherwise None."""
         federation = self._federation
         # A host that is not on the backbone loads the directory on demand.
         await federation.directory_client.ready()
@@ -60,7 +64,7 @@ class PublisherRoutes:
         return self._federation.backbone.member(node) is not None
 
     def next_hops(self) -> list[Member]:
-        """Returns the other hosts of this mesh that are on the backbone, best first."""
+        """Returns a few hosts of this mesh that can forward a connection to other meshes, best first."""
         hosts = [member for member in self._federation.candidates.sources() if member.record.is_host]
         return hosts[:MAX_NEXT_HOPS]
 
@@ -69,7 +73,10 @@ class PublisherRoutes:
         return link
 
     def keep_links(self) -> None:
-        """Chooses the backbone members to which links are kept. Call it every few seconds."""
+        """Keeps connections to other meshes open while this node publishes its mesh from behind NAT.
+
+        Other meshes couldn't reach this node otherwise. Call this method every few seconds.
+        """
         federation = self._federation
         connections = federation.backbone.connections
         if connections is None:

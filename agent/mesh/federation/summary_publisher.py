@@ -53,7 +53,7 @@ class Owner(Protocol):
 
 
 class SummaryPublisher:
-    """Builds, signs and sends this mesh's summaries while this node holds the lease."""
+    """Builds, signs and sends this mesh's status summary to other meshes, while this node is the publisher."""
 
     def __init__(self, swim: Swim, tasks: Tasks, federation: Owner) -> None:
         self._swim = swim
@@ -80,7 +80,10 @@ class SummaryPublisher:
         return None if self._summary is None else (self._summary, time.monotonic() - self._sealed_at)
 
     def packed_summary(self) -> PackedSummary:
-        """Returns the newest summary for the wire, `{summary, age_ms}`, or {} while another node publishes."""
+        """Returns the last published mesh summary and its age, encoded for sending to another node.
+
+        The result has the keys `summary` and `age_ms`. It is empty if this node isn't the mesh's publisher.
+        """
         if self._summary is None:
             return {}
         return {
@@ -89,10 +92,11 @@ class SummaryPublisher:
         }
 
     def may_take_over(self, holder: int, epoch: int) -> bool:
-        """Returns True if this node may replace another holder's unexpired lease entry in NATS.
+        """Returns True if this node may overwrite the unexpired lease entry that the node `holder` has in NATS.
 
-        This node must hold the mesh's own lease with a higher epoch, and the old holder must be a current or former
-        member.
+        The lease to publish a mesh is assigned by gossip within the mesh, and also recorded in NATS. This node must
+        have won the lease with a higher election number than the entry's `epoch`, and `holder` must be a current or
+        former member.
         """
         swim = self._swim
         lease = self._federation.lease
@@ -100,7 +104,10 @@ class SummaryPublisher:
         return lease.is_holder and was_member and epoch < lease.epoch
 
     def observe_published(self, order: tuple[int, int], now: float) -> None:
-        """Records the highest (epoch, renewal) that other meshes have for this mesh, which the next summary must exceed."""
+        """Records the version of the newest summary of this mesh that other meshes have received.
+
+        `order` is that version: (lease epoch, renewal counter). The next summary needs a higher version to be accepted.
+        """
         lease = self._federation.lease
         if order != self._known_order:
             self._known_order = order
@@ -112,12 +119,12 @@ class SummaryPublisher:
                 self._renewal = max(self._renewal, renewal)
 
     def withdraw(self) -> None:
-        """Stops publishing, because another node holds the lease."""
+        """Stops publishing this mesh's summary, because another node has become the publisher."""
         self._summary = self._announced = None
         self._federation.backbone.withdraw()
 
     def publish(self) -> None:
-        """Publishes now, unless a publication is already running."""
+        """Starts a task that sends this mesh's summary to the other meshes, unless that task is still running."""
         if self._task is None or self._task.done():
             self._task = self._tasks.spawn(self._publish(self._federation.lease.epoch))
 
@@ -143,7 +150,7 @@ class SummaryPublisher:
         return self._counts
 
     def publish_if_changed(self) -> None:
-        """Publishes soon if the node counts have changed, so that other meshes needn't wait for the next renewal."""
+        """Publishes this mesh's summary ahead of schedule if the number of nodes in any state has changed."""
         # Every node has to count, or the set of changed members would grow without limit.
         counts = self._state_counts()
         if not self._federation.lease.is_holder or self._announced is None:
@@ -157,6 +164,11 @@ class SummaryPublisher:
             asyncio.get_running_loop().call_later(wait_s, self._federation.flush_soon)
 
     async def _publish(self, epoch: int) -> None:
+        """Builds, signs and sends one summary of this mesh, if this node still holds the lease to publish it.
+
+        `epoch` is the election number of that lease. The backbone, which is the channel between meshes, has to confirm
+        the lease first.
+        """
         federation = self._federation
         lease = federation.lease
         backbone = federation.backbone
@@ -164,9 +176,11 @@ class SummaryPublisher:
             return
         known_epoch, _ = self._known_order
         if known_epoch > epoch and time.monotonic() - self._known_since > FOREIGN_EPOCH_S:
+            # Other meshes have seen a higher epoch, and would ignore this summary. No node renews that epoch any more.
             federation.reclaim_lease()
             return
 
+        # Retry until the lease is confirmed, lost, or replaced by one with another epoch.
         while True:
             confirmed = await backbone.confirm_lease(epoch)
             if confirmed or not lease.is_holder or lease.epoch != epoch:
@@ -181,6 +195,7 @@ class SummaryPublisher:
         if confirmed and lease.is_holder:
             self._renewal += 1
             summary = self._build_summary(epoch, federation.identity.pub)
+            # A significant change goes to all backbone members, and not only to those that lack a subscription.
             urgent = self._announced is None or is_material_change(self._announced, summary)
             if urgent:
                 self._announced = summary
@@ -192,10 +207,11 @@ class SummaryPublisher:
         federation.flush_soon()
 
     async def publish_last(self, identity: Identity) -> None:
-        """Publishes how long this mesh may be silent, because this host is stopping and no other node has the lease.
+        """Publishes a final summary with the mesh's planned downtime, when this host stops without a successor.
 
-        The summary stays in the last epoch, so any successor outranks it. Its renewal number is the time, which outranks
-        the summaries of the last holder and of hosts that stopped earlier.
+        Receivers keep the summary with the highest (lease epoch, renewal counter). The epoch isn't raised, so any later
+        publisher supersedes this summary. The counter is set to the current time, so this summary supersedes those of
+        the last publisher and of hosts that stopped earlier.
         """
         self._renewal = max(self._renewal + 1, wall_ms())
         summary = self._build_summary(self._federation.lease.epoch, identity.pub)

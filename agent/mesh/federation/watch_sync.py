@@ -1,6 +1,7 @@
 """Replicates the table of monitored meshes between the members of a mesh.
 
-A change is sent to a few members at once. Every push/pull compares a checksum, and repairs any difference.
+A change is sent promptly to a few members. Members also compare a checksum of the table in their periodic state
+exchange (push/pull), and repair any difference.
 """
 
 from __future__ import annotations
@@ -78,7 +79,10 @@ class WatchSync:
         return msgspec.msgpack.encode(WatchUpdate(wall_ms(), entries, wants_reply))
 
     def merge(self, body: object) -> WatchUpdate:
-        """Merges an encoded update, and returns it. Raises RemoteError if it is malformed."""
+        """Merges a member's serialized entries into the table of monitored meshes.
+
+        Returns the decoded message. Raises RemoteError if `body` is malformed.
+        """
         if not isinstance(body, bytes):
             raise RemoteError("invalid list of watched meshes: not bytes")
         try:
@@ -128,14 +132,15 @@ class WatchSync:
             )
 
     def sync_note(self) -> int:
-        """Returns the checksum of the table, for a push/pull."""
+        """Returns a checksum of the table of monitored meshes, which members compare to detect differences."""
         versions = {name: entry.version for name, entry in self._table.entries.items()}
         return crc32(msgspec.msgpack.encode(versions, order="sorted"))
 
     def handle_sync_note(self, node: int, note: object, *, act: bool = False) -> None:
-        """Compares a member's table checksum with this node's. If they differ and `act` is set, exchanges all entries.
+        """Compares `note`, a member's checksum of the table of monitored meshes, with this node's checksum.
 
-        Versions before 0.6.0 send no checksum.
+        If they differ and this node started the comparison (`act`), the two nodes exchange all entries. Versions before
+        0.6.0 send no checksum.
         """
         member = self._swim.present.get(node)
         if act and member is not None and isinstance(note, int) and note != self.sync_note():

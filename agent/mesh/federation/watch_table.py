@@ -1,6 +1,7 @@
 """The table of monitored meshes, with the rules that decide when a mesh is down. Pure.
 
-Each node has a copy. Copies converge because the entry with the higher rank wins, and no rank depends on a clock.
+Each node has a copy of the table. Of two entries for one mesh, every node keeps the one with the higher
+`WatchedMesh.rank`. That choice doesn't depend on the node's clock, so the copies converge.
 """
 
 from __future__ import annotations
@@ -147,16 +148,20 @@ class WatchTable:
         self._put(entry, announce=False)
 
     def record_shutdown(self, name: str, grace_s: int | None) -> None:
-        """Records the clean shutdown of a mesh whose version is too old to announce that in a summary."""
+        """Records that the mesh `name` was shut down on purpose, and may stay offline for `grace_s` seconds.
+
+        None means no limit. This is needed only for a mesh that runs a version too old to announce its own shutdown.
+        """
         entry = self.entries[name]
         # The higher generation outranks the copies of members that saw only silence.
         hosts = replace(entry.hosts, running=0, grace_s=grace_s)
         self._put(replace(entry, hosts=hosts, generation=entry.generation + 1), announce=True)
 
     def set_forgotten(self, serials: Mapping[str, int], now: float) -> None:
-        """Deletes the meshes that operators have forgotten.
+        """Deletes the entries of the meshes that operators have removed with the `forget_mesh` operation.
 
-        `serials` has the number of each mesh's last `forget_mesh` op.
+        `serials` maps each such mesh's name to the serial number of its latest removal. An entry that was recorded
+        after that removal is kept.
         """
         for name, serial in serials.items():
             if serial != self.forgotten.get(name):
@@ -209,7 +214,11 @@ class WatchTable:
 
 
 def _is_informative(report: HostReport, stored: WatchedMesh | None) -> bool:
-    """Returns True if a host report should update the table: it shows running hosts, or how the last hosts stopped."""
+    """Returns True if a mesh's new host report should replace `stored`, the entry recorded for that mesh.
+
+    A report with running hosts always does. A report without any does so only if it shows how the last hosts of an
+    already monitored mesh stopped.
+    """
     if report.running:
         return True
     if stored is None:

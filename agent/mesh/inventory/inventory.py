@@ -1,8 +1,10 @@
-"""The inventory of all nodes that have been seen in this mesh. It is stored, so absent nodes stay listed after a restart.
+"""The inventory of all nodes that have been seen in this mesh.
 
-Members compare their inventories during every push/pull; see `inventory_sync`. The admin chain lists the nodes that
-operators have killed or forgotten. Only changes are written: one line per node and incarnation, and one for its
-departure.
+It is stored on disk, so absent nodes stay listed after a restart. Only changes are written: one line for each
+incarnation (restart counter) of a node, and one for its departure.
+
+Members regularly compare their inventories; see `inventory_sync`. The replicated log of operators' decisions (the admin
+chain) lists the nodes that were killed or removed on purpose.
 """
 
 from __future__ import annotations
@@ -189,7 +191,10 @@ class Inventory:
         return True
 
     def _add_arrival(self, member: Member) -> bool:
-        """Stores the entry of a running member, if its incarnation is new. Returns True if the entry was stored."""
+        """Stores the entry of a running member that is new, or whose incarnation (restart counter) has grown.
+
+        Returns True if the entry was stored. Consoles are never stored.
+        """
         stored = self._entries.get(member.id)
         self._expected.discard(member.id)
         if member.record.kind == UNTRACKED_KIND:
@@ -254,7 +259,7 @@ class Inventory:
             self._timer.cancel()
 
     def _schedule_dead_check(self, delay_s: float) -> None:
-        """Schedules the next check, unless an earlier one is due."""
+        """Schedules a check for absent nodes whose return is overdue, unless one is scheduled sooner."""
         if not self._started:
             return
         loop = asyncio.get_running_loop()
@@ -324,8 +329,9 @@ class Inventory:
         return {self._context.id, *self._swim.present}
 
     def away(self) -> list[Entry]:
-        """Returns the nodes that are dead or have left, most recent first, including those that gossip still lists as
-        dead.
+        """Returns the nodes that are dead or have left, most recent departure first.
+
+        A dead node is included whether or not the gossip protocol still has it in its member list.
         """
         if self._expected and time.monotonic() >= self._settled_at:
             self._mark_missing()
@@ -338,9 +344,10 @@ class Inventory:
         return self._away
 
     def not_yet_seen(self) -> list[Entry]:
-        """Returns the absent nodes for which no departure is recorded yet, and which `away` therefore omits.
+        """Returns the nodes that were running when last recorded, but aren't current members of the mesh.
 
-        These nodes were running when this node, or the member that sent their entry, last ran.
+        Such nodes are common just after this node has started or joined. `away()` omits them, because no departure is
+        recorded yet.
         """
         present = self._present_ids()
         return [
@@ -361,7 +368,10 @@ class Inventory:
         return dead_from_ms(entry, self._host_start_ms)
 
     def _mark_missing(self) -> None:
-        """Records a silent departure for each node that was running when this agent last ran, and hasn't reappeared."""
+        """Marks the nodes that were running when this agent last ran, and haven't reappeared, as departed.
+
+        The recorded cause is `SILENT`: the node disappeared without a leave message.
+        """
         missed = self._expected - self._present_ids()
         self._expected = set()
         for node in missed & self._entries.keys():
@@ -373,7 +383,7 @@ class Inventory:
                 self._store(Entry(known, entry.record, entry.card))
 
     def entry(self, node: int) -> Entry | None:
-        """Returns the entry of a node, present or away."""
+        """Returns the inventory entry of a running or departed node, or None if there is none."""
         return self._entries.get(node)
 
     def operator_keys(self) -> dict[str, str]:
@@ -450,7 +460,7 @@ class Inventory:
         yield from self._entries.values()
 
     def _shared_entries(self) -> Iterator[Entry]:
-        """Yields the entries that other members should have too."""
+        """Yields the entries to replicate: all except consoles, and nodes that operators stopped or removed."""
         for entry in self._all_entries():
             if entry.record.kind == UNTRACKED_KIND:
                 continue
@@ -473,11 +483,14 @@ class Inventory:
         return [(entry.id, entry.stamp) for entry in self._shared_entries()]
 
     def entries_lacking_at(self, stamps: Mapping[int, EntryVersion]) -> list[Entry]:
-        """Returns the entries that a member with these versions lacks."""
+        """Returns the inventory entries that another member lacks, or has only in an older version.
+
+        `stamps` has the versions of that member's entries, by node id.
+        """
         return [entry for entry in self._shared_entries() if is_outdated(stamps.get(entry.id), entry.stamp)]
 
     def card_age_ms(self, node: int) -> int | None:
-        """Returns the age of the facts about a present node's host."""
+        """Returns how long ago a running node collected the facts about its host, or None if it has sent none."""
         reported = self._machines.get(node)
         if reported is None:
             return None

@@ -1,7 +1,10 @@
-"""A node's inventory entry, and the rules that decide when a node counts as away or dead. Pure.
+"""A node's inventory entry, and the rules that decide when a node counts as absent or dead. Pure.
 
 A node signs its own record, so any member can forward it. A departure is recorded by other nodes, and applies only
-while the node is absent. Merging converges on the newest incarnation, with the most specific evidence of its departure.
+while the node is absent.
+
+When two entries for a node are merged, the higher incarnation (restart counter) wins. In a tie, the more specific cause
+of departure wins: a leave message, then an exited process, then mere silence.
 """
 
 from __future__ import annotations
@@ -71,7 +74,7 @@ class KnownNode(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """A stored entry after its signatures were verified."""
+    """One node's inventory entry, with its member record and host facts decoded and their signatures verified."""
 
     known: KnownNode
     record: Record
@@ -85,7 +88,7 @@ class Entry(msgspec.Struct, frozen=True):
 
     @property
     def card_start_ms(self) -> int:
-        """The agent's start time according to its host facts; 0 if there are none."""
+        """The Unix time at which the node's agent started, as reported in its `HostCard`; 0 without a card."""
         return self.card.start_ms if self.card else 0
 
     @property
@@ -101,7 +104,7 @@ class Entry(msgspec.Struct, frozen=True):
 
     @property
     def began_ms(self) -> int:
-        """Start time of this incarnation by its own clock, or else the time when it was first seen."""
+        """The Unix time at which the node's agent started or, if it didn't report that, was first seen running."""
         return self.card.start_ms if self.card is not None else self.known.met_ms
 
 
@@ -131,7 +134,10 @@ def open_card(signed: SignedHostCard, pub: bytes, verify: Verify) -> HostCard:
 
 
 def read_entry(known: KnownNode, mesh: str, verify: Verify) -> Entry:
-    """Returns the verified entry. Raises RemoteError for an invalid signature or another mesh."""
+    """Decodes a serialized inventory entry, and verifies its signatures.
+
+    Raises RemoteError if a signature is invalid, or if the node doesn't belong to `mesh`.
+    """
     record = open_record(known.record, verify)
     if record.mesh != mesh:
         raise RemoteError("a node of another mesh")
@@ -156,7 +162,10 @@ def is_outdated(local: EntryVersion | None, remote: EntryVersion) -> bool:
 
 
 def is_expected_away(entry: Entry, ended: Ended | None) -> bool:
-    """Returns True if the node was stopped on purpose or is forgotten."""
+    """Returns True if a node's absence is no problem: it is a console, or an operator stopped or removed it.
+
+    `ended` is the operator's decision, if any. It no longer applies once the node has started again.
+    """
     if entry.record.kind == UNTRACKED_KIND:
         return True
     if ended is None:
@@ -198,16 +207,20 @@ def away_entries(
 
 
 def may_be_suspended(record: Record, evidence: Evidence | None) -> bool:
-    """Returns True if a host with `back_within = "never"` has gone silent. A suspending host sends no leave message."""
+    """Returns True if an absent host may just be asleep, and so shouldn't count as dead.
+
+    The host must be allowed to stay offline (`back_within = "never"`). And `evidence`, the way it disappeared, must be
+    mere silence, because a host sends no leave message when it suspends.
+    """
     return record.is_host and record.back_within_s == 0 and evidence is Evidence.SILENT
 
 
 def dead_from_ms(entry: Entry, start_ms: int | None) -> int | None:
-    """Returns the Unix time from which an absent node counts as dead, or None if it may stay away indefinitely.
+    """Returns the Unix time from which an absent node counts as dead, or None if it never does.
 
-    A node that left cleanly gets its `back_within` time. If no node observed the departure, because all were off, that
-    time counts from `start_ms`, the start of the calling node. A console or workstation passes None, because its start
-    doesn't suggest that the hosts are booting.
+    A node that left cleanly has its configured `back_within` time to return. If all nodes were off, so that none
+    observed the departure, the absent node may still be booting. Its time then counts from `start_ms`, the start of the
+    calling node. A console or workstation passes None, because its start doesn't suggest that the hosts are booting.
     """
     gone = entry.known.gone
     within_s = entry.record.back_within_s

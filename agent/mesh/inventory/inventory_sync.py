@@ -1,8 +1,8 @@
-"""Replicates host facts and absent nodes between the members of a mesh.
+"""Replicates the inventory (each node's host facts and departure) between the members of a mesh.
 
-When a member joins, it exchanges host facts with other members. In addition, every push/pull compares a checksum of the
-inventory. If the checksums differ, the two members exchange the entries that each lacks. Older versions send no
-checksum.
+When a member joins, it exchanges host facts with other members. Members also compare a checksum of the inventory in
+their periodic state exchange (push/pull). If the checksums differ, the two members exchange the entries that each
+lacks. Older versions send no checksum.
 """
 
 from __future__ import annotations
@@ -76,9 +76,10 @@ class InventorySync:
                 self._tasks.spawn(self._exchange_facts(node))
 
     def _should_initiate(self, node: int) -> bool:
-        """Returns True if this node starts the exchange of host facts with `node`.
+        """Returns True if this node is responsible for starting the exchange of host facts with `node`.
 
-        In a small mesh, the node with the lower id starts. In a large mesh, each node contacts the next few ids.
+        In a small mesh, the node with the lower id starts. In a large mesh, each node contacts only the few members
+        that follow it in the order of ids.
         """
         own_id = self._swim.local.id
         ring = self._swim.ring
@@ -143,11 +144,14 @@ class InventorySync:
     # --- push/pull
 
     def sync_note(self) -> bytes:
-        """Returns the checksum of the inventory, for a push/pull."""
+        """Returns a checksum of the inventory, which members compare periodically to detect differences."""
         return self._inventory.checksum()
 
     def handle_sync_note(self, node: int, note: object, *, act: bool = False) -> None:
-        """Compares a member's inventory checksum with this node's. If they differ and `act` is set, starts a sync."""
+        """Compares `note`, a member's inventory checksum, with this node's checksum.
+
+        If they differ and this node started the comparison (`act`), it starts to exchange the differing entries.
+        """
         if not act or not isinstance(note, bytes):  # Older versions send no checksum.
             return
         if note != self._inventory.checksum() and node not in self._syncing:

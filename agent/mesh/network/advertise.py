@@ -85,7 +85,7 @@ class AdvertisedAddrs:
             self._end_waiting()
 
     def scope_changed(self) -> None:
-        """Updates the advertised addresses after those on the `bind` interface or network have changed or disappeared."""
+        """Updates the advertised addresses after the interface or network in `bind` gained or lost an address."""
         scope = self._context.bind_scope
         assert scope is not None
         self.refresh()

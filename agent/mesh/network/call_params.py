@@ -16,7 +16,10 @@ ROWS_PER_FRAME = 400
 
 
 def checked_count(key: str, value: int, limit: int = LIMIT_MAX) -> int:
-    """Returns the value of the request's field `key`. Raises RemoteError unless the value is from 0 to `limit`."""
+    """Validates a count in a request: returns `value` if it is from 0 to `limit`.
+
+    Otherwise raises RemoteError, whose message names the request's field `key`.
+    """
     if not 0 <= value <= limit:
         raise RemoteError(f"{key}: a number from 0 to {limit} expected")
     return value

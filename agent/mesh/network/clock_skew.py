@@ -1,7 +1,8 @@
-"""Detects when this host's clock differs from those of the other members, which send their time in each push/pull.
+"""Detects when this host's clock differs from the clocks of the other members.
 
-The protocol doesn't need synchronized clocks, but users compare the timestamps of logs and events. A node reports its
-own skew in its member record, which reaches all meshes and older versions too.
+Members send their time in each periodic state exchange (push/pull). The protocol doesn't need synchronized clocks, but
+users compare the timestamps of logs and events. A node reports its own skew in its member record, because that record
+also reaches other meshes, and nodes that run older versions.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ class ClockSkew:
     def __init__(
         self, present: Callable[[], Collection[int]], on_change: Callable[[str], None], start_ms: int = 0
     ) -> None:
-        """`start_ms` is this agent's start time, which never decreases across restarts and so reveals a clock set back."""
+        """Creates the monitor. `start_ms` is the Unix time at which this agent started.
+
+        `start_ms` never decreases across restarts, so a wall clock that shows an earlier time must have been set back.
+        """
         self._start_ms = start_ms
         self._present = present
         self._on_change = on_change
@@ -48,19 +52,20 @@ class ClockSkew:
         self._reported_ms = 0
 
     def sync_note(self) -> int | None:
-        """Returns this host's Unix time in ms, to be sent in a push/pull.
+        """Returns this host's Unix time in ms, for another member to compare with its own clock.
 
-        Returns None if this clock was set back and there is at most one other member, which would blame its own clock.
+        Returns None if this host's clock was set back and there is at most one other member. Without a third clock to
+        compare, that member would wrongly conclude that its own clock is ahead.
         """
         if was_set_back(self._start_ms) and len(self._present()) < 2:
             return None
         return wall_ms()
 
     def handle_sync_note(self, node: int, note: object, *, act: bool = False) -> None:
-        """Records the time in a member's push/pull response, and reports a change in this host's skew.
+        """Records `note`, a member's current time, and calls `on_change` if this host's clock skew has changed.
 
-        The time in a request is ignored, because a request may have waited for a link. Versions up to 0.2.0 send no
-        time.
+        `act` is True if the time arrived in a response. A time in a request is ignored: it may be outdated, because the
+        request may have waited for a connection. Versions up to 0.2.0 send no time.
         """
         if type(note) is not int or abs(note - wall_ms()) > DIFFERENCE_MAX_MS or not act:
             return
@@ -95,7 +100,11 @@ def was_set_back(start_ms: int) -> bool:
 
 
 def has_wrong_clock(swim: Swim, start_ms: int, running_s: float) -> bool:
-    """Returns True if this host's clock differs from the others', or was set back and may not have been compared yet."""
+    """Returns True if this host's clock is known or suspected to be wrong.
+
+    It is known to be wrong if it differs from the other members' clocks. A node that is alone or has just started may
+    not have compared clocks yet. Its clock is suspect if it shows a time well before `start_ms`, the agent's start.
+    """
     is_unchecked = running_s < FIRST_CHECK_S or not swim.present
     return swim.local.record.has_wrong_clock or (is_unchecked and was_set_back(start_ms))
 

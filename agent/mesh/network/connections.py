@@ -54,13 +54,21 @@ __all__ = ["DIAL_TIMEOUT_S", "IDLE_CLOSE_S", "ConnectionPool"]
 
 
 class SyncNotes(Protocol):
-    """Replicated state that members compare in every push/pull, by exchanging a small note such as a checksum."""
+    """The interface of a component whose state is compared between members.
+
+    Pairs of members periodically exchange their member lists (a push/pull). Each such component attaches a small value
+    to that exchange, called a note: for example, a checksum of its data.
+    """
 
     def sync_note(self) -> object:
-        """Returns the value that describes this node's state to another member."""
+        """Returns a small value, such as a checksum, that another member compares with its own state."""
 
     def handle_sync_note(self, node: int, note: object, *, act: bool = False) -> None:
-        """Handles a member's note. `act` is True on the node that started the push/pull, which repairs differences."""
+        """Handles the value that `sync_note` returned on the member `node`.
+
+        Both sides of an exchange receive a value. `act` is True only on the side that started it, which repairs
+        differences.
+        """
 
 
 def usable_addrs(pool: GossipPool, member: Member) -> list[Addr]:
@@ -122,7 +130,11 @@ class ConnectionPool:
         self._closing = False
 
     def serve(self, methods: Mapping[str, Handler], notes: Mapping[NoteName, SyncNotes]) -> None:
-        """Sets the RPC methods for links opened from now on, and the components that are compared in each push/pull."""
+        """Sets the RPC methods that members may call over connections opened from now on.
+
+        `notes` has the components that attach a value, such as a checksum, to each periodic state exchange with a
+        member.
+        """
         self.methods = methods
         self.notes = notes
 
@@ -231,7 +243,10 @@ class ConnectionPool:
         self._update_persistent_links()
 
     def sentinel_links(self) -> dict[int, Link] | None:
-        """Returns the open crash-detection links by member id, or None if any of them is missing."""
+        """Returns the connections that stay open to a few members to detect their crashes, by member id.
+
+        Returns None unless all of these connections are open and responsive.
+        """
         links = {}
         for node in self._sentinels:
             link = self.open_link(node)
@@ -265,7 +280,7 @@ class ConnectionPool:
             self._gateway_task = self._tasks.keep_running(self._run_gateway_link)
 
     def push_pull(self, node: int) -> None:
-        """Starts a push/pull with one member, in the background."""
+        """Starts a two-way exchange of member lists (a push/pull) with `node`, in the background."""
         member = self._pool.swim.members.get(node)
         if member is not None and not self._closing:
             self._tasks.spawn(self._push_pull(member))
@@ -277,9 +292,10 @@ class ConnectionPool:
             self._tasks.spawn(self._send_gossip(member, {"body": effect.body}, dial=effect.dial))
 
     async def _send_gossip(self, member: Member, request: GossipMessage, *, dial: bool) -> None:
-        """Sends gossip over an open link. If the response is slow and `dial` is set, also tries a new link.
+        """Sends a gossip message to a member over an open SSH connection.
 
-        The old link's network path may be dead or lossy.
+        With `dial`, also tries a new connection if there is none or the response is slow, because the existing
+        connection's network path may be dead or lossy.
         """
 
         async def over_new_link() -> None:
@@ -382,7 +398,10 @@ class ConnectionPool:
             await asyncio.sleep(random.uniform(0.2, 1.0))
 
     async def _run_gateway_link(self) -> None:
-        """Keeps one gateway link at a time. The new link is open before the old one may close as idle."""
+        """Keeps a connection open to one gateway, and reconnects when it closes or the gateways change.
+
+        When switching gateways, the old connection is kept until the new one is open.
+        """
         retry_s = RETRY_BACKOFF_S.initial
         while True:
             await asyncio.sleep(random.uniform(0, SENTINEL_JITTER_S))
@@ -414,7 +433,7 @@ class ConnectionPool:
         return None
 
     async def _wait_gateway_change(self, link: Link | None) -> None:
-        """Returns when the gateways have changed, or when this link has closed."""
+        """Waits until the list of running gateways changes, or the connection `link` closes."""
         closed = asyncio.Event()
         if link is not None:
             link.on_close(closed.set)
@@ -448,9 +467,9 @@ class ConnectionPool:
         self._pool.flush()
 
     def _on_link_closed(self, node: int, link: Link) -> None:
-        """Reports a member's last link to SWIM as a possible crash if it broke.
+        """Reports a possible crash to the failure detector (SWIM) if the last connection to a member broke.
 
-        An orderly close is normal for idle links.
+        An orderly close isn't reported, because idle connections are closed routinely.
         """
         if link.broken and not self.links.has_link(node) and not self._closing:
             self._pool.swim.link_closed(node, time.monotonic())

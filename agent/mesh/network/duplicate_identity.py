@@ -45,11 +45,13 @@ REMEDY = "stop the copy, and give it a new key there with `qd rekey`"
 
 
 async def refuse_duplicate(context: NodeContext, addrs: Sequence[Addr], own_calls: Callable[[], int]) -> None:
-    """Raises LocalError if another process with this node's key responds at its previous address, or did at an earlier
-    start.
+    """Raises LocalError at startup if this host is a clone of another host with the same node key.
 
-    `addrs` are the node's current addresses, which are saved for the next start. `own_calls()` returns the number of
-    logins to this process with its own key. If a probe raises that number, the old address still leads to this process.
+    The host is a clone if another process responds with this node's key at the node's previous address, or did so at an
+    earlier start. `addrs` are the current addresses, which are saved for the next start.
+
+    A previous address may still lead to this very process. `own_calls()` reveals that case: it counts the logins to
+    this process with its own key, so it increases when the process connects to itself.
     """
     identity = context.identity
     journal = context.journal
@@ -59,9 +61,10 @@ async def refuse_duplicate(context: NodeContext, addrs: Sequence[Addr], own_call
         f"it can't join the mesh until `qd rekey {name}` gives it a new key or, if the original no longer exists, "
         "until `qd deploy` of this host finds no other node with its key"
     )
-    # The marker exists only if an earlier start found the original.
+    # The marker exists only if an earlier start found the original host. Without it, OSError ends this block.
     with contextlib.suppress(OSError):
         if context.folder.fresh:
+            # The node has just generated a new key, so it is no longer a clone.
             marker.unlink()
         original_addr = marker.read_text(errors="replace").strip()[:80]
         raise LocalError(
@@ -72,9 +75,11 @@ async def refuse_duplicate(context: NodeContext, addrs: Sequence[Addr], own_call
     last_addrs = journal.get(LAST_ADDRS, [], list[Addr])
     old_addrs = [addr for addr in last_addrs if addr not in own_addrs]
     if context.bind_scope is not None:
+        # Keep only the addresses that are reachable from the interface or network in `bind`.
         old_addrs = [addr for addr in old_addrs if context.bind_scope.source_for(addr[0])]
     results = await asyncio.gather(*(_has_own_key(addr, identity) for addr in old_addrs))
     for addr in [addr for addr, has_key in zip(old_addrs, results, strict=True) if has_key]:
+        # Connect again, one address at a time, to find out whether the responder is this process itself.
         calls_before = own_calls()
         if await _has_own_key(addr, identity) and own_calls() == calls_before:
             with log_and_ignore(logger, "marking this disk as a copy", OSError, LocalError):
@@ -100,14 +105,15 @@ async def _has_own_key(addr: Addr, identity: Identity) -> bool:
 
 
 def encode_process(name: str, addr: str, start_ms: int) -> bytes:
-    """Returns the report that a node sends about its own process."""
+    """Serializes a node's name, address and start time, from which other members detect cloned hosts."""
     return msgspec.msgpack.encode((name, addr, start_ms))
 
 
 class DuplicateIdentity:
-    """Detects cloned hosts from the name, address and start time that members report in each push/pull.
+    """Detects cloned hosts, which share a node id, from the name, address and start time that members send.
 
-    Members forward their findings, because two hosts with the same id never contact each other.
+    Two hosts with the same id never contact each other, so only a third member can detect them. Members therefore pass
+    the detected duplicates on.
     """
 
     def __init__(
@@ -122,10 +128,10 @@ class DuplicateIdentity:
         """(description of both hosts, time of the last detection) by node id."""
 
     def observe(self, node: int, report: bytes) -> None:
-        """Records a member's report from `encode_process`, and checks it for a duplicate.
+        """Records a member's name, address and start time, and checks whether two hosts use its node id.
 
-        A new start time means a restart. An earlier start time that reappears after a different one means a second
-        host.
+        `report` comes from `encode_process`. The start times A, B mean a restart. The sequence A, B, A means that two
+        processes are running at once.
         """
         try:
             name, addr, start = msgspec.msgpack.decode(report, type=tuple[str, str, int])
@@ -184,7 +190,10 @@ class DuplicateIdentity:
         return [_problem_text(hosts) for hosts, _ in self._recent().values()]
 
     def refuse_twins(self, nodes: Container[str]) -> None:
-        """Raises Refused `twins`, with both addresses, if two hosts have one of these ids."""
+        """Raises Refused with the code `twins` if any id in `nodes` is shared by two cloned hosts.
+
+        A command for that id could reach either host. The error message has both addresses.
+        """
         for node, (hosts, _) in self._recent().items():
             if id_text(node) in nodes:
                 raise Refused(
@@ -192,7 +201,7 @@ class DuplicateIdentity:
                 )
 
     def check_op(self, op: Op) -> None:
-        """Raises Refused `twins` if an op targets a node id that two hosts share."""
+        """Raises Refused with the code `twins` if an operation targets a node id that two cloned hosts share."""
         if isinstance(op.args, JobArgs):
             self.refuse_twins(op.args.hosts)
         elif not op.mesh_wide:

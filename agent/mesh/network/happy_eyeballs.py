@@ -139,7 +139,7 @@ def shared_task(
 def is_refusal(error: QuarterdeckError) -> bool:
     """Returns True if the intended node refused the connection.
 
-    The code `host_key` means that a different node responded.
+    A Refused error with the code `host_key` doesn't count, because it means that a different node responded.
     """
     return isinstance(error, Refused) and error.code != "host_key"
 

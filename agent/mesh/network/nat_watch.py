@@ -35,7 +35,10 @@ class NatWatch:
         connections.seen_at.subscribe(self._on_source_address)
 
     def keep_links(self) -> None:
-        """Chooses the public hosts to which links are kept. Call it every few seconds."""
+        """Keeps connections open to a few hosts with public addresses, if this node has only private ones.
+
+        Those hosts can then relay to this node through NAT. Call this method every few seconds.
+        """
         swim = self._pool.swim
         is_private = has_only_private_ipv4(swim.local.record)
         hosts = public_hosts(swim.present.values()) if is_private else []
@@ -46,9 +49,9 @@ class NatWatch:
             self._connections.push_pull(node)  # The response contains this node's external address.
 
     def on_effect(self, effect: Effect) -> None:
-        """Handles a gossip effect: if a public host has joined and more links are needed, reselects the hosts immediately.
+        """Handles a gossip event: connects to a newly joined public host, if this node has too few as relays.
 
-        Other effects are ignored, because a selection scans all members.
+        Other events are ignored, because choosing the relays requires a scan of all members.
         """
         if (
             isinstance(effect, Joined)
@@ -63,7 +66,11 @@ class NatWatch:
         self._set_external_address(b"")
 
     def _on_source_address(self, node: int, host: str) -> None:
-        """Updates the external address from the source address that a member saw. Members on the same LAN see no NAT."""
+        """Updates this node's external (NAT) address from `host`, the source IP that the member `node` saw.
+
+        A member on the same LAN sees one of this host's own addresses even if there is NAT. Such a report therefore
+        clears the external address only if the same member had reported that address.
+        """
         try:
             address = ipaddress.IPv4Address(host)
         except ValueError:

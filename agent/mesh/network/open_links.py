@@ -136,7 +136,10 @@ class OpenLinks:
                     link.abort()
 
     def waiting_s(self, node: int, now: float) -> float | None:
-        """Returns how long this node has been waiting for a response from `node`, or None if no short call is pending."""
+        """Returns how long this node has been waiting for a response from `node`, or None if it isn't waiting.
+
+        Only calls with a timeout of at most QUICK_CALL_S count.
+        """
         since = [
             max(self._pending[link][0], link.last_response_at)
             for link in self._links.get(node, ())

@@ -1,7 +1,11 @@
-"""Stores the addresses of members across restarts, for as long as a running agent would try to reconnect to them.
+"""Stores the addresses of members across restarts, so that a node finds its mesh again.
 
-A partitioned mesh therefore heals even if both sides have restarted, and a node that is killed in its first minute
-finds its mesh again. Running members never displace lost ones. The list is rarely changed, to limit disk writes.
+An unreachable member's address is kept for as long as a running agent would try to reconnect to it. A partitioned mesh
+therefore heals even if both sides have restarted. Running and unreachable members have separate size limits, so the
+former never displace the latter.
+
+A new member is saved promptly, in case this node is killed in its first minute. Otherwise the list is rarely changed,
+to limit disk writes.
 """
 
 from __future__ import annotations
@@ -77,22 +81,28 @@ class PeerCache:
             self._pending_write = asyncio.get_running_loop().call_later(WRITE_DELAY_S, self.write, swim)
 
     def write(self, swim: Swim) -> None:
-        """Saves the addresses of present and lost members."""
+        """Saves the members' addresses in the journal, so that this node can contact them after a restart.
+
+        Includes the running members, and the members that were lost without a leave message.
+        """
         if self._pending_write is not None:
             self._pending_write.cancel()
             self._pending_write = None
         now_s = wall_ms() // 1000
         members = [member for member in swim.members.values() if member.present]
+        # One address per running member, preferably the one that last worked.
         present = [member.addr or member.record.addrs[0] for member in members if member.record.addrs]
+        # A tombstone records a removed member. Its monotonic time is converted to Unix time.
         lost_at = {
             tombstone.record.addrs[0]: now_s - round(time.monotonic() - tombstone.at)
             for tombstone in swim.tombstones.values()
             if not tombstone.has_left and tombstone.record.addrs
         }
         times = select_peers(self._saved_times(), present, lost_at, now_s)
+        # The running members' remaining addresses are saved under a separate key.
         further = {addr for member in members for addr in member.record.addrs} - times.keys()
 
-        # The journal counts the refusal, and a full disk is reported elsewhere.
+        # The journal refuses writes on a full disk. It counts them, and the full disk is reported elsewhere.
         with log_and_ignore(logger, "saving the members' addresses", Refused):
             self._journal.set(self._key, sorted([*addr, at] for addr, at in times.items()))
             if further:

@@ -79,7 +79,7 @@ class PathChecks:
         return {"connects": await accepts_tcp(self._connections.usable_addrs(caller))}
 
     async def check(self, others: Sequence[Member]) -> DoctorCheck:
-        """Returns the check `others` of `qd doctor`."""
+        """Tests the network paths to a random sample of `others`, and returns the result for `qd doctor`."""
         pending_bind = self._advertised.pending_bind
         if pending_bind is not None:
             text = f"this node is unreachable: waiting for its bind address, {pending_bind}"
@@ -95,7 +95,10 @@ class PathChecks:
         return summarize_paths(local.name, paths, udp_lost, len(others))
 
     def _is_dialable(self, member: Member) -> bool:
-        """Returns True if the member should accept direct connections. Operators' machines and hosts behind NAT needn't."""
+        """Returns True if the member is expected to accept direct connections from this node.
+
+        That isn't expected of operators' machines, or of hosts behind NAT.
+        """
         return member.record.is_host and not is_across_nat(member, self._swim.local.record)
 
     async def _test_path(self, member: Member) -> Path:
@@ -137,9 +140,10 @@ class PathChecks:
             raise
 
     async def _echo(self, link: Link, request: EchoRequest, extra_timeout_s: float = 0.0) -> EchoResponse:
-        """Calls `echo` on a member.
+        """Calls the RPC method `echo` on a member, to test the network path to it.
 
-        An older version's refusal yields an empty response, since it proves that the path works.
+        An older version refuses the call. The refusal still proves that the path works, so an empty response is
+        returned.
         """
         try:
             return await link.call(ECHO, request, ECHO_TIMEOUT_S + extra_timeout_s)
@@ -176,8 +180,9 @@ def summarize_paths(
     """Summarizes the results of the path tests as one `qd doctor` check.
 
     `paths` covers a sample of the `member_count` other members. `udp_lost` names all members from which no datagrams
-    arrive, except those across NAT.
+    arrive, except those across NAT. In the result, `ok` is True for success, None for a warning, and False for an error.
     """
+    # Members across NAT aren't expected to accept direct connections.
     direct = [path for path in paths if not path.across_nat]
     tcp_lost = [path.name for path in direct if not path.tcp]
     problems = _blocked_port_problems(tcp_lost, len(paths), udp_lost, member_count)

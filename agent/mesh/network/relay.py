@@ -167,8 +167,10 @@ class Relay:
         return member
 
     def _choose_routes(self, login: Login, target: Member, *, only_held: bool) -> list[Way]:
-        """Returns the routes to try, in order: an open link (`held`), a new connection (`dialled`) or a gateway
-        (`forwarded`).
+        """Returns the ways in which this relay should try to reach `target`, best first.
+
+        `held` uses a connection that is already open, `dialled` opens a new one, and `forwarded` goes through a
+        gateway. With `only_held`, no other way than `held` is tried.
         """
         if only_held:
             return ["held"]

@@ -15,9 +15,9 @@ OTHER_RELAYS = 3
 
 
 def relays_among(members: Iterable[Member], publisher: int | None = None) -> list[Member]:
-    """Returns the preferred relays: gateways, and then consoles.
+    """Returns the running members that are preferred as relays: gateways first, then consoles.
 
-    Each group starts with the publisher, and is sorted by id.
+    Members of the same kind are sorted by id, except that the member with the id `publisher` comes first.
     """
     relays = [member for member in members if member.present and member.record.kind in RELAYING_KINDS]
     return sorted(

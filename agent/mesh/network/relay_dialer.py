@@ -108,10 +108,10 @@ class RelayDialer:
                 self._tasks.spawn(self._send_keepalive(link))
 
     async def _dial_through(self, relay: Member, target: Member, failures: list[str]) -> Link:
-        """Returns a link to the target through one relay.
+        """Returns a connection to `target` through `relay`. On failure, appends a message to `failures` and raises.
 
-        If the relay dials the wrong host, the attempt is repeated over the link that the target keeps open to the
-        relay.
+        The target's address may lead the relay to a different host. The attempt is then repeated over the connection
+        that the target keeps open to the relay.
         """
         name = relay.record.name
         target_id = id_text(target.id)

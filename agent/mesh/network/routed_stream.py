@@ -1,6 +1,7 @@
-"""Reads a stream from another node, changing the route if the link is cut, and giving up if the node is frozen.
+"""Reads an RPC stream from another node, and reroutes or gives up if the connection stops responding.
 
-A timeout on the items would end slow searches and quiet logs, so the link is probed instead.
+A healthy stream, such as a slow search or a quiet log, may send nothing for a long time. Failures are therefore
+detected by probing the connection, not by a timeout between items.
 """
 
 from __future__ import annotations
@@ -58,9 +59,10 @@ async def routed_stream(
 
 
 async def _replace_when_silent(router: Router, target: Member, link: Link, is_final: asyncio.Event) -> Link:
-    """Waits until `link` stops responding, and returns another link to the target.
+    """Waits until the connection `link` stops responding, and returns another connection to the target.
 
-    Raises Unreachable if `link` doesn't recover, and either no other route works or `is_final` is set.
+    `is_final` is set once the stream's request can no longer be repeated on another connection. In that case, or if no
+    other route works, raises Unreachable unless `link` recovers.
     """
     while True:
         await wait_until_silent(

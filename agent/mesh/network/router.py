@@ -274,9 +274,10 @@ class Router:
             await self._direct.link_to(target)
 
     async def _connect(self, target: Member) -> tuple[Link, Via]:
-        """Connects by any route.
+        """Connects to a node directly or through a relay, and returns (connection, route).
 
-        Retries a login that a member of this mesh refuses, since gossip may not have reached it yet.
+        If a member of this mesh refuses the login, it is retried: gossip about this node may not have reached that
+        member yet.
         """
         for pause_s in LOGIN_RETRY_S:
             try:
@@ -300,7 +301,10 @@ class Router:
         return _RoutePlan(direct_first=False, further_relays="at once")
 
     def _is_slow_after_start(self, target: Member) -> bool:
-        """Returns True if a node has just joined and a dial was slow, which suggests that it is busy with other logins."""
+        """Returns True if `target` has just joined, and a direct connection attempt to it was slow.
+
+        That suggests that the target is busy with the logins of other nodes.
+        """
         return time.monotonic() < target.since + RELAYS_RETRY_S and not self._direct.is_preferred(target)
 
     async def _connect_once(self, target: Member) -> tuple[Link, Via]:

@@ -113,7 +113,7 @@ class Seeds:
             self._pool.flush()
 
     def _local_node_addrs(self) -> list[Addr]:
-        """Returns the addresses of this mesh's nodes on this machine that are neither members nor contacted yet."""
+        """Returns the addresses of this mesh's local nodes that haven't joined or been sent a join message yet."""
         member_ids = {id_text(node) for node in (self._context.id, *self._pool.swim.present)}
         run_entries = [entry for _, entry in self._context.home.run_entries(self._context.mesh)]
         return [

@@ -133,7 +133,11 @@ def kill_and_restart(
 
 
 def _restart_argv(old_argv: list[str], goodbye_pipe: bool) -> list[str]:
-    """Returns the command line that restarts an agent. It keeps `--stdin-goodbye` only with `goodbye_pipe`."""
+    """Returns the command line for restarting an agent that ran with `old_argv`.
+
+    `--stdin-goodbye` makes an agent exit when its stdin closes. That option is removed unless `goodbye_pipe` says that
+    the new process gets a pipe as its stdin.
+    """
     argv = list(old_argv)
     if argv[-2:] == ["", ""]:  # the nursery pads the command line of a forked agent with empty arguments
         while not argv[-1]:

@@ -51,7 +51,11 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def file_name(self) -> str:
-        """Name of the spool file. Names repeat, so the spool holds one start, success and failure per job and user."""
+        """The name of this report's file in the spool folder, such as `backup.1000.success`.
+
+        A new report overwrites an older one, so the spool holds at most one start, success and failure per job and
+        user.
+        """
         if self.ended_at_ms is None:
             kind = "start"
         else:
@@ -67,9 +71,10 @@ class ReportResponse(msgspec.Struct, frozen=True):
 
 
 def last_lines(output: bytes) -> tuple[str, ...]:
-    """Returns the last non-blank lines of a job's output, each from its last carriage return on.
+    """Returns the last non-blank lines of a monitored command's output.
 
-    Lines aren't truncated here. Only the agent can mask secrets, and it can't recognise a truncated secret.
+    Text before a carriage return is dropped, since a terminal would overwrite it. Long lines aren't shortened here: the
+    agent masks secrets later, and wouldn't recognise a secret that was cut in half.
     """
     stripped = (line.rstrip() for line in reversed(output.split(b"\n")))
     newest_first = islice(filter(None, stripped), LINES_MAX)

@@ -150,7 +150,10 @@ class Home(msgspec.Struct, frozen=True):
                     yield path, entry
 
     def _has_node(self, entry: RunEntry) -> bool:
-        """Returns True if the node's state is in this home. Several homes can share one XDG_RUNTIME_DIR."""
+        """Returns True if the node that `entry` describes has its key in this Quarterdeck home's state folder.
+
+        The entry may belong to another home, because several homes can register their nodes in one XDG_RUNTIME_DIR.
+        """
         with log_and_ignore(logger, "matching a run file to a node", OSError, ValueError):
             line = openssh_line(base64.b64decode(entry.pub))
             public_key_files = (self.state / entry.mesh).glob("*/identity_ed25519.pub")

@@ -23,9 +23,10 @@ SOCKETS = Path("/run/quarterdeck")
 
 
 def host_home(user_home: Home) -> Home | None:
-    """Returns the deployed agent's home if `qd` should use it instead of `user_home`.
+    """Returns the Quarterdeck folders of the agent that `qd deploy` installed, if `qd` should use them.
 
-    Returns None if no agent is deployed for this user, or if `user_home` was chosen explicitly or has keys.
+    Returns None if `qd` should keep using `user_home`: it was chosen explicitly, it contains keys, or no agent is
+    deployed for this user.
     """
     if user_home.root is not None or user_home.meshes() or user_home.operator_key_file.exists():
         return None
@@ -46,7 +47,7 @@ def deployed_home() -> Home | None:
 
 
 def has_lost_keys(home: Home) -> bool:
-    """Returns True if `home` belongs to a deployed agent, but no longer contains any mesh."""
+    """Returns True if `home` is the data folder of an agent that `qd deploy` installed, but has no mesh keys."""
     if home.root is None or any(home.config.glob("meshes/*")):
         return False
     if home.root == Path(HOME):

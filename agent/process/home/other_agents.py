@@ -162,7 +162,11 @@ def _describe(process: psutil.Process, argv: Sequence[str]) -> OtherAgent:
 
 
 def _home_option(process: psutil.Process, root: str | None) -> str:
-    """Returns `--home DIR` if this user can connect to the agent through the home `root`, and "" otherwise."""
+    """Returns the option `--home DIR` with which this user's `qd` can connect to the agent `process`.
+
+    `root` is that agent's Quarterdeck folder. Returns an empty string if the folder is unknown or this user can't use
+    it.
+    """
     if root is None:
         return ""
     try:
@@ -178,7 +182,11 @@ def _can_connect_through(home: Home, pid: int) -> bool:
 
 
 def _via_options(uid: int, configured_port: str | None, env: dict[str, str]) -> str:
-    """Returns `--via HOST:PORT`, plus `--operator-key` if that key is readable. Returns "" if no port is found."""
+    """Returns the `qd` options for connecting to an agent that the user `uid` runs on this host.
+
+    The result is `--via HOST:PORT`, plus `--operator-key PATH` if that user's key is readable. It is empty if the
+    agent's port isn't found. `env` is the agent's environment.
+    """
     hosts_by_port = agent_sockets(uid, _listening_sockets())
     port = DEFAULT_PORT
     if configured_port and configured_port.isdigit():

@@ -74,8 +74,10 @@ class WatchedFingerprint:
 
 
 def back_up(path: Path) -> Path:
-    """Copies a file to `NAME.former-HASH`, and returns that path. The name depends only on the content, so a repeated
-    attempt leaves one backup. Raises OSError."""
+    """Copies a file to `NAME.former-HASH`, and returns that path. Raises OSError on failure.
+
+    HASH is derived from the content, so backing up the same content twice leaves only one copy.
+    """
     data = path.read_bytes()
     backup = path.with_name(f"{path.name}.former-{hashlib.sha256(data).hexdigest()[:8]}")
     write_private(backup, data)

@@ -173,8 +173,8 @@ def node_folders(home: Home, mesh: str) -> Iterator[tuple[str, int]]:
 def named_slot(home: Home, mesh: str, name: str, kind: str | None, default_kind: str) -> NodeSlot:
     """Returns the state folder for the existing or new node called `name`.
 
-    If `kind` is None, an existing node keeps its previous kind. Raises LocalError if `kind` contradicts the kind in a
-    node's default name.
+    If `kind` is None, an existing node keeps its kind, and a new node gets `default_kind`. Raises LocalError if `name`
+    is the generated name of an existing node of a different kind.
     """
     for folder, node in node_folders(home, mesh):
         if name == default_name(mesh, folder, node):
@@ -199,6 +199,7 @@ def shared_options(home: Home, mesh: str) -> LastOptions:
         if running and id_text(node) not in running:
             continue
         options = LastOptions.read(home.node_dir(mesh, folder))
+        # The kind is None if no options are stored. `words` maps each option's name to its command-line arguments.
         if options.kind not in (None, "console"):
             options_per_node.append(options.words)
     if not options_per_node:
@@ -209,11 +210,14 @@ def shared_options(home: Home, mesh: str) -> LastOptions:
     for name in SHARED_OPTIONS:
         if name in first and all(other.get(name) == first[name] for other in others):
             shared[name] = first[name]
-    return LastOptions(None, shared)
+    return LastOptions(kind=None, words=shared)
 
 
 def numbered_slots(home: Home, mesh: str, kind: str) -> list[NodeSlot]:
-    """Returns the sorted folders that `numbered_slot` created for `kind`, so that a restart can reuse them."""
+    """Returns the state folders of this machine's additional, automatically named nodes of `kind`, sorted.
+
+    `numbered_slot` creates such folders. Reusing one restarts the same node.
+    """
     base = home.state / mesh
     prefix = f"{mesh}.{kind}."
     if not base.is_dir():

@@ -24,13 +24,20 @@ class Lifetime(NamedTuple):
 
     @property
     def expiring_at_ms(self) -> int:
-        """The time from which less than 14 days and less than a sixth of the lifetime are left."""
+        """The Unix time from which the certificate counts as about to expire.
+
+        That is 14 days before its expiry, or a sixth of its lifetime before if that is shorter.
+        """
         lifetime_ms = max(0, self.ends_at_ms - self.starts_at_ms)
         return self.ends_at_ms - min(EXPIRING_MAX_MS, lifetime_ms // EXPIRING_SHARE)
 
 
 def certificate_name(common_name: str, *, is_first: bool, is_root: bool, is_redirected: bool) -> str:
-    """Returns the label that identifies a certificate of a chain in messages; empty for the checked site's own."""
+    """Returns the words that name a certificate in a message, such as `the root certificate "Example CA"`.
+
+    `is_first` marks the server's own certificate. The result is empty for that one, unless a redirect led to the
+    server.
+    """
     if is_first and not is_redirected:
         return ""
     if is_first:
@@ -58,12 +65,16 @@ def matches_host(
     address = _parse_address(host)
     host = host.rstrip(".").lower()
     if address is not None and names:
+        # An IP address must be listed as such. It never matches a DNS name.
         return any(kind == "IP Address" and _parse_address(name) == address for kind, name in names)
 
     patterns = [name for kind, name in names if kind == "DNS"] if names else common_names[-1:]
-    domain = host.partition(".")[2]
-    wildcard = f"*.{domain}" if address is None and "." in domain else host
-    return any(pattern.isascii() and pattern.rstrip(".").lower() in (host, wildcard) for pattern in patterns)
+    accepted = [host]
+    _, _, domain = host.partition(".")
+    # `*.example.com` covers `www.example.com`, but `*.com` covers nothing, and no wildcard covers an IP address.
+    if address is None and "." in domain:
+        accepted.append(f"*.{domain}")
+    return any(pattern.isascii() and pattern.rstrip(".").lower() in accepted for pattern in patterns)
 
 
 def _parse_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:

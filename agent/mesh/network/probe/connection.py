@@ -60,7 +60,10 @@ class Connection:
             data = data[sent_bytes:]
 
     async def receive(self) -> bytes:
-        """Returns the next bytes, or none at end of stream. Yields first, so a fast sender can't starve other tasks."""
+        """Returns the next bytes from the socket, or empty bytes at the end of the stream.
+
+        Yields to the event loop first, so that a fast sender can't starve other tasks.
+        """
         await asyncio.sleep(0)
         return await self.when_ready(partial(self.socket.recv, READ_BYTES))
 

@@ -110,7 +110,7 @@ class Exchange:
         return "without the expected text; the page may use a different encoding, so try ASCII text"
 
     async def _read_body(self, limit: int) -> bytes:
-        """Returns up to `limit` more bytes of the body, or none at its end.
+        """Returns up to `limit` more bytes of the response body, or empty bytes at its end.
 
         Decompresses the body, because some servers compress even without `Accept-Encoding`.
         """

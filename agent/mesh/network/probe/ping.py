@@ -27,7 +27,10 @@ NO_RIGHT = "this agent isn't permitted to ping; install ping, or set net.ipv4.pi
 
 
 async def probe_ping(probe: Probe) -> str:
-    """Pings the addresses of the endpoint's host until one replies. Raises ProbeFailed."""
+    """Pings the addresses of the endpoint's host until one replies. Raises ProbeFailed if none does.
+
+    Returns an empty string, because a successful ping has no detail to display.
+    """
     addresses = await probe.look_up(probe.endpoint.host)
     _, probe.address, probe.address_errors = await try_addresses(
         addresses, partial(ping, timeout_s=probe.timeout_s)

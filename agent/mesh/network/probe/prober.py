@@ -38,9 +38,10 @@ async def probe(
 
 
 class Probe:
-    """The state of one running probe, which keeps the findings of earlier steps if a later step fails.
+    """The state of one running probe, such as the resolved addresses, which is reported even after a failure.
 
-    The probe function of a `CheckKind` takes this object, and returns the detail of a success or raises ProbeFailed.
+    Each protocol's probe function takes this object. The function returns a text to display on success, such as the
+    HTTP status, or raises ProbeFailed.
     """
 
     def __init__(self, endpoint: Endpoint, timeout_s: float, expected: Expectation) -> None:
@@ -83,7 +84,10 @@ class Probe:
         return self._build_result(result, detail, started_s)
 
     async def look_up(self, host: str) -> tuple[str, ...]:
-        """Resolves a host name, and records its addresses unless it is a redirect's target. Raises ProbeFailed."""
+        """Returns the addresses of a host name. Raises ProbeFailed if the name doesn't resolve.
+
+        The addresses are also stored for the probe's result, unless a redirect led to this host.
+        """
         # A redirect's host comes from a response header, and details never quote headers.
         name = "its name" if self.redirect_count else host
         self.on_timeout = "no_name", f"no response to the query for {name}"

@@ -79,7 +79,10 @@ _trust_store = _TrustStore()
 
 
 def _new_context(mode: ssl.VerifyMode) -> ssl.SSLContext:
-    """Returns a context without the stricter rules that Python adds to OpenSSL's."""
+    """Returns a TLS client context with OpenSSL's default ciphers, instead of Python's stricter choice.
+
+    The context doesn't check host names; `matches_host` does.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False  # `matches_host` checks the name by curl's rules.
     context.verify_mode = mode
