@@ -54,7 +54,7 @@ def discard_logs_by_default() -> None:
 
 
 def install_handler(handler: logging.Handler, level: int) -> None:
-    """Sends our records from `level` up to `handler`, and to no other handler."""
+    """Makes `handler` the only handler of Quarterdeck's loggers, and sets their minimum level to `level`."""
     for name in PACKAGES:
         package_logger = logging.getLogger(name)
         package_logger.handlers = [handler]
@@ -72,7 +72,7 @@ def enable_verbose_log(stream: TextIO) -> None:
 
 
 def is_verbose() -> bool:
-    """Returns True if this module has enabled debug lines."""
+    """Returns True if Quarterdeck's loggers are set to the DEBUG level."""
     return logging.getLogger(PACKAGES[0]).level == logging.DEBUG
 
 

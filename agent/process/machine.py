@@ -30,19 +30,28 @@ class Machine:
     """Folder with the /proc, /sys and /dev that describe disks and hardware."""
 
     def program(self, requested: Program) -> Program:
-        """Returns the program to start for a daemon, command or helper."""
+        """Override hook: returns the program to start in place of `requested`, a daemon, command or helper.
+
+        The default returns `requested` unchanged.
+        """
         return requested
 
     def read(self, function: str, request: object) -> object | None:
-        """Returns a simulated response for a `Reader` function, or None to run the real function."""
+        """Override hook: returns a simulated response for a function that `Reader` would run in a subprocess.
+
+        The default is None, which runs the real function.
+        """
         return None
 
     def package_stamp(self) -> str | None:
-        """Returns a value that changes with the packages, or None to derive it from the package database."""
+        """Override hook: returns a string that changes whenever a simulated host's software packages change.
+
+        The default is None, which makes the caller derive the string from the real package database.
+        """
         return None
 
     def disk_space(self, mount: str) -> tuple[int, int] | None:
-        """Returns the total and used bytes of a file system, or None to ask the kernel."""
+        """Override hook: returns simulated (total bytes, used bytes) of a mount, or None to use the real values."""
         return None
 
     def pids(self, proc: Path) -> Iterable[str]:
@@ -50,19 +59,19 @@ class Machine:
         return filter(str.isdecimal, os.listdir(proc))  # noqa: PTH208
 
     def cores(self) -> float:
-        """Returns the number of cores that counts as full load for a process."""
+        """Override hook: returns the number of CPU cores, which converts CPU time to a share of the host."""
         return os.cpu_count() or 1
 
     def capacity(self) -> tuple[int, int] | None:
-        """Returns thousandths of a core and MiB of memory, or None to measure them."""
+        """Override hook: returns a simulated host's (CPU millicores, memory in MiB), or None for the real values."""
         return None
 
     def facts(self, measured: HostFacts) -> HostFacts:
-        """Returns the hostname, system and uptime to report."""
+        """Override hook: lets a simulated host replace the measured hostname, operating system and uptime."""
         return measured
 
     def vitals(self, measured: Vitals) -> Vitals:
-        """Returns the load to report. Called once per sample."""
+        """Override hook: lets a simulated host replace the measured load. Called once per load sample."""
         return measured
 
 
@@ -75,6 +84,6 @@ def machine() -> Machine:
 
 
 def install_machine(replacement: Machine) -> None:
-    """Replaces the machine for the rest of this process's life."""
+    """Makes `machine()` return `replacement`, a simulated host, for the rest of this process's life."""
     global _current
     _current = replacement

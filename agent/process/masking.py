@@ -40,7 +40,7 @@ _MAY_HOLD_KEY = re.compile(r"(?i)[=@]|hook|hc-ping|telegram|[\w-]{20}|/(ping|pus
 
 
 class Hide(Flag):
-    """The kinds of text that are masked in a source."""
+    """Flags that select what `mask` hides in a text, such as passwords or URLs. Each `Source` sets its own."""
 
     SECRETS = 0
     """The secrets and contacts that this node holds. They are masked in every source."""
@@ -57,7 +57,10 @@ _QUOTE = Hide.SECRETS | Hide.PASSWORDS
 
 @unique
 class Source(Enum):
-    """Every source of text that may hold a secret. `tests/fleet/test_masking.py` fails until it feeds each one."""
+    """The origin of a text that may contain a secret, such as a daemon's log. It selects what `mask` hides.
+
+    A new member needs a case in `tests/fleet/test_masking.py`, which fails without one.
+    """
 
     DAEMON_LOG = "a line of a daemon's log", Hide.SECRETS
     UNIT_LOG = "a line of the systemd journal", Hide.SECRETS
@@ -91,7 +94,7 @@ class Source(Enum):
 
 
 class _Spellings(NamedTuple):
-    """All spellings of all known secrets, longest first."""
+    """The strings to mask, longest first: each known secret, verbatim and in escaped forms such as JSON."""
 
     every: tuple[str, ...] = ()
     without_base64: tuple[str, ...] = ()
@@ -104,7 +107,7 @@ _spellings = _Spellings()
 
 
 def remember_secret(value: bytes) -> None:
-    """Masks a secret or a contact URL in all later text of this process."""
+    """Registers a secret or a notification URL, so that later calls of `mask` in this process hide it."""
     global _spellings
     secret = host_text(value)
     _spellings_by_secret.pop(secret, None)
@@ -118,8 +121,10 @@ def remember_secret(value: bytes) -> None:
 
 
 def _spellings_of(secret: str) -> set[str]:
-    """Returns the lines and credentials of a secret, verbatim and escaped. No spelling has a line break, so a text may be
-    split into lines before it is masked."""
+    """Returns the strings to mask for a secret: its lines and embedded credentials, verbatim and escaped.
+
+    None of the strings contains a line break, so a text may be split into lines before it is masked.
+    """
     pieces = {line.strip() for line in secret.splitlines()}
     if secret.startswith(("Bearer ", "Basic ")):
         pieces.add(secret.splitlines()[0].partition(" ")[2].strip())
@@ -162,10 +167,14 @@ def mask(
     is_truncated: bool = False,
     public_names: Collection[str] = (),
 ) -> Masked:
-    """Returns a text without the secrets that `source` hides, and then truncated to `max_chars`.
+    """Masks the secrets in `text`, and then truncates the result to `max_chars`.
 
-    `is_truncated` says that the reader had to cut off the end of the text, possibly inside a secret. A secret that is part
-    of one of the `public_names`, such as a unit's name, stays: masking it would hide the name and reveal the secret."""
+    `source` is the origin of the text, and selects whether passwords and URLs are masked too. Pass `is_truncated` if
+    the text was already cut off, possibly inside a secret; its end is then removed.
+
+    A secret that occurs in one of the `public_names`, such as a unit's name, is not masked. Masking it would make the
+    name unreadable, and anyone who knows the name could infer the secret from the masked part.
+    """
     text = _hide_secrets(text, public_names)
     if is_truncated:
         text = _without_end(text)
@@ -213,15 +222,20 @@ def _hide_secrets(text: str, public_names: Collection[str]) -> str:
 
 
 def _without_end(text: str) -> str:
-    """Replaces as much of a truncated text's end as the longest secret has with an ellipsis.
+    """Replaces the end of a truncated text with an ellipsis, because it may be the first part of a secret.
 
-    Removing only an end that matches the start of a secret would let a writer guess the secret character by character."""
+    The removed length is always that of the longest known secret. If the end were removed only when it matched a
+    secret, anyone who controls the text could guess the secret one character at a time, by watching what is removed.
+    """
     longest = len(_spellings.every[0]) if _spellings.every else 0
     return text[: max(0, len(text) - longest)] + "…"
 
 
 def _shorten_url(url: re.Match[str]) -> str:
-    """Returns a URL without its login, path and query. A contact URL loses its host too."""
+    """Hides a URL's credentials, path and query. Hides the host too if the scheme isn't in ADDRESS_SCHEMES.
+
+    The second rule covers the URLs of notification services. `unix` and `file` URLs are returned unchanged.
+    """
     scheme = url[1]
     if scheme in ("unix", "file"):
         return url[0]

@@ -110,7 +110,10 @@ def emulate() -> None:
 
 
 def _start_time(pid: int, zombies: bool = True) -> bytes:
-    """Returns the start time field of /proc/PID/stat, or b"" if the process doesn't exist."""
+    """Returns the start time field of /proc/PID/stat, or b"" if the process doesn't exist.
+
+    If `zombies` is False, a zombie process also gives b"".
+    """
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
     except OSError:

@@ -192,7 +192,10 @@ def is_any_group_running(groups: Collection[int]) -> bool:
 
 
 def kill_run(pids_of_run: Collection[int], run: str | None) -> None:
-    """Kills each listed process whose run id is `run`. If `run` is None, kills the processes without a run id."""
+    """Kills each listed process that belongs to the daemon instance with the run id `run`.
+
+    The run id is read from the process's environment. If `run` is None, the listed processes without one are killed.
+    """
     for pid in pids_of_run:
         _signal_if_in_run(pid, run, signal.SIGKILL)
 

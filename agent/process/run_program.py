@@ -48,7 +48,10 @@ class Child(NamedTuple):
         release_process(asyncio.get_running_loop(), self.pidfd)
 
     async def kill_with_descendants(self, mark: str | None = None) -> set[ProcessId]:
-        """Like `kill`, but also kills the processes that left the group. Returns all processes that still ran."""
+        """Kills the child and its descendants, even those outside its process group. Returns the killed processes.
+
+        If `mark` is given, processes whose MARK environment variable has that value are killed too.
+        """
         try:
             return await asyncio.to_thread(kill_descendants, self.pid, mark)
         finally:
@@ -85,7 +88,7 @@ async def start_program(
 
 
 def _discard(child: Child) -> None:
-    """Kills a program whose caller was cancelled during the start. The program may have started others by now."""
+    """Kills a new child process and its descendants, after the caller stopped waiting for it to start."""
     kill_descendants(child.pid)
     child.kill()
 

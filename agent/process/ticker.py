@@ -33,12 +33,15 @@ def longer_when_idle(every_s: float) -> float:
 
 
 def next_tick_at(now: float, every_s: float, soonest: float = _SOONEST) -> float:
-    """Returns the monotonic time of the first tick that is at least `soonest` intervals after `now`."""
+    """Returns the monotonic time of the next shared wake-up (tick) for work that repeats every `every_s`.
+
+    Ticks are multiples of `every_s` since the process started. The result is at least `soonest * every_s` after `now`.
+    """
     return _BEGAN + ceil((now - _BEGAN) / every_s + soonest) * every_s
 
 
 async def tick(every_s: float) -> None:
-    """Sleeps until the next tick of the interval `every_s`."""
+    """Sleeps for about `every_s`, aligned so that all tasks with the same interval wake up together."""
     now = asyncio.get_running_loop().time()
     await asyncio.sleep(next_tick_at(now, every_s) - now)
 

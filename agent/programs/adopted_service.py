@@ -221,7 +221,7 @@ class AdoptedService:
 
     @property
     def health_known(self) -> bool:
-        """True if a health check of the spec or of the service's manager has a result."""
+        """True if the spec defines a health check, or the service's manager has reported a health status."""
         checked = self.observed is not None and self.observed.health is not None
         return self.spec.health is not None or checked
 
@@ -238,7 +238,7 @@ class AdoptedService:
         return fingerprint_of(self.spec)
 
     def define(self, spec: DaemonSpec) -> None:
-        """Replaces the spec. A new health check starts at once."""
+        """Replaces the daemon's spec. If its health check changed while the service runs, starts the new check."""
         previous = self.spec
         self.spec = spec
         if previous.health != spec.health and self.up:
@@ -390,7 +390,10 @@ class AdoptedService:
             asyncio.get_running_loop().call_later(RECHECK_S, self._changed.set)
 
     def _check_when_overdue(self, job: TimerJob | None) -> None:
-        """Schedules a poll for the time when the job's next run becomes overdue. None cancels that poll."""
+        """Schedules a status poll for the time when a systemd timer's next activation becomes overdue.
+
+        If `job` is None, cancels the scheduled poll.
+        """
         if self._overdue_timer is not None:
             self._overdue_timer.cancel()
             self._overdue_timer = None
@@ -455,7 +458,10 @@ class AdoptedService:
         self._save_note()
 
     def _was_stopped_on_host(self, observed: ObservedState, is_timer_disabled: bool) -> bool:
-        """Returns True if the first observation shows a service that must stay stopped."""
+        """Returns True if the agent must not start the service, for example because its timer was disabled by hand.
+
+        `observed` is the result of the first status poll.
+        """
         if observed.idle_reason:
             return True
         # With `_triggers`, this node stopped the timer itself.
@@ -548,7 +554,7 @@ class AdoptedService:
         return "resting" if self.stopped_on_host else "stopped"
 
     def _last_failed_run(self, job: TimerJob | None) -> tuple[str, int | None]:
-        """Returns (reason, start time) of the job's unresolved failure, or ("", None) if there is none."""
+        """Returns (reason, start time) of a systemd timer job's unresolved failure, or ("", None) if it has none."""
         if job is not None and job.failure:
             return job.failure, job.began_ms
         if job is not None and job.earlier_failure and self._note is not None:

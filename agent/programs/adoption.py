@@ -64,8 +64,9 @@ class ServiceAdoption:
                 self._services[name] = AdoptedService(context, spec, note, self._manager(spec.adopts[0]))
 
     def read_saved_states(self, specs: Mapping[str, DaemonSpec]) -> dict[str, bool]:
-        """Returns the daemons whose service has a saved state, each with True if it was last seen running in this
-        boot.
+        """Maps daemon names to whether their unit or container was last seen running, in the host's current boot.
+
+        Reads the state files of the previous agent process. Daemons without a matching file are omitted.
         """
         was_running = {}
         for name, spec in specs.items():
@@ -79,19 +80,19 @@ class ServiceAdoption:
         return was_running
 
     def release(self) -> None:
-        """Releases all services, because the agent ends. They keep running."""
+        """Stops monitoring all adopted units and containers, because the agent is exiting. They keep running."""
         for service in self._services.values():
             service.detach("left unchanged: the agent is stopping")
         self._services = {}
 
     @property
     def present(self) -> frozenset[str]:
-        """Daemons whose service exists on this host."""
+        """Names of the daemons whose adopted systemd unit or container exists on this host."""
         return frozenset(name for name, service in self._services.items() if service.present)
 
     @property
     def running(self) -> frozenset[str]:
-        """Daemons whose service runs."""
+        """Names of the daemons whose adopted systemd unit or container is running."""
         return frozenset(name for name, service in self._services.items() if service.up)
 
     @property

@@ -45,7 +45,7 @@ JOIN_SETTLE_S = 2.0
 
 
 class Assignments:
-    """Computes the daemons that the active spec assigns to this node, and publishes them to the engine as intents."""
+    """Computes which daemons the active spec assigns to this node, and instructs the engine to run or stop them."""
 
     def __init__(
         self,
@@ -105,7 +105,7 @@ class Assignments:
 
     @property
     def _is_limited(self) -> bool:
-        """True if this host's `max_role` or restriction lets no daemon run here."""
+        """True if this host is configured to run no daemons, by its `max_role` or its restriction setting."""
         return self._swim.local.record.runs_no_programs
 
     def _allowed(self, specs: dict[str, DaemonSpec]) -> dict[str, DaemonSpec]:
@@ -113,7 +113,7 @@ class Assignments:
         return {} if self._is_limited else specs
 
     async def begin(self) -> None:
-        """Adopts the daemons that an earlier process left running."""
+        """Takes over the daemons that the previous agent process left running, and schedules the first `evaluate`."""
         journal = self._context.journal
         specs = {daemon.name: daemon for daemon in self.spec.daemon}
         self._assignment_bits = AssignmentBits(specs)
@@ -135,7 +135,7 @@ class Assignments:
         self.evaluate_soon()
 
     def hand_over(self) -> None:
-        """Saves the reserved daemons before an update, so that the next process runs the same ones."""
+        """Saves the daemons that this node has claimed, so that the agent runs the same ones after it updates."""
         self._context.journal.set(TAKEN_ON, sorted(self._reserved | self._running) or None)
 
     def apply_spec(self, spec: FleetSpec) -> None:
@@ -173,15 +173,19 @@ class Assignments:
         self._context.topics.replica_counts_changed.publish(counts)
 
     def assignment_bits(self, *, cordoned: bool) -> bytes:
-        """Encodes the daemons that stay on this node, for its member record: no other node may take them."""
+        """Encodes the daemons that this node claims, to be sent by gossip so that no other node takes them over.
+
+        A `cordoned` node, which accepts no new daemons, claims those that are running or about to restart.
+        """
         kept = self._engine.kept_daemons() if cordoned else self._reserved | self._local_services
         return self._assignment_bits.encode(kept, self._running)
 
     def kept_by_node(self) -> dict[int, frozenset[str]]:
-        """Returns the daemons that placement must leave on each node, by node id.
+        """Returns the daemons that must not be moved away from their current node, by node id.
 
-        These are the reserved daemons, or all running daemons of a cordoned node. While this node drains, it gives up
-        daemons that reserve resources or already run on a peer.
+        A node normally keeps its daemons that reserve resources, and its units and containers with a `count`. A
+        cordoned node keeps all its running daemons. While this node drains, its own entry omits the daemons that
+        reserve resources or already run on a peer.
         """
         swim = self._swim
         self._last_kept = by_node = self._decode_peers(self._assignment_bits.decode, self._last_kept)
@@ -194,7 +198,7 @@ class Assignments:
         return {**by_node, swim.local.id: own}
 
     def running_by_node(self) -> dict[int, frozenset[str]]:
-        """Returns the movable daemons without resource reservations that run on each node, by node id."""
+        """Returns, by node id, the running daemons that reserve no resources and could also run on another node."""
         self._last_running = by_node = self._decode_peers(
             self._assignment_bits.decode_running, self._last_running
         )
@@ -203,8 +207,10 @@ class Assignments:
     def _decode_peers(
         self, decode: Callable[[bytes], frozenset[str] | None], last: Mapping[int, frozenset[str]]
     ) -> dict[int, frozenset[str]]:
-        """Decodes the daemons in each peer's member record. Falls back to `last` for a peer that is on a different
-        spec.
+        """Returns the daemon names that each peer advertises by gossip, by node id.
+
+        The names are encoded relative to a spec, so `decode` returns None for a peer with a different spec. That peer's
+        entry is then copied from `last`, the previous result.
         """
         by_node = {}
         for member in self._swim.members.values():
@@ -255,13 +261,14 @@ class Assignments:
         return f"from the snapshot of {origin.node}, {age(origin.age_ms)} old"
 
     def _daemons_with_resources(self) -> frozenset[str]:
-        """Returns the daemons that reserve resources. A draining node releases these without waiting for a
-        replacement.
+        """Returns the names of the daemons whose spec sets `resources`.
+
+        A draining node gives up its claim on these daemons at once, without waiting until they run on another node.
         """
         return frozenset(daemon.name for daemon in self.spec.daemon if daemon.resources)
 
     def required_resources(self, name: str) -> Resources | None:
-        """Returns the resources that the class of that daemon declares, if the class was loaded here."""
+        """Returns the resources that a daemon's Python class requires, or None if this node has recorded none."""
         return self._required_resources.get(name)
 
     def admit(self, name: str, needs: Resources | None) -> bool:
@@ -294,7 +301,7 @@ class Assignments:
         self._timer = asyncio.get_running_loop().call_later(within_s, self.evaluate)
 
     def members_changed(self) -> None:
-        """Schedules an evaluation if members changed in a way that matters for placement."""
+        """Schedules `evaluate` if the mesh's members have changed in a way that affects where daemons run."""
         affects_placement = False
         for node in self._changed_members:
             member = self._swim.members.get(node)
@@ -309,7 +316,7 @@ class Assignments:
             self.evaluate_soon(max(EVALUATE_SOON_S, EVALUATION_PAUSE_FACTOR * self._evaluation_s))
 
     def evaluate(self) -> None:
-        """Computes the daemons that should run on this node, and publishes the changed intents to the engine."""
+        """Computes which daemons should run on this node, and sends the changes to the engine."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -344,7 +351,11 @@ class Assignments:
         return is_ready and not self._shutdown.stopping and not self._chains.spec_missing
 
     def _compute_plan(self, specs: dict[str, DaemonSpec]) -> Plan:
-        """Refreshes the adopted services and the operators' stops, and returns the placement for the whole mesh."""
+        """Computes which nodes of the mesh should run each daemon.
+
+        First refreshes two inputs: this host's adopted units and containers, and the daemons that operators have
+        stopped.
+        """
         adoption = self._engine.adoption
         adoption.set_specs(self._adoptable(self._allowed(specs)))
         self._publish_services(frozenset(name for name in adoption.present if specs[name].count is not None))
@@ -354,7 +365,14 @@ class Assignments:
     def _restrict_plan(
         self, plan: Plan, specs: dict[str, DaemonSpec], running: set[str], *, has_just_joined: bool
     ) -> tuple[Plan, dict[str, str]]:
-        """Returns (plan, hold reasons by daemon), without the daemons that this node can't take on now."""
+        """Removes the daemons that this node can't start now from `plan.here`, its share of the placement.
+
+        A daemon is removed if its systemd unit or container doesn't exist on this host. Just after joining, the node
+        also accepts no new daemon that could run elsewhere, because its member list may be incomplete.
+
+        Returns (reduced plan, reasons), where `reasons` maps each daemon that lacks resources on this node to a
+        message.
+        """
         own_id = self._context.id
         held = {name: nodes[own_id] for name, nodes in plan.held.items() if own_id in nodes}
         services = self._engine.adoption.present
@@ -370,7 +388,11 @@ class Assignments:
     def _apply_plan(
         self, plan: Plan, specs: dict[str, DaemonSpec], held: dict[str, str], running: set[str], now_ms: int
     ) -> None:
-        """Publishes an intent for each daemon that is or was assigned to this node, and reserves the assigned ones."""
+        """Instructs the engine to run the daemons that `plan` assigns to this node, and to stop the others.
+
+        `held` maps daemons that must not start yet to the reason. Also advertises the assigned daemons to the other
+        nodes.
+        """
         is_draining = self._engine.loop.state.draining
         if is_draining:
             plan = replace(plan, outranked=frozenset())
@@ -414,7 +436,7 @@ class Assignments:
         return held
 
     def _place_elsewhere(self) -> Placed:
-        """Returns the placement as other nodes compute it while this one is drained."""
+        """Returns the nodes on which each daemon would run if this node were drained, as its peers compute them."""
         local, *others = self._candidates()
         return (
             Planner()
@@ -441,7 +463,10 @@ class Assignments:
             self._engine.update_record()
 
     def _reserve(self, wanted: dict[str, DaemonSpec]) -> None:
-        """Advertises this node's daemons to its peers. Omits daemons that can't move and reserve no resources."""
+        """Advertises by gossip that this node has claimed the `wanted` daemons, which peers need for placement.
+
+        A daemon is omitted if it both reserves no resources and can't move to another node.
+        """
         reserved = frozenset(name for name, spec in wanted.items() if spec.resources)
         running = frozenset(
             name for name, spec in wanted.items() if not spec.resources and not is_bound_to_node(spec)
@@ -522,7 +547,7 @@ class Assignments:
         return [_candidate_of(swim.local, True, keeps, runs), *others]
 
     def close(self) -> None:
-        """Cancels the scheduled evaluation."""
+        """Cancels any scheduled call of `evaluate`."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -48,7 +48,10 @@ NON_HOST_KINDS = ("console",)
 
 
 async def reads_spec(link: Link, request: SpecContent) -> ReadsSpecResponse:
-    """Returns the reason why this build can't read the spec in `content`, or None if it can."""
+    """Handles the RPC that tests whether this version of the agent can parse a spec.
+
+    The response's `why` is the parse error, or None if the spec is readable.
+    """
     try:
         read_spec(request["content"].decode())
     except (LocalError, UnicodeDecodeError) as error:
@@ -67,7 +70,8 @@ class BuildSupport:
     async def require_spec_readable(self, content: bytes) -> None:
         """Raises Refused `old_build` if any live node is too old to parse this spec.
 
-        Nodes that don't respond are checked only by their feature level.
+        The spec is sent to the nodes to test that. A host that doesn't respond is judged by the feature level (a
+        version number) that it advertises.
         """
         old = await self.unable_to_read(content)
         if old:
@@ -132,7 +136,7 @@ class BuildSupport:
         return [member.record for member in self._fanout.live_members() if id_text(member.id) in hosts]
 
     async def require_trial_active(self, confirm_id: str, hosts: Mapping[str, str]) -> None:
-        """Checks that the unconfirmed spec is still active on all `hosts`, which maps node ids to names.
+        """Checks that a spec which awaits `qd confirm` is still active on all `hosts` (names by node id).
 
         Raises Refused `no_answer` if a host doesn't respond, or `too_late` if one has already rolled back.
         """
@@ -168,7 +172,11 @@ class BuildSupport:
             )
 
     def require_node_allows(self, node: int, needed: str, what: str, effect: Effect | None = None) -> None:
-        """Raises Refused if the node's last known `max_role` is below `needed`, or its restriction forbids `effect`."""
+        """Raises Refused if the last known settings of the target node forbid an operation.
+
+        The node's `max_role` must be at least the role `needed`, and its restriction setting must allow the operation's
+        `effect`. `what` names the operation in the error message.
+        """
         swim = self._swim
         target = (
             swim.local if node == swim.local.id else swim.members.get(node) or self._inventory.entry(node)
@@ -178,10 +186,10 @@ class BuildSupport:
             require_allowed(target.record.name, target.record.restriction, effect)
 
     def require_append_role_support(self, *, instead: bool) -> None:
-        """Raises Refused `old_build` if any node is too old for the role `append`, and would ignore the grant.
+        """Raises Refused `old_build` if a host is too old to support the role `append`, and would ignore its grant.
 
-        `instead` means that the grant replaces another role. The key would retain that role on old nodes, so offline
-        hosts are then checked too.
+        Pass `instead=True` if `append` replaces a key's current role. An old host would let the key keep its current
+        role, so offline hosts are then checked too.
         """
         records = [member.record for member in self._swim.members.values() if member.present]
         if instead:
@@ -206,7 +214,10 @@ class BuildSupport:
 
 
 def _require_feature(records: Iterable[Record], feature: int, to: str) -> None:
-    """Raises Refused `old_build` with the names of the nodes that lack a feature."""
+    """Raises Refused `old_build` if any of the nodes in `records` is too old to support a feature.
+
+    The message names those nodes and the action `to`, such as "grant the role append".
+    """
     old = {record.name for record in records if not supports(record, feature)}
     if old:
         logger.debug("commit refused: %d nodes are below level %s", len(old), feature)

@@ -66,9 +66,9 @@ class CommitChecks:
             self._build_support.require_certificate_support(signer)
 
     async def _check_trial(self, args: ApplySpec) -> None:
-        """Raises Refused `unconfirmed` if another spec is awaiting confirmation.
+        """Raises Refused `unconfirmed` if a new spec is applied while the active spec still awaits `qd confirm`.
 
-        Applying that same spec again without `--confirm` confirms it, provided that all its hosts respond.
+        Applying the active spec again without `--confirm` is allowed, and confirms it if all its hosts respond.
         """
         spec = self._trial.running
         trial = self._trial
@@ -109,9 +109,10 @@ class CommitChecks:
                 )
 
     def _require_admin(self, changed_key: str, new_line: Line | None) -> None:
-        """Raises Refused `last_admin` if changing this key would leave no unexpired admin.
+        """Raises Refused `last_admin` if changing this operator key would leave no unexpired key with the admin role.
 
-        The admin chain's fold can't check this, because its result must not depend on the current time.
+        Expiry depends on the current time, so it is checked here, before the commit. Replaying the admin chain can't
+        check it, because a replay must give the same result at any time.
         """
         state = self._admin.state()
         others = [key for key in state.roster if key != changed_key and key not in state.cuts]
@@ -123,7 +124,7 @@ class CommitChecks:
             raise Refused("last_admin", "no operator with the role admin would be left")
 
     def _check_forget(self, args: Forget) -> None:
-        """Raises Refused if the node to forget is present."""
+        """Raises Refused `alive` if the target of a `forget` operation is still running in the mesh."""
         node = int(args.node, 16)
         if node == self._swim.local.id or node in self._swim.present:
             raise Refused(
@@ -164,7 +165,11 @@ class CommitChecks:
                 raise Refused("bad_spec", f"{problem}; use another contact")
 
     def _check_route_contacts(self, spec: FleetSpec, sha256: str, current: Spec | None) -> None:
-        """Raises Refused if a route newly names an unknown contact. An earlier spec can always be restored."""
+        """Raises Refused `bad_spec` if an alert route of the new spec is addressed to an unknown contact.
+
+        Contacts that the `current` spec's routes already use are accepted. A spec that was applied before isn't
+        checked, so that it can always be restored.
+        """
         from agent.spec.route_rules import unknown_contact  # late: most specs have no routes
 
         if any(earlier.sha256 == sha256 for earlier in self._admin.state().specs):

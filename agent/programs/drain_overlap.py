@@ -46,7 +46,11 @@ class DrainOverlap:
         """Published when a daemon stops waiting for its replacement, and so may be stopped."""
 
     def before_drain(self, wanted: Mapping[str, DaemonSpec], placed: Placed) -> set[str]:
-        """Returns the daemons that a drain must not stop at once. Called at each evaluation while there is no drain."""
+        """Returns the daemons that, if a drain began now, should keep running until other nodes replace them.
+
+        Call this whenever the placement is recomputed outside a drain. It saves `placed`, which `in_drain` compares
+        with the new placement to find the replacement nodes.
+        """
         self._waiting = {name: spec for name, spec in wanted.items() if not is_bound_to_node(spec)}
         self._placed_before_drain = placed
         self._successors = {}
@@ -54,7 +58,10 @@ class DrainOverlap:
         return with_dependencies(self._waiting, wanted)
 
     def in_drain(self, specs: Mapping[str, DaemonSpec], place_elsewhere: Callable[[], Placed]) -> set[str]:
-        """Returns the daemons that still have to run. `place_elsewhere` computes the placement without this node."""
+        """Returns the daemons that this draining node must keep running until their replacements are ready.
+
+        The result includes their dependencies. `place_elsewhere()` computes where daemons would run without this node.
+        """
         placed = place_elsewhere() if self._waiting else {}
         new = {
             name: {*placed.get(name, ())} - {*self._placed_before_drain.get(name, ())}
@@ -86,7 +93,10 @@ class DrainOverlap:
         return not hands_over and loop.now_ms() < last_stop_ms(spec, *self._period_ms)
 
     async def _poll_successors(self) -> None:
-        """Polls the successor nodes, and releases each daemon once it is replaced or can't wait any longer."""
+        """Polls the nodes that take over this node's daemons, and lets each daemon stop once it has been replaced.
+
+        A daemon also stops without a replacement when `_may_wait` becomes False, for example near the drain's deadline.
+        """
         while self._successors:
             ready = await self._fetch_ready_replacements()
             for name, successors in list(self._successors.items()):
@@ -98,7 +108,7 @@ class DrainOverlap:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _fetch_ready_replacements(self) -> set[tuple[str, int]]:
-        """Returns (daemon name, node id) for each replacement that has taken over."""
+        """Queries the nodes that take over this node's daemons. Returns (daemon, node id) for each ready instance."""
         nodes = set().union(*self._successors.values())
         machine = self._swim.local.record.host
         members = [member for member in self._fanout.live_members() if member.id in nodes]

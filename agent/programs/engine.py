@@ -236,7 +236,7 @@ class Engine:
             await self.publish(event)
 
     async def begin_daemons(self, specs: dict[str, DaemonSpec]) -> list[str]:
-        """Adopts the daemons that an earlier process left running; returns their names."""
+        """Takes over the daemons that the previous agent process left running, and returns their names."""
         adopted = await self.daemons.adopt_processes(specs)
         if adopted:
             self._context.events.emit("daemons.adopted", reason=", ".join(adopted))
@@ -259,7 +259,7 @@ class Engine:
         await self.daemons.stop_all(STOP_GRACE_S, lambda spec: not spec.restart_on_update)
 
     async def close(self) -> None:
-        """Ends the loop and releases the daemons; those that still run keep running."""
+        """Stops the node loop and the supervision of daemons. Running daemons are left running."""
         await self._disk_checks.close()
         await self.daemons.close()
         if hasattr(self, "runtime"):
@@ -290,11 +290,11 @@ class Engine:
         return None if by_ms is None else max(0, by_ms - self.loop.now_ms() - KILL_MARGIN_MS)
 
     def publish_nowait(self, event: Event) -> None:
-        """Publishes an event without waiting. Events are folded in the order of these calls, once the queue has room."""
+        """Queues an event for the node loop without waiting. Events are applied in order, even if the queue is full."""
         self.loop.publish_nowait(event)
 
     def record_usage_from(self, take: Callable[[], Mapping[str, object]]) -> None:
-        """Sets the function whose per-service usage fields are added to each load record in the history."""
+        """Registers `take`, which returns the resource usage per service, to extend each stored sample of host load."""
         self._history.collect_usage = take
 
     def record_vitals(self, vitals: Vitals) -> None:
@@ -364,8 +364,9 @@ class Engine:
             self._deferred_drain_start.clear()
 
     def _send_drain_finish(self, name: str) -> None:
-        """Sends `DrainFinish` to a daemon. Delays it if the daemon doesn't report readiness, and may not be listening
-        yet.
+        """Notifies a daemon that the node's drain has ended, with a `DrainFinish` message.
+
+        Unless the daemon reports readiness with sd_notify, it may not be listening yet, so the message is delayed.
         """
         self._awaiting_drain_finish.discard(name)
         spec = self._assignments.daemon(name)
@@ -399,7 +400,7 @@ class Engine:
         self._topics.view_changed.publish(())
 
     def _on_snapshot(self, snapshot: Snapshot) -> None:
-        """Writes the changes in a new snapshot to the history, and to this node's member record and vitals."""
+        """Handles a new snapshot of the engine's state: stores changes in the history, and advertises them to peers."""
         self._publish_counts(snapshot)
         if snapshot.daemons is not self._last_daemons:
             self._last_daemons = snapshot.daemons
@@ -515,7 +516,11 @@ class Engine:
             self._topics.view_changed.publish(())
 
     def _status(self) -> tuple[str, list[Cause], int | None]:
-        """Returns (reason, causes, deadline in loop time), which explain this node's state to its peers."""
+        """Returns (reason, causes, deadline), which explain this node's lifecycle state to its peers.
+
+        `reason` is text for users, and is empty if there is nothing to explain. `causes` are machine-readable codes.
+        `deadline` is when the current drain or update must finish, in milliseconds on the loop's clock, or None.
+        """
         life = self.loop.life
         reason = "" if life.state in (State.JOINING, State.ALIVE) else life.reason
         causes = list(self.loop.state.causes) if life.state is State.DEGRADED else []
@@ -538,7 +543,7 @@ class Engine:
         return reason, causes, deadline_at_ms
 
     def _with_host_faults(self, reason: str, causes: list[Cause]) -> tuple[str, list[Cause]]:
-        """Returns (reason, causes) with the host's faults and failed services added."""
+        """Returns the node's status (reason, causes), extended with the host's problems and failed services."""
         faults = {cause: text for cause, text in self._host_faults.values() if text}
         if self._failed_services:
             (kind, name), *others = self._failed_services
@@ -576,7 +581,7 @@ class Engine:
         save_operator_state(self._context.journal, self.loop.life, self.loop.now_ms(), self._kept)
 
     async def _commit_maintenance(self, action: CommitMaintenanceTransition) -> None:
-        """Stores this node's own maintenance transition durably, then publishes it as observed."""
+        """Writes this node's new maintenance state durably to the journal, and then applies it in the node loop."""
         body = {"state": action.state.value, "reason": action.reason}
         try:
             await self._context.journal.append_durably("maintenance.transition", body, at_ms=wall_ms())

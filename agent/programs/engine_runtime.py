@@ -111,7 +111,7 @@ class EngineRuntime:
 
     @property
     def snapshot(self) -> Snapshot:
-        """The latest snapshot; may be read from any thread."""
+        """The latest snapshot of the engine's state. Safe to read from any thread."""
         return self.loop.snapshot
 
     def stats(self) -> dict[str, int]:
@@ -142,7 +142,7 @@ class EngineRuntime:
     async def shutdown(self) -> dict[str, int]:
         """Stops the loop and the executor, and returns their counters. Safe to call twice.
 
-        Events that are already queued are folded. Waiting actions are discarded.
+        Events that are already queued are still applied to the state. Actions that haven't started are discarded.
         """
         if not self._ended:
             self._ended = True

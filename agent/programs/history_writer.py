@@ -66,7 +66,7 @@ class HistoryWriter:
         self._last_failure: FailureRecord | None = None
 
     def record_vitals(self, vitals: Vitals) -> None:
-        """Takes a sample of this host's load; stores one per minute."""
+        """Buffers a sample of this host's load, and writes a load record to the journal once per minute."""
         self._vitals = (wall_ms(), vitals)
         self._unstored.append(vitals)
         if time.monotonic() - self._vitals_stored_at >= STORE_VITALS_EVERY_S:
@@ -98,7 +98,10 @@ class HistoryWriter:
                     self._journal.append(DAEMON_KIND, daemon, at_ms=at_ms)
 
     def _store_hours(self, now_ms: int) -> None:
-        """Stores the average load of each complete hour that is not stored yet."""
+        """Appends a rollup (a record of hourly load averages) to the journal, if another hour has been completed.
+
+        The averages are computed from the per-minute load records that the previous rollup doesn't cover.
+        """
         # Try a short read first, and read further back only if it doesn't reach the last rollup.
         for count in (RECORDS_PER_HOUR, MAX_RECORDS_READ):
             times_ms = []

@@ -82,7 +82,7 @@ class HostFailures:
         return [*events, *earlier, *current]
 
     def unread(self) -> list[UnreadSource]:
-        """Returns the sources that couldn't be read, and whose rows may therefore be stale."""
+        """Returns the service managers, such as systemd, that couldn't be queried, so their failures may be stale."""
         return [each for each in self._failed_services.unread() if not each.is_absent]
 
     async def _watch_memory(self) -> None:

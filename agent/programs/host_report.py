@@ -113,7 +113,7 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def decode_report(copy: Copy) -> HostReport | None:
-    """Returns the report in a neighbour's copy; None if a crash has damaged the copy."""
+    """Decodes a host's status report from its backup on another node. Returns None if the backup is damaged."""
     try:
         return msgspec.json.decode(copy.data, type=HostReport)
     except msgspec.DecodeError as error:
@@ -122,7 +122,10 @@ def decode_report(copy: Copy) -> HostReport | None:
 
 
 def is_due(now: float, sent_at: float, problems: frozenset[str], reported: frozenset[str]) -> bool:
-    """Returns True if a report must be sent now. `reported` has the problems at the time of the last report."""
+    """Returns True if the host's next status report is due. It is due sooner with a new problem or low memory.
+
+    `problems` are the current problems, and `reported` are those in the last report, which was sent at `sent_at`.
+    """
     elapsed_s = now - sent_at
     if problems - reported and elapsed_s >= NEW_PROBLEM_INTERVAL_S:
         return True
@@ -181,7 +184,7 @@ class HostReporter:
         self._failed = tuple((failure["source"], failure["target"]) for failure in failures)
 
     def take_vitals(self, vitals: Vitals) -> None:
-        """Takes a sample of the host's load, and sends a report if it is time."""
+        """Handles a new load sample: checks for new kernel errors, and sends a status report if one is due."""
         new = [line.text for line in self._kernel.read() if line.at_ms >= self._began_ms]
         if new:
             more = f" (and {len(new) - 1} more errors)" if len(new) > 1 else ""
@@ -281,6 +284,6 @@ class HostReporter:
         return log_lines
 
     async def close(self) -> None:
-        """Stops sending."""
+        """Stops sending status reports, and closes the kernel log."""
         await self._tasks.close()
         self._kernel.close()

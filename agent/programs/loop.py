@@ -187,7 +187,7 @@ class MeshLoop:
         self._fold_queued()
 
     def _observe(self, tick: Tick) -> None:
-        """Updates the actual state: advances the time, and folds the samples of all probes."""
+        """Runs the first step of a tick: advances the state's time, polls all probes and applies their samples."""
         self._polled.clear()
         self._polling = True
         self._fold(tick)
@@ -221,14 +221,14 @@ class MeshLoop:
         return queued
 
     def _dispatch(self, queued: list[Action]) -> None:
-        """Wakes the executor, which runs each queued action once it is admitted. Outcomes return as events."""
+        """Wakes the executor if any actions were queued. It runs them, and reports their outcomes as events."""
         if queued:
             self._on_dispatch()
 
     async def run(self) -> dict[str, int]:
-        """Runs the loop until `Shutdown` is folded or the task is cancelled, and returns the counters.
+        """Runs the loop until it processes a `Shutdown` event or is cancelled, and returns its statistics.
 
-        Publishers that are still waiting at the end get LoopClosed.
+        Calls of `publish` that are still waiting at the end raise LoopClosed.
         """
         self._next_tick = self._next_busy_tick = self._clock.now() + self.config.tick_interval_ms / 1000
         try:
@@ -249,7 +249,7 @@ class MeshLoop:
 
     @property
     def life(self) -> NodeLifecycle:
-        """This node's lifecycle as of the last folded event; read only."""
+        """This node's lifecycle state after the last processed event. Callers must not modify it."""
         return self.state.life
 
     def now_ms(self) -> int:
@@ -264,7 +264,7 @@ class MeshLoop:
         return stats
 
     def current_snapshot(self) -> Snapshot:
-        """Returns a snapshot that includes the events folded since the last tick."""
+        """Returns a fresh snapshot of the engine's state, which includes the events processed since the last tick."""
         self._publish_snapshot()
         return self.snapshot
 
@@ -316,7 +316,7 @@ class MeshLoop:
             self._waiting.append(((event, None), None))
 
     async def publish_folded(self, event: Event, timeout_s: float | None = None) -> Transition | None:
-        """Queues an event, waits until it is folded, and returns the resulting lifecycle transition, if any.
+        """Queues an event and waits until it is applied. Returns the node's resulting lifecycle transition, if any.
 
         Raises QueueFull if the queue had no room within `timeout_s`.
         """
@@ -372,15 +372,15 @@ class MeshLoop:
     # --- installing probes
 
     def install_rtt_probe(self, name: str, probe: RttProbe) -> None:
-        """Polls `probe` from the next tick on; replaces an earlier probe of that name."""
+        """Registers a function that each tick polls for round-trip times to peers. Replaces one of the same name."""
         self._rtt_probes[name] = probe
 
     def install_health_probe(self, name: str, probe: HealthProbe) -> None:
-        """Polls `probe` from the next tick on; replaces an earlier probe of that name."""
+        """Registers a function that each tick polls for the health of peers. Replaces one of the same name."""
         self._health_probes[name] = probe
 
     def install_event_probe(self, name: str, probe: EventProbe) -> None:
-        """Polls `probe` from the next tick on; replaces an earlier probe of that name."""
+        """Registers a function that each tick polls for events to apply. Replaces one of the same name."""
         self._event_probes[name] = probe
 
     def remove_probe(self, name: str) -> None:
@@ -394,14 +394,17 @@ class MeshLoop:
         return ProbeCounts(len(self._rtt_probes), len(self._health_probes))
 
     def install_scorer(self, scorer: Scorer) -> None:
-        """Sets the function that scores the holders of the chains that this node leads. Each tick scores a few chains."""
+        """Sets the function that rates nodes as locations for a chain's replicas.
+
+        Each tick calls it for a few of the chains whose replicas this node manages.
+        """
         self._scorer = scorer
         self._scored_at.clear()
 
     # --- details of a tick
 
     async def finish_recording(self, timeout_s: float) -> None:
-        """Waits until the recorded events, if any, are in their file."""
+        """If the loop records its events for replay, waits up to `timeout_s` until they are written to disk."""
         if self._recorder is None:
             return
         try:
@@ -426,7 +429,7 @@ class MeshLoop:
             self._next_tick = self._clock.due(now, idle_s)
 
     def _fold_queued(self) -> None:
-        """Folds up to `events_per_tick` events from the queue."""
+        """Applies up to `events_per_tick` queued events to the engine's state."""
         for _ in range(min(len(self._queue), self.config.events_per_tick)):
             event, result = self._queue.popleft()
             transition = None
@@ -482,7 +485,10 @@ class MeshLoop:
         return transition
 
     def _poll_rtts(self, at_ms: int) -> None:
-        """Folds round-trip samples. Skips near repeats of a recent sample, to keep an idle mesh cheap."""
+        """Polls the round-trip times to peers, and applies them to the state.
+
+        A sample that is close to the peer's recent one is skipped, which saves work in an idle mesh.
+        """
         stale_ms = at_ms - self.config.probe_refresh_ms
         samples = self.state.rtt
         for name, rtt_probe in tuple(self._rtt_probes.items()):
@@ -496,7 +502,7 @@ class MeshLoop:
                 self._probe_failed(name, error, at_ms)
 
     def _poll_health(self, at_ms: int) -> None:
-        """Folds the health samples of peers. Skips repeats of a recent sample."""
+        """Polls the health of peers, and applies it to the state. Skips a sample that repeats a recent one."""
         stale_ms = at_ms - self.config.probe_refresh_ms
         samples = self.state.health
         for name, health_probe in tuple(self._health_probes.items()):
@@ -518,7 +524,10 @@ class MeshLoop:
                 self._probe_failed(name, error, at_ms)
 
     def _poll_scores(self, scorer: Scorer, at_ms: int) -> None:
-        """Scores a batch of the chains that this node leads: unscored chains first, then the least recently scored."""
+        """Rates nodes as replica locations, for a batch of the chains whose replicas this node manages.
+
+        Chains without scores come first, and then those with the oldest scores.
+        """
         led = self.state.led
         scored = self._scored_at
         budget = self.config.scored_chains_per_tick
@@ -577,7 +586,11 @@ class MeshLoop:
             self._record_failure("loop", "record", self._recorder.failed, at_ms)
 
     def _submit(self, action: Action, at_ms: int) -> bool:
-        """Passes an action to `on_action`. If the action isn't queued, folds that outcome and returns False."""
+        """Queues an action for execution through `on_action`, and returns True on success.
+
+        If the queue is full or the callback raises, marks the action as dropped or failed in the state, and returns
+        False.
+        """
         try:
             is_queued = self._on_action(action)
         except BaseException as error:

@@ -175,7 +175,10 @@ class NodeChains:
         self._tasks = Tasks("chains", expected=(Refused,))
 
     async def _release_reserve(self) -> bool:
-        """Frees a piece of the disk reserve, unless the write failed for another reason than a full disk."""
+        """Deletes a placeholder file to free disk space after a failed write. Returns True if one was deleted.
+
+        Does nothing if the disk is stalled or isn't low on space, because more space wouldn't help then.
+        """
         if is_stalled() or not await self._context.folder.is_low_on_space():
             return False
         return await self._context.journal.release_reserve()
@@ -201,7 +204,7 @@ class NodeChains:
             self._topics.spec_accepted.publish(backup)
 
     async def follow_admin_chain(self) -> None:
-        """Folds new records of the admin chain and applies them. Reports each problem once."""
+        """Applies new records of the admin chain to this node until cancelled. Reports any chain damage once."""
         await self._restore.report_former_nodes()
         saved_at = time.monotonic()
         reported: list[str] = []
@@ -461,7 +464,7 @@ class NodeChains:
         return text
 
     def operators(self) -> list[Row]:
-        """Returns the roster, and the keys that were revoked."""
+        """Returns a row for each operator key of the mesh, including the revoked keys."""
         state = self.admin.state()
         return audit_rows.operator_rows(state, {key: self.admin.last_position(key) for key in state.roster})
 
@@ -529,9 +532,9 @@ class NodeChains:
         return problems
 
     def _damage(self) -> list[str]:
-        """Returns messages about lost, altered and forked chains.
+        """Returns messages about replicated logs that were lost, altered or forked (have conflicting records).
 
-        Omits forks that no longer matter: in feeds of departed nodes, and in journals that this node no longer
+        Omits a fork if the node that wrote the records is gone, or if it is in a journal that this node no longer
         replicates.
         """
         live = self._swim.present

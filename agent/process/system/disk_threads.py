@@ -84,7 +84,7 @@ def write_later(
 
 
 def is_waiting(key: Hashable) -> bool:
-    """Returns True if `write_later` with this key would replace earlier work."""
+    """Returns True if `write_later` has queued work under this key that hasn't started yet."""
     return key in _waiting
 
 

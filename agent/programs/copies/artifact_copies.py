@@ -89,7 +89,7 @@ class ArtifactCopies:
         await self.fetch_entry(entry, blob_sources, lambda done: progress(done, entry.size))
 
     async def drop(self, name: str) -> None:
-        """Deletes a copy. Its removal is announced before its bytes are deleted."""
+        """Deletes this node's copy of an artifact, after removing it from the list announced to other nodes."""
         if self._context.own_holdings.remove("artifact", name):
             self._changed()
         await run_on_disk(self.store.delete_entry, name)
@@ -102,7 +102,10 @@ class ArtifactCopies:
         sources: Sequence[BlobSource],
         progress: Callable[[int], None] = lambda done: None,
     ) -> None:
-        """Downloads an entry's blob, saves the entry and announces the copy. Downloads of the same hash are serialised."""
+        """Downloads an artifact's content, saves its metadata (`entry`), and announces the copy to other nodes.
+
+        Downloads of the same content hash run one at a time.
+        """
         lock = self._fetch_locks.setdefault(entry.hash, asyncio.Lock())
         store = self.store
         try:
@@ -177,14 +180,14 @@ class ArtifactCopies:
         return latest, [node for entry, node in puts if entry.hash == latest.hash]
 
     async def check_holders(self, name: str, sources: Iterable[int]) -> None:
-        """Requests an artifact's signed put from each source, and rejects the versions whose put isn't authorised."""
+        """Fetches an artifact's signed upload op from each node in `sources`, and rejects unauthorised versions."""
         with log_and_ignore(logger, "checking the holders of an artifact", QuarterdeckError):
             await self._latest_put(name, sources)
 
     def decode_entry(self, name: str, response: Artifact) -> ArtifactEntry:
-        """Decodes the entry in a holder's response and checks its signature.
+        """Decodes the artifact metadata in another node's response, and verifies the uploader's signature.
 
-        Raises RemoteError or Refused if it is invalid.
+        Raises RemoteError or Refused if the metadata or the signature is invalid.
         """
         try:
             message = response.get("message")

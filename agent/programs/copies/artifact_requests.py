@@ -66,10 +66,10 @@ OnPut = Callable[[ArtifactEntry, AuthorizedPut], None]
 
 
 class ArtifactRequests:
-    """Serves `artifact`, `artifact_put`, `fetch`, `fetch_list`, `fetch_suspect`, `chains` and `pulls` of one node.
+    """Handles the requests to upload, download and list artifacts on one node.
 
-    `authorize` checks a put, and records the operation durably if necessary, before any byte of the file is read.
-    `on_put` adds the completed put to the journal and the admin chain.
+    `authorize` checks a signed upload op, and records it durably if necessary, before any byte of the file is read.
+    `on_put` records a completed upload in the journal and the admin chain.
     """
 
     def __init__(
@@ -108,7 +108,11 @@ class ArtifactRequests:
     # --- put
 
     async def artifact_put(self, link: Link, request: SignedMessage) -> AsyncGenerator[ArtifactPutItem, None]:
-        """Stores a file, which this node reads from the client with `offer` over the same link."""
+        """Handles an artifact upload. Yields progress updates, and finally the result.
+
+        The request contains only the signed op. This node then downloads the file from the client over the same
+        connection.
+        """
         message = request["message"]
         signature = request["signature"]
         try:
@@ -176,7 +180,11 @@ class ArtifactRequests:
     # --- get
 
     async def artifact(self, link: Link, request: ArtifactRequest) -> Artifact:
-        """Describes an artifact. Members get only artifacts that this node holds; clients get those of any node."""
+        """Returns an artifact's metadata.
+
+        If this node has no current copy, a client's request is forwarded to a node that has one. A request from another
+        node is refused instead.
+        """
         name = request["name"]
         key: Key = ("artifact", name)
         current = self._context.holdings.current(key)
@@ -300,9 +308,10 @@ class ArtifactRequests:
     # --- list of holders
 
     async def chains(self) -> list[Row]:
-        """Returns rows for `qd chains`. `holders` lists live holders, `held` counts those that are not draining.
+        """Returns the rows of `qd chains`, one for each chain or artifact.
 
-        Polls the live members for their downloads in progress, with a timeout of one second.
+        In each row, `holders` lists the live nodes with a copy, and `held` counts those that aren't draining. Polls the
+        live nodes for their downloads in progress, with a timeout of one second.
         """
         members = self._context.members()
         others = [node for node, member in members.items() if node != self._context.node_id and member.live]
@@ -373,7 +382,10 @@ class ArtifactRequests:
         return rows
 
     def _next_copy_ms(self, key: Key) -> int:
-        """Returns the time until an unreachable holder is replaced. The delay gives the holder a chance to return."""
+        """Returns the time until a replica on an unreachable node is replaced by a new one; 0 if there is none.
+
+        The delay gives the node a chance to return.
+        """
         holdings = self._context.holdings
         now_ms = int(self._context.clock() * 1000)
         waits = []
@@ -407,7 +419,7 @@ class ArtifactRequests:
         return CopyStatus(pulls, delays_ms, refusals)
 
     def _needs_holders(self, key: Key) -> bool:
-        """Returns True if this node has the latest version and too few nodes hold it."""
+        """Returns True if a chain or artifact has too few live replicas, and this node has its latest version."""
         holders = self._context.holdings.live_holders(key)
         count = self._context.holdings.replica_count(key)
         return self._context.node_id in holders and len(holders) < (count or 0)

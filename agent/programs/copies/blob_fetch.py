@@ -104,7 +104,7 @@ class LinkSource:
 
 
 class WantedBlob(msgspec.Struct, frozen=True):
-    """Blob to be fetched. `list` is the signed digest of its chunk list, or None if no one signed one."""
+    """Identifies a blob to download. `list` is the digest of its chunk hashes that the uploader signed, if any."""
 
     hash: str
     size: int
@@ -166,7 +166,10 @@ async def fetch(
 
 
 async def _fetch_list(blob: WantedBlob, sources: Sequence[BlobSource], wrong_lists: set[bytes]) -> bytes:
-    """Returns the first chunk list from the sources that is valid for the blob and not in `wrong_lists`."""
+    """Downloads a blob's list of chunk hashes from the first source that has a valid one.
+
+    Lists in `wrong_lists`, which turned out to describe different content, are skipped.
+    """
     if blob.size == 0:
         return b""
     last_error: QuarterdeckError = Unreachable("no node has it")
@@ -191,7 +194,11 @@ async def _fetch_chunks(
     on_bad: OnBadChunk,
     stall_s: float,
 ) -> None:
-    """Fetches all missing chunks, moving on to the next source after each failure."""
+    """Downloads the missing chunks of `part` in order, rotating to the next source after each failure.
+
+    Gives up after FAILED_ROUNDS_MAX passes over the sources without a new chunk. It then raises Refused `corrupt` if
+    every source sent a damaged chunk, and otherwise the last error. `on_bad` is called for each damaged chunk.
+    """
     failures = 0
     attempt = 0
     busy_retries = 0

@@ -81,7 +81,7 @@ class BlobServer:
         return {"size": self._store.size(hash), "list": hashes[start : start + LIST_PAGE_BYTES]}
 
     async def blob(self, link: Link, request: BlobRequest) -> AsyncGenerator[bytes, None]:
-        """Yields the requested range in pieces."""
+        """Streams the requested byte range of a blob, in pieces of at most PIECE_BYTES."""
         hash = self._published_hash(request["hash"])
         offset = self._in_range("offset", request.get("offset", 0))
         end = offset + self._in_range("length", request.get("length", SIZE_MAX_BYTES))

@@ -144,11 +144,14 @@ class BlobStore:
         return list(self._entries.values())
 
     def complete_entries(self) -> list[ArtifactEntry]:
-        """Returns the entries whose blob is completely stored on this node."""
+        """Returns the metadata of the artifacts whose content is completely stored on this node."""
         return [entry for entry in self._entries.values() if entry.hash in self._sizes]
 
     def save_entry(self, entry: ArtifactEntry) -> None:
-        """Saves an entry durably, unless the stored version is at least as new. Raises Refused after a disk error."""
+        """Saves an artifact's metadata durably, unless the stored version is at least as new.
+
+        Raises Refused after a disk error.
+        """
         with self._names_lock:
             previous = self._entries.get(entry.name)
             if previous is not None and previous.stamp >= entry.stamp:
@@ -163,7 +166,10 @@ class BlobStore:
                 self._delete_if_unnamed(previous.hash)
 
     def delete_entry(self, name: str) -> None:
-        """Deletes a name, and its bytes if no other name refers to them. Raises Refused after a disk error."""
+        """Deletes an artifact's metadata, and also its content unless another artifact has the same content.
+
+        Raises Refused after a disk error.
+        """
         with self._names_lock:
             entry = self._entries.get(name)
             if entry is None:
@@ -184,17 +190,17 @@ class BlobStore:
         return hash in self._sizes
 
     def is_published(self, hash: str) -> bool:
-        """Returns True if other nodes may read the blob: it is complete, and a name refers to it."""
+        """Returns True if other nodes may read the blob: it is complete, and belongs to a stored artifact."""
         return hash in self._sizes and any(entry.hash == hash for entry in self._entries.values())
 
     def size(self, hash: str) -> int:
         return self._sizes[hash]
 
     def chunk_list(self, hash: str) -> bytes:
-        """Returns the hashes of a blob's chunks.
+        """Returns the concatenated hashes of a blob's chunks, as stored on disk and without verifying them.
 
-        The file may be damaged, so the reader compares it with the digest in the put. Raises Refused `unknown` if the
-        blob is not here, `disk` if it can't be read.
+        The receiver must compare them with the digest that the uploader signed. Raises Refused `unknown` if the blob is
+        not stored here, or `disk` if the hashes can't be read.
         """
         if hash not in self._sizes:
             raise Refused("unknown", "this node doesn't have this blob")
@@ -325,7 +331,7 @@ class BlobStore:
                 path.unlink()
 
     def _delete_unnamed(self) -> None:
-        """Deletes files that no name refers to. A crash between two steps leaves them behind."""
+        """Deletes blobs and chunk lists that belong to no artifact, which a crash can leave behind."""
         named = {entry.hash for entry in self._entries.values()}
         for folder in ("blobs", "lists"):
             for path in (self.folder / folder).iterdir():

@@ -1,8 +1,8 @@
 """Splits an artifact into chunks and hashes them, so that each chunk can be verified separately.
 
-A chunk is 1 MiB; the last one is the rest. The list is the concatenation of the chunks' SHA-256 hashes. A put signs the
-hash of this list. So a list from any node is verified before the first byte is fetched, and a bad chunk is found at
-once.
+A chunk is 1 MiB, except that the last one may be shorter. The *chunk list* is the concatenation of the chunks' SHA-256
+hashes, and the uploader signs the hash of that list. A downloader can therefore verify a list from any node before
+fetching content, and then check each chunk as it arrives.
 """
 
 from __future__ import annotations

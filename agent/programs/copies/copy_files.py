@@ -100,7 +100,7 @@ class CopyFiles:
         return self._folder / id_text(node) / part.replace("/", ",")
 
     def _make_room(self) -> None:
-        """Deletes old copies. Raises Refused if the disk has too little room for new ones."""
+        """Deletes old backups of other nodes. Raises Refused `disk_full` if too little space is free afterwards."""
         self._checked_at = time.monotonic()
         if not self._folder.exists():
             self._folder.mkdir(parents=True, mode=0o700)

@@ -15,7 +15,7 @@ from discovery.rpc import Method, Request, Response
 
 
 class DataContext(msgspec.Struct, frozen=True, kw_only=True):
-    """Shared state and callbacks; each data service has one."""
+    """The state and callbacks shared by the components that replicate chains and artifacts on one node."""
 
     node_id: int
     mesh: str
@@ -47,7 +47,10 @@ class DataContext(msgspec.Struct, frozen=True, kw_only=True):
     async def call(
         self, node: int, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> Response:
-        """Returns a member's response. Raises Refused, RemoteError or Unreachable."""
+        """Calls an RPC method on another node, and returns the response.
+
+        Raises Refused, RemoteError or Unreachable.
+        """
         link = await self.link_to(node)
         return await link.call(method, request, timeout_s)
 

@@ -1,7 +1,7 @@
 """Creates and connects the components that store and replicate artifacts and chains on one node.
 
-The node starts it (`start`), serves `methods()` on its links, exchanges `note()` in each push/pull with other members,
-and passes the engine's replica actions to `dispatch`.
+The node calls `DataService.start`, serves the RPC handlers from `methods()`, includes `sync_note()` in each gossip
+push/pull exchange, and passes the engine's replica actions to `dispatch`.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class SingleCopies:
 
 
 def keys_of(name: str) -> tuple[Key, Key]:
-    """Returns the chain key and the artifact key for a name."""
+    """Returns both index keys that a name can have: `("chain", name)` and `("artifact", name)`."""
     return ("chain", name), ("artifact", name)
 
 
@@ -96,10 +96,10 @@ class PutPolicy(Protocol):
         """Verifies a signed upload op and returns it decoded. Raises Refused if the signer may not upload."""
 
     def record(self, entry: ArtifactEntry, authorized: AuthorizedPut) -> None:
-        """Records an accepted put in the journal and the event log."""
+        """Records an accepted artifact upload in the journal and the event log."""
 
     def check_signer(self, signer: SignerKey, put: Put) -> None:
-        """Raises Refused unless the signer of a replicated put may upload now, or could when the put was signed."""
+        """Raises Refused unless the uploader of a replicated artifact may upload now, or could when signing `put`."""
 
 
 class HoldingsFlags(Protocol):
@@ -112,16 +112,16 @@ class HoldingsFlags(Protocol):
         """Returns the ids of the members that left the mesh gracefully."""
 
     def get(self, node: int) -> bool | None:
-        """Returns the flag of a member, or None if its record has none."""
+        """Returns whether a node advertises that it stores any chain or artifact; None if it advertises no flag."""
 
     def set_own(self, holds_anything: bool) -> None:
-        """Publishes the flag of this node."""
+        """Advertises by gossip whether this node stores any chain or artifact."""
 
 
 class DataService:
-    """Stores artifacts, tracks which node holds which artifact or chain, and carries out replica actions.
+    """Stores artifacts, tracks which nodes have each artifact or chain, and copies and deletes replicas.
 
-    `chains` stores the chains.
+    Chains (replicated logs) are kept in a separate store, which is passed as `chains`.
     """
 
     def __init__(
@@ -201,7 +201,8 @@ class DataService:
     def start(self) -> None:
         """Reports the stored artifacts to the engine and starts the background tasks.
 
-        An artifact that this node has to hold but has only in part is fetched again by the engine's own PullReplica.
+        Interrupted downloads aren't resumed here: the engine detects the missing replica and issues a PullReplica
+        action.
         """
         for entry in self.store.load().entries():
             self.artifacts.update_holding(entry.name)
@@ -212,7 +213,7 @@ class DataService:
         self._tasks.keep_running(self.scrub.run)
 
     async def close(self) -> None:
-        """Stops all tasks. Parts of unfinished copies stay on disk."""
+        """Stops all background tasks. Partially downloaded files stay on disk."""
         await self._tasks.close()
         await self.replica_actions.close()
         await self.holdings_sync.close()
@@ -220,13 +221,13 @@ class DataService:
     # --- membership and holdings
 
     def sync_note(self) -> object:
-        """Returns the summary of this node's holdings to include in a push/pull exchange."""
+        """Returns the version and digest of this node's list of replicas, to send in a gossip push/pull exchange."""
         return self.holdings_sync.summary()
 
     def handle_sync_note(self, node: int, note: object, *, act: bool = False) -> None:
-        """Processes a member's summary from a push/pull exchange, and requests its holdings if they changed.
+        """Requests a node's list of replicas if `note`, the summary that it sent by gossip, shows a change.
 
-        `note` is None if the member sent no summary.
+        `note` is None if the node sent no summary.
         """
         self.holdings_sync.apply_summary(node, note)
 
@@ -242,7 +243,7 @@ class DataService:
         self._schedule_update()
 
     def _update_member(self, node: int) -> None:
-        """Records whether a member is live, and requests its holdings if it just joined or got its first copy."""
+        """Records whether a node is live, and requests its list of replicas if it just joined or stored its first."""
         member = self._context.members().get(node)
         is_live = member is not None and member.live and node != self._context.node_id
         if not is_live:
@@ -259,12 +260,12 @@ class DataService:
         self._schedule_update()
 
     def add_holding(self, item: Item) -> None:
-        """Records that this node holds an item, or that the count or version of an item changed."""
+        """Records that this node stores a chain or artifact, or that its replica count or version has changed."""
         if self.own_holdings.add(item):
             self._own_holdings_changed()
 
     def add_wanted_holding(self, item: Item) -> None:
-        """Records that this node stores an item, and adds the item to the engine's desired state for this node."""
+        """Records that this node stores a chain or artifact, and instructs the engine to keep a replica here."""
         self._context.send_event(LocalReplicaIntent(item.name, "hold"))
         self.add_holding(item)
 
@@ -273,7 +274,7 @@ class DataService:
         return self._context.members()
 
     def remove_holding(self, kind: Kind, name: str) -> None:
-        """Records that this node no longer holds an item."""
+        """Records that this node no longer stores a chain or artifact."""
         if self.own_holdings.remove(kind, name):
             self._own_holdings_changed()
 
@@ -328,7 +329,7 @@ class DataService:
         self.replica_actions.update_drain()
 
     def _update_liveness(self) -> None:
-        """Updates which holders are live. Only members that announced holdings matter."""
+        """Updates which of the nodes that have announced replicas are live."""
         has_missing_nodes = self.holdings.has_missing_nodes(self._live_members)
         departed = self._flags.departed() if has_missing_nodes else ()
         self.holdings.update_liveness(self._live_members, departed, int(self._context.clock() * 1000))
@@ -363,9 +364,9 @@ class DataService:
             self._emit(kind, target=name, reason=reason)
 
     def _replace_damaged_blob(self, entry: ArtifactEntry, chunk: int | None) -> None:
-        """Reports a blob that the scrub quarantined.
+        """Reports a blob that the background integrity check found damaged, and stops announcing it to other nodes.
 
-        The engine then pulls it again, because this node still has to hold it.
+        The engine then finds that this node lacks a replica that it should have, and downloads the blob again.
         """
         damaged = "the list of its chunks" if chunk is None else f"chunk {chunk}"
         self.artifacts.refresh_entries(entry.hash)

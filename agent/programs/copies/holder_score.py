@@ -98,9 +98,9 @@ def score(candidate: HolderCandidate, me: int, zones_of_holders: Counter[str]) -
 
 
 def scores(candidates: Iterable[HolderCandidate], holders: Collection[int], me: int) -> dict[int, float]:
-    """Returns the scores of all nodes that may hold an item with these `holders`.
+    """Rates each usable node from 0 to 1 as a location for a replica, and returns the scores by node id.
 
-    A holder's own copy does not count against its zone.
+    `holders` are the nodes that already have a replica. A node scores lower for each other holder in its zone.
     """
     by_id = {candidate.id: candidate for candidate in candidates}
     zones = Counter(by_id[node].zone for node in holders if node in by_id and by_id[node].zone)
@@ -156,7 +156,7 @@ def _free_share(candidate: HolderCandidate) -> float:
 
 
 def _or_unknown(value: float | None) -> float:
-    """Returns the value, or -1 if it is unknown."""
+    """Returns a CPU, memory or disk usage as a non-negative number, or -1 (unknown) if it is None or NaN."""
     return -1.0 if value is None or math.isnan(value) else max(0.0, value)
 
 

@@ -85,7 +85,7 @@ class Item(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True):
-    """An added or changed item, or a removed one (`removed`)."""
+    """One change to a node's list of replicas: `item` was deleted if `removed`, and otherwise added or updated."""
 
     item: Item
     removed: bool = False
@@ -105,7 +105,7 @@ class HoldingsAnnouncement(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HoldingsSummary(msgspec.Struct, frozen=True, array_like=True):
-    """Version and digest of a node's holdings, sent in each push/pull."""
+    """The version and digest of a node's list of replicas. Sent by gossip, so that peers can detect changes."""
 
     incarnation: Annotated[int, Meta(ge=0, le=2**53)]
     number: Annotated[int, Meta(ge=0, le=2**53)]
@@ -136,7 +136,7 @@ def decode_summary(body: object) -> HoldingsSummary | None:
 
 
 class ItemSet:
-    """Items of one node, with a digest that does not depend on the order of the changes."""
+    """The chains and artifacts that one node stores, with a digest that is independent of insertion order."""
 
     def __init__(self) -> None:
         self.items: dict[Key, Item] = {}
@@ -216,7 +216,7 @@ class OwnHoldings:
 
 
 class _NodeHoldings:
-    """Announced holdings of one node."""
+    """The chains and artifacts that one node has announced as stored, and whether that node is live."""
 
     __slots__ = ("expires_at_ms", "held", "live", "version")
 
@@ -257,13 +257,18 @@ class Holdings:
 
     @property
     def in_use(self) -> bool:
-        """True if any node stores an item, or the spec sets a replica count."""
+        """True if any node stores a chain or artifact, or the spec sets a replica count for one."""
         return bool(self._by_key or self._spec)
 
     # --- input
 
     def apply_announcement(self, node: int, announcement: HoldingsAnnouncement) -> bool:
-        """Applies a node's announcement. Returns False if it doesn't fit, and the full list must be requested."""
+        """Updates the index from a node's announcement of its replicas, which is either a full list or a delta.
+
+        Returns False if the caller must request the full list: the delta doesn't start at the stored version, or the
+        result has a wrong digest or too many items. Otherwise returns True, also for an outdated announcement, which is
+        ignored.
+        """
         state = self._nodes.setdefault(node, _NodeHoldings())
         version = tuple(announcement.version)
         if version < state.version or (version == state.version and announcement.digest == state.held.digest):
@@ -295,7 +300,7 @@ class Holdings:
         return True
 
     def update_own(self, own: OwnHoldings) -> None:
-        """Applies the current holdings of this node."""
+        """Updates this node's entry in the mesh-wide index from `own`, its current list of replicas."""
         self.apply_announcement(self.node_id, own.announcement(self._nodes[self.node_id].version))
 
     def is_current(self, node: int, summary: HoldingsSummary) -> bool:
@@ -309,7 +314,7 @@ class Holdings:
         return None if state is None or state.version[0] < 0 else state.version
 
     def has_missing_nodes(self, live: Collection[int]) -> bool:
-        """Returns True if the index contains another node that is not in `live`."""
+        """Returns True if the replica index still has an entry for a peer that is not in `live`."""
         return any(node not in live and node != self.node_id for node in self._nodes)
 
     def update_liveness(self, nodes: Collection[int], left: Iterable[int], now_ms: int) -> None:
@@ -336,13 +341,16 @@ class Holdings:
                 del self._nodes[node]
 
     def set_replica_counts(self, counts: Mapping[Key, int]) -> None:
-        """Sets the replica counts of the spec. They take precedence over the counts of puts."""
+        """Sets the replica counts that the spec declares. They override the counts given when uploading artifacts."""
         changed = {key for key in counts.keys() | self._spec.keys() if counts.get(key) != self._spec.get(key)}
         self._dirty.update(name for _, name in changed)
         self._spec = dict(counts)
 
     def reject(self, key: Key, node: int) -> None:
-        """Ignores, for all holders, the item version that `node` announced without an authorised put."""
+        """Marks the artifact version that `node` announced as invalid, because it has no authorised upload op.
+
+        That version is then ignored on every node that announces it.
+        """
         item = self._by_key.get(key, {}).get(node)
         if item is None or (key, item.stamp) in self._rejected:
             return
@@ -380,9 +388,9 @@ class Holdings:
         return None
 
     def current(self, key: Key) -> Item | None:
-        """Returns the latest version that any node holds.
+        """Returns the latest version of a chain or artifact in the mesh, or None if no node has a copy.
 
-        Versions on live nodes take precedence over those on missing ones.
+        Copies on unreachable nodes are considered only if no live node has one.
         """
         items = self._accepted_items(key)
         if not items:
@@ -391,7 +399,7 @@ class Holdings:
         return max(live or items.values(), key=lambda item: item.stamp)
 
     def holders(self, key: Key) -> list[int]:
-        """Returns the ids of all nodes that hold the latest version, missing nodes included, in ascending order."""
+        """Returns the sorted ids of the nodes, even unreachable ones, with the latest version of a chain or artifact."""
         item = self.current(key)
         if item is None:
             return []
@@ -405,7 +413,10 @@ class Holdings:
         return [node for node in self.holders(key) if not self._nodes[node].live]
 
     def expires_in_ms(self, node: int, now_ms: int) -> int:
-        """Returns the time until a missing node's holdings expire. The engine may stop counting them earlier."""
+        """Returns the time until an unreachable node's replicas are removed from this index.
+
+        The engine has its own timeout, and may treat the replicas as lost earlier.
+        """
         expires_at_ms = self._nodes[node].expires_at_ms
         return 0 if expires_at_ms is None else max(0, expires_at_ms - now_ms)
 
@@ -415,7 +426,7 @@ class Holdings:
         return sorted(node for node in items.keys() - set(self.holders(key)) if self._nodes[node].live)
 
     def leader(self, key: Key) -> int | None:
-        """Returns the leader of an item: the live holder with the highest id."""
+        """Returns the node that manages an item's replicas: the live node with the highest id that has a copy."""
         return max(self.live_holders(key), default=None)
 
     def replica_count(self, key: Key) -> int | None:
@@ -451,7 +462,11 @@ class Holdings:
         return events
 
     def _events_of(self, name: str) -> Iterator[Event]:
-        """Yields the events that bring the engine up to date on one item, and records the state as reported."""
+        """Yields the events that update the engine's view of one chain or artifact, and records them as reported.
+
+        The events are the difference from the last report in three values: the wanted replica count, the nodes with a
+        copy (holders), and the holder that manages the replicas (leader).
+        """
         key = self.key_of(name)
         if key is not None and key[0] == "chain" and ("artifact", name) in self._by_key:
             self.counters["name_conflict"] += 1
@@ -491,7 +506,7 @@ class Holdings:
 
 
 def _blob_events(name: str, reported: _ReportedState, holders: set[int]) -> Iterator[Event]:
-    """Yields an event for each holder that a blob has gained or lost since the reported state."""
+    """Yields an event for each node that has added or lost a copy of a blob since the last report to the engine."""
     for node in sorted(holders - reported.holders):
         yield Blob(name, "added", node)
     for node in sorted(reported.holders - holders):
@@ -501,9 +516,10 @@ def _blob_events(name: str, reported: _ReportedState, holders: set[int]) -> Iter
 def _chain_events(
     name: str, reported: _ReportedState, holders: set[int], leader: int | None
 ) -> Iterator[Event]:
-    """Yields the events that turn a chain's reported state into its current state.
+    """Yields events for the changes in a chain's replica nodes and leader since the last report to the engine.
 
-    The last holder change carries the new leader, so a leader that steps down causes only one event.
+    A new leader is included in the last `ReplicaUpdate`, if there is one. A leader that deletes its replica thus causes
+    one event instead of two.
     """
     added = sorted(holders - reported.holders)
     removed = sorted(reported.holders - holders)

@@ -1,8 +1,8 @@
-"""Synchronises holdings between members over links: announces this node's own and requests those of others.
+"""Keeps the nodes informed of each other's holdings: the lists of chains and artifacts that they store.
 
-Each change is pushed to live members at once. In addition, every push/pull carries a summary of the sender's holdings;
-a member that knows another version requests the difference. A node is trusted only about its own holdings, because its
-link proves its key.
+Each change is pushed to the live nodes at once. In addition, every gossip push/pull exchange includes the version of
+the sender's list, and a receiver with a different version requests the changes. A list is accepted only from the node
+that it describes, whose identity the connection authenticates.
 """
 
 from __future__ import annotations
@@ -92,11 +92,14 @@ class HoldingsSync:
     # --- summaries in push/pull
 
     def summary(self) -> object:
-        """Returns the summary of this node's holdings for a push/pull."""
+        """Returns the version and digest of this node's list of replicas, to send in a gossip push/pull exchange."""
         return msgspec.to_builtins(self._context.own_holdings.summary())
 
     def apply_summary(self, node: int, note: object) -> None:
-        """Requests a member's holdings if its summary shows a change. `note` is None if it sent no summary."""
+        """Requests a node's list of replicas if `note`, its version and digest, shows a change.
+
+        `note` is None if the node sent neither.
+        """
         if note is None:
             return
         summary = decode_summary(note)
@@ -111,7 +114,7 @@ class HoldingsSync:
             self.request_soon(node)
 
     def greet_member(self, node: int) -> None:
-        """Exchanges holdings with a member that has just become live."""
+        """Exchanges the lists of stored chains and artifacts with a node that has just become live."""
         if node == self._context.holdings.node_id:
             return
         self._announced.pop(node, None)
@@ -120,14 +123,17 @@ class HoldingsSync:
         self.schedule_push()
 
     def request_if_new_holder(self, node: int) -> None:
-        """Requests a member's holdings if its record shows that it has some, and none have been received yet."""
+        """Requests a node's list of replicas if gossip shows that it has some, and no list has been received yet."""
         if self._announces_holdings(node) and self._context.holdings.version(node) is None:
             self.request_soon(node)
 
     # --- announcing
 
     def schedule_push(self) -> None:
-        """Schedules a push of the latest changes to the members. A node that never held anything has nothing to push."""
+        """Schedules sending the changes in this node's list of replicas to the other nodes.
+
+        Does nothing if the list has always been empty.
+        """
         if self._push_scheduled or self._closing or not self._context.own_holdings.number:
             return
         self._push_scheduled = True
@@ -172,10 +178,10 @@ class HoldingsSync:
     async def _serve_holdings_changed(
         self, link: Link, request: HoldingsChangedRequest
     ) -> HoldingsChangedResponse:
-        """Updates this node's view of the caller's holdings.
+        """Handles another node's notification that its list of replicas has changed.
 
-        If the announcement (`told`) is missing or doesn't fit the stored version, the holdings are first requested over
-        the same link.
+        The changes are in the request's `told` field. If they are missing or can't be applied, the list is requested
+        over the same connection before responding.
         """
         node = _calling_member(link)
         body = request.get("told")
@@ -198,7 +204,7 @@ class HoldingsSync:
     # --- requesting
 
     def request_soon(self, node: int) -> None:
-        """Requests a member's holdings in the background, and again after a failure."""
+        """Requests a node's list of replicas in the background, and retries after a failure."""
         if node in self._requested or self._closing:
             return
         self._requested.add(node)

@@ -69,7 +69,8 @@ class LastCopies:
     def backup_nodes(self) -> list[Member]:
         """Returns the two nodes that store this node's backups, preferring nodes on other hosts.
 
-        They are chosen among the holders of this node's journal, because links to them are already open.
+        They are chosen among the nodes that replicate this node's journal, because connections to them are already
+        open.
         """
         candidates = {
             node: member

@@ -84,7 +84,10 @@ class LogRateLimiter:
 
 
 class LogCopies:
-    """Sends the new lines of one node's programs. `log_of` returns the log of a program that may be copied."""
+    """Backs up the new log lines of this node's programs on other nodes.
+
+    `log_of(name)` returns a program's log, or None if it has no log that may be backed up.
+    """
 
     def __init__(self, copies: LastCopies, log_of: Callable[[str], DaemonLog | None]) -> None:
         self._copies = copies
@@ -158,7 +161,7 @@ class LogCopies:
         return sizes
 
     async def close(self) -> None:
-        """Stops sending."""
+        """Cancels the scheduled and running log backups."""
         if self._timer is not None:
             self._timer.cancel()
         await self._tasks.close()

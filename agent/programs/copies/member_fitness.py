@@ -22,7 +22,7 @@ _DRAINING_STATES = frozenset(state.value for state in DRAINING)
 
 
 def exempt_chains(node: int) -> tuple[str, ...]:
-    """Returns the chains that a node keeps even in maintenance: the mesh's admin chain and the node's own."""
+    """Returns the replicated logs that a node keeps even in maintenance: the admin chain and its own journal."""
     return ("admin", f"node/{id_text(node)}")
 
 
@@ -44,7 +44,10 @@ def backup_candidates(members: Mapping[int, Member]) -> dict[int, Member]:
 
 
 class NonHosts:
-    """Keeps track of the consoles and workstations of a mesh, at a cost that doesn't grow with its size."""
+    """Tracks the ids of the nodes that are consoles or workstations rather than managed hosts.
+
+    Only changed members are re-examined, so the cost doesn't grow with the size of the mesh.
+    """
 
     def __init__(self, swim: Swim) -> None:
         self._swim = swim

@@ -89,9 +89,9 @@ class PartialFile:
         await run_on_disk(work)
 
     def open(self) -> None:
-        """Opens the file and keeps the chunks that match.
+        """Opens the file, and keeps the chunks of an earlier download attempt that match their hashes.
 
-        Raises Refused after a disk error, or if the disk lacks space for the rest.
+        Raises Refused after a disk error, or if the disk lacks space for the remaining chunks.
         """
         with self._lock:
             self._open()
@@ -147,7 +147,7 @@ class PartialFile:
         self.verified = offset
 
     def add_seed_chunks(self) -> None:
-        """Copies good chunks from the damaged copy, up to its first bad one."""
+        """Appends the next chunks from `seed`, a damaged local copy of the file, until it reaches a bad chunk."""
         with self._lock:
             self._add_seed_chunks()
 

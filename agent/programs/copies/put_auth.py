@@ -13,7 +13,7 @@ from discovery.lifecycle import State
 
 
 class PutAuthorizer:
-    """Authorises puts for one node.
+    """Authorises the artifact uploads (puts) that one node receives.
 
     `take_nonce(nonce)` consumes a nonce, and returns True if this node issued it and it was unused.
     """
@@ -36,7 +36,7 @@ class PutAuthorizer:
         self._max_role = max_role
 
     def __call__(self, message: bytes, signature: str, peer_addr: str | None) -> AuthorizedPut:
-        """Returns the authorised put, or raises Refused with the same codes as for any other op."""
+        """Verifies a signed artifact upload op and returns it decoded. Raises Refused, as for any other signed op."""
         if len(message) > MESSAGE_MAX_BYTES or len(signature) > SIGNATURE_MAX_BYTES:
             raise Refused("too_large", "a put and its signature must be at most 16 KiB each")
         signer = sshsig.verify(message, signature, NAMESPACE)

@@ -13,14 +13,14 @@ from discovery.errors import Refused
 
 
 class Put(msgspec.Struct, frozen=True):
-    """Decoded put operation."""
+    """A decoded `put` operation, which uploads an artifact."""
 
     message: OpMessage
     args: op_args.Put
 
 
 class AuthorizedPut(msgspec.Struct, frozen=True):
-    """Put operation of an authorised operator. `by` is the operator's name, `fingerprint` that of the signing key."""
+    """An artifact upload that passed authorisation, with the operator's name (`by`) and key `fingerprint`."""
 
     put: Put
     by: str
@@ -28,12 +28,12 @@ class AuthorizedPut(msgspec.Struct, frozen=True):
 
 
 def put_from_op(op: Op) -> Put:
-    """Converts an operation to a put. Raises Refused `unknown_op` if it is another operation."""
+    """Converts a generic op to a `Put` (an artifact upload). Raises Refused `unknown_op` for any other verb."""
     if not isinstance(op.args, op_args.Put):
         raise Refused("unknown_op", f"{op.verb} does not store an artifact")
     return Put(op.message, op.args)
 
 
 def decode_put(message: bytes) -> Put:
-    """Decodes a put from its signed bytes. Raises Refused as in `decode_op`."""
+    """Decodes an artifact upload op from its signed bytes. Raises Refused as in `decode_op`."""
     return put_from_op(decode_op(message))

@@ -133,7 +133,7 @@ class ReplicaActions:
         }
 
     async def close(self) -> None:
-        """Stops all tasks. Parts of unfinished pulls stay on disk."""
+        """Stops all background tasks. Partially downloaded files stay on disk."""
         self._closing = True
         await self._tasks.close()
 
@@ -198,7 +198,7 @@ class ReplicaActions:
             raise DispatchError(str(error), RETRY_LATER_MS if is_disk_full else RETRY_SOON_MS)
 
     def _start_pull(self, key: Key, preferred_sources: list[int]) -> Pull:
-        """Returns the running pull of an item, or starts one."""
+        """Starts downloading a chain or artifact, or returns the download that is already in progress."""
         pull = self._pulls.get(key)
         if pull is None:
             if len(self._pulls) >= PULLS_MAX:
@@ -261,7 +261,10 @@ class ReplicaActions:
             self._context.send_event(ActionOutcome("pull_replica", name, "failed", reason))
 
     async def _request_placement(self, action: RequestPlacement) -> None:
-        """Places a copy if the item still lacks a holder. A lack of eligible nodes is reported once."""
+        """Requests another node to store a replica, if the chain or artifact still has too few.
+
+        Raises NoSuitableNode only the first time that no node is eligible, so that retries don't repeat the report.
+        """
         key = self._key(str(action.chain))
         count = self._context.holdings.replica_count(key)
         holder_count = self._active_holder_count(key)
@@ -289,7 +292,11 @@ class ReplicaActions:
         return len(self._drops.other_holders(key)) + (not self._context.is_draining())
 
     async def _place_copy(self, action: RequestPlacement) -> bool:
-        """Requests a new copy from the best candidates in turn. Returns True if one accepted."""
+        """Requests the best candidate nodes, one after another, to store a new replica. Returns True if one accepts.
+
+        Returns False if another node manages the replicas, or a node that accepted earlier still has time to download.
+        Raises NoSuitableNode or DispatchError if no node accepts.
+        """
         name = str(action.chain)
         key = self._key(name)
         holders = self._context.holdings.holders(key)
@@ -381,7 +388,7 @@ class ReplicaActions:
     # --- requests of other nodes
 
     async def _serve_place(self, link: Link, request: ReplicaRequest) -> ReplicaResponse:
-        """Starts to store an item, at the request of its leader."""
+        """Handles a request to store a replica here, sent by the node that manages the item's replicas (its leader)."""
         leader, key = await self._read_request(link, request)
         await self._check_leader(leader, key)
         self._require_eligible()
@@ -402,7 +409,7 @@ class ReplicaActions:
             raise self._count_refusal("not_eligible", "this node accepts no new copies")
 
     async def _serve_evict(self, link: Link, request: ReplicaRequest) -> ReplicaResponse:
-        """Starts to drop an item, at the request of its leader."""
+        """Handles a request to delete the local replica, sent by the node that manages the item's replicas."""
         leader, key = await self._read_request(link, request)
         await self._check_leader(leader, key)
         kind, name = key
@@ -414,7 +421,10 @@ class ReplicaActions:
         return {"held": has_copy}
 
     async def _serve_migrate(self, link: Link, request: ReplicaRequest) -> Empty:
-        """Pulls an artifact without a replica count from the calling holder."""
+        """Handles a request to take over an artifact from the calling node, by starting to download it.
+
+        This moves artifacts that have no replica count, and so aren't replicated automatically, off a draining node.
+        """
         holder, key = await self._read_request(link, request)
         if holder not in self._context.holdings.holders(key):
             raise self._count_refusal(
@@ -431,7 +441,11 @@ class ReplicaActions:
         return {}
 
     async def _read_request(self, link: Link, request: ReplicaRequest) -> tuple[int, Key]:
-        """Returns (caller id, item key) of a request, after refreshing the caller's holdings if they are outdated."""
+        """Returns (id of the calling node, key of the chain or artifact) for a request about a replica.
+
+        First fetches the caller's list of replicas, if the request shows that this node's copy of that list is
+        outdated.
+        """
         caller = self._calling_member(link)
         key = (request["kind"], request["name"])
         if key[0] not in self._stores:
@@ -444,9 +458,10 @@ class ReplicaActions:
         return caller, key
 
     async def _check_leader(self, caller: int, key: Key) -> None:
-        """Raises Refused unless the caller is the item's leader in this node's view.
+        """Raises Refused `not_leader` unless the calling node is the leader, which manages the item's replicas.
 
-        If another node appears to lead, the holders are verified first, in case that node's copy is unauthorised.
+        The leader is the live node with the highest id that has a copy. If that seems to be a different node, the
+        announced copies are verified before refusing, because a node with an unauthorised copy doesn't count.
         """
         leader = self._context.holdings.leader(key)
         if leader not in (None, caller) and self._verify_holders is not None:
@@ -480,9 +495,9 @@ class ReplicaActions:
     # --- draining
 
     def update_drain(self) -> None:
-        """Drops the copies that a draining node can spare, or cancels the drops if the drain has ended.
+        """Deletes a draining node's replicas once enough exist elsewhere. Cancels pending deletions after the drain.
 
-        Call this periodically, and after holdings or members change.
+        Call this periodically, and after any node's replicas or the mesh's members change.
         """
         if not self._context.is_draining():
             self._cancel_drain_drops()
@@ -521,7 +536,7 @@ class ReplicaActions:
                 self._start_drop(item.name, released)
 
     async def _cancel_pull(self, key: Key) -> None:
-        """Cancels a pull, and deletes its entry so that the next process does not resume it."""
+        """Cancels a download. Deletes an incomplete artifact's metadata, so that a restart doesn't resume it."""
         pull = self._pulls.get(key)
         if pull is not None:
             pull.task.cancel()
@@ -537,9 +552,10 @@ class ReplicaActions:
             await self._drops.drop(key)
 
     async def _drop_uncounted(self, key: Key) -> None:
-        """Tries once to drop an artifact without a replica count, which the engine doesn't manage.
+        """Tries once, during a drain, to delete the local copy of an artifact that has no replica count.
 
-        No retry is left pending, because it could run after the drain has ended.
+        The engine doesn't delete such artifacts itself. A failed attempt isn't queued for a retry, which could delete
+        the copy after the drain has ended.
         """
         await self._retry_drop(key)
         self._drops.cancel(key)

@@ -41,7 +41,7 @@ class ReplicaStore(Protocol):
         """Returns the stored version (an artifact's hash or a chain's head), or None if there is no complete copy."""
 
     def covers(self, name: str, head: str) -> bool:
-        """Returns True if the stored copy is the version `head`, or contains it."""
+        """Returns True if the local copy is at version `head`, or is a chain with all records up to that version."""
 
     async def fetch(self, name: str, sources: Sequence[int], progress: Callable[[int, int], None]) -> None:
         """Fetches a complete copy from these holders, in this order. `progress(done, total)` counts bytes.
@@ -50,11 +50,11 @@ class ReplicaStore(Protocol):
         """
 
     async def drop(self, name: str) -> None:
-        """Deletes the copy."""
+        """Deletes this node's copy of the named chain or artifact."""
 
 
 class ReplicaDrop:
-    """Drops replicas of one node, and serves the confirmation requests of other nodes."""
+    """Deletes this node's replicas once enough other nodes promise to keep theirs, and gives such promises."""
 
     def __init__(
         self,
@@ -154,14 +154,14 @@ class ReplicaDrop:
             raise DispatchError(f"{name}: {reason}")
 
     def due_drops(self) -> list[Key]:
-        """Returns the keys of the postponed drops that are due for a retry."""
+        """Returns the chains and artifacts whose local deletion was postponed and is now due for a retry."""
         now = self._context.clock()
         return [
             key for key, retry_at in self._waiting.items() if retry_at <= now and not self._is_pinned(key)
         ]
 
     def cancel(self, key: Key) -> None:
-        """Forgets a waiting drop, because it is done or no longer wanted."""
+        """Cancels the retries of a postponed replica deletion, because it is done or no longer wanted."""
         self._waiting.pop(key, None)
         self._last_reasons.pop(key[1], None)
 
@@ -211,7 +211,7 @@ class ReplicaDrop:
 
 
 def calling_member(link: Link) -> int:
-    """Returns the id of the member at the other end. Raises Refused `login` for any other client."""
+    """Returns the id of the node at the other end of a connection. Raises Refused `login` if it isn't a member."""
     if link.login.kind != "member" or link.login.node is None:
         raise Refused("login", "only members may place copies")
     return link.login.node

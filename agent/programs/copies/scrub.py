@@ -29,7 +29,10 @@ OnDamage = Callable[[ArtifactEntry, int | None], None]
 
 
 class Scrub:
-    """Checks blobs until `run` is cancelled. It calls `on_damage` after it has quarantined a blob."""
+    """Re-reads the stored blobs in the background to detect corruption, until `run` is cancelled.
+
+    A damaged blob is quarantined, and then reported to `on_damage`.
+    """
 
     def __init__(
         self,

@@ -178,9 +178,10 @@ class SnapshotCopies:
             self._sending[name] = self._tasks.spawn(self._send(name))
 
     def check(self, running: Iterable[str]) -> None:
-        """Replicates the running daemons' snapshots that changed unreported or have too few copies.
+        """Replicates the snapshot of each `running` daemon again if its file has changed or it has too few copies.
 
-        If the set of live hosts has changed, all their snapshots are offered again.
+        This catches snapshots that a daemon saved without reporting it. If the set of live hosts has changed, every
+        running daemon's snapshot is replicated again.
         """
         running = self._local.moving.intersection(running)
         if not running:
@@ -261,12 +262,12 @@ class SnapshotCopies:
         return ""
 
     async def flush(self) -> None:
-        """Waits until the last snapshots are sent, 3 s at most."""
+        """Waits up to FLUSH_TIMEOUT_S for the snapshot transfers in progress to finish."""
         if self._sending:
             await asyncio.wait(self._sending.values(), timeout=FLUSH_TIMEOUT_S)
 
     async def close(self) -> None:
-        """Stops sending."""
+        """Cancels the tasks that send snapshots to other nodes."""
         await self._tasks.close()
 
     @staticmethod

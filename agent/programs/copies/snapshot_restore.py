@@ -64,9 +64,10 @@ class SnapshotRestore:
         return name in self._searches and name not in self._ready
 
     def hold_reasons(self, wanted: Iterable[str], running: Collection[str]) -> dict[str, str]:
-        """Returns why each blocked daemon may not run here yet, and starts searching for missing snapshots.
+        """Returns the daemons that may not run until their latest snapshot is restored, each with a status message.
 
-        `wanted` names the daemons that are assigned to this node. This is also called after membership changes.
+        `wanted` names the daemons that are assigned to this node. Starts searching other nodes for the missing
+        snapshots. This is also called after membership changes.
         """
         self._copies.check(running)
         wanted = self._local.moving.intersection(wanted)
@@ -161,10 +162,10 @@ class SnapshotRestore:
             self.holds_changed.publish()
 
     def forget_origin(self, name: str) -> None:
-        """Forgets the snapshot from which a daemon was started, if the daemon has ended."""
+        """Discards the record of which node supplied a daemon's snapshot, unless the daemon is still running."""
         if not self._local.runs(name):
             self.origins.pop(name, None)
 
     async def close(self) -> None:
-        """Stops searching."""
+        """Cancels the searches for snapshots on other nodes."""
         await self._tasks.close()

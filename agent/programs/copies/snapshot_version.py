@@ -30,7 +30,7 @@ class SnapshotVersion(msgspec.Struct, frozen=True, order=True):
     """Number of snapshots saved since the daemon started."""
 
     def next_start(self, node: int) -> SnapshotVersion:
-        """Returns the initial version of a daemon that `node` starts from this snapshot."""
+        """Returns the first snapshot version of a new daemon instance that `node` starts from this snapshot."""
         return SnapshotVersion(self.start + 1, node)
 
     def next_snapshot(self) -> SnapshotVersion:

@@ -1,13 +1,15 @@
 """Stores, replicates, appends to and reads user chains, the append-only logs that a spec declares.
 
-Each holder writes its own feed, and feeds merge, so a chain that two nodes create at once is still one chain. If no
-live node holds a chain of the spec, rendezvous hashing picks an eligible node, which creates the chain once its view is
-stable. The engine then maintains the replica count, as for artifacts. A chain that is removed from the spec stays until
-`drop-replicas` deletes it.
+Each node with a replica appends to its own numbered sequence of records, called a *feed*. A chain is the merge of its
+feeds, so two nodes that create it at the same time don't conflict. If no live node stores a chain of the spec,
+rendezvous hashing picks a node, which creates the chain once the set of eligible nodes is stable. The engine then
+maintains the replica count, as for artifacts. A chain that is removed from the spec stays until `drop-replicas` deletes
+it.
 
-A node that drops a chain remembers the end of its own feed, and doesn't append again until it has fetched its earlier
-records, because two records with the same number would freeze the feed. The exception is a node that recreates a chain
-with no holder left. Its feed continues after a gap, because a returning holder has the earlier records.
+A node must never reuse a record number, because two records with the same number would freeze its feed. A node that
+deletes its replica therefore remembers its last record, and doesn't append again until it has fetched its earlier
+records. If it recreates a chain that no live node stores, it can't fetch them. It then continues after its last number,
+because an offline node may still return with the earlier records.
 """
 
 from __future__ import annotations
@@ -86,7 +88,7 @@ class _StoredState(msgspec.Struct):
 
 
 class _RecordPosition(NamedTuple):
-    """Position of a record in the chain's order, and the writer whose feed contains it."""
+    """A record's sort position in a replicated log, and the node that wrote the record (`writer`)."""
 
     position: Position
     writer: bytes
@@ -161,7 +163,7 @@ class UserChains:
         self.set_spec(self._spec)
 
     async def run(self) -> None:
-        """Creates chains that have no holders, applies retention, and pushes records to new holders. Never returns."""
+        """Calls `check_chains` periodically until cancelled. Sleeps while there are no user chains to maintain."""
         while True:
             with log_and_ignore(
                 logger, "maintaining user chains", Refused
@@ -192,7 +194,7 @@ class UserChains:
                 self._data.add_holding(self._holding_of(name))
 
     async def check_chains(self) -> None:
-        """Pushes records to new holders, applies retention and creates missing chains.
+        """Maintains the user chains: sends records to new replicas, deletes old records and creates missing chains.
 
         Raises Refused `journal_full` on a full disk.
         """
@@ -211,7 +213,11 @@ class UserChains:
         await self._create_missing_chains()
 
     async def _create_missing_chains(self) -> None:
-        """Creates the spec's chains that have no holder, if this node is their first candidate in a stable view."""
+        """Creates each chain (replicated log) of the spec that no live node stores, if this node is chosen to.
+
+        Rendezvous hashing chooses one of the eligible nodes for each chain. That node waits until the set of eligible
+        nodes has been unchanged for BEGIN_DELAY_S, so a creation takes several of these periodic calls.
+        """
         without_holder = [
             name for name in self._spec if name not in self._replicas.held_chains and not self.holders(name)
         ]
@@ -254,7 +260,11 @@ class UserChains:
     # --- ReplicaStore
 
     def head(self, name: str) -> str | None:
-        """Returns the version vector of the chain: `NODE:NUMBER:HASH` for the end of each feed."""
+        """Returns the version of the local replica of a chain, or None if this node has no replica.
+
+        The version is a comma-separated list of `NODE:NUMBER:HASH`, which identify the last record that each node
+        wrote.
+        """
         if name not in self._state.held:
             return None
         ends = (
@@ -264,7 +274,11 @@ class UserChains:
         return ",".join(sorted(ends))
 
     def covers(self, name: str, head: str) -> bool:
-        """Returns True if every feed is stored without a gap at least up to that version vector."""
+        """Returns True if the local replica of a chain has all records up to `head`, another replica's version.
+
+        Each node writes its own numbered sequence of records (a feed). `head` is a comma-separated list of
+        `NODE:NUMBER:HASH`, for the last record of each feed. Records that retention has deleted here count as present.
+        """
         if name not in self._state.held or self._store.missing(name):
             return False
         heads = {
@@ -362,7 +376,7 @@ class UserChains:
         raise RemoteError(f"chain {name}: {id_text(member.id)} has records that could not be fetched")
 
     async def _save_holding(self, name: str) -> None:
-        """Saves durably that this node holds the chain, then announces it."""
+        """Saves durably that this node has a replica of the chain, and then announces that to the other nodes."""
         self._state.held[name] = self._spec.get(name, self._state.held.get(name, 0))
         self._state.keep[name] = self._retention.get(name, DEFAULT_RETENTION)
         self._has_chains.set()
@@ -371,7 +385,7 @@ class UserChains:
             self._data.add_wanted_holding(self._holding_of(name))
 
     def _own_end_number(self, name: str) -> int:
-        """Returns the number of this node's newest record in a chain that it dropped."""
+        """Returns the number of the last record that this node wrote to a chain before deleting its replica, or 0."""
         end = self._state.ends.get(name)
         return 0 if end is None else end.id
 
@@ -499,11 +513,13 @@ class UserChains:
                 event.set()
 
     async def tail(self, name: str, limit: int, follow: bool = False) -> AsyncIterator[ChainRecord]:
-        """Yields the newest `limit` records in the chain's order, oldest first.
+        """Yields the newest `limit` records of a chain, oldest first.
 
-        The first record has `gone` if it is the oldest stored one and older ones were deleted. With `follow` each new
-        record is yielded as it arrives, until Refused `not_held` when this node no longer holds the chain. `verified`
-        is True if an authorised key signed exactly this content for this chain.
+        With `follow`, then yields new records as they arrive, and raises Refused `not_held` if the local replica is
+        deleted.
+
+        The first record's `gone` field is True if retention has deleted the records before it. A record's `verified`
+        field is True if an authorised key signed exactly this content for this chain.
         """
         new_records = asyncio.Event()
         self._reader_events[new_records] = name
@@ -533,7 +549,7 @@ class UserChains:
             del self._reader_events[new_records]
 
     def _reaches_trimmed_start(self, name: str, limit: int) -> bool:
-        """Returns True if retention has deleted records, and no feed has more than `limit` records left."""
+        """Returns True if old records were deleted, and reading `limit` records per writer returns all that remain."""
         feeds = self._store.feeds(name)
         return any(feed.base.id for feed in feeds) and all(feed.records <= limit for feed in feeds)
 

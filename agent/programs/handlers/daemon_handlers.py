@@ -62,9 +62,10 @@ class DaemonHandlers:
         raise Refused("elsewhere", f"{node}/{name}: the spec doesn't place it on this node; {where}")
 
     async def apply(self, op: Op, target: Service, by: str) -> ApplyResult:
-        """Starts, stops or restarts a daemon, and returns its state with a reason that names it for the audit log.
+        """Starts, stops or restarts a daemon. Returns its state, and an audit log message such as "web is stopping".
 
-        The op is already in the admin chain, from which `Assignments` reads whether the daemon should be stopped.
+        The op must already be committed to the admin chain, where `Assignments` looks up which daemons operators
+        stopped.
         """
         state = self._engine.loop.state
         name = target.plain

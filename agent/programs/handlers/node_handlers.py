@@ -228,9 +228,10 @@ class NodeHandlers:
         )
 
     async def _remaining_copies(self, stabilising_ms: Mapping[str, int]) -> list[str]:
-        """Waits briefly for copies to be dropped, and returns a reason for each copy that remains.
+        """Waits briefly for a `drop_replicas` op to delete local replicas. Returns a reason for each that remains.
 
-        `stabilising_ms` maps each name to the engine's remaining delay on its replica actions, as of before the op.
+        The keys of `stabilising_ms` are the chains and artifacts to delete. Each value is the cooldown that was left
+        when the op arrived: the engine doesn't delete a replica that it has just copied.
         """
 
         def obstacle(name: str) -> str | None:
@@ -245,7 +246,10 @@ class NodeHandlers:
         ]
 
     def _drop_obstacle(self, name: str, stabilising_ms: int) -> str | None:
-        """Returns why the local copy can't be dropped yet, or None if it can."""
+        """Returns why this node's replica of a chain or artifact can't be deleted yet, or None if it can.
+
+        `stabilising_ms` is the remaining cooldown, during which a recently copied replica is kept.
+        """
         state = self._engine.loop.state
         if name in state.local_blobs:
             return f"{name} stays until its number of copies is set"

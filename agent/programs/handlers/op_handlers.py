@@ -29,9 +29,10 @@ class Handler(NamedTuple):
 
 
 class OpHandlers:
-    """Validates and applies authorized ops.
+    """Validates and applies authorized ops, using the entry in `handlers` for each op's verb.
 
-    The constructor raises LocalError unless `handlers` covers exactly the verbs without an RPC method of their own.
+    Every verb needs a handler, except verbs that are served by a dedicated RPC method. The constructor raises
+    LocalError if a handler is missing or unexpected.
     """
 
     def __init__(self, life: Shutdown, engine: Engine, handlers: Mapping[str, Handler]) -> None:

@@ -63,7 +63,7 @@ class OrderPickup:
         self._has_joined = False
 
     def begin(self) -> None:
-        """Blocks daemon starts until the queued orders are applied, or ORDERS_WAIT_S has passed."""
+        """Blocks daemon starts until the ops queued while this node was offline are applied, at most ORDERS_WAIT_S."""
         self._assignments.hold()
         self._tasks.spawn(self._release_later())
 
@@ -71,17 +71,17 @@ class OrderPickup:
         await self._tasks.close()
 
     def joined(self) -> None:
-        """Starts fetching the queued orders. Call this when the node first reaches another member."""
+        """Starts fetching the ops that were queued while this node was offline. Call this on first reaching a peer."""
         if not self._has_joined:
             self._has_joined = True
             self._tasks.spawn(self._fetch())
 
     def joined_alone(self, reason: str) -> None:
-        """Unblocks daemon starts, because there is no other member to fetch orders from."""
+        """Lets daemons start without waiting for ops queued during downtime: there is no peer to fetch them from."""
         self._assignments.release()
 
     def admin_changed(self, state: AdminState) -> None:
-        """Applies orders that arrive in the admin chain after this node has rejoined."""
+        """Applies ops that were queued while this node was offline, but were replicated here only after it rejoined."""
         if self._has_joined and self._pending_orders(state) and not self._lock.locked():
             self._tasks.spawn(self._apply_pending())
 
@@ -137,7 +137,7 @@ class OrderPickup:
             after_response()
 
     def _check_rights(self, order: Order) -> None:
-        """Raises Refused unless the key that signed an order still has the role for it, and this host allows that role."""
+        """Raises Refused if a queued op's signer no longer has the required role, or `max_role` forbids the op."""
         require_max_role(
             self._context.name, self._context.settings.max_role, max_role_for(order.args.op), order.args.op
         )
