@@ -378,8 +378,10 @@ class Assignments:
         services = self._engine.adoption.present
         here = {name: spec for name, spec in plan.here.items() if not spec.adopts or name in services}
         if has_just_joined:
-            # A peer that isn't in the member list yet may already run any other daemon.
-            allowed = running | self._published.keys() | self._reserved | self._running
+            # Keep only the daemons that this node already runs, has passed to the engine or has claimed by gossip, and
+            # those that can't move. A peer that isn't in the member list yet may already run any other daemon.
+            claimed = self._reserved | self._running
+            allowed = running | self._published.keys() | claimed
             allowed |= {name for name, spec in specs.items() if is_bound_to_node(spec)}
             here = {name: spec for name, spec in here.items() if name in allowed}
             held = {name: reason for name, reason in held.items() if name in allowed}

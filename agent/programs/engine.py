@@ -530,6 +530,7 @@ class Engine:
         if life.state is not State.DRAINING or not self.loop.state.draining:
             return reason, causes, deadline_at_ms
 
+        # The node is draining: report the work that is left, or that the drain is complete.
         if life.stopping:
             causes.append(Cause(CauseCode.STOPPING))
         remaining = ", ".join(self.loop.state.remaining_work())
@@ -538,6 +539,7 @@ class Engine:
             if life.maintenance.state is not MaintenanceState.DRAIN_FAILED:
                 reason = f"{reason}: {remaining}"
             return reason, causes, life.empty_by_ms
+        # No work is left. A shutdown or a failed update keeps its own reason instead of "drained".
         if life.drain and not life.stopping and not life.after_failed_update:
             return "drained", [Cause(CauseCode.DRAINED)], deadline_at_ms
         return reason, causes, deadline_at_ms

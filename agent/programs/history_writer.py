@@ -106,18 +106,21 @@ class HistoryWriter:
         for count in (RECORDS_PER_HOUR, MAX_RECORDS_READ):
             times_ms = []
             loads = []
-            newest = None
+            newest_rollup = None
             for record in self._journal.iter_tail(count):
                 times_ms.append(record.emitted_at_ms)
                 if record.kind == VITALS_KIND:
                     loads.append(sample_of(record))
                 elif record.kind == ROLLUP_KIND:
-                    newest = record
-            if self._last_rollup is None and newest is not None:
-                self._last_rollup = parse_rollup(newest.body)
+                    newest_rollup = record
+            # After a restart, the last rollup has to be recovered from the journal.
+            if self._last_rollup is None and newest_rollup is not None:
+                self._last_rollup = parse_rollup(newest_rollup.body)
             since_ms = self._last_rollup.hour * HOUR_MS if self._last_rollup is not None else 0
-            if len(times_ms) < count or times_ms[0] < since_ms:
+            has_read_whole_journal = len(times_ms) < count
+            if has_read_whole_journal or times_ms[0] < since_ms:
                 break
+        # Each sample is a tuple that starts with its timestamp.
         loads = [load for load in loads if load[0] >= since_ms]
         rollup = extend_rollup(self._last_rollup or Rollup(), loads, now_ms)
         if rollup is not None:

@@ -327,6 +327,12 @@ class ArtifactRequests:
         return sorted(keys, key=lambda key: (key[1], key[0]))
 
     def _row(self, key: Key, members: Mapping[int, HolderCandidate], status: Mapping[int, CopyStatus]) -> Row:
+        """Returns the `qd chains` row of one chain or artifact.
+
+        `status` has each node's downloads (pulls), cooldowns and refused copies. In the row, `held` counts the replicas
+        on live nodes that aren't draining. If there are too few, `held_back` is the reason why none can be added, if
+        any. `stabilising_ms` is the time until the engine may next add or delete a replica.
+        """
         kind, name = key
         desired, size, hash = self._item_details(key)
         holders = self._context.holdings.live_holders(key)
@@ -340,6 +346,7 @@ class ArtifactRequests:
             refusals = (each.refused[name] for each in status.values() if name in each.refused)
             held_back = next(refusals, None) or placement_obstacle(members.values(), holders)
             if not held_back and not pulls:
+                # Nothing prevents a new replica, so the engine may be waiting for an unreachable node to return.
                 next_copy_ms = self._next_copy_ms(key)
 
         return {

@@ -199,11 +199,10 @@ async def _fetch_chunks(
     Gives up after FAILED_ROUNDS_MAX passes over the sources without a new chunk. It then raises Refused `corrupt` if
     every source sent a damaged chunk, and otherwise the last error. `on_bad` is called for each damaged chunk.
     """
-    failures = 0
-    attempt = 0
+    failures = 0  # Failed attempts since the last new chunk.
+    attempt = 0  # Never reset, so that it rotates through the sources.
     busy_retries = 0
-    corrupt_sources: set[str] = set()
-    # `corrupt_sources` names the sources whose copy of the next missing chunk is damaged.
+    corrupt_sources: set[str] = set()  # The sources whose copy of the next missing chunk is damaged.
     last_error: QuarterdeckError = Unreachable("no node has it")
     while not part.complete:
         if await _reuse_local_chunks(part):
@@ -212,11 +211,7 @@ async def _fetch_chunks(
             corrupt_sources = set()
             continue
         if failures >= FAILED_ROUNDS_MAX * len(sources):
-            if len(corrupt_sources) == len({source.name for source in sources}):
-                names = ", ".join(sorted(corrupt_sources))
-                raise Refused(
-                    "corrupt", f"chunk {part.next_chunk} is damaged on all nodes that have it ({names})"
-                )
+            _raise_if_all_corrupt(part, sources, corrupt_sources)
             raise last_error
 
         source = sources[attempt % len(sources)]
@@ -252,6 +247,15 @@ async def _fetch_chunks(
         if not part.complete:
             attempt += 1
             failures += 1
+
+
+def _raise_if_all_corrupt(
+    part: PartialFile, sources: Sequence[BlobSource], corrupt_sources: set[str]
+) -> None:
+    """Raises Refused `corrupt` if every source has sent a damaged copy of the next missing chunk."""
+    if len(corrupt_sources) == len({source.name for source in sources}):
+        names = ", ".join(sorted(corrupt_sources))
+        raise Refused("corrupt", f"chunk {part.next_chunk} is damaged on all nodes that have it ({names})")
 
 
 async def _reuse_local_chunks(part: PartialFile) -> bool:

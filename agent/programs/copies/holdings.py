@@ -270,11 +270,12 @@ class Holdings:
         ignored.
         """
         state = self._nodes.setdefault(node, _NodeHoldings())
-        version = tuple(announcement.version)
+        version = tuple(announcement.version)  # (incarnation of the node, number of its last change)
         if version < state.version or (version == state.version and announcement.digest == state.held.digest):
             self.counters["stale"] += version < state.version
             return True
         if announcement.since is None:
+            # A full list replaces all stored items.
             announced = {
                 change.item.key: change.item for change in announcement.changes if not change.removed
             }
@@ -283,6 +284,7 @@ class Holdings:
             for item in announced.values():
                 self._add_item(node, state, item)
         else:
+            # A delta has the changes after number `since`, within the same incarnation.
             if (version[0], announcement.since) != state.version:
                 logger.debug("holdings of %016x: the delta doesn't start at the stored version", node)
                 return False
@@ -294,6 +296,7 @@ class Holdings:
         if len(state.held.items) > ITEMS_MAX or state.held.digest != announcement.digest:
             self.counters["bad_digest"] += 1
             logger.debug("holdings of %016x: wrong digest or too many items", node)
+            # The stored list is now unreliable, so later deltas must not build on it.
             state.version = _UNKNOWN_VERSION
             return False
         state.version = (version[0], version[1])
@@ -467,24 +470,21 @@ class Holdings:
         The events are the difference from the last report in three values: the wanted replica count, the nodes with a
         copy (holders), and the holder that manages the replicas (leader).
         """
-        key = self.key_of(name)
-        if key is not None and key[0] == "chain" and ("artifact", name) in self._by_key:
+        key = self.key_of(name)  # None if no node has a copy.
+        kind = None if key is None else key[0]
+        if kind == "chain" and ("artifact", name) in self._by_key:
             self.counters["name_conflict"] += 1
         reported = self._reported.setdefault(name, _ReportedState())
         count = self._wanted_count(key, name)
-        # The engine tracks an artifact without a replica count as a blob, which has no leader.
-        as_blob = key is not None and key[0] == "artifact" and count is None
+        # The engine tracks an artifact without a replica count as a "blob", which has no leader. It tracks every
+        # other item as a "chain", even an artifact.
+        as_blob = kind == "artifact" and count is None
         holders = set() if key is None else set(self.holders(key))
         leader = None if key is None or as_blob else self.leader(key)
 
         # The engine must never track an item as both a blob and a chain, so the old form is removed first.
-        if reported.as_blob and not as_blob:
-            yield from _blob_events(name, reported, set())
-            reported.holders = set()
-        elif as_blob and not reported.as_blob:
-            yield from _chain_events(name, reported, set(), None)
-            reported.holders = set()
-            reported.leader = None
+        if as_blob != reported.as_blob:
+            yield from _withdraw_replicas(name, reported)
         if count != reported.count:
             yield PlacementIntent(name, count)
         if as_blob:
@@ -503,6 +503,16 @@ class Holdings:
         if key is not None:
             return self.replica_count(key)
         return self._spec.get(("chain", name), self._spec.get(("artifact", name)))
+
+
+def _withdraw_replicas(name: str, reported: _ReportedState) -> Iterator[Event]:
+    """Yields events that remove all replicas of an item from the engine's state, and clears them in `reported`."""
+    if reported.as_blob:
+        yield from _blob_events(name, reported, set())
+    else:
+        yield from _chain_events(name, reported, set(), None)
+        reported.leader = None
+    reported.holders = set()
 
 
 def _blob_events(name: str, reported: _ReportedState, holders: set[int]) -> Iterator[Event]:

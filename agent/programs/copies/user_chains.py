@@ -222,22 +222,24 @@ class UserChains:
             name for name in self._spec if name not in self._replicas.held_chains and not self.holders(name)
         ]
         eligible = self._eligible_nodes() if without_holder else frozenset()
-        own = {name for name in without_holder if rendezvous.holders(name, eligible, 1) == [self._me]}
+        to_create = {name for name in without_holder if rendezvous.holders(name, eligible, 1) == [self._me]}
         now = self._clock()
         self._pending_creations = {
-            name: since for name, since in self._pending_creations.items() if name in own
+            name: pending for name, pending in self._pending_creations.items() if name in to_create
         }
-        for name in sorted(own):
-            view, since = self._pending_creations.setdefault(name, (eligible, now))
-            if view != eligible:
+        for name in sorted(to_create):
+            previously_eligible, stable_since = self._pending_creations.setdefault(name, (eligible, now))
+            if previously_eligible != eligible:
+                # The eligible nodes have changed, so the wait starts again.
                 self._pending_creations[name] = (eligible, now)
-            elif now - since >= BEGIN_DELAY_S:
+            elif now - stable_since >= BEGIN_DELAY_S:
                 logger.debug("creating chain %s, which has no live holder", name)
                 del self._pending_creations[name]
                 self._replicas.held_chains.add(name)
                 self.counters["begun"] += 1
                 end = self._state.ends.get(name)
                 if end is not None:
+                    # This node has written to the chain before, and must not reuse its record numbers.
                     await self._store.resume(name, end)
                 await self._save_holding(name)
 
@@ -288,9 +290,10 @@ class UserChains:
             match end.split(":"):
                 case [node, number, digest] if node in heads and number.isascii() and number.isdigit():
                     feed_head = heads[node]
-                    record_id = int(number[:18])
+                    record_id = int(number[:18])  # 18 digits always fit in 64 bits.
                     if record_id > feed_head.link.id:
-                        return False
+                        return False  # The local feed ends before this record.
+                    # `base` has the number and hash of the last record that retention deleted.
                     base = self._store.feeds_by_writer(name)[feed_head.writer].base
                     if record_id < base.id:
                         continue  # the record was stored here and deleted for its age or the chain's size
@@ -302,7 +305,7 @@ class UserChains:
                     if not stored or stored[0].hash[:16].hex() != digest:
                         return False
                 case _:
-                    return False
+                    return False  # The entry is malformed, or its feed isn't stored here.
         return True
 
     async def fetch(self, name: str, sources: Sequence[int], progress: Callable[[int, int], None]) -> None:
