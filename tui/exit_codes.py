@@ -81,7 +81,7 @@ def status_of(error: QuarterdeckError) -> int:
 
 
 def text_of(error: Exception) -> str:
-    """Returns the text of an error, with the hint for a key that was refused."""
+    """Returns an error's message. If the operator's key was refused, appends advice on how to fix that."""
     hint = KEY_HINTS.get(error.code) if isinstance(error, Refused) else None
     return with_advice(str(error), hint) if hint else str(error)
 

@@ -20,7 +20,10 @@ logger = logging.getLogger(__name__)
 
 
 class PastLoadPoll:
-    """Fills `loads` for the selected moment, with one request in flight and none while a key is held."""
+    """Fetches the hosts' CPU, memory and disk use at a selected past time into `loads`.
+
+    Sends one request at a time, and none while the selection keeps changing, as when an arrow key is held down.
+    """
 
     def __init__(self, ctx: ConsoleContext, on_update: Callable[[], None]) -> None:
         self.ctx = ctx
@@ -30,7 +33,10 @@ class PastLoadPoll:
         self._poll = Poll(ctx.now)
 
     def follow(self, moment_ms: float | None, mesh: str | None) -> None:
-        """Called with the selected moment at each cursor move, tick and update."""
+        """Requests the hosts' load at the past time `moment_ms`, once the user's selection has stopped changing.
+
+        Call this after each cursor move, timer tick and response. `moment_ms` is None if no past time is selected.
+        """
         self._debouncer.select(None if moment_ms is None else (moment_ms, mesh))
         client = self.ctx.session.client
         if moment_ms is None or client is None or not self._debouncer.is_settled:

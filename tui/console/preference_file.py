@@ -25,7 +25,10 @@ def read_lines(path: Path | None) -> list[str]:
 
 
 def write_lines(path: Path | None, lines: Iterable[str]) -> str:
-    """Replaces the file. Returns an empty string on success, and otherwise a caveat for the status message."""
+    """Overwrites the file with `lines`, and returns an empty string on success.
+
+    If nothing could be saved, returns a phrase for the console's status message, such as `for this session`.
+    """
     if path is None:
         return "for this session"
     try:

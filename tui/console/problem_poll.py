@@ -70,7 +70,10 @@ def _daemon_interval_s(nodes: int) -> int:
 
 
 class ServicePoll(Poll):
-    """Units and containers of hosts, loaded in the background, so that daemons are shown at once."""
+    """Polls the hosts' systemd units and containers in the background.
+
+    The daemons that agents supervise are fetched separately, so they can be shown without waiting for this poll.
+    """
 
     def __init__(self, ctx: ConsoleContext, on_first_response: Callable[[], None]) -> None:
         super().__init__(ctx.now)
@@ -92,7 +95,7 @@ class ServicePoll(Poll):
         return [*lost, *sorted(self._gaps.missing.silent)]
 
     def is_known(self, host: NodeRow) -> bool:
-        """Returns True if the host's units and containers were read."""
+        """Returns True if the last poll read the host's systemd units and containers without error."""
         if not self.has_response or self._missing_sources is None:
             return False
         if host.name in self._missing_sources or mesh_source(host.mesh) in self._missing_sources:
@@ -102,7 +105,10 @@ class ServicePoll(Poll):
     async def ask(
         self, client: Client, mesh: str | None, every_s: float, on_partial: Callable[[Listing], None]
     ) -> Listing:
-        """Returns the daemons with the services that were last reported. Asks for new ones every `every_s` seconds."""
+        """Fetches the agents' daemons, and returns them merged with the cached systemd units and containers.
+
+        Refreshes that cache in the background every `every_s` seconds. `on_partial` receives incomplete early results.
+        """
         is_outdated = self._rows is not None and self.idle_s() > every_s + PAUSE_S
         self.run(every_s, lambda: self._ask(client, mesh))
         if is_outdated:  # Otherwise the old rows would be shown as current.
@@ -201,7 +207,7 @@ class ProblemPoll:
         self._client: Client | None = None
 
     def beat(self) -> None:
-        """Called every second, and when the fleet has changed."""
+        """Starts the requests for problem data that are due. Called every second, and after a fleet change."""
         self._drop_outdated()
         self._reload_if_meshes_changed()
         self.poll.beats = _daemon_interval_s(len(self.ctx.fleet.rows))
@@ -222,7 +228,7 @@ class ProblemPoll:
             self._past_events_task = asyncio.create_task(self._load_past_events(client))
 
     def _reload_if_meshes_changed(self) -> None:
-        """Loads all lists again when a mesh has returned or was forgotten, instead of waiting for their interval."""
+        """Makes all polls refetch without delay when an inaccessible mesh has recovered or is no longer listed."""
         meshes = {
             name
             for name, row in self.ctx.fleet.directory.rows.items()
@@ -261,7 +267,10 @@ class ProblemPoll:
 
     @property
     def may_have_alerts(self) -> bool:
-        """True if an alert fires, or a mesh is in view whose alerts the frames don't count."""
+        """True if alerts are worth polling: an alert is firing, or another mesh can be queried.
+
+        The live fleet updates don't count the alerts of such a mesh, so only polling finds them.
+        """
         fleet = self.ctx.fleet
         return bool(fleet.firing) or any(row.data.get("listed") for row in fleet.directory.rows.values())
 
@@ -290,7 +299,10 @@ class ProblemPoll:
         return problems
 
     def mark_hosts(self, problems: Iterable[ProblemLine]) -> bool:
-        """Marks the hosts of these problems, and counts their failing services. Returns True after a change."""
+        """Flags the fleet's hosts that `problems` affect, and recounts each host's failing services.
+
+        Returns True if a flag or a count has changed. Does nothing while the view is hidden.
+        """
         if not self._view.display:
             return False  # the visible view owns the marks
         # The row of a host already shows the problems of its own state, without delay.
@@ -310,7 +322,7 @@ class ProblemPoll:
         return count if count or (is_loaded and self.services.is_known(host)) else None
 
     def gaps_text(self) -> str:
-        """Returns the hosts and lists that didn't respond, whose problems may be missing. Empty if there are none."""
+        """Returns a warning such as `missing data from web-1` if the problem list may be incomplete; else empty."""
         silent = sorted({name for model in self._models.values() for name in model.silent})
         failed = [name for name, model in self._models.items() if model.error]
         gaps = []
@@ -321,7 +333,10 @@ class ProblemPoll:
         return "; ".join(gaps)
 
     def lists(self, mesh: str | None) -> dict[str, list[ReportedRow]]:
-        """Returns the rows of the watched lists that affect the overview, in one mesh or in all."""
+        """Returns the polled rows that matter for the problem overview, by list name, such as `disks`.
+
+        `mesh` restricts the rows to one mesh. None includes all meshes.
+        """
         return {
             name: [row for row in self._problem_rows(name) if mesh in (None, row.mesh)]
             for name in self._models
@@ -337,14 +352,14 @@ class ProblemPoll:
 
     @property
     def is_complete(self) -> bool:
-        """True if every node has responded for all watched lists."""
+        """True if every list that is polled for problems, such as `disks`, has loaded from all nodes."""
         return self.services.has_response and all(
             model.last_response_at is not None and not model.error and not model.silent and not model.loading
             for model in self._models.values()
         )
 
     def filled_views(self) -> set[str]:
-        """Returns the views that have something to show."""
+        """Returns the names of the console views, such as `disks`, whose polled list has at least one row."""
         return {name for name in self._list_polls if self._models[name].rows}
 
     def stop(self) -> None:
@@ -367,7 +382,10 @@ class ProblemPoll:
         self._on_update()
 
     async def _load_past_events(self, client: Client) -> None:
-        """Loads another node's events. The console's own node has just joined, so it saw no state begin."""
+        """Loads a peer's event history, to find out since when each node has been in its current state.
+
+        The console's own node has only just joined the mesh, so it lacks the earlier state changes.
+        """
         fleet = self.ctx.fleet
         peers = [
             row

@@ -8,7 +8,10 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Prompt:
-    """The callbacks of an input line. `live` and `done` reject a text by raising LocatorError."""
+    """The label, callbacks and history of a one-line input field, such as the filter prompt.
+
+    The callbacks `live` (after each edit) and `done` (at Enter) reject the input by raising LocatorError.
+    """
 
     lead: str
     """The label before the input."""

@@ -1,4 +1,7 @@
-"""Events that only other nodes know, collected by the attached agent: their daemons, ops, refused logins."""
+"""Fetches events that occurred on other nodes, such as daemon changes, operations and refused logins.
+
+The agent that the console is connected to collects these events from its peers.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +19,10 @@ if TYPE_CHECKING:
 
 
 async def others_events(client: Client, after: int | None) -> tuple[list[Event], int | None]:
-    """Returns the events that the agent received from other nodes since number `after`, and the number to continue
-    from. Raises Refused `unknown_method` if the agent doesn't collect them."""
+    """Fetches the events that the agent has collected from other nodes, starting after the cursor `after`.
+
+    Returns (events, cursor for the next call). Raises Refused `unknown_method` if the agent doesn't collect events.
+    """
     response = await client.ask(OTHERS_EVENTS, OthersEventsRequest(after=after))
     given = response.get("events")
     next_cursor = finite_number(response.get("next"))
@@ -26,7 +31,10 @@ async def others_events(client: Client, after: int | None) -> tuple[list[Event],
 
 
 class EventCursors:
-    """Reads remote events from every connected mesh. A new connection starts from the beginning."""
+    """Reads other nodes' events incrementally, keeping a read position for the connection to each mesh.
+
+    A new connection reads from the beginning.
+    """
 
     def __init__(self) -> None:
         self._after: dict[Client, int | None] = {}
@@ -45,7 +53,7 @@ class EventCursors:
         return [event for events in responses.results.values() for event in events]
 
     async def read_known(self, client: Client) -> list[Event]:
-        """Like `read`, but returns nothing if the agent is too old to collect events."""
+        """Returns the events since the last read, or an empty list if the agent is too old to collect events."""
         try:
             return await self.read(client)
         except Refused as error:
@@ -55,7 +63,10 @@ class EventCursors:
 
 
 class RemoteEvents:
-    """Adds the events of other nodes to the console's event log, as the model of a `FleetPoll`."""
+    """Adds the events of other nodes to the console's event log.
+
+    A `FleetPoll` calls `ask` periodically, and passes the result to `fold` or the error to `failed`.
+    """
 
     def __init__(self, log: RecentEvents) -> None:
         self._log = log
@@ -65,7 +76,7 @@ class RemoteEvents:
         """False until the first response, and with an agent that doesn't collect them."""
 
     async def ask(self, client: Client) -> list[Event]:
-        """Asks for new events. Starts over with another agent."""
+        """Fetches the events since the last call, or from the beginning if the connection has changed."""
         if client is not self._client:
             self._client = client
             self.has_response = False
@@ -76,4 +87,4 @@ class RemoteEvents:
         self._log.extend(events)
 
     def failed(self, reason: str) -> None:
-        """Keeps the events that were already loaded."""
+        """Ignores a failed poll, so that the events that were already loaded stay visible."""

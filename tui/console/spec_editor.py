@@ -32,8 +32,11 @@ CHANGED_MEANWHILE = "The spec has changed. "
 
 
 class SpecEditor:
-    """Edits specs for the console. The editor works on a draft, one file for each mesh, which stays until it was
-    applied or dropped. So nothing that was saved is lost by a hang-up or a failing editor."""
+    """Lets the console's user view, edit and apply a mesh's spec (its TOML configuration).
+
+    The user edits a draft file, one per mesh, which is kept until it is applied or discarded. Saved edits therefore
+    survive a closed terminal or a crash of the text editor.
+    """
 
     def __init__(
         self, ctx: ConsoleContext, navigator: Navigator, overlays: Overlays, suspend: Suspend
@@ -72,8 +75,10 @@ class SpecEditor:
             self.applied.list(mesh)
 
     def _selected_mesh(self) -> str:
-        """Returns the selected mesh, or the only one in view, else the attached node's; empty without an agent, after a
-        message."""
+        """Returns the mesh whose spec to use: that of the selected row, else the filter, else the connected agent.
+
+        If no agent is connected, shows an error and returns an empty string.
+        """
         ctx = self.ctx
         if ctx.session.client is None:
             ctx.show_status("no agent connected: the spec can't be read now", "error")
@@ -113,7 +118,11 @@ class SpecEditor:
         return await find_target(await client.closest_to(mesh), rows, mesh)
 
     async def _show(self, mesh: str, requester: Overlay | None) -> None:
-        """Shows the current spec. `requester` stays open while it loads, so that no key reaches the view."""
+        """Loads the mesh's current spec, and shows it in a dialog.
+
+        `requester` is the dialog or prompt from which the user asked for the spec. It is closed only after loading, so
+        that key presses in the meantime don't reach the view behind it.
+        """
         from tui.console.dialogs.base import Command
         from tui.console.dialogs.spec_dialogs import SpecText
         from tui.ops.apply_spec import describe_spec, read_current
@@ -151,8 +160,10 @@ class SpecEditor:
         ctx.post(OpenDialog(SpecText(title, lines, commands)))
 
     def _mesh_after(self, mesh: str) -> str:
-        """Returns the next mesh with a running node, by name, and after the last one the first; empty if there is no
-        other."""
+        """Returns the mesh that follows `mesh` alphabetically, wrapping around; empty if there is no other mesh.
+
+        Only meshes with a running node count.
+        """
         rows = self.ctx.fleet.rows.values()
         others = sorted({row.mesh for row in rows if row.state in ("alive", "degraded")} - {mesh})
         return next((name for name in others if name > mesh), others[0] if others else "")
@@ -215,7 +226,10 @@ class SpecEditor:
     def propose(
         self, mesh: str, title: str, change: SpecEdit, on_error: Callable[[str], None] | None = None
     ) -> None:
-        """Previews a small change to the active spec, for confirmation. `on_error` reopens the form that made it."""
+        """Previews a form's `change` to the active spec, and asks the user to confirm it.
+
+        `on_error` is called with an error message, so that the form can reopen.
+        """
         from tui.console.dialogs.base import TextDialog
 
         # This dialog takes the keys until the preview opens. Closing it cancels the change.
@@ -259,7 +273,10 @@ class SpecEditor:
     async def confirm_rollback(
         self, mesh: str, text: str, title: str, may_open: Callable[[str], bool]
     ) -> None:
-        """Previews a spec that was applied before, for confirmation. A draft stays as it is."""
+        """Previews a rollback to the earlier spec `text`, and asks the user to confirm it.
+
+        Doesn't touch the draft file with the user's unapplied edits.
+        """
         from tui.ops.apply_spec import read_current
 
         if self.ctx.read_only:
@@ -279,8 +296,11 @@ class SpecEditor:
         return changed
 
     async def _run_editor(self, mesh: str, text: str) -> str | None:
-        """Returns the text that the user saved in the editor. Works on the draft, or on `text` where there is none.
-        None if the terminal can't be used, after a message."""
+        """Opens the mesh's draft spec in the user's text editor, and returns the saved text.
+
+        If there is no draft file yet, creates it from `text`. If the terminal is unavailable, shows a message and
+        returns None.
+        """
         from agent.process.system.textfiles import decode_text
 
         argv = editor()
@@ -302,8 +322,12 @@ class SpecEditor:
         may_open: Callable[[str], bool] = lambda what: True,
         repeat: Callable[[], None] | None = None,
     ) -> None:
-        """Previews the changes for confirmation. `edit` returns to the draft that has this text. `repeat` proposes a small
-        change again if another change came first. Raises LocalError for an error in the spec."""
+        """Opens a dialog that shows how the spec `text` differs from `current`, and applies it on confirmation.
+
+        `edit` reopens the text editor, and is None unless `text` is the user's draft. `may_open` can veto the dialog.
+        `repeat` proposes the change again if someone else has changed the spec first. Raises LocalError for an invalid
+        spec.
+        """
         from agent.spec.parser import read_spec
         from tui.console.dialogs.spec_dialogs import SpecChange
         from tui.ops.apply_spec import change_lines, diff_with_current, spec_error, spec_warnings
@@ -361,6 +385,11 @@ class SpecEditor:
         is_draft: bool,
         repeat: Callable[[], None] | None,
     ) -> None:
+        """Signs the spec `text`, sends it to replace `current`, and records the result in `entry` for display.
+
+        With `is_draft`, the text came from the user's draft file, which is deleted once the spec is applied. `repeat`
+        proposes the same edit again if someone else has changed the spec first.
+        """
         from tui.ops.apply_spec import blank_apply
         from tui.ops.op_result import SUCCESS_RESULTS
         from tui.ops.spec_coordinator import send_in_order
@@ -376,8 +405,10 @@ class SpecEditor:
         except asyncio.CancelledError:
             entry.finish({"result": "unknown", "reason": "the console was closed"}, ctx.now())
             raise
+
         if result["result"] in SUCCESS_RESULTS:
-            result["reason"] = save_copy(ctx.options.home, target.mesh, text) or result["reason"]
+            save_warning = save_copy(ctx.options.home, target.mesh, text)
+            result["reason"] = save_warning or result["reason"]
         if result["result"] == "done":
             if is_draft:
                 self._draft_path(target.mesh).unlink(missing_ok=True)
@@ -385,7 +416,9 @@ class SpecEditor:
             missed = f", not yet on {', '.join(nodes['missed'])}" if nodes["missed"] else ""
             result = {**result, "state": f"on {len(nodes['reached'])} nodes{missed}"}
         entry.finish(result, ctx.now())
+
+        # Retry after a concurrent change, unless the new preview would interrupt an open dialog or prompt.
         if result["code"] == "superseded" and repeat is not None and self._overlays.current is None:
-            entry.seen = True
+            entry.seen = True  # Dismisses the failure notice of this attempt.
             repeat()
         ctx.request_repaint()

@@ -1,4 +1,4 @@
-"""Starts nodes of this home from the console, and shows them until their mesh does."""
+"""Starts nodes on this machine from the console, and shows placeholder rows until their mesh lists them."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class LocalNode(NamedTuple):
 
 
 class NodeStart:
-    """Starts nodes for the console."""
+    """Handles the console's actions that start a new local node, or restart a dead or hung node."""
 
     def __init__(self, ctx: ConsoleContext, navigator: Navigator, suspend: Suspend) -> None:
         self.ctx = ctx
@@ -59,7 +59,7 @@ class NodeStart:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def ask(self) -> None:
-        """Opens the dialog, or says in one line why nothing can be started here."""
+        """Opens the form for starting a node on this machine, or shows a status message if that is impossible."""
         ctx = self.ctx
         if ctx.read_only:
             ctx.show_status("read-only mode: nodes can't be started", "error")
@@ -191,8 +191,10 @@ class NodeStart:
         self.ctx.show_status(copy(self._navigator.current.app, text))
 
     def _default_mesh(self, meshes: list[str]) -> str:
-        """Returns the mesh of the selected row, else the one in the filter, else the agent's, if this home has its
-        keys."""
+        """Returns the mesh to preselect in the form, out of `meshes`, for which this machine has keys.
+
+        Prefers the mesh of the selected row, then of the filter, the console's scope, and the connected agent.
+        """
         view = self._navigator.current
         candidates = (view.mesh_name(), view.locator.mesh, self.ctx.scope, self.ctx.fleet.mesh)
         return next((mesh for mesh in candidates if mesh in meshes), meshes[0])
@@ -222,7 +224,7 @@ class NodeStart:
         task.add_done_callback(self._tasks.discard)
 
     async def _restart(self, entry: OpEntry, running: RunEntry) -> None:
-        """Restarts a node of this home that hangs."""
+        """Restarts a hung node on this machine, and records the result in `entry`."""
         assert self._spawner is not None
         try:
             if self.ctx.read_only:
@@ -237,7 +239,10 @@ class NodeStart:
     async def _start_and_wait(
         self, entry: OpEntry, mesh: str, kind: str, tags: Sequence[tuple[str, str]], slot: NodeSlot | None
     ) -> None:
-        """Follows one start until the node responds, or reports its last log lines."""
+        """Starts a local node and waits until it responds. Records the progress and result in `entry`.
+
+        If the node fails to start, the result has its last log lines.
+        """
         assert self._spawner is not None
         ctx = self.ctx
         started: StartedNode | None = None
@@ -286,7 +291,10 @@ class NodeStart:
         ctx.post(FleetChanged(ctx.fleet.add_spawned(row, ctx.now())))
 
     def bridge(self) -> FleetChange:
-        """Shows started nodes in the fleet until a frame has them, they end, or BRIDGE_S have passed."""
+        """Updates the placeholder rows of newly started nodes, and returns the resulting change to the fleet.
+
+        A placeholder stays until the mesh reports the node, the node exits, or BRIDGE_S seconds have passed.
+        """
         change = FleetChange()
         fleet = self.ctx.fleet
         now = self.ctx.now()

@@ -9,7 +9,7 @@ QUIT_WINDOW_S = 2.0
 
 
 class Status:
-    """Holds each text until it expires or is dismissed."""
+    """Stores the console's status message and its Ctrl+C quit warning, until they expire or are dismissed."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now

@@ -73,8 +73,7 @@ class Suspend:
             self.ctx.show_status(clean(str(error)), "error")
 
     def shell(self, rows: Sequence[NodeRow], argv: Sequence[str] = (), container: str = "") -> None:
-        """Opens a shell on the hosts of these nodes, one after the other, or runs one command on each, with the
-        operator's own ssh."""
+        """Connects to each node's host in turn with the operator's ssh, to run `argv` or an interactive shell."""
         ctx = self.ctx
         if not rows:
             ctx.show_status("no host selected: put the cursor on a node", "text")
@@ -98,7 +97,7 @@ class Suspend:
         self.ctx.show_status("; ".join(text for text, _ in results), role)
 
     async def _connect(self, row: NodeRow, argv: Sequence[str], container: str) -> tuple[str, str] | None:
-        """Runs ssh for one host. Returns a status message and its role, or None if the terminal is unavailable."""
+        """Runs ssh for one host. Returns (status message, text style), or None if the terminal is unavailable."""
         ctx = self.ctx
         assert ctx.options.shell_command is not None
         try:

@@ -1,7 +1,8 @@
-"""Keyboard input: Textual's terminal driver, with `KeyStream` to split the bytes.
+"""Keyboard input: Textual's terminal driver, modified to split the input into keys with `KeyStream`.
 
-Textual separates keys by pauses. So a key that follows Esc at once loses the Esc, and an arrow key that arrives in
-two pieces becomes letters, which are ops here.
+Textual's own driver separates keys by the pauses between bytes. It drops an Esc that is immediately followed by another
+key, and reads an arrow key whose bytes arrive in two parts as letters. In this console, such stray letters would
+trigger operations.
 """
 
 from __future__ import annotations
@@ -30,11 +31,14 @@ POLL_S = 0.1
 
 
 class BlindKey(events.Key):
-    """A key that directly followed an Esc: the user can't have seen what the Esc left open."""
+    """A key pressed so soon after Esc that the user can't have seen which dialog or view will receive it."""
 
 
 class Keyboard:
-    """Converts bytes to Textual's messages. Textual decides what a whole sequence means."""
+    """Converts terminal input bytes to Textual's key, mouse and paste events.
+
+    `KeyStream` finds where each escape sequence ends, and Textual's parser interprets the complete sequence.
+    """
 
     def __init__(self, encoding: str = "utf-8") -> None:
         self._stream = KeyStream(encoding)
@@ -44,18 +48,18 @@ class Keyboard:
 
     @property
     def due(self) -> float | None:
-        """Returns when `tick` has to be called."""
+        """The time at which to call `tick` because incomplete input times out; None if no input is pending."""
         return self._stream.due_s
 
     def feed(self, data: bytes, now: float) -> list[Message]:
-        """Returns the messages that these bytes complete."""
+        """Parses terminal input, and returns the events that are now complete. Buffers a partial escape sequence."""
         if now - self._last_input_at > BURST_S:
             self._escaped = False
         self._last_input_at = now
         return self._messages(self._stream.feed(data, now))
 
     def tick(self, now: float) -> list[Message]:
-        """Returns the keys that have waited long enough for further bytes."""
+        """Returns the events for buffered input that has timed out, such as an Esc that no further bytes followed."""
         return self._messages(self._stream.tick(now))
 
     def _messages(self, pieces: list[Piece]) -> list[Message]:
@@ -72,7 +76,10 @@ class Keyboard:
         return found
 
     def _reset_parser(self) -> None:
-        """Replaces a parser that waits for more of an unknown sequence. Keeps the mouse position and terminal size."""
+        """Replaces Textual's input parser, which is stuck waiting for the rest of an unknown escape sequence.
+
+        The new parser inherits the mouse position and terminal size.
+        """
         old = self._parser
         self._parser = XTermParser()
         for name in ("last_x", "last_y", "mouse_pixels", "terminal_size", "terminal_pixel_size"):

@@ -56,7 +56,10 @@ _LIGHT_BACKGROUNDS = ("7", "15")
 
 @dataclass
 class Theme:
-    """A palette and a set of glyphs. Without `grounds`, the terminal's own colours and background are used."""
+    """A colour palette and a set of glyphs.
+
+    `grounds` has the background colours. If it is empty, the terminal's own colours and background are used.
+    """
 
     name: str
     dark: bool = True
@@ -71,7 +74,10 @@ class Theme:
         return not self.grounds
 
     def style(self, role: str, ground: str = "base") -> Style:
-        """Returns the style of a role on a background. An unknown role looks like text."""
+        """Returns the style for a text role, such as `warn`, on the background named `ground`.
+
+        An unknown role is styled as plain text.
+        """
         style = self._cache.get((role, ground))
         if style is None:
             style = self._build_style(role, ground)
@@ -79,7 +85,7 @@ class Theme:
         return style
 
     def segment(self, text: str, role: str, ground: str = "base") -> Segment:
-        """Returns a piece of text in the style of its role."""
+        """Returns `text` as a Rich segment, styled for `role` (such as `warn`) on the background named `ground`."""
         return Segment(text, self.style(role, ground))
 
     def content(self, line: Line) -> Content:
@@ -87,7 +93,7 @@ class Theme:
         return Content.assemble(*((text, self._content_style(role)) for text, role in line))
 
     def css_colour(self, role: str) -> str:
-        """Returns the colour of a role in Textual's notation."""
+        """Returns the colour of a text role, such as `warn`, as a value for Textual's CSS."""
         colour = self._colour(role.removesuffix("+bold"))
         return f"ansi_{colour}" if self.native else colour
 
@@ -128,7 +134,10 @@ class Theme:
         return weight + Style(color=self._colour(role), dim=role in _FAINT or role == "head" or None)
 
     def textual_theme(self) -> TextualTheme:
-        """Returns the theme for stock widgets. It also defines `$qd-NAME` for each role and background."""
+        """Converts this theme to a Textual theme, for Textual's built-in widgets.
+
+        The result defines a CSS variable for each text role and background, such as `$qd-warn`.
+        """
         colours = {role: self.css_colour(role) for role in (*palettes.FOREGROUNDS, *_ALIASES)}
         colours |= {ground: self.grounds.get(ground, "ansi_default") for ground in palettes.BACKGROUNDS}
         variables = {f"qd-{name}": colour for name, colour in colours.items()}

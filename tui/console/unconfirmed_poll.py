@@ -26,7 +26,7 @@ INTERVAL_PER_NODE_S = 0.1
 
 
 class UnconfirmedPoll(Poll):
-    """Keeps `Fleet.unconfirmed` up to date."""
+    """Polls the changes that hosts will roll back unless an operator confirms them, into `Fleet.unconfirmed`."""
 
     def __init__(self, ctx: ConsoleContext) -> None:
         super().__init__(ctx.now)
@@ -36,7 +36,7 @@ class UnconfirmedPoll(Poll):
         """The changes in their wire form, which `confirm_changes` takes."""
 
     def beat(self) -> None:
-        """Sends a request if one is due. Called every second."""
+        """Fetches the changes that await confirmation if the poll interval has passed. Called every second."""
         client = self.ctx.session.client
         if client is None or client is self._refused_client:
             return

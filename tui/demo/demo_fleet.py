@@ -154,7 +154,7 @@ class Fleet:
 
     @classmethod
     def showcase(cls, home: str | None, print_line: PrintLine) -> Fleet:
-        """Returns the fleet of sample hosts."""
+        """Returns the demo's default fleet, which consists of simulated sample hosts."""
         plan: dict[str, list[tuple[str, int]]] = {}
         for host in HOSTS:
             plan.setdefault(host.mesh, []).append((host.kind, 1))

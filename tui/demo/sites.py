@@ -74,7 +74,7 @@ def copy_mesh_keys(source: Home, target: Home, mesh: str) -> None:
 
 
 def add_known_hosts(home: Home, fleet: Fleet) -> None:
-    """Stores the agents as known hosts, and as the seeds through which the console's node joins."""
+    """Registers the fleet's agents in the folder `home`, as known hosts and as addresses for joining their mesh."""
     for node in fleet.nodes:
         host = KnownHost(mesh=node.mesh, name=node.name, id=node.id, addr=(LOOPBACK, node.port))
         KnownHosts(home).add(host)

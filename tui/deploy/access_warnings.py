@@ -1,4 +1,4 @@
-"""Warns about keys that lose access through an upgrade, and about keys that outlast their host."""
+"""Warns about operator keys that lose access in an upgrade, or that keep access after their host is removed."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ KeyOnHosts = tuple[Line, list[str]]
 
 
 async def check_access(scope: Scope, mesh: str, plans: Sequence[PlannedHost], survey: MeshSurvey) -> None:
-    """Names the keys that lose access through the planned upgrades. Raises Fail if the signer may be one of them."""
+    """Prints the operator keys that lose access through the planned upgrades.
+
+    Raises Fail if the key of the operator who runs this command may be among them.
+    """
     own_keys = [own_key(plan.host.installed["operators"]) for plan in plans]
     host_keys = set(filter(None, own_keys))
     if survey.current is not None:
@@ -89,7 +92,10 @@ def _changes_policy(plan: PlannedHost) -> bool:
 
 
 def _by_key(lines_by_host: Mapping[str, Iterable[Line]]) -> list[KeyOnHosts]:
-    """Returns each key's line with the highest role, and the names of the hosts that list the key."""
+    """Groups the hosts' `authorized_operators` lines by public key.
+
+    Returns one pair per key: (the line that grants the highest role, the names of the hosts that list the key).
+    """
     lines: dict[str, list[Line]] = {}
     names: dict[str, set[str]] = {}
     for name, host_lines in lines_by_host.items():
@@ -125,7 +131,7 @@ async def _require_signer_access(scope: Scope, mesh: str, changes: Mapping[str, 
 
 
 def warn_of_former_keys(scope: Scope, plan: PlannedHost, node: str, survey: MeshSurvey) -> None:
-    """Warns if the own key of a node that the deployed `node` has replaced still has a role."""
+    """Warns if the newly deployed `node` replaces an old node whose operator key still has access."""
     current = survey.current
     if current is None:
         return
@@ -145,8 +151,11 @@ def warn_of_leftover_key(
     keys: Iterable[ListedOperator],
     gone: Collection[str],
 ) -> None:
-    """Prints the revoke command if the own key of the removed node `name` still has a role. `keys` are the rows of
-    `qd operators --all`, and `gone` the ids of all removed nodes."""
+    """Warns, with the command to revoke it, if the operator key stored on a removed node still has access.
+
+    `name` is the node's name, and `fingerprint` identifies its key. `keys` are the rows of `qd operators --all`. Access
+    on the nodes in `gone`, the ids of all removed nodes, doesn't count.
+    """
     rows = [key for key in keys if key.fingerprint == fingerprint and key.role and key.node_id not in gone]
     if not rows:
         logger.debug("%s: its own key has no role elsewhere", name)

@@ -187,7 +187,10 @@ class Loop:
         """
 
     def restart(self) -> str:
-        """Restarts the loop. Returns no warning, as a loop is never enabled at boot."""
+        """Restarts the shell loop that runs the agent. Always returns an empty string.
+
+        The return type matches `Systemd.restart`, which returns a warning if it can't enable the agent at boot.
+        """
         self.stop()
         with self._log.open("ab") as log:
             subprocess.Popen(

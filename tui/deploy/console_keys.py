@@ -56,9 +56,11 @@ class ConsoleKeys:
             self._confirmed = ask_yes(question, default=True)
 
     async def grant(self, place: str, new_hosts: bool) -> None:
-        """Grants console access to the collected keys if the user agreed. If there was no prompt, prints the command.
+        """Grants console access to the ssh keys used in this deployment, if the user agreed.
 
-        `place` holds the ssh arguments that open the console: `-p PORT operator@HOST`.
+        If the user wasn't asked, prints the command that grants access instead. For a key that couldn't be identified,
+        it is printed only if `new_hosts` is True. `place` holds the ssh arguments that open the console: `-p PORT
+        operator@HOST`.
         """
         await self._drop_listed()
         if self._confirmed:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 
 def firewall_advice(firewall: str, port: int) -> str:
-    """Returns the command for the host's active firewall. If none was detected, returns each known command, since the
-    port may be blocked on the other hosts."""
+    """Returns advice with the command that opens `port` in the host's `firewall` (`ufw` or `firewalld`).
+
+    If neither was detected, the advice has both commands, since a firewall on another host may be blocking the port.
+    """
     commands = {
         "ufw": f"ufw allow {port}",
         "firewalld": f"firewall-cmd --permanent --add-port={port}/tcp --add-port={port}/udp && firewall-cmd --reload",

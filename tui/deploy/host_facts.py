@@ -64,7 +64,10 @@ class NodeRow(TypedDict):
 
 
 class Record(TypedDict, total=False):
-    """Version and settings of the last deployment, stored in deployed.json. `row` is None until the node has started."""
+    """The version and settings of the last deployment, stored in deployed.json.
+
+    `row` is the status that the node reported, or None until the node has started.
+    """
 
     mesh: str
     name: str

@@ -57,7 +57,10 @@ class InspectedHost(ConnectedHost):
 
     @property
     def sudo_obstacle(self) -> str:
-        """Explains why sudo can't be used, with the fix, if that forces a user service. Else returns an empty string."""
+        """Returns an explanation and a fix if the agent must run as a user service because sudo can't be used.
+
+        Otherwise returns an empty string.
+        """
         facts = self.facts
         if not self.place.user or self.request.user_service or has_user_agent(facts):
             return ""
@@ -82,7 +85,7 @@ class InspectedHost(ConnectedHost):
 
     @property
     def lacks_genesis(self) -> bool:
-        """Returns True if the host's list of the mesh's first operators is missing or empty."""
+        """Returns True if the host's genesis file, which lists the mesh's initial operators, is missing or empty."""
         return not self.installed["operators"]["genesis"].strip()
 
     def platform(self, python: tuple[int, int]) -> Platform:

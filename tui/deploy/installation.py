@@ -157,7 +157,7 @@ class Installation:
         return self.home / "config" / "meshes" / mesh / "mesh.key"
 
     def key_generation(self, mesh: str) -> int | None:
-        """Returns the generation of the mesh key, without the key itself. Returns None if there is no key."""
+        """Returns the generation (rotation counter) of the mesh key on this host; None if there is no key."""
         text = read_text(self.mesh_key_file(mesh))
         if not text:
             return None
@@ -253,7 +253,10 @@ class Installation:
         return run_command([interpreter, *flags, "-P", "-m", module, *argv], env=env, **options)
 
     def _interpreter(self, version: str | None) -> str:
-        """Returns the Python of `version`, falling back to the version being deployed, and then to the PATH."""
+        """Returns the path of the Python interpreter for the Quarterdeck `version`; None means the current version.
+
+        Falls back to the interpreter of the version being deployed, and then to `python3` on the PATH.
+        """
         for candidate in (version, self.order.get("version", version)):
             if candidate in (None, self.version()):
                 folder = self.current  # The precompiled module archive is valid only under this path.

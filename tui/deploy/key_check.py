@@ -28,7 +28,7 @@ def key_files(home: Home, meshes: Iterable[str]) -> list[tuple[str, Path, Callab
 
 
 def damaged_keys(home: Home, mesh: str) -> list[str]:
-    """Returns the paths of the keys and of the genesis that are missing or can't be used."""
+    """Returns the paths of a mesh's missing or unusable key files, including its list of initial operators."""
     found = []
     for label, path, read in key_files(home, [mesh]):
         try:

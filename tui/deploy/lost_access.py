@@ -1,4 +1,8 @@
-"""Predicts which keys lose access when hosts are upgraded from a version up to 0.6.0, with the agent's own rules. Pure."""
+"""Predicts which operator keys lose access when hosts are upgraded from 0.6.0 or earlier. Does no I/O.
+
+Later releases disable the `authorized_operators` lines that were copied from another machine. The prediction uses the
+same rules as the agent.
+"""
 
 from __future__ import annotations
 
@@ -29,18 +33,21 @@ class AccessChange(NamedTuple):
     now_ms: int
 
     def lost(self) -> list[Line]:
-        """Returns the lines whose keys get a lower role, or none."""
+        """Returns the `authorized_operators` lines whose keys are demoted or lose all access in the upgrade."""
         return [line for line in self.before.local if self._loses_role(line, self.after)]
 
     def undecided(self) -> list[Line]:
-        """Returns the lines whose keys keep their role for now, but may lose it later."""
+        """Returns the `authorized_operators` lines whose keys keep their role in the upgrade, but may lose it later.
+
+        They lose the role if it turns out that an old release copied the line from another machine.
+        """
         lost = self.lost()
         return [
             line for line in self.before.local if self._loses_role(line, self.at_worst) and line not in lost
         ]
 
     def may_demote(self, fingerprints: Collection[str]) -> bool:
-        """Returns True if the best of these keys may have a lower role after the upgrade."""
+        """Returns True if the upgrade may lower the highest role that any of these operator keys has."""
         return self._rank(fingerprints, self.at_worst) < self._rank(fingerprints, self.before)
 
     def _loses_role(self, line: Line, accepted: AcceptedKeys) -> bool:
@@ -63,8 +70,11 @@ def own_key(files: OperatorFiles) -> str | None:
 def predict_access(
     files: OperatorFiles, mesh: Partition | None, host_keys: Collection[str], now_ms: int
 ) -> AccessChange:
-    """Returns the effect of an upgrade on one host. `mesh` is None if no agent responds. `host_keys` are the
-    fingerprints of the hosts' own keys."""
+    """Predicts which operator keys one host accepts before and after its upgrade.
+
+    `mesh` is None if no agent responds. `host_keys` are the fingerprints of the operator keys stored on the mesh's
+    hosts.
+    """
     first_lines = _first_lines(files["genesis"])
     roster: Sequence[Line]
     if mesh is None:

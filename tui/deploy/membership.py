@@ -99,8 +99,11 @@ class MeshMembership:
         return self._client
 
     async def _connect(self) -> Client | None:
-        """Connects to an agent of the mesh. Prefers a local agent, unless it is a workstation or console that sees no
-        server."""
+        """Connects to an agent of the mesh. Returns None if that fails.
+
+        Prefers an agent on this machine. If that agent is a workstation or console node that reaches no server, tries
+        the remote hosts first.
+        """
         home = self._scope.home
         key = self._scope.operator_key
         self.failure = None
@@ -132,8 +135,11 @@ class MeshMembership:
         return host or own
 
     def _hosts(self) -> list[KnownHost]:
-        """Returns the locally stored hosts and the hosts being deployed. The latter win if an id or name is in both.
-        Adds the hosts with the current key that only the survey found, and leaves out avoided hosts."""
+        """Returns the hosts to try when connecting to the mesh, except those with outdated or damaged keys.
+
+        The hosts come from the locally stored list, from this deployment, and from `survey`. A host being deployed
+        replaces a stored host with the same id or name.
+        """
         hosts = [*hosts_of(self._scope.home, self.mesh), *self._running.values()]
         by_id = {host.id: host for host in hosts}
         for host in self._survey.current_hosts:
@@ -142,8 +148,11 @@ class MeshMembership:
         return list(by_name.values())
 
     async def survey(self, hosts: Sequence[InspectedHost]) -> MeshSurvey:
-        """Finds the nodes with the current mesh key, and avoids all outdated nodes from now on. `hosts` are being
-        deployed."""
+        """Finds out which nodes have the current mesh key, and excludes outdated nodes from later connections.
+
+        `hosts` are the hosts being deployed. Any of them that lacks the list of the mesh's initial operators is
+        excluded too.
+        """
         for host in hosts:
             if host.node is not None and host.lacks_genesis:
                 logger.debug("%s: avoided, because it can't admit hosts without a genesis", host.name)
@@ -440,7 +449,8 @@ class MeshMembership:
     async def announce_end(self, node: str) -> None:
         """Starts draining a node, without waiting, if the whole mesh is being removed.
 
-        Other meshes that monitor this mesh then treat the outage as planned, even if the operator can't reach them.
+        Other meshes that monitor this mesh see the drain, and so treat the following outage as planned. This works even
+        if the operator can't reach those meshes to end the monitoring.
         """
         if not self._is_ending:
             return

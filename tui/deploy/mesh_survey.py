@@ -1,4 +1,7 @@
-"""Asks every partition of a mesh for its keys, before `qd deploy` changes a host."""
+"""Finds out which nodes have the current mesh key, before `qd deploy` changes a host.
+
+A mesh may have split into partitions (groups of nodes that only see each other), so one node of each is queried.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ Attach = Callable[[Sequence[KnownHost]], Awaitable[Client]]
 
 @dataclass(frozen=True)
 class MeshSurvey:
-    """The state of a mesh's keys. The default stands for a mesh of which no agent responds."""
+    """Which nodes of a mesh have the current key, and which are outdated. All fields are empty if none responds."""
 
     current: Partition | None = None
     """The nodes with the current mesh key."""
@@ -47,7 +50,10 @@ class MeshSurvey:
         return [host for host in self.hosts if host.id in members]
 
     def is_stolen(self, host: InspectedHost) -> bool:
-        """Returns True if a host runs a node that was locked out, or did so at its last deployment."""
+        """Returns True if the mesh has locked out the host's node as stolen.
+
+        Checks both the running node and the node recorded at the host's last deployment.
+        """
         if self.current is None:
             return False
         running_row = host.installed["row"]
@@ -80,7 +86,11 @@ class MeshSurvey:
 
 
 async def survey_mesh(first: Client, known: Sequence[KnownHost], attach: Attach) -> MeshSurvey:
-    """Finds the mesh's partitions: queries `first`, then hosts outside the partitions found, until none responds.
+    """Finds out which nodes have the current mesh key, even if the mesh has split.
+
+    A partition is a group of nodes that see each other. Reads the partition of the agent `first`, then uses `attach` to
+    connect to a host outside all partitions found so far, and repeats until no such host responds. The candidates are
+    the `known` hosts and all hosts that a queried agent lists.
 
     Raises Refused `other_key` if the current key can't be determined.
     """
@@ -97,11 +107,14 @@ async def survey_mesh(first: Client, known: Sequence[KnownHost], attach: Attach)
                     continue
                 listed = KnownHost(mesh=client.mesh, name=row.name, id="")
                 hosts.setdefault(row.id, update_from_row(listed, row))
+
+            # Older agents don't report which nodes were locked out as stolen, so prefer an upgraded peer.
             upgraded = [hosts[row.id] for row in rows if _reports_lock_outs(row)]
             if upgraded and not supports(client.hello, LOCK_OUTS):
                 client = await _attach_or_keep(client, upgraded, attach, stack)
             partitions.append(await _read_partition(client, rows))
             clients.append(client)
+
             unseen = _unseen_hosts(hosts, partitions)
             if not unseen:
                 break
@@ -109,9 +122,12 @@ async def survey_mesh(first: Client, known: Sequence[KnownHost], attach: Attach)
                 client = await stack.enter_async_context(await attach(unseen))
             except QuarterdeckError as error:
                 logger.debug("no further partition responds: %s", error)
+                # A host that refuses the operator's key may have missed a key change. See `MeshSurvey.key_source`.
                 was_refused = isinstance(error, Refused)
                 break
-        if len(partitions) > 1:  # The audit log can be long, and is needed only to compare partitions.
+
+        # Key rotations come from the audit log, which can be long. They are needed only to compare partitions.
+        if len(partitions) > 1:
             partitions = [
                 replace(partition, rotations=await _read_rotations(client))
                 for partition, client in zip(partitions, clients, strict=True)
@@ -127,7 +143,7 @@ def _unseen_hosts(hosts: dict[str, KnownHost], partitions: Sequence[Partition]) 
 
 
 def _outdated_nodes(partitions: Sequence[Partition], current: Partition) -> frozenset[str]:
-    """Returns the ids of the nodes that were locked out, or are only in partitions with an older key."""
+    """Returns the ids of the nodes that were locked out as stolen, or that have only an outdated mesh key."""
     behind = {node for partition in partitions if partition.is_behind(current) for node in partition.members}
     outdated = behind.difference(current.members).union(current.stolen)
     return frozenset(outdated)

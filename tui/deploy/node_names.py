@@ -79,10 +79,10 @@ def former_name(nodes: Iterable[KnownNode], hostname: str, address: str) -> str 
 
 
 def node_name(hostname: str, taken: Collection[str], away: Collection[str] = ()) -> str:
-    """Derives an unused node name from a hostname: in lower case, with a suffix such as `-2` if the name is `taken`.
+    """Derives an unused node name from a hostname: in lower case, with a suffix such as `-2` if it is `taken`.
 
-    `away` has the names of nodes that are down. Only an unsuffixed name is reused from those, because a suffix
-    doesn't identify a host.
+    `away` has the names of nodes that are down. The host `web` may reuse the name `web` from `away`, but not `web-2`,
+    which could have belonged to any host with that hostname.
     """
     text = "".join(c if c.isascii() and (c.isalnum() or c in "._-") else "-" for c in hostname.lower())
     base = text.strip("._-")[:NAME_MAX] or "host"

@@ -232,7 +232,10 @@ class Orders:
         return done
 
     def run_once(self) -> Outcome:
-        """Starts the requested version and stores the outcome, so that a retry after a lost connection only reads it."""
+        """Starts the requested version, and stores the outcome in a file.
+
+        If the same request is repeated after a lost ssh connection, returns the stored outcome without starting again.
+        """
         file = self.install.code / "last-run.json"
         attempt = self.order.get("attempt", "")
         if attempt:
@@ -267,8 +270,10 @@ class Orders:
                 raise InstallError(reason)
 
     def leave(self, _: Any) -> None:
-        """Creates or removes the marker (`adoption.LEAVING_FILE`) that keeps a drain from stopping the host's own
-        services."""
+        """Sets whether a drain leaves running the host's own services, which the agent has only adopted.
+
+        Creates the marker file `adoption.LEAVING_FILE` if the request's `leaves` is true, and otherwise removes it.
+        """
         record = self.install.record() or {}
         folder = self.install.home / "state" / str(record.get("mesh")) / str(record.get("name"))
         if not self.order["leaves"]:

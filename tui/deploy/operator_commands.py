@@ -8,7 +8,10 @@ from agent.process.home import Home
 
 
 def operators_command(home: Home, mesh: str, *arguments: str) -> str:
-    """Returns a command with the options that select this folder and mesh. `arguments` must be quoted for a shell."""
+    """Returns a `qd operators` command line, adding `--home` and `--mesh` if needed.
+
+    `arguments` must already be quoted for a shell.
+    """
     argv = ["qd operators", *arguments]
     if home.root:
         argv += ["--home", shlex.quote(str(home.root))]

@@ -1,7 +1,8 @@
 """Builds the archive for a host: Quarterdeck and its requirements, from the local installation or from wheels.
 
-Each package comes from the first source that has one for the host: the folder of --wheels, this installation, the
-cache of earlier downloads, the package index. The last two give the version that is installed here.
+Each package comes from the first source with a build for the host's platform: the `--wheels` folder, the local
+installation, the download cache, or the package index. From the cache and the index, the locally installed version of
+the package is chosen.
 """
 
 from __future__ import annotations

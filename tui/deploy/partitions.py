@@ -1,8 +1,8 @@
-"""Decides which hosts have the current mesh key, if the hosts of a mesh don't all see each other. Pure.
+"""Decides which hosts have the current mesh key, if the hosts of a mesh don't all see each other. Does no I/O.
 
-A host that missed a key rotation still accepts operators, and regards all other hosts as away. The key's generation
-doesn't identify such a host, because a thief with the old key can send it a ring of any generation. A rotation that an
-admin signed is better evidence.
+A host that missed a key rotation still accepts operators, and regards all other hosts as down. Comparing the keys'
+generation numbers doesn't reliably identify such a host: an attacker with the old key can send it a new key with any
+number. Records of rotations that an admin signed therefore take precedence.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Partition:
-    """A group of nodes that see each other, as one of them describes it."""
+    """A group of nodes that can reach each other, with its members and key state as reported by one of them."""
 
     name: str
     """Name of the responding node."""
@@ -42,14 +42,21 @@ class Partition:
         return {key.fingerprint for key in self.keys if key.revoked}
 
     def has_missed_rotation_of(self, other: Partition) -> bool:
-        """Returns True if `other` knows a rotation that this partition lacks, and would accept."""
+        """Returns True if `other` has recorded a mesh key rotation that this partition hasn't.
+
+        A rotation doesn't count if this partition has revoked the operator key that signed it.
+        """
         revoked = self.revoked
         return any(
             op_id not in self.rotations and signer not in revoked for op_id, signer in other.rotations.items()
         )
 
     def is_behind(self, other: Partition) -> bool:
-        """Returns True if there is evidence that the key of `other` replaces this partition's key."""
+        """Returns True if this partition's mesh key is outdated compared with the key of `other`.
+
+        The first difference decides: a node locked out as stolen, a missed key rotation, or a lower key generation
+        number.
+        """
         if self.id in other.stolen:
             return True
         if other.id in self.stolen:
@@ -62,7 +69,10 @@ class Partition:
 
 
 def current_partition(partitions: Sequence[Partition]) -> Partition:
-    """Returns the first partition that is behind no other. Raises Refused `other_key` if there is none."""
+    """Returns the first partition whose mesh key no other partition has superseded.
+
+    Raises Refused `other_key` if there is none.
+    """
     for partition in partitions:
         newer = [other.name for other in partitions if other is not partition and partition.is_behind(other)]
         logger.debug("%s: key generation %d, behind %s", partition.name, partition.generation, newer)

@@ -66,7 +66,7 @@ def target_mesh(scope: Scope, inspected: Sequence[InspectedHost]) -> str:
 
 
 def without_stolen(inspected: Sequence[InspectedHost], survey: MeshSurvey) -> list[InspectedHost]:
-    """Returns the hosts that may get the mesh's keys, and marks the stolen hosts as failed."""
+    """Marks the hosts that were locked out as stolen as failed, and returns the hosts that may get mesh keys."""
     for host in filter(survey.is_stolen, inspected):
         host.task.fail(
             f"was locked out as stolen, and gets no keys; reinstall it, or first run `qd undeploy {host.task.to}`"

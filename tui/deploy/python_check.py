@@ -16,7 +16,7 @@ NAMED = 10
 
 
 def is_deploy_target(row: ListedNode, here: str) -> bool:
-    """Returns True for a node on a server other than this machine, whose hostname is `here`."""
+    """Returns True if the node runs on a remote server. `here` is the hostname of the local machine."""
     return row.kind != CONSOLE and not row.workstation and row.host not in (None, here)
 
 

@@ -29,8 +29,8 @@ def has_user_agent(facts: Facts) -> bool:
 def means_system(facts: Facts, request: Request) -> bool:
     """Returns True if the command targets the system service, and False for the login user's service.
 
-    A host keeps its existing kind of service. A sudo password is required only if a system service exists, or if the
-    operator can supply the password.
+    A host keeps its existing kind of service. If sudo needs a password, the system service is chosen only if it already
+    exists, or if the operator can supply the password.
     """
     if facts["root"]:
         return True

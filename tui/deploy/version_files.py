@@ -99,7 +99,10 @@ def discard(install: Installation, folder: Path) -> None:
 
 
 def make_room(install: Installation) -> None:
-    """Deletes the uploaded version if it isn't in use and the disk is full, as when its bytecode took the last space."""
+    """Frees a full disk by deleting the version that was just uploaded, unless that version is in use.
+
+    The disk can fill up even after a successful upload, when the version's bytecode is compiled.
+    """
     ordered = install.order["version"]
     unused = ordered != install.version() and not install.trial_file.exists()
     if unused and shutil.disk_usage(install.code).free < FULL_BYTES:

@@ -228,9 +228,10 @@ class VersionTrial:
     def compile(self, record: Record) -> None:
         """Precompiles a new version's modules in a separate process.
 
-        An agent that compiled them itself would keep 5 MB more memory for life, and a slow host would not update in
-        time. Compilation runs under the symlink `current`, like the agent, because the resulting module archive is
-        valid for one path only. Since 0.5.0 only that archive is kept, without .pyc files.
+        If the agent compiled them itself, it would use 5 MB more memory until it exits, and its update would time out
+        on a slow host. The bytecode is stored in an archive that is valid only for the path it was compiled under.
+        Compilation therefore uses the symlink `current`, as the agent does. Since 0.5.0 only that archive is kept,
+        without .pyc files.
         """
         compiled = self.install.code / "versions" / ".compiled"
         flags = []
@@ -297,10 +298,12 @@ class VersionTrial:
     def roll_back(self, restart: bool | None = None, wait: bool = True) -> bool:
         """Restores the previous version and settings, and returns True if the agent is alive. Daemons keep running.
 
-        With `restart=False`, the agent is restarted unless it is already up on the previous build. True always
-        restarts the agent, which is needed if the upgrade changed only Python or settings. None, for an interrupted
-        upgrade, acts as True if the rollback changes the settings, and otherwise as False. `wait=False` skips
-        waiting for an agent that isn't expected to start.
+        The agent is always restarted if it isn't up on the previous build. Otherwise `restart` decides:
+        - True: restart anyway. This is needed if the upgrade changed only Python or settings.
+        - False: don't restart.
+        - None: restart if the rollback changes the settings. This is used after an interrupted upgrade.
+
+        `wait=False` skips waiting for an agent that isn't expected to start.
         """
         install = self.install
         trial = read_json(install.trial_file, Trial)

@@ -48,7 +48,7 @@ class RowsPanel(LinesPanel):
         self.select(self._index)
 
     def reset(self) -> None:
-        """Forgets the cursor, before the panel shows another subject."""
+        """Clears the selection and scroll position. Call this before showing unrelated rows, such as another log."""
         self._selected_key = None
         self._top = 0
 
@@ -59,7 +59,7 @@ class RowsPanel(LinesPanel):
             self.select(self._index)
 
     def step(self, rows: int) -> bool:
-        """Moves the cursor. Returns False if it was already at that end."""
+        """Moves the cursor down by `rows`, or up if negative. Returns False if the cursor couldn't move."""
         before = self._index
         self.select(before + rows)
         return self._index != before

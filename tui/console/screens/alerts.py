@@ -24,7 +24,10 @@ if TYPE_CHECKING:
 
 
 class AlertDialog(TextDialog):
-    """The page of `qd alerts show`. Has the table's row until the first response."""
+    """A dialog that explains one alert, as `qd alerts show` does.
+
+    Until the details have loaded, it shows the data from the alert's row in the Alerts table.
+    """
 
     def __init__(self, ctx: ConsoleContext, view: Widget, alert: AlertRow) -> None:
         super().__init__(f"Alert of mesh {alert.mesh}", self._lines)

@@ -37,7 +37,7 @@ class AuditView(ListView[audit.AuditRow]):
         return self.ctx.audit
 
     async def ask(self, client: Client) -> dict[str, object]:
-        """Fetches the new records of each mesh, and returns them with the known ones."""
+        """Fetches each mesh's new audit records, and returns them merged with the records fetched earlier."""
         mesh = self._mesh()
         self._meshes = [mesh] if mesh is not None else await client.mesh_names()
         responses = await request_from_meshes(
@@ -77,7 +77,10 @@ class AuditView(ListView[audit.AuditRow]):
         self._fresh()
 
     def _only_queried_mesh(self) -> str:
-        """Returns the connected mesh if all meshes are wanted but the others can't be queried, else an empty string."""
+        """Returns the connected mesh's name if the view should cover several meshes but can query only that mesh.
+
+        Otherwise returns an empty string.
+        """
         fleet = self.ctx.fleet
         has_unqueried_meshes = len(self._meshes) == 1 and len(fleet.meshes()) > 1
         return fleet.mesh if has_unqueried_meshes and self._mesh() is None else ""
@@ -111,7 +114,10 @@ class AuditView(ListView[audit.AuditRow]):
         return None if entry is None else self.ctx.fleet.rows.get(entry.text("target"))
 
     def do_open(self) -> None:
-        """Shows what an applied spec changed, or what a failed command printed; for any other op the page of its node."""
+        """Opens the details of the selected operation.
+
+        These are the changes of an applied spec, the output of a failed command, or otherwise the page of the node.
+        """
         entry = self.table.current
         if entry is not None and entry.spec_id:
             self.ctx.post(OpenAppliedSpec(entry.mesh, entry.spec_id))

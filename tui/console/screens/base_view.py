@@ -27,7 +27,11 @@ if TYPE_CHECKING:
 
 
 class ConsoleView(Container, can_focus=False, inherit_bindings=False):
-    """Fetches data through its `ConsoleContext` and feeds its panels. `display` is True while the view is open."""
+    """Base class of the console's screens, such as Fleet or Logs.
+
+    A view fetches data through its `ConsoleContext` and passes it to its panels. `display` is True while the view is
+    open.
+    """
 
     DEFAULT_CSS = "ConsoleView { height: 1fr; width: 1fr; }"
     view = ""
@@ -46,12 +50,14 @@ class ConsoleView(Container, can_focus=False, inherit_bindings=False):
         return Locator(self.view)
 
     def whole_locator(self) -> Locator:
-        """Returns the locator that reopens exactly this view. Differs from the filter where something else decides
-        what is shown."""
+        """Returns the locator (view name, filter and sort order) that reopens the view with the same content.
+
+        Override this if the content depends on more than `locator`. For example, the Logs view adds its open logs.
+        """
         return self.locator
 
     def set_locator(self, locator: Locator) -> None:
-        """Filters and sorts. LocatorError leaves the view unchanged."""
+        """Hook that applies the filter and sort order of `locator`. If it raises LocatorError, nothing changes."""
 
     def left(self) -> None:
         """Called when another view is shown."""
@@ -65,15 +71,18 @@ class ConsoleView(Container, can_focus=False, inherit_bindings=False):
         return False
 
     def log_names(self) -> list[str]:
-        """Returns NODE or NODE/DAEMON of every marked log."""
+        """Returns the log names (NODE or NODE/DAEMON) of the rows that the user has marked for a bulk action."""
         return []
 
     def scope(self) -> str:
-        """Returns the name of the view whose keys apply: this one, or the one of the selected row."""
+        """Returns the name of the set of key bindings that is active; by default the view's name.
+
+        An override may depend on the selection: the host page returns `service` while a service is selected.
+        """
         return self.view
 
     def log_here(self) -> str:
-        """Returns NODE or NODE/DAEMON of the selected row; empty if it has no log."""
+        """Returns the name of the selected row's log, as NODE or NODE/DAEMON; empty if the row has no log."""
         row = self.row()
         return self.log_name(row.id, row.name) if row else ""
 
@@ -91,10 +100,10 @@ class ConsoleView(Container, can_focus=False, inherit_bindings=False):
         return next(filter(None, labels), "")
 
     def folded(self, change: FleetChange) -> None:
-        """Called when the model has changed."""
+        """Hook that is called after `change` was applied to the console's fleet data, so the view can redraw."""
 
     def tick(self) -> None:
-        """Called every second, as ages change."""
+        """Hook that is called every second, so that the view can refresh elapsed times such as `5s ago`."""
 
     def row(self) -> NodeRow | None:
         """Returns the selected node."""
@@ -106,7 +115,7 @@ class ConsoleView(Container, can_focus=False, inherit_bindings=False):
         return row.mesh if row else ""
 
     def link_target(self) -> Locator | None:
-        """Returns the locator that Enter opens, unless that is a node's page."""
+        """Hook that returns the view and filter that Enter opens for the selected row; None for a node's page."""
         return None
 
     def do_open(self) -> None:
@@ -123,21 +132,27 @@ class ConsoleView(Container, can_focus=False, inherit_bindings=False):
             self.ctx.post(OpenNode(row.id))
 
     def targets(self) -> list[NodeRow]:
-        """Returns the nodes that an op acts on, without missing ones, which can't receive it."""
+        """Returns the selected nodes to send an operation to. Omits nodes that are no longer mesh members."""
         row = self.row()
         return [row] if row and not row.away else []
 
     def chosen_nodes(self) -> list[NodeRow]:
-        """Returns the nodes of the marked rows or of the selected row, including missing nodes."""
+        """Returns the nodes that the user has marked, or else the node under the cursor.
+
+        Unlike `targets`, includes nodes that are no longer mesh members.
+        """
         row = self.row()
         return [row] if row else []
 
     def check_targets(self) -> list[CheckRow]:
-        """Returns the checks that a silence applies to, in place of the selected nodes."""
+        """Hook that returns the selected health checks, for actions such as silencing their alerts.
+
+        If the list is empty, silencing applies to the selected nodes instead.
+        """
         return []
 
     def daemon_targets(self) -> list[DaemonRow]:
-        """Returns the daemons that an op on single daemons acts on."""
+        """Hook that returns the selected daemons, for operations that target a daemon rather than a whole node."""
         return []
 
     def selection_ids(self) -> set[str]:
@@ -145,14 +160,17 @@ class ConsoleView(Container, can_focus=False, inherit_bindings=False):
         return {row.id for row in self.daemon_targets() or self.check_targets() or self.chosen_nodes()}
 
     def pin_cursor(self) -> None:
-        """Keeps the cursor on its row. A cursor that was never moved follows the top row instead."""
+        """Hook that keeps the current row selected even if the rows are reordered, as while a menu is open.
+
+        Without this call, a cursor that the user has never moved stays on whichever row is first.
+        """
 
     def hidden_marks(self) -> int:
-        """Returns the number of targets that the filter hides."""
+        """Returns the number of rows that are marked for a bulk action but hidden by the filter."""
         return 0
 
     def clear_marks(self) -> bool:
-        """Removes all marks. Returns False if there were none."""
+        """Unmarks all rows that the user has marked for a bulk action. Returns False if none were marked."""
         return False
 
     def cursor_id(self) -> str | None:
@@ -172,7 +190,7 @@ class ConsoleView(Container, can_focus=False, inherit_bindings=False):
         """Selects the row of a search hit as soon as that row has loaded."""
 
     def is_seeking(self) -> bool:
-        """Returns True while the row of a search hit hasn't loaded, and the user hasn't moved."""
+        """Returns True while the view waits for a search result's row to load. Moving the cursor ends the wait."""
         return False
 
     def move(self, key: str) -> None:

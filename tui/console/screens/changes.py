@@ -14,7 +14,10 @@ RUN_COLUMNS = ("node", "mesh", "id")
 
 
 class ChangesView(ChartedListView[ChangeRow]):
-    """The table of changes. A filter that could select single packages shows each in a row of its own."""
+    """The table of changes on the hosts. Packages changed by one package manager invocation share a row.
+
+    If the filter could match individual packages, each package gets its own row instead.
+    """
 
     def items(self) -> dict[str, ChangeRow]:
         if any(term.column not in RUN_COLUMNS for term in self.locator.terms):
@@ -28,7 +31,7 @@ class ChangesView(ChartedListView[ChangeRow]):
             self._fresh()
 
     def select_sought(self) -> None:
-        """Opens the run that contains the package found by a search."""
+        """Selects the row of a pending search result. For a package, first expands the group that contains it."""
         hit = self._sought
         if hit is None:
             return

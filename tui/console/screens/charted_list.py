@@ -31,7 +31,10 @@ DAY_MS = 86_400_000
 
 
 class ChartedListView(ListView[T]):
-    """Shows the last day of `metrics`, or by default the live CPU, memory and network charts."""
+    """A table view with charts of the selected row's host.
+
+    The charts show the last 24 hours of `metrics`. Without `metrics`, they show live CPU, memory and network use.
+    """
 
     def __init__(
         self, ctx: ConsoleContext, spec: PolledView[T], metrics: Sequence[HistoryMetric] = ()

@@ -33,7 +33,10 @@ TABLE_FRAME_LINES = 6
 
 
 class SelectedCheck:
-    """One check with its history, which the list omits. Holds the table's row until the first response."""
+    """Loads the selected health check with its result history, which the list of all checks omits.
+
+    Until the first response arrives, `row` is the row from that list.
+    """
 
     def __init__(self, row: CheckRow) -> None:
         self.row = row
@@ -59,7 +62,7 @@ class SelectedCheck:
 
 
 class CheckDialog(TextDialog):
-    """Everything about one check."""
+    """A dialog with the full details of one health check."""
 
     def __init__(self, ctx: ConsoleContext, check: SelectedCheck) -> None:
         super().__init__(f"Check of mesh {check.row.mesh}", self._lines)
@@ -82,7 +85,10 @@ def _uptime_cell(row: CheckRow, context: CellContext, cells: int) -> Line:
 
 
 class ChecksView(ListView[CheckRow]):
-    """Fetches the history of the selected check once the cursor has stopped, and only while that history is shown."""
+    """The table of health checks, with the details and result history of the selected check below.
+
+    The history is fetched only while it is visible, and after the cursor has stopped moving.
+    """
 
     def __init__(self, ctx: ConsoleContext) -> None:
         columns = list(VIEW.columns)
@@ -103,7 +109,7 @@ class ChecksView(ListView[CheckRow]):
         return [self.whole, self._history_panels]
 
     def lower_height(self) -> int:
-        """Gives the lower panels up to half of the screen, if the table doesn't need it."""
+        """Returns the height of the panels below the table: up to half of the screen if the table is short."""
         height = self.app.size.height
         if not self.has_tall_details():
             return super().lower_height()

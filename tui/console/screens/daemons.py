@@ -81,7 +81,11 @@ class DaemonsView(ChartedListView[DaemonRow]):
     # -- data
 
     async def ask(self, client: Client) -> Listing:
-        """Returns the daemons with the last reported services. A large fleet lists healthy ones only on request."""
+        """Fetches the agents' daemons, and returns them merged with the cached systemd units and containers.
+
+        In a large fleet, healthy units and containers are loaded only if the user shows all rows or filters for
+        containers.
+        """
         nodes = len(self.ctx.fleet.rows)
         wants_healthy = nodes <= FEW or self.table.unfolded or selects_containers(self.table.locator)
         if wants_healthy != self.services.every:
@@ -102,7 +106,7 @@ class DaemonsView(ChartedListView[DaemonRow]):
         return with_projects(services)
 
     def _as_shown(self, service: DaemonRow) -> DaemonRow:
-        """Marks a cached row as last known if its host has gone offline since."""
+        """Returns the service's row for display, with its state labelled as last known if its host is offline."""
         host = self.ctx.fleet.find(service.node_id)
         if host is None:  # possibly in a mesh that is only reached through a relay
             is_offline = self.ctx.now() - service.received > SERVICES_STALE_S
@@ -267,7 +271,10 @@ class DaemonsView(ChartedListView[DaemonRow]):
         return [service for service in expand_projects(self.table.targets()) if service.state]
 
     def do_page(self) -> None:
-        """Opens the page of the service's host, or of the first host that should run it and can't."""
+        """Opens the page of the selected service's host.
+
+        For a service without a host, opens the first host that should run the service but can't.
+        """
         service = self.table.current
         node_ids = () if service is None else (service.node_id, *service.barred_nodes)
         host = next(filter(None, map(self.ctx.fleet.find, node_ids)), None)

@@ -34,7 +34,10 @@ class DisksView(ChartedListView[DiskRow]):
         super().__init__(ctx, spec, (FULLEST_DISK, DISK_READS, DISK_WRITES))
 
     def current_metrics(self, host: NodeRow) -> dict[str, float]:
-        """Includes the listed disks, which can be newer than the host's row."""
+        """Returns the host's latest metrics, raising the fullest-disk value if the table has a fuller disk.
+
+        The table's data can be newer than the metrics in `host`.
+        """
         metrics = super().current_metrics(host)
         for disk in self.table.items.values():
             used = disk.fields.used

@@ -38,7 +38,10 @@ class Scan(NamedTuple):
 
 
 class FoldersView(ListView[EntryRow]):
-    """Requests each folder once, because a scan is too expensive for polling."""
+    """Lists the entries of a folder on a host with their disk usage.
+
+    Each folder is scanned once and cached, because a scan is too expensive for polling.
+    """
 
     def __init__(self, ctx: ConsoleContext) -> None:
         super().__init__(ctx, VIEW)

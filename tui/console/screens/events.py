@@ -1,4 +1,7 @@
-"""The Events view, newest at the bottom. It follows new events, and can rewind the fleet to an earlier one."""
+"""The Events view: a live list of events, newest at the bottom.
+
+The user can also rewind, which shows the state of the fleet at the time of an earlier event.
+"""
 
 from __future__ import annotations
 
@@ -166,7 +169,7 @@ class EventsView(JumpingTable[EventRow]):
         self.go_to_time(hit["at_ms"])
 
     def _start_backfill(self) -> None:
-        """Requests the events from before the stream began, once per agent."""
+        """Starts fetching the events that predate the console's live event stream, once per connected agent."""
         session = self.ctx.session
         if session.client is not None and self._backfilled_agent != session.agent:
             self._backfilled_agent = session.agent
@@ -201,7 +204,10 @@ class EventsView(JumpingTable[EventRow]):
             self.move("last")
 
     def _rewind_to_first_change(self, positions: range) -> bool:
-        """Selects the first of these rows that changed the state of a node. Returns False if none did."""
+        """Selects the first event among the row `positions` that changed a node's state; False if there is none.
+
+        The view then shows the fleet as it was at the time of that event.
+        """
         for position in positions:
             if fleet_at_time.changes_fleet(self.table.items[self.table.order[position]]):
                 self.follow = False
@@ -217,7 +223,7 @@ class EventsView(JumpingTable[EventRow]):
             self._arrange_panels()
 
     def clear_marks(self) -> bool:
-        """Returns to the present. Returns False if the view wasn't rewound."""
+        """Handles Esc by switching from a past state of the fleet back to live events. False if already live."""
         if not self._is_rewound:
             return False
         self.move("last")
@@ -248,7 +254,7 @@ class EventsView(JumpingTable[EventRow]):
         )
 
     def _live_nodes(self) -> dict[str, fleet_at_time.LiveNode]:
-        """Returns the nodes in view, each with the start of its state by the agent's clock."""
+        """Returns each node's current state and the time (on the agent's clock) when it began, by node id."""
         nodes = {}
         for row in self.ctx.fleet.rows.values():
             since_ms = row.since_ms(self.ctx.now())
@@ -272,7 +278,7 @@ class EventsView(JumpingTable[EventRow]):
         return self.ctx.fleet.rows.get(event.node_id) if event is not None else None
 
     def do_open(self) -> None:
-        """Shows what a spec changed if the event is about one; else the page of the event's node."""
+        """Opens the spec's changes if the selected event is about an applied spec, and else the node's page."""
         event = self.table.current
         if event is not None and event.spec_id:
             self.ctx.post(OpenAppliedSpec(event.mesh, event.spec_id))

@@ -49,7 +49,10 @@ LARGE_FLEET_UPDATE_S = 0.25
 
 
 class FleetView(TableBased[NodeRow]):
-    """Polls the fleet and feeds the panels. The keys always act on the table of hosts."""
+    """The Fleet dashboard: a table of hosts, surrounded by panels with problems, charts and events.
+
+    Key presses always act on the table of hosts.
+    """
 
     view = "fleet"
 
@@ -247,14 +250,17 @@ class FleetView(TableBased[NodeRow]):
         self.ctx.request_repaint()
 
     def on_titled_panel_clicked(self, message: TitledPanel.Clicked) -> None:
-        """Opens the view that has more than the clicked panel."""
+        """Opens the full Events or Failures view when the user clicks the corresponding dashboard panel."""
         if message.panel is self.events_panel:
             self.ctx.post(SwitchTab("events"))
         elif message.panel is self.failures_panel:
             self.ctx.post(SwitchTab("failures"))
 
     def _open_at_problem(self, view: str) -> None:
-        """Opens a view with its worst row selected. For Fleet itself, each call selects the next such host."""
+        """Opens the named view, and selects the row with the worst problem.
+
+        If `view` is the Fleet view itself, repeated calls step through the hosts that have a problem.
+        """
         row_ids = [row_id for problem in self._problems if problem.view == view for row_id in problem.ids]
         self.ctx.post(SwitchTab(view, row_ids))
 
@@ -288,7 +294,10 @@ class FleetView(TableBased[NodeRow]):
     # -- hosts
 
     def _all_nodes(self) -> dict[str, NodeRow]:
-        """Returns a copy, because the fleet can change between two paints of the table."""
+        """Returns all nodes by id, including former mesh members.
+
+        The dict is a copy, because the fleet can change between two repaints of the table.
+        """
         return {**self.ctx.fleet.away, **self.ctx.fleet.rows}
 
     def _is_hidden_by_default(self, row: NodeRow) -> bool:
@@ -312,7 +321,10 @@ class FleetView(TableBased[NodeRow]):
         )
 
     def _update_columns(self) -> None:
-        """Places the columns again when a visible host has a new value for a column that may be hidden, such as STALE."""
+        """Recomputes the column layout if the hosts on screen now need other optional columns.
+
+        For example, a host may have entered maintenance, or may need a reboot.
+        """
         top = round(self.grid.scroll_y)
         needs: set[object] = set()
         for node in self.table.order[top : top + self.grid.size.height]:
@@ -369,7 +381,7 @@ class FleetView(TableBased[NodeRow]):
         self._update_selection()
 
     def _update_selection(self) -> None:
-        """Shows the selected host below the table. Its requests wait until the cursor has stopped."""
+        """Updates the panels that describe the selected host. Their data is fetched once the cursor stops moving."""
         if not self.display or self._panel_layout is None:
             return
         ctx = self.ctx

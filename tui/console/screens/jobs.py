@@ -29,7 +29,10 @@ ALLOWED_STATES = {
 
 
 class JobDialog(TextDialog):
-    """The hosts of a job with their last lines. `find` returns its newest row."""
+    """A dialog with each host's progress and last output lines in a job, such as a rolling command.
+
+    `find(job_id)` returns the job's latest state, which keeps the dialog up to date.
+    """
 
     def __init__(self, job: JobRow, find: Callable[[str], JobRow | None]) -> None:
         super().__init__(job.command, self._lines)
@@ -51,7 +54,7 @@ class JobDialog(TextDialog):
 
 
 def _host_role(host: JobHost) -> str:
-    """Returns the node state whose symbol and colour stand for a host's progress."""
+    """Maps a host's progress in a job to the node state whose symbol and colour to use: `dead` if it failed."""
     if host.get("failed"):
         return "dead"
     if host.get("stage") is None:
@@ -91,7 +94,7 @@ class JobsView(ListView[JobRow]):
         return lines
 
     def label(self, action: Action) -> str:
-        """Offers only the actions that would change the selected job."""
+        """Returns an action's footer label, or an empty string to hide an action that can't affect the selected job."""
         job = self.table.current
         has_no_effect = action.verb in ALLOWED_STATES and (
             job is None or job.state not in ALLOWED_STATES[action.verb]

@@ -1,6 +1,7 @@
-"""The view of a polled list: a table with the age and gaps of its data, and details of the selected row below.
+"""The generic view for data that is polled from the nodes: a table, with the selected row's details below.
 
-A list that needs more has a module of its name in this package.
+The view also shows how old the data is, and how many nodes didn't respond. Views with extra behaviour are subclasses in
+their own modules, such as `disks.py`.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ BORDER_CELLS = 10
 
 
 class ListView(TableBased[T]):
-    """A table of the rows of a list, with the selected row in full below."""
+    """A table of rows that are polled from the nodes, with the details of the selected row below."""
 
     def __init__(self, ctx: ConsoleContext, spec: PolledView[T]) -> None:
         self.view = spec.name
@@ -125,13 +126,13 @@ class ListView(TableBased[T]):
         self._events_poll.stop()
 
     async def ask(self, client: Client) -> PollResponse:
-        """Returns the next response."""
+        """Fetches the table's data for one poll. Subclasses override this to send other requests."""
         assert self.spec.of is not None
         query = self.table.locator.query(self._mesh())
         return await client.fetch_progressively(self.spec.of, query, self.poll.show_partial)
 
     def _mesh(self) -> str | None:
-        """Returns the mesh to ask, if only one is shown."""
+        """Returns the mesh that the view's filter selects, or None if all meshes are shown."""
         return self.table.locator.mesh
 
     def items(self) -> dict[str, T]:
@@ -139,7 +140,7 @@ class ListView(TableBased[T]):
         return dict(self.model.rows)
 
     def _fresh(self) -> None:
-        """Called when a response or an error arrives."""
+        """Updates the table and the detail panels after a poll has returned a response or an error."""
         if self._shown != self.model.version:
             self._shown = self.model.version
             self.table.items = self.items()
@@ -169,7 +170,7 @@ class ListView(TableBased[T]):
             self.poll.beat(at_once=True)
 
     def other_mesh(self) -> None:
-        """Called when another mesh is shown."""
+        """Hook that is called when the filter selects a different mesh, just before the rows are fetched again."""
 
     def folded(self, change: FleetChange) -> None:
         self.poll.beat(at_once=change.full)
@@ -267,7 +268,7 @@ class ListView(TableBased[T]):
             self._events_panel.show(self.ctx.fleet.events, self.ctx.wall_ms(), self._mesh())
 
     def detail_fields(self, item: T) -> list[tuple[str, str | Line]]:
-        """Returns a row as labelled values, or nothing if the row's own paragraph describes it better."""
+        """Returns (label, value) pairs for the detail panel; empty for row types that describe themselves in prose."""
         row: object = item
         if type(row) is not ListRow:  # subclasses write their own paragraph
             return []
@@ -302,7 +303,7 @@ class ListView(TableBased[T]):
         return "Loading…" if self.ctx.session.client else "Waiting for an agent…"
 
     def nothing(self) -> list[Line]:
-        """Returns why there is nothing to show although every node has responded."""
+        """Returns the message for a table that is empty although every node has responded."""
         return [
             [
                 ("   ", "text"),

@@ -32,7 +32,10 @@ NEXT_LEVEL = {"": "warn", "warn": "error"}
 
 
 class LogTable(JumpingTable[LogLine]):
-    """The table of log lines. `from:` in its locator selects the logs, everything else filters the lines."""
+    """The table of log lines.
+
+    In the view's filter, the term `from:` selects which logs are open. All other terms filter their lines.
+    """
 
     view = "logs"
 
@@ -97,7 +100,7 @@ class LogTable(JumpingTable[LogLine]):
         return self._locator
 
     def whole_locator(self) -> Locator:
-        """Returns the filter with the selected logs."""
+        """Returns the view's filter plus a `from:` term for the open logs, so that the view can be reopened as is."""
         rest = logs.without_sources(self._locator)
         if not self.names:
             return rest
@@ -120,7 +123,7 @@ class LogTable(JumpingTable[LogLine]):
                 self.grid.show_cursor()
 
     def follow_logs(self) -> None:
-        """Follows the named logs whose nodes are known."""
+        """Streams new lines from the logs in `names`. Skips logs whose node the console doesn't know yet."""
         if self.streams.want(self.names):
             self._is_opening = bool(self.streams.sources)
             self._schedule_update()
@@ -133,7 +136,7 @@ class LogTable(JumpingTable[LogLine]):
         self._pending_action = None
 
     def _once_open(self, act: Callable[[], None]) -> None:
-        """Acts on all lines of the logs: at once, or when logs that are being opened have come."""
+        """Calls `act` now, or defers it until the logs that are being opened have loaded their initial lines."""
         if self._is_opening:
             self._pending_action = act
         else:
@@ -162,25 +165,34 @@ class LogTable(JumpingTable[LogLine]):
             super().move("first")
 
     def _move(self, key: str) -> None:
+        """Moves the cursor for a navigation key, and loads more lines when it moves past either end of the table.
+
+        The table shows either live lines, or a section of older lines from the hosts' disks (`self.history`).
+        """
         table = self.table
         position = table.index.get(table.cursor or "", 0)
         is_up = key in ("up", "page_up")
         passes_top = is_up and position == 0
         passes_bottom = key in ("down", "page_down") and position >= len(table.order) - 1
         if key == "last" or (passes_bottom and self.history and self.history.at_end):
+            # The user has reached the end of the log, so return to the live lines.
             self._leave_history()
             super().move("last")
         elif passes_top and self.history:
-            self._read(LogHistory.older, -1, again=False)
+            self._read(LogHistory.older, step=-1, again=False)
         elif passes_bottom and self.history:
-            self._read(LogHistory.newer, 1, again=False)
+            self._read(LogHistory.newer, step=1, again=False)
         else:
             super().move(key)
             if is_up:
+                # The cursor may have left the buffered live lines. Older lines are only on disk.
                 self._read_gap_if_reached(passes_top)
 
     def _read_gap_if_reached(self, passes_top: bool) -> None:
-        """Loads stored lines if the cursor has moved up past the last gap in the live log, or past its first line."""
+        """Loads older lines from the hosts' disks if the cursor has moved above the fully buffered part of the logs.
+
+        `passes_top` is True if the user tried to move up from the table's first row.
+        """
         if not self._gaps or self.history:
             return
         _, line, count = self._gaps[-1]
@@ -198,7 +210,7 @@ class LogTable(JumpingTable[LogLine]):
             super().jump(at_ms)
 
     def read_from(self, at_ms: float) -> None:
-        """Selects the first line from a time on, and fetches it from the hosts."""
+        """Fetches the log lines around `at_ms` from the hosts, and selects the first line at or after that time."""
         self._read(lambda history: history.to_time(at_ms), 1)
 
     def _read(
@@ -209,8 +221,15 @@ class LogTable(JumpingTable[LogLine]):
         again: bool = True,
         missing: str = "",
     ) -> None:
-        """Reads lines from the hosts' disks and shows them. If the filter hides the line to select, the next one in the
-        direction of `step` is selected. Without `again`, a key that is held down waits for the reading before."""
+        """Starts reading stored log lines from the hosts' disks, and shows them in place of the live lines.
+
+        `go` loads the lines and returns the id of the line to select. If the filter hides that line, the next visible
+        line in the direction of `step` (-1 older, 1 newer) is selected. `missing` is the status message to show if `go`
+        returns None.
+
+        A read that is still running is cancelled. With `again=False` the new call is ignored instead, so that holding
+        down a key doesn't keep restarting the read.
+        """
         client = self.ctx.session.client
         if self._reading is not None and not self._reading.done():
             if not again:
@@ -246,7 +265,7 @@ class LogTable(JumpingTable[LogLine]):
         self.ctx.request_repaint()
 
     def _line_search(self, text: str = "") -> LineSearch:
-        """Describes the lines with a text that the filter shows."""
+        """Returns the search criteria for log lines that contain `text` and pass the view's filter."""
         words = [term.value for term in self.table.locator.terms if term.kind == "word" and not term.negated]
         return LineSearch(
             lambda line: self.table.accepts(line, self.ctx.now()),
@@ -268,7 +287,7 @@ class LogTable(JumpingTable[LogLine]):
     # -- following
 
     def _schedule_update(self) -> None:
-        """Schedules the new lines to be drawn, together with others that follow shortly."""
+        """Schedules a redraw after BATCH_S, so that log lines that arrive close together are drawn in one batch."""
         if self._timer is None and self.is_mounted:
             self._timer = start_timer(self, BATCH_S, self._update_lines)
 
@@ -331,7 +350,7 @@ class LogTable(JumpingTable[LogLine]):
     # -- finding
 
     def do_run_before(self) -> None:
-        """Moves to the end of the daemon's previous run, with its last lines above."""
+        """Jumps back to where the daemon's previous process ended, so that its last log lines are on screen."""
         self._once_open(self._to_run_before)
 
     def _to_run_before(self) -> None:
@@ -359,7 +378,10 @@ class LogTable(JumpingTable[LogLine]):
         self.grid.reveal(max(0, first + height - self.grid.size.height + 1))
 
     def _is_beyond_gap(self, line: LogLine) -> bool:
-        """Returns True for a line above the newest gap, whose neighbours may not be loaded."""
+        """Returns True if `line` is above the part of the live table in which all open logs are fully loaded.
+
+        Lines next to such a line may exist only on a host's disk.
+        """
         return not self.history and bool(self._gaps) and line.key <= self._gaps[-1][0].key
 
     def do_level(self) -> None:
@@ -390,7 +412,7 @@ class LogTable(JumpingTable[LogLine]):
         self._search(-1)
 
     def _set_find(self, text: str) -> None:
-        """Sets the text that n and N search for and that is marked everywhere."""
+        """Sets the search text. Its matches are highlighted, and the keys `n` and `N` jump between them."""
         self.find = text
         self.grid.relayout()
 
@@ -420,26 +442,34 @@ class LogTable(JumpingTable[LogLine]):
         return await history.find(self._line_search(self.find), step, begin)
 
     def _find_next(self, step: int, here: bool) -> bool:
-        """Selects the next matching line, and wraps around where these are all lines. Returns False if none matches. With
-        `here` the search begins on the selected line."""
+        """Selects the next loaded line that contains the search text. Returns False if there is none.
+
+        `step` is 1 to search down and -1 to search up. With `here`, the selected line itself may match. The search
+        wraps around only if the logs are fully loaded. Otherwise it stops where lines may be missing, so that the
+        caller can continue on the hosts' disks.
+        """
         table = self.table
         needle = self.find.lower()
         count = len(table.order)
         if not count:
             return False
-        at = table.index.get(table.cursor or "", 0)
-        for turn in range(0 if here else 1, count + 1):
-            if not 0 <= at + step * turn < count and (self.history or self._gaps):
+
+        start = table.index.get(table.cursor or "", 0)
+        may_have_unloaded_lines = bool(self.history or self._gaps)
+        for distance in range(0 if here else 1, count + 1):
+            position = start + step * distance
+            has_wrapped = not 0 <= position < count
+            if has_wrapped and may_have_unloaded_lines:
                 return False
-            to = (at + step * turn) % count
-            line: LogLine = table.items[table.order[to]]
+            position %= count
+            line: LogLine = table.items[table.order[position]]
             if step < 0 and self._is_beyond_gap(line):
-                return False
+                return False  # A closer match may be among the lines that are only on disk.
             if needle in line.text.lower():
-                if turn and (to - at) * step <= 0:
+                if has_wrapped:
                     self.ctx.show_status("search wrapped around")
                 self.follow = False
-                table.move_to(to)
+                table.move_to(position)
                 self.grid.show_cursor()
                 self.grid.repaint()
                 self.whole.remake()
@@ -462,7 +492,7 @@ class LogTable(JumpingTable[LogLine]):
 
     @property
     def has_older_lines(self) -> bool:
-        """True if the newest lines are shown, and a host has older ones."""
+        """True if the table shows live lines, and a host has older lines on disk that aren't loaded."""
         return bool(self._gaps) and self.history is None
 
     def empty_lines(self) -> list[Line]:

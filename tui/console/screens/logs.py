@@ -66,7 +66,7 @@ class LogsView(LogTable):
             self._services.follow(self.streams.sources)
 
     def _on_services(self) -> None:
-        """Replaces each Compose project among the selected logs by its containers."""
+        """Handles new service data by expanding each Compose project in the open logs to its containers' logs."""
         names = []
         for name in self.names:
             source = self.streams.source(name)
@@ -115,7 +115,7 @@ class LogsView(LogTable):
         return any(source.daemon == JOURNAL for source in self.streams.sources)
 
     def do_log(self) -> None:
-        """Switches to the journal of the host, or from there to the events of its agent."""
+        """Opens the host's systemd journal. If the journal is already open, opens the agent's event log instead."""
         host = self.row()
         if host is None:
             self.ctx.show_status("no log of a live host is open")
@@ -176,7 +176,10 @@ class LogsView(LogTable):
         return join([oldest, super().panel_note()], " · ")
 
     def panel_footer(self) -> Line:
-        """Returns the state of the services, or the way from a host's events to its journal."""
+        """Returns the footer with the states of the services whose logs are open.
+
+        If only an agent's event log is open, the footer names the key that opens the host's journal instead.
+        """
         if self.app.size.height < MIN_BORDERED_HEIGHT:
             return []  # a borderless panel would show this in place of its note
         sources = self.streams.sources
@@ -192,7 +195,7 @@ class LogsView(LogTable):
         return join([state_label(service, self.ctx.glyphs), as_line(service.detail(self.ctx.now()), "soft")])
 
     def _detail_lines(self, width: int) -> list[Line]:
-        """Returns the errors of logs that aren't followed, then the selected line in full."""
+        """Returns the detail panel's lines: errors of logs that can't be streamed, then the whole selected line."""
         errors = self.streams.errors(self.names) if self.table.items else []
         lines: list[Line] = [[(f"! {error}", "warn")] for error in errors[:2]]
         line = self.table.current

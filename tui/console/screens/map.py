@@ -145,7 +145,7 @@ class MapView(ConsoleView):
             self._show_selected_node()
 
     def _mark_problem_hosts(self) -> bool:
-        """Marks the hosts that have a problem in a polled list, and sorts them first. Returns True after a change."""
+        """Flags the hosts that have a problem, such as a full disk, and sorts them first. True if anything changed."""
         problems = self._problem_poll.problems((), self.locator.mesh)
         has_changed = self._problem_poll.mark_hosts(problems)
         if has_changed:
@@ -243,7 +243,7 @@ class MapView(ConsoleView):
         ]
 
     def _filter_lines(self) -> list[Line]:
-        """Returns a line with the filter and the marks, if there are any."""
+        """Returns a header with the active filter and the counts of marked nodes and omitted meshes, if any."""
         line: Line = []
         if self.locator.mesh:
             line.append((f" @{self.locator.mesh}", "accent"))

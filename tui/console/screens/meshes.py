@@ -167,9 +167,11 @@ class MeshesView(TableBased[MeshRow]):
 
 
 def _mesh_rows(fleet: Fleet) -> dict[str, MeshRow]:
-    """Returns the directory's meshes, with their hosts counted as on every other screen.
+    """Returns a row for each known mesh by name, with host counts that match the console's other screens.
 
-    The directory's own counts lack problems, and hosts that have been dead for over a minute."""
+    The counts that a mesh publishes ignore problems, and omit hosts that have been dead for over a minute. They are
+    therefore recomputed if the console has all hosts of that mesh.
+    """
     meshes = dict(fleet.directory.rows)
     differing = {row.mesh for row in fleet.away.values()}
     differing |= {row.mesh for row in fleet.rows.values() if row.role == PROBLEM}

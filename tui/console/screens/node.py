@@ -59,7 +59,7 @@ _BUILDERS: dict[str, Callable[[HostState, int], PanelContent]] = {
 
 
 class NodeView(ConsoleView):
-    """Actions apply to the selected row of the focused panel, and otherwise to the host."""
+    """The page of one host. Actions apply to the selected row of the focused panel, or else to the host."""
 
     view = "node"
 
@@ -165,14 +165,21 @@ class NodeView(ConsoleView):
         self.ctx.request_repaint()
 
     def _show_all(self) -> None:
+        """Redraws the host page in one of its three forms.
+
+        The page normally shows the grid of overview panels. It shows a details section instead if the user has opened
+        one (`_document` is its name), or a notice if the host is no longer in the fleet.
+        """
         if not self.is_mounted or not self.ctx.node_id:
             return
         host = self._host()
         self._charts = self._history.follow(self.row())
-        if host is not None and self.display:  # the visible view owns the marks
+        if host is not None and self.display:
+            # All views share the hosts' problem flags, so only the visible view may set them.
             self.ctx.fleet.mark_problems(
                 [(host.row.mesh, host.row.name)] if problems.has_problem(host) else []
             )
+
         shows_grid = host is not None and self._document is None
         self.grid.display = shows_grid
         self.details.display = host is not None and not shows_grid
@@ -180,7 +187,8 @@ class NodeView(ConsoleView):
         if host is not None and shows_grid:
             self._show_grid(host)
             return
-        self._log_tail.stop()
+
+        self._log_tail.stop()  # Only the overview grid has a log panel.
         if host is not None and self._document is not None:
             history = self._history.history(host.row.id)
             self.details.show(host, self._document, self.size or self.app.size, self._charts, history)
@@ -228,7 +236,11 @@ class NodeView(ConsoleView):
         return None if isinstance(service, ProjectRow) else service
 
     def _show_log(self) -> None:
-        """Fills the last panel: with usage at the charts' cursor, a dead host's last report, or a log."""
+        """Fills the log panel of the host page, normally with the latest log lines of a service.
+
+        If the user has selected a time in the charts, the panel shows the resource usage at that time instead. For a
+        dead host with no service selected, it shows the host's last report.
+        """
         host = self._host()
         if host is None or self._document is not None:
             return
@@ -246,7 +258,7 @@ class NodeView(ConsoleView):
             panel.show(self._log_tail.content(service))
 
     def _log_service(self, host: HostState) -> DaemonRow | None:
-        """Returns the service that was selected last, or else the first one."""
+        """Returns the service whose log to show: the most recently selected one, or else a live host's first."""
         selected = self.service()
         if self.grid.focused_name != "log":
             if selected is not None:
@@ -387,7 +399,7 @@ class NodeView(ConsoleView):
         return True
 
     def do_engine(self) -> None:
-        """Switches between the host and the agent's own state."""
+        """Toggles the page between the host's overview and the internal state of its agent."""
         self._show_document(None if self._document == node_page.ENGINE else node_page.ENGINE)
 
     def _show_document(self, part: str | None) -> None:
@@ -396,7 +408,7 @@ class NodeView(ConsoleView):
         self._show_all()
 
     def do_everything(self) -> None:
-        """Shows or hides the system's own units."""
+        """Shows or hides the operating system's own systemd units in the Services panel."""
         self._shows_system_units = not self._shows_system_units
         self._show_all()
         self.ctx.show_status(f"{'with' if self._shows_system_units else 'without'} system units")
@@ -427,7 +439,11 @@ class NodeView(ConsoleView):
         self._move_sideways(1)
 
     def _move_sideways(self, direction: int) -> None:
-        """Moves the charts' cursor while the host is selected. Right of the present, and elsewhere, moves the focus."""
+        """Handles the Left (`direction` -1) and Right (1) keys, which normally focus the neighbouring panel.
+
+        While the host's overview has the focus, the keys move the time cursor of the charts instead. If that cursor is
+        already at the present, Right moves the focus.
+        """
         host = self._host()
         if host is None:
             return

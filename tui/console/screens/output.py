@@ -16,7 +16,10 @@ from tui.model.ops.command_run import CommandRun, HostRun
 
 
 class OutputView(ConsoleView):
-    """The hosts of the run beside the output of the selected host. A single host gets the full width."""
+    """Shows the hosts on which a command ran, next to the selected host's output.
+
+    If the command ran on a single host, the output gets the full width.
+    """
 
     DEFAULT_CSS = """
     OutputView { layout: horizontal; }

@@ -33,7 +33,10 @@ NAMES = ("name", "comment", "line", "node", "target", "id", "mesh")
 
 
 def is_hit(item: ViewRow, hit: Hit) -> bool:
-    """Returns True if a hit of the search is about this row. Rows that stand for a moment are known by their time."""
+    """Returns True if the search result `hit` refers to the table row `item`.
+
+    The names must match. So must the timestamp for rows that have one, such as events, and the node for other rows.
+    """
     names = {getattr(item, key, None) for key in ("name", "subject", "target", "op")}
     if hit["subject"] not in names and hit["subject"].replace(" ", "_") not in names:
         return False
@@ -55,7 +58,7 @@ def export_of(view: str, table: Table[T], ctx: ConsoleContext) -> Export | None:
 
 
 class TableBased(ConsoleView, Generic[T]):
-    """A view that is a table, with its selection, marks, order and export."""
+    """Base class of table views. Handles the cursor, marking rows for bulk actions, sorting and export."""
 
     table: Table[T]
     grid: TableView[T]
@@ -77,7 +80,7 @@ class TableBased(ConsoleView, Generic[T]):
         return VIEWS[self.view].title
 
     def panel_detail(self) -> Line:
-        """Returns what follows the title: row count, filter, marks and summary."""
+        """Returns the text after the panel's title: row count, filter, number of marked rows, and summary."""
         locator = self.table.locator
         parts = [unindent(self.panel_count())]
         if locator.mesh:
@@ -149,12 +152,15 @@ class TableBased(ConsoleView, Generic[T]):
             self.move("")
 
     def do_everything(self) -> None:
-        """Shows the rows that are folded away, or folds them again."""
+        """Shows or hides the rows that the table hides by default, such as routine events."""
         self.table.unfolded = not self.table.unfolded
         self.set_locator(self.table.locator)
 
     def count_text(self, noun: tuple[str, str]) -> Line:
-        """Returns `3 of 40 hosts`, and the key that shows folded rows. The noun may be empty."""
+        """Returns a row count such as `3 of 40 hosts`. `noun` is (singular, plural), or two empty strings.
+
+        If rows are hidden by default, appends the keyboard shortcut that shows them.
+        """
         total = len(self.table.items)
         shown = len(self.table.order)
         count = str(total) if shown == total else f"{shown} of {total}"
@@ -174,7 +180,7 @@ class TableBased(ConsoleView, Generic[T]):
         return self._sought is not None
 
     def select_sought(self) -> None:
-        """Selects the sought row if it is there. Called when rows have come."""
+        """Selects a row that was requested before it had loaded, such as a search result. Called when rows arrive."""
         if self._pending_row is not None:
             self.reach(self._pending_row)
         if self._sought is None:
@@ -219,7 +225,7 @@ class TableBased(ConsoleView, Generic[T]):
         return len(self.table.marks - set(self.table.order))
 
     def do_sort(self) -> None:
-        """Sorts by the next column on the screen; after the last one, by the default."""
+        """Cycles the sort order through the visible columns, and then back to the view's default order."""
         sort = self.table.locator.sort
         choices = [None, *(place.column.key for place in self.grid.placed if place.column.title)]
         at = choices.index(sort[0][0]) if sort and sort[0][0] in choices else 0
@@ -239,7 +245,7 @@ class TableBased(ConsoleView, Generic[T]):
         return column, found.weight is None and found.kind in ("share", "number", "duration")
 
     def do_sort_turn(self) -> None:
-        """Reverses the order of the first column."""
+        """Reverses the direction of the primary sort column."""
         sort = self.table.locator.sort
         if sort:
             (column, down), *rest = sort
@@ -302,7 +308,7 @@ class FollowingTable(TableBased[T]):
         self.ctx.request_repaint()
 
     def do_follow(self) -> None:
-        """Starts or stops following."""
+        """Turns automatic scrolling to the newest row on or off."""
         if self.follow:
             self.follow = False
         else:
@@ -312,14 +318,17 @@ class FollowingTable(TableBased[T]):
         return join([super().panel_note(), self.following()], " · ")
 
     def following(self) -> Line:
-        """Returns whether it follows, and the key for that, for the end of the title."""
+        """Returns the title's auto-scroll indicator: `following`, or the count of new rows and the key to resume."""
         if self.follow:
             return [("following", "soft")]
         new = f"{self.unseen} new below, " if self.unseen else ""
         return [(new, "hot"), (self.ctx.key_of("follow"), "key"), (" follows", "soft")]
 
     def renew(self, items: Mapping[str, T], fresh: int) -> None:
-        """Shows these rows, of which `fresh` are new."""
+        """Replaces the table's rows with `items`, and scrolls to the end if auto-scroll is on.
+
+        `fresh` is the number of new rows. While auto-scroll is off, it is added to the count of unseen rows.
+        """
         self.table.items = items
         self.table.cursor_moved = True
         self.table.rebuild(self.ctx.now())

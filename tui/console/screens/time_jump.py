@@ -1,4 +1,4 @@
-"""Jumps to a time, in the views whose newest row is the last."""
+"""Lets the user jump to a point in time in chronological tables, such as Events and Logs."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def first_row_since(table: Table[T], at_ms: float) -> str | None:
 
 
 class JumpingTable(FollowingTable[T]):
-    """A table in which `T` jumps to a time."""
+    """A chronological table in which the user can press the key `T` to jump to a point in time."""
 
     times: list[str]
     """Times that were typed before."""
@@ -42,7 +42,7 @@ class JumpingTable(FollowingTable[T]):
     """Time whose row is selected once it has loaded; None once the user has moved."""
 
     def go_to_time(self, at_ms: float) -> None:
-        """Selects the first row from a time on, even if that row hasn't loaded yet."""
+        """Selects the first row at or after `at_ms`, either now or as soon as that row has loaded."""
         self._target_ms = at_ms
         self.follow = False
         self._select_target()
@@ -72,13 +72,13 @@ class JumpingTable(FollowingTable[T]):
         super().move(key)
 
     def _has_left_target(self) -> bool:
-        """Returns True if a click, a jump or a rewind has selected another row than that of the target time."""
+        """Returns True if the cursor has left the row that `go_to_time` selected, for example through a click."""
         if self._target_ms is None:
             return False
         return first_row_since(self.table, self._target_ms) not in (None, self.table.cursor)
 
     def do_time(self) -> None:
-        """Asks for a time and selects the first row from then on."""
+        """Prompts the user for a time, and selects the first row at or after that time."""
 
         def done(text: str) -> None:
             if not text.strip():

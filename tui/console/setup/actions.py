@@ -1,4 +1,4 @@
-"""The function behind each action of `keymap.SETUP_VERBS`."""
+"""Maps the console's configuration actions (`keymap.SETUP_VERBS`), such as `add_check`, to their handlers."""
 
 from __future__ import annotations
 

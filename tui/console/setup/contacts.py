@@ -1,4 +1,4 @@
-"""Adds and tests contacts."""
+"""Console forms that add a contact (a recipient of alert notifications), and send it a test notification."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def add(flow: SetupFlow, typed: Mapping[str, str] = {}, error: str = "") -> None
 
 
 def _track(flow: SetupFlow, name: str, mesh: str) -> OpEntry:
-    """Lists the request among this session's commands, where its result stays readable."""
+    """Adds a contact's test notification to the console's list of sent operations, which shows the result."""
     ctx = flow.ctx
     key = next(iter(ctx.keymap.by_id(flow.action_id).keys), "")
     subject = f"{name} in mesh {mesh}"

@@ -24,7 +24,7 @@ def choice_field(name: str, label: str, choices: Sequence[str], value: str) -> F
 
 @dataclass(frozen=True)
 class SetupFlow:
-    """One request for a change, made in a view."""
+    """The context of one configuration action, such as adding a check: its view, dialogs and spec editor."""
 
     action_id: str
     ctx: ConsoleContext

@@ -50,7 +50,7 @@ def _name(row: DiskRow | DaemonRow) -> str:
 
 
 def _refusal(flow: SetupFlow, rows: Sequence[DiskRow | DaemonRow]) -> str:
-    """Returns why the spec can't ignore these rows, or an empty string."""
+    """Returns why these disks or services can't be added to the spec's ignore lists; empty if they can."""
     if not rows:
         return "select a unit, a container or a disk; daemons of the spec always alert"
     if len({row.mesh for row in rows}) > 1:

@@ -1,1 +1,1 @@
-"""The console's widgets. They draw lines and rows and take keys; they open no connections."""
+"""The console's widgets. They only draw and handle user input, and never open network connections."""

@@ -1,8 +1,8 @@
-"""Writes changed lines straight to the terminal.
+"""Writes changed lines straight to the terminal, bypassing Textual's compositor for speed.
 
-At each change Textual cuts every line of the screen and renders the pieces again: with forty lines of new metrics that
-takes most of a frame. A widget that is fully visible and stays in place needs no cutting. Textual still draws new
-layouts and everything that a panel covers.
+On each change, the compositor splits every screen line at the widgets' edges and renders the pieces again. With forty
+lines of new metrics, that takes most of a frame's time. The work is unnecessary for a widget that is fully visible and
+hasn't moved. Textual still draws layout changes, and widgets that are partly covered.
 """
 
 from __future__ import annotations
@@ -36,10 +36,11 @@ class Strokes(CompositorUpdate):
 
 
 def keep_characters_whole(update: ChopsUpdate) -> None:
-    """Extends each span of a partial update to the end of its widget's piece of the line.
+    """Widens a partial screen update, so that it doesn't cut a double-width character in half.
 
-    Textual stops at the last column that changed, such as the former edge of a panel that shrank. If a wide character
-    stands across that edge, it writes a blank for it."""
+    Textual repaints only up to the last changed column, such as the former edge of a panel that shrank, and writes a
+    blank for a character that straddles that column. Each repainted span is therefore extended to the next widget edge.
+    """
     update.spans = [
         (y, start, next((edge for edge in update.chop_ends[y] if edge >= end), end))
         for y, start, end in update.spans
@@ -57,7 +58,10 @@ class Placement(NamedTuple):
 
 
 class DirectPaint:
-    """Collects changes until the event loop's next turn, or until Textual draws."""
+    """Buffers changed text, and writes it directly to the terminal, bypassing Textual's compositor.
+
+    The buffer is flushed in the event loop's next iteration, or earlier if Textual draws.
+    """
 
     def __init__(
         self,
@@ -74,7 +78,7 @@ class DirectPaint:
         self._codes: dict[tuple[str, str], tuple[str, str]] = {}
 
     def place(self, widget: Widget) -> Placement | None:
-        """Returns the position of a widget on the screen; None while it is new or covered."""
+        """Returns a widget's position on the screen; None if the widget isn't laid out yet, or is covered."""
         try:
             found = self._app.screen.find_widget(widget)
         except NoWidget:
@@ -84,7 +88,7 @@ class DirectPaint:
         return Placement(found.region.shrink(widget.gutter).offset, found.clip)
 
     def write(self, x: int, y: int, part: Line, ground: str) -> None:
-        """Adds pieces of a line from a screen position on."""
+        """Queues the styled text `part` for drawing at column `x` and row `y`, on the background named `ground`."""
         if not self._strokes:
             asyncio.get_running_loop().call_soon(self.flush)
         ascii_only = self._theme.glyphs is ASCII
@@ -95,7 +99,7 @@ class DirectPaint:
         self._strokes.append("".join(out))
 
     def _code(self, role: str, ground: str) -> tuple[str, str]:
-        """Returns what Textual writes before and after text in that style."""
+        """Returns and caches the escape sequences that start and end a text style (`role`) on a background."""
         strip = Strip([self._theme.segment("x", role, ground)])
         for each in self._app.get_line_filters():
             strip = strip.apply_filter(each, self._app.screen.background_colors[1])

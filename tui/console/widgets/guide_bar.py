@@ -1,4 +1,4 @@
-"""The bar of a guided tour: one hint, facts about the data, and a panel for the latest notice."""
+"""The bar of the demo's guided tour: the next hint, a status line, and a panel for the latest notification."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ BORDER_ROWS = 2
 
 
 def guide_lines(state: GuideState, key_of: Callable[[str], str], cells: int) -> list[Line]:
-    """Returns the hint, and a line with the warning or as many facts as fit."""
+    """Returns the two lines of the guided tour's bar, at most `cells` columns wide.
+
+    The first line is the current hint. The second is the warning if there is one, and else as many status notes as fit.
+    """
     hint = _hint_line(state.hint, "tab", key_of)
     if state.warning is not None:
         warning = _hint_line(state.warning, "warn+bold", key_of)
@@ -43,7 +46,7 @@ def _hint_line(hint: Hint, label_role: str, key_of: Callable[[str], str]) -> Lin
 
 
 class GuideBar(VerticalGroup):
-    """Shows a `GuideState`. `key_of` returns the key of an action."""
+    """The bar with the guided tour's hint. `key_of` maps an action id to the keyboard shortcut to display."""
 
     DEFAULT_CSS = "GuideBar > LinesPanel { display: none; }"
 

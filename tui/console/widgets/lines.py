@@ -49,7 +49,7 @@ class Themed(Widget):
 
 
 class Lines(Themed, can_focus=False, inherit_bindings=False):
-    """Draws the lines that `make` returns for the widget's width. As high as its lines, and hidden without any."""
+    """A widget that draws the lines returned by `make(width)`. It sizes its height to fit, and hides if empty."""
 
     DEFAULT_CSS = "Lines { height: auto; width: 1fr; }"
 
@@ -109,18 +109,18 @@ class Lines(Themed, can_focus=False, inherit_bindings=False):
 
 
 class Sheet(ScrollView, Themed, can_focus=False, inherit_bindings=False):
-    """A scroll view of lines that knows beforehand how many columns its scrollbar leaves."""
+    """A vertically scrolling view of text lines that can compute its usable width before Textual's layout."""
 
     DEFAULT_CSS = "Sheet { scrollbar-size-vertical: 1; overflow-x: hidden; overflow-y: auto; height: 1fr; }"
 
     def room(self, lines: int) -> int:
-        """Returns the columns that are left for this many lines."""
+        """Returns the usable width for content of `lines` lines: one column less if that needs a scrollbar."""
         width, height = self.size
         has_scrollbar = lines > height
         return max(0, width - 1) if has_scrollbar else width
 
     def reveal(self, y: float) -> None:
-        """Scrolls to a line, and again after the next layout, when the length is known."""
+        """Scrolls to line `y`. If that is out of range, retries after the layout has updated the content's height."""
         self.scroll_to(y=y, animate=False, immediate=True)
         if round(self.scroll_y) != round(max(0.0, y)):
             self.call_after_refresh(self.scroll_to, y=y, animate=False, immediate=True)

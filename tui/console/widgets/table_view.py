@@ -95,11 +95,11 @@ class TableView(Sheet, Generic[T], can_focus=False, inherit_bindings=False):
 
     @property
     def cells(self) -> int:
-        """Returns the width for rows."""
+        """The width that is available to the rows, in terminal columns, excluding the scrollbar."""
         return self.room(self.table.lines + 1)
 
     def relayout(self) -> None:
-        """Places the columns again after a change of the size, the rows or their content."""
+        """Recomputes the column layout and redraws. Call this after the widget's size or its rows have changed."""
         self._update_layout()
         self.refresh()
 
@@ -125,7 +125,7 @@ class TableView(Sheet, Generic[T], can_focus=False, inherit_bindings=False):
         self.virtual_size = Size(width, self.table.lines + 1)
 
     def repaint(self) -> None:
-        """Draws what differs from the screen after a change of rows, selection or time."""
+        """Formats the rows again, and redraws only the changed lines. Call this when rows, selection or ages change."""
         self._row_cache.clear()
         self._draw_changes()
         if self.show_vertical_scrollbar:

@@ -15,7 +15,11 @@ from tui.console.theme import choose
 
 
 class ThemedApp(App[int], inherit_bindings=False):
-    """Provides `look` to our widgets, and the matching CSS variables and line filters to Textual's."""
+    """A Textual app that applies the console's theme.
+
+    Quarterdeck's widgets read the theme from the attribute `look`. Textual's built-in widgets get matching CSS
+    variables and output filters.
+    """
 
     def __init__(self, theme: str = "auto", glyphs: str = "unicode") -> None:
         if not os.environ.get("NO_COLOR"):

@@ -147,7 +147,7 @@ class TitledPanel(Themed, can_focus=False, inherit_bindings=False):
     # -- content
 
     def show_loading(self, text: str = "Loading…") -> None:
-        """Replaces the content while its first response is pending."""
+        """Shows a loading message in place of the panel's content."""
         self._set_panel_state("loading", text)
 
     def show_empty(self, text: str) -> None:
@@ -174,7 +174,7 @@ class TitledPanel(Themed, can_focus=False, inherit_bindings=False):
             child.styles.visibility = None if self.state == "content" else "hidden"
 
     def _content_rows(self) -> dict[int, tuple[Line, str]]:
-        """Returns the rows that the panel draws itself, each with its background."""
+        """Hook that returns the content drawn without child widgets, as (line, background name) by row number."""
         return {}
 
     def _notice_rows(self) -> dict[int, tuple[Line, str]]:
@@ -214,7 +214,7 @@ class TitledPanel(Themed, can_focus=False, inherit_bindings=False):
     # -- rendering
 
     def _is_drawn(self) -> bool:
-        """Returns True if the panel is on screen as last rendered. Otherwise the next render rebuilds it."""
+        """Returns True if the panel has been rendered at its current size. After a resize, schedules a full redraw."""
         if self._drawn_size.width and self._drawn_size != self.size:
             self._drawn_size = Size(0, 0)
             self.refresh()
