@@ -73,7 +73,11 @@ class NodeTags:
             pool.swim.update_self(time.monotonic(), tags=tags)  # before the node joins
 
     def check(self, op: Op) -> None:
-        """Raises Refused `role` if a key below `admin` would bring programs or secrets of the spec onto this node."""
+        """Raises Refused `role` if a tag change needs the role `admin` and its signer has a lower role.
+
+        The spec selects nodes by their tags. A change needs `admin` if the new tags would bring more programs or
+        secrets onto this node.
+        """
         if role_suffices(op.signer_role, ADMIN):
             return
         record = self._pool.swim.local.record

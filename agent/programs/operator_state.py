@@ -26,7 +26,7 @@ class OperatorState(msgspec.Struct, frozen=True):
 
 
 def read_operator_state(journal: Journal) -> OperatorState:
-    """Returns the settings that the last process stored."""
+    """Returns the cordon and maintenance state that the previous agent process saved in the journal."""
     state: OperatorState = journal.get(STANDING, OperatorState())
     return state
 

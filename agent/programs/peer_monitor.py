@@ -28,7 +28,7 @@ SAMPLE_MAX_AGE_S = 30.0
 
 
 class PeerMonitor:
-    """Provides the node loop's probes for peers.
+    """Samples the round-trip time, health and state of peers each time the engine's loop polls for them.
 
     Gossip adds the ids of changed members to `changed_members`. `waiting_ms(node)` returns how long a response from
     that node is overdue.
@@ -71,7 +71,8 @@ class PeerMonitor:
     def rtts(self) -> Iterator[tuple[Id, float]]:
         """Yields (node id, round-trip time in ms) for the sampled members that responded recently.
 
-        The loop polls this probe first, so it also selects the members for `healths` and `states`.
+        In each tick the engine calls this method before `healths` and `states`, so it also chooses the members that all
+        three report on.
         """
         self._choose()
         oldest = time.monotonic() - SAMPLE_MAX_AGE_S

@@ -27,7 +27,10 @@ class InProcessDaemon(Protocol):
 
 
 class DaemonHandle:
-    """One registration. The code that runs the daemon reports its starts and exits here, in the event loop's thread."""
+    """The handle through which a registered in-process daemon's starts and exits are reported to the engine.
+
+    The code that runs the daemon must call it from the event loop's thread.
+    """
 
     def __init__(
         self, daemon: InProcessDaemon, publish: Callable[[Event], None], unregister: Callable[[], object]
@@ -77,7 +80,10 @@ class DaemonHandle:
         self._unregister()
 
     def tell(self, control: DaemonControl) -> None:
-        """Passes a control to the daemon if it is running. An exception is logged and stored in `failure`."""
+        """Passes a control message, such as Shutdown, to the daemon's `on_control` if the daemon is running.
+
+        An exception from the daemon is logged and stored in `failure`.
+        """
         on_control = getattr(self.daemon, "on_control", None)
         if on_control is None or not self.running:
             return
@@ -141,7 +147,7 @@ class DaemonRegistry:
         return handle
 
     def broadcast(self, control: DaemonControl) -> None:
-        """Passes a control to every running daemon."""
+        """Passes a control message, such as the start of a drain, to every running daemon."""
         for handle in tuple(self._handles.values()):
             handle.tell(control)
 

@@ -36,9 +36,10 @@ SPEC = "spec"
 def missing_ops(
     desired: Desired, life: NodeLifecycle, node: int, now_ms: int, drain_deadline_ms: int
 ) -> list[AdminOp]:
-    """Returns the ops that bring a node's drain, cordon and maintenance in line with the admin chain.
+    """Returns the commands that restore a node's drain, cordon and maintenance to what operators last set.
 
-    `now_ms` is Unix time.
+    `desired` comes from the replicated log of admin commands, and `life` is the node's actual state. A restored drain
+    gets only the rest of its time limit, which defaults to `drain_deadline_ms`. `now_ms` is Unix time.
     """
     if desired.changed is None:
         return []  # no op was ever about this node, or the chain is lost as well
@@ -75,8 +76,9 @@ class SpecBackup:
             self._journal.set(SPEC, None if text is None else {"text": text})
 
     def fallback(self, *, lost: bool) -> FleetSpec | None:
-        """Returns the backup spec if the admin chain was lost at this start (`lost`) or an earlier one; otherwise
-        None.
+        """Returns the backed-up spec if this node has lost the admin log that normally supplies it; otherwise None.
+
+        Pass `lost=True` if the loss was detected at this start of the agent. It is remembered for later starts.
         """
         backup = self._journal.get(SPEC, {})
         if not (lost or backup.get("alone")) or not isinstance(backup.get("text"), str):
@@ -89,8 +91,9 @@ class SpecBackup:
 
 
 def former_nodes(folder: Path) -> list[str]:
-    """Describes the stopped nodes next to `folder` that were cordoned, drained or in maintenance, as in `web
-    (drained)`.
+    """Describes the stopped nodes on this host that were left cordoned, drained or in maintenance.
+
+    Searches the sibling folders of `folder`, this node's state folder. An example result is `["web (drained)"]`.
     """
     descriptions = []
     for journal in sorted(folder.parent.glob("*/journal.db")):
@@ -146,7 +149,10 @@ class OperatorStateRestore:
             )
 
     async def apply(self) -> None:
-        """Reapplies the settings after newly detected data loss. Requires a loaded admin chain and a running engine."""
+        """Reapplies this node's drain, cordon and maintenance if a new loss of local data has been detected.
+
+        The replicated admin log must be loaded, and the engine must be running.
+        """
         context = self._context
         loop = self._engine.loop
         lost = context.journal.counters["journal_replaced"]

@@ -43,7 +43,7 @@ RETRY_BACKOFF_S = Backoff(0.5, 30.0)
 
 
 class SecretSync:
-    """Synchronises this node's secret store with the admin chain."""
+    """Keeps this node's secret store in step with the secrets and contacts that the replicated admin log lists."""
 
     def __init__(self, context: NodeContext, fanout: Fanout) -> None:
         self._store = context.folder.secrets
@@ -54,7 +54,7 @@ class SecretSync:
         self._pause_s = RETRY_BACKOFF_S.initial
 
     def admin_changed(self, state: AdminState) -> None:
-        """Deletes the values that the admin chain no longer lists, and triggers a fetch of the new ones."""
+        """Deletes the secrets and contact URLs that `state` no longer lists, and triggers a fetch of the new ones."""
         secrets = state.secrets
         contacts = state.contacts
         if state.is_locked_out(self._own_id):

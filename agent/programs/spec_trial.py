@@ -74,7 +74,7 @@ class SpecTrial:
 
     @property
     def left_ms(self) -> int:
-        """Time until the trial ends; 0 if there is none."""
+        """The time left to confirm the new spec before it is rolled back; 0 if no spec awaits confirmation."""
         if self._trial is None or self._spec is None:
             return 0
         return self._trial.deadline.left_ms(Clocks.read())
@@ -86,11 +86,14 @@ class SpecTrial:
 
     @property
     def hosts(self) -> Mapping[str, str]:
-        """Names of the hosts that have to confirm the running trial, by id."""
+        """The names, by node id, of the hosts that must respond before the new spec can be confirmed."""
         return {} if self._trial is None else {**self._hosts(), **self._trial.hosts}
 
     def rows(self) -> list[UnconfirmedChange]:
-        """Returns a row for the spec that is awaiting confirmation, if any, like `UnconfirmedChanges.rows`."""
+        """Returns a list with one row that describes the spec awaiting confirmation, or an empty list.
+
+        The row has the same format as those of `UnconfirmedChanges.rows`.
+        """
         spec = self.running
         if spec is None or spec.confirm is None:
             return []

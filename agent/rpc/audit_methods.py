@@ -98,7 +98,10 @@ def unheld_rows(unheld: Mapping[str, tuple[int, str]], mesh: str) -> list[Row]:
 
 
 def with_size(row: Row, stored_by_node: Mapping[int, Sequence[StoredChainRow]]) -> Row:
-    """Returns a row from `agent.programs.copies`, with the sizes that the holders reported if the row is a chain."""
+    """Returns a row of `qd chains` with the size and record counts that the nodes reported for their copies.
+
+    A row that isn't about a replicated log, such as an artifact's, is returned unchanged.
+    """
     listed = decode_row(ListedChain, row)
     if listed.kind != "chain":
         return row

@@ -29,7 +29,7 @@ class _Entry(NamedTuple):
 
 
 class ResponseCache:
-    """Caches each healthy host's latest response to the brief query for one list."""
+    """Caches each healthy host's latest rows for one list, so that polling can skip hosts that haven't changed."""
 
     def __init__(self, spec: ListSpec) -> None:
         self._spec = spec

@@ -155,7 +155,7 @@ class ChangeMethods:
         return rows
 
     async def _with_affected_units(self, rows: list[Row]) -> list[Row]:
-        """Marks the changes of this host that concern a failed unit."""
+        """Returns this host's change rows, adding `affects` to each change that may have broken a systemd unit."""
         units = self._failed_units()
         if not units or not any(row["kind"] in ("file", "copy", "package", "disk") for row in rows):
             return rows
@@ -210,9 +210,10 @@ class ChangeMethods:
         return [{**row_of(change), **node_fields} for change in changes]
 
     def spec_rows(self, query: Query) -> list[Row]:
-        """Returns a change row for each applied spec, attributed to the node that accepted it or to each selected node.
+        """Returns a row of `qd changes` for each time that a spec was applied.
 
-        A brief query gets only the specs that changed a daemon, since no other can have caused a problem on a host.
+        The row is listed under the node that accepted the spec, or repeated for each node in `query.nodes`. With
+        `query.brief`, specs that changed no daemon are omitted, because they can't have caused a problem on a host.
         """
         rows: list[Row] = []
         since_ms = _since_ms(query)
@@ -250,9 +251,10 @@ class ChangeMethods:
 
 
 def _without_redacted_duplicates(rows: list[Row]) -> list[Row]:
-    """Drops each row without a subject if another row has the same change in full.
+    """Drops each redacted change row (`subject` is None) if the same change is also present unredacted.
 
-    A host with a low `max_role` withholds command lines that a copy of its journal still contains.
+    Both can arrive: a host with a low `max_role` withholds its command lines, but another node's copy of that host's
+    journal still contains them.
     """
     complete = {(row["node_id"], row["at_ms"]) for row in rows if row["subject"] is not None}
     return [

@@ -78,7 +78,10 @@ class DoctorMethods:
         self._alert_checks = alert_checks
 
     async def doctor(self, link: Link, request: Empty) -> DoctorResponse:
-        """Returns the check results, each node's Python and last self-test, and the nodes that didn't respond."""
+        """Runs the diagnostics of `qd doctor` for this node and its mesh.
+
+        Returns the check results, each node's Python interpreter and last self-test, and the nodes that didn't respond.
+        """
         others = self._fanout.live_members()
         mesh = self._swim.local.record.mesh
         path_check, problems, services, keys, alert_checks, pages = await asyncio.gather(
@@ -143,7 +146,11 @@ class DoctorMethods:
         return Report(_defects(self._self_checks.defect_checks()))
 
     async def defects(self, query: Query) -> Listing[ListedDefect]:
-        """Returns the failed self-checks of all hosts. A full query adds problems with the spec, alerts and mesh name."""
+        """Returns the failed self-checks of all hosts.
+
+        Unless `query.brief` or `query.nodes` is set, adds mesh-wide problems with the spec, the alerts and the mesh
+        name.
+        """
         listing = await self._lists.ask(DEFECTS, query)
         outdated = listing.missing.old
         listing.missing.old = set()  # `qd unwatched` lists the outdated nodes
@@ -211,7 +218,10 @@ def _other_installation_checks(code: RunningCode) -> list[DoctorCheck]:
 
 
 def _list_checks(name: str, problems: Sequence[Problem]) -> list[DoctorCheck]:
-    """Returns a warning for each of a list's first problems, and one that counts the rest."""
+    """Converts the problems of a list, such as `daemons`, into warnings for `qd doctor`.
+
+    After PROBLEMS_SHOWN_MAX warnings, a last one says "and N more".
+    """
     texts = [
         f"{problem.text}; `{problem.more}` shows more" if problem.more else problem.text
         for problem in problems[:PROBLEMS_SHOWN_MAX]

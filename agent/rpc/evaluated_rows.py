@@ -113,7 +113,10 @@ async def mesh_problems(
 
 
 def with_absent_nodes(rows: list[Row]) -> list[Row]:
-    """Fills in an empty `absent_nodes` of each unplaced daemon's row with the dead nodes that last ran the daemon."""
+    """Returns the daemon rows, adding to each daemon with too few instances the dead nodes that last ran it.
+
+    The node ids go into the key `absent_nodes`, unless it already has some.
+    """
     dead_nodes_by_daemon: dict[object, list[object]] = {}
     for row in rows:
         if row.get("last_state"):

@@ -110,7 +110,10 @@ class FleetMethods:
         return {"rows": FAILURES.for_role(self._dead_failures(), role_of(link.login))}
 
     def _dead_failures(self, *, with_reported: bool = False) -> list[Row]:
-        """Returns the failures in the chains of dead nodes. `with_reported` adds those in their hosts' last reports."""
+        """Returns the failures that dead nodes recorded, from the local copies of their journals.
+
+        `with_reported` adds the failures in the last host report of each dead node.
+        """
         rows = self._chains.failures_of_dead()
         if with_reported:
             for node, name in self._chains.dead_nodes().items():

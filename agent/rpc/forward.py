@@ -50,9 +50,10 @@ class Forwarder:
     async def call_with_retries(
         self, target: Member, method: Method[Request, Response], request: Request, timeout_s: float
     ) -> tuple[Response, str]:
-        """Like `call`, but retries for up to RETRY_FOR_S as long as any response arrives from the target.
+        """Calls a method on another node, retrying failed attempts for up to RETRY_FOR_S. Returns (response, route).
 
-        This helps under heavy packet loss. Use it only for idempotent calls, such as an operation with an id.
+        A call is retried only if the target has responded to anything since the attempt began, as under heavy packet
+        loss. Use it only for idempotent calls, such as an operation with an id.
         """
         deadline = time.monotonic() + RETRY_FOR_S
         may_have_arrived = False

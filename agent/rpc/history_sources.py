@@ -108,7 +108,10 @@ def not_held() -> Refused:
 
 
 def copied_feed(store: FeedStore, node: str, holder: str) -> Feed:
-    """Returns the copy of a node's journal. Raises Refused `not_held`, naming `holder`, if the store has none."""
+    """Returns the locally stored copy of the journal of `node`. Raises Refused `not_held` if there is none.
+
+    `holder` is the name of the node that owns `store`, for the error message.
+    """
     writer = int(node, 16)
     for feed in store.feeds(node_chain(writer)):
         if node_id(feed.writer) == writer:

@@ -123,8 +123,9 @@ class Lists:
     ) -> Reports[R]:
         """Requests a list's rows from the nodes that the query selects, including this node, and merges them.
 
-        If `members` is given, those and this node are queried instead. They receive the unchanged query, and may return
-        rows about other nodes.
+        Normally each node reports only on itself. Pass `members` to read data that nodes store about each other, such
+        as copies of journals. The unchanged query then goes to `members` and to this node, and each may return rows
+        about any node.
         """
         context = self._context
         allows_copies = members is not None
@@ -320,7 +321,10 @@ def _note_texts(response: OwnListResponse) -> list[str]:
 
 
 def _unread_sources(node: str, response: OwnListResponse) -> list[UnreadSource]:
-    """Returns the sources that a node could not read. Versions up to 0.4.0 report them only in their notes."""
+    """Returns the data sources, such as systemd, that a node could not read for its response.
+
+    Versions up to 0.4.0 have no field for them, so they are parsed from the response's text notes.
+    """
     if UNREAD not in response:
         return [
             UnreadSource(text.split(":")[0], text, node=node)

@@ -79,7 +79,10 @@ class PastLoads:
 
     @staticmethod
     def best_per_node(rows: Iterable[PastRow]) -> list[PastRow]:
-        """Returns the best row for each node: the node's own row, or else the copy with the newest sample."""
+        """Returns one row of load samples per node, where several nodes have reported on the same node.
+
+        Prefers the row that the node sent itself, and then the row with the newest sample.
+        """
         best: dict[str, PastRow] = {}
         for row in rows:
             key = row.get("node_id")
@@ -109,7 +112,10 @@ def copied_feeds(store: FeedStore) -> Iterator[tuple[int, Feed]]:
 
 
 def _quality(row: PastRow) -> tuple[bool, int, int]:
-    """Returns the sort key (sent by the node itself, time of the last sample, number of samples)."""
+    """Ranks competing rows of load samples for the same node; the highest is the best.
+
+    The key is (sent by the node itself, time of the last sample, number of samples).
+    """
     loads = row["samples"]
     last_ms = 0
     # The row may come from another node, so its samples can be malformed.

@@ -186,9 +186,10 @@ class LocalNode:
 
 
 def _known_health(engine_health: str | None, facts: DaemonFacts) -> str | None:
-    """Returns a daemon's health, or None if the daemon has no health check.
+    """Returns the health to show for a daemon, or None if it is unknown, as without a health check.
 
-    The engine marks an adopted unit or container as healthy whenever a problem ends, so that value is ignored.
+    The engine's value takes precedence, except for "healthy" on an adopted systemd unit or container. The engine sets
+    that value whenever a problem ends, even if no health check has passed.
     """
     checked_health = None if facts.health is None else facts.health.value
     if facts.adopted and engine_health == DaemonHealth.HEALTHY.value:

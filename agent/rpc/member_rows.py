@@ -70,7 +70,7 @@ class MemberRows(msgspec.Struct):
     """Commands that are queued for offline members of this mesh, by node id and op id."""
 
     def apply_admin_state(self, state: AdminState) -> None:
-        """Updates `planned` and `orders` from the state of the admin chain."""
+        """Updates each node's planned downtime (`planned`) and queued commands (`orders`) from the admin log."""
         self.planned = {int(node, 16): each.planned for node, each in state.nodes.items() if each.planned}
         orders: dict[int, dict[str, Order]] = {}
         for op_id, order in state.orders.items():
@@ -79,10 +79,10 @@ class MemberRows(msgspec.Struct):
         self.orders = orders
 
     def row(self, member: Member, now: float, *, others: int, history: bool = False) -> Row:
-        """Returns the row of one node.
+        """Returns one node's row for `qd nodes`. `ListedNode` documents its keys.
 
-        `others` is the number of other live members, which determines the probe period. `history` adds recent CPU
-        samples.
+        `others` is the number of other live members. The more there are, the less often each is probed, and the longer
+        its load metrics (vitals) count as current. `history` adds recent CPU samples.
         """
         record = member.record
         is_self = member.id == self.own_id
@@ -222,12 +222,12 @@ class MemberRows(msgspec.Struct):
         }
 
     def _remote_evidence(self, member: RemoteNode, now: float) -> Row:
-        """Returns the evidence for a death in another mesh, with the witnesses that its publisher names."""
+        """Returns how the death of a node in another mesh was detected, and by which nodes, as that mesh reports it."""
         assert member.evidence is not None
         return _evidence(member, list(member.by_names), now)
 
     def evidence(self, member: Member, now: float) -> Row | None:
-        """Returns the evidence that a node is dead, or None while it is not."""
+        """Returns how a node's death was detected (such as by a timeout) and by which nodes; None if it isn't dead."""
         if member.evidence is None or member.state is not State.DEAD:
             return None
         return _evidence(member, [self.name_of(node) for node in member.evidence_by], now)
@@ -247,7 +247,7 @@ class MemberRows(msgspec.Struct):
         return {**row, "away": True, "evidence": evidence, "reason": None, "fresh": None}
 
     def remote_missing_row(self, member: RemoteNode, now: float) -> Row:
-        """Returns the row of an offline node in another mesh, as that mesh's publisher reports it."""
+        """Returns the `qd nodes` row of an offline node in another mesh, from the data that its mesh publishes."""
         row = self.remote_row(member, now, silent_s=None)
         kind = member.evidence or Evidence.LEFT
         by = list(member.by_names)
@@ -343,7 +343,10 @@ def _history_permille(samples: bytes) -> list[int | None]:
 
 
 def _deadline_ms(member: Member, now: float) -> int | None:
-    """Returns the time left until the deadline that a live node has announced. It is negative after the deadline."""
+    """Returns the time that a node has left to finish its update or drain, which is negative if it is overdue.
+
+    Returns None if the node has announced no deadline, or is gone.
+    """
     if member.record.deadline_ms is None or member.state in GONE_STATES:
         return None
     return round(member.record.deadline_ms - (now - member.received) * 1000)
@@ -387,7 +390,10 @@ def _pending_orders(orders: Mapping[str, Order]) -> list[Row]:
 
 
 def _causes(record: Record, *, gone: bool) -> list[Row] | None:
-    """Returns the causes of a node's state; None if its version doesn't send them."""
+    """Returns a code and a detail for each reason that a node reports for its state, such as for being Degraded.
+
+    Returns None if the node's version doesn't report them, and otherwise an empty list if the node is `gone`.
+    """
     if record.causes is None:
         return None
     if gone:

@@ -64,10 +64,11 @@ class MissingDaemons:
         ]
 
     def with_real_counts(self, rows: list[Row]) -> list[Row]:
-        """Corrects `wanted` and `placed` in place for daemons that adopt a unit or container wherever it exists.
+        """Corrects the instance counts of daemons that manage an existing unit or container, and returns `rows`.
 
-        The plan counts every host that matches the selector, but only hosts that have the unit or container should
-        count.
+        Without a `count`, such a daemon is assigned to every host that matches its selector, even to hosts that lack
+        the unit or container. Those hosts are subtracted, in place, from both `wanted` (desired instances) and `placed`
+        (assigned instances).
         """
         spec = self._assignments.spec
         everywhere = {daemon.name for daemon in spec.daemon if daemon.adopts and daemon.count is None}
@@ -199,5 +200,8 @@ class MissingDaemons:
 
 
 def unmatched_adoptions(daemons: Iterable[DaemonSpec], running: Container[object]) -> list[DaemonSpec]:
-    """Returns the daemons that adopt a unit or container which exists on no node, which suggests a wrong name."""
+    """Returns the daemons that should manage an existing unit or container, but that no node has reported.
+
+    This suggests a misspelled name in the spec. `running` has the names of the reported daemons.
+    """
     return [daemon for daemon in daemons if daemon.adopts and daemon.name not in running]

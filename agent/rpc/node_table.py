@@ -105,9 +105,9 @@ class NodeTable:
         yield from spawned
 
     def missing_rows(self) -> dict[str, Row]:
-        """Returns the rows of the inventory's offline nodes by id, most recently lost first.
+        """Returns the rows of the known nodes that are offline, by id, most recently lost first.
 
-        Some may still be dead members.
+        A node may be both here and, as a dead member, in the gossip member list.
         """
         now = time.monotonic()
         now_ms = wall_ms()

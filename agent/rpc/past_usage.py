@@ -116,9 +116,10 @@ class PastUsage:
         return listing
 
     def _explain_missing_rows(self, listing: Listing[ListedUsage], selected: dict[str, int]) -> None:
-        """Adds a note or refusal for each selected node that has no rows.
+        """Adds an explanation to `listing` for each `selected` node that has no usage rows.
 
-        Nodes that were queried only for their journal copies are removed from `listing.missing`.
+        Other nodes were queried only because they may store a copy of a selected node's journal, so they are removed
+        from `listing.missing`, the nodes that didn't respond.
         """
         listed = {usage.node_id for usage in listing.typed_rows()}
         without_rows = {name: node for name, node in selected.items() if id_text(node) not in listed}

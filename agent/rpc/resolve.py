@@ -37,7 +37,7 @@ class NodeNames:
         self._lookups: tuple[Callable[[int], str | None], ...] = ()
 
     def add_lookups(self, *lookups: Callable[[int], str | None]) -> None:
-        """Registers fallback lookups, which are tried in order for ids that are neither members nor tombstones."""
+        """Registers functions that look up a node's name by id. They are tried in order if gossip has no record of it."""
         self._lookups += lookups
 
     def name_of(self, node: int) -> str:
@@ -87,7 +87,7 @@ class NodeResolver:
         return member
 
     def _local_node(self, text: str) -> Member | None:
-        """Returns a member built from the run file of a local node that hasn't joined the gossip yet, or None."""
+        """Returns the node with the hex id `text` if it runs on this host, even before it has joined; otherwise None."""
         entry = next((entry for entry in self._context.home.running() if entry.id == text), None)
         return None if entry is None else running_member(entry)
 
@@ -143,7 +143,11 @@ class NodeResolver:
         return [self._swim.local, *self._swim.members.values(), *remote]
 
     def _raise_if_prefix_of_departed(self, text: str) -> None:
-        """Raises Refused `gone` or `ambiguous` if `text` is a prefix of former members or of an unreachable mesh's node."""
+        """Raises Refused `gone` if `text` starts the name or id of a node that has departed or is cut off.
+
+        A node is cut off if it belongs to an unreachable mesh. Raises Refused `ambiguous` if `text` matches departed
+        nodes with different names.
+        """
         departed = [(node, name) for node, name in self._departed_names() if _is_prefix(text, name, node)]
         names = [name for _, name in departed]
         if len(set(names)) > 1:
@@ -160,9 +164,10 @@ class NodeResolver:
                 )
 
     def resolve_missing(self, text: str) -> ResolvedNode:
-        """Like `resolve`, but for this mesh's offline nodes. The result includes the last known `incarnation`.
+        """Finds an offline node of this mesh by its name or id, by a prefix of either, or by hostname, in that order.
 
-        Raises Refused `alive` if `text` matches a live node instead.
+        The result includes the node's last known gossip `incarnation`. Raises Refused `alive` if `text` matches a live
+        node instead, `ambiguous` if it matches several offline nodes, and `unknown` if it matches none.
         """
         if not text:
             raise _unknown(text)
@@ -200,7 +205,7 @@ class NodeResolver:
         raise _unknown(text)
 
     def _missing_records(self, text: str, present: list[Record]) -> dict[int, Record]:
-        """Returns the records of the offline nodes that `text` may select, by node id."""
+        """Returns the offline nodes to match the user's input `text` against, by id. `present` has the live nodes."""
         away = {entry.id: entry.record for entry in self._inventory.away()}
         missing = {tombstone.record.id: tombstone.record for tombstone in self._swim.tombstones.values()}
         missing |= away

@@ -52,7 +52,7 @@ HEAD_START_S = 0.1
 
 
 class _Result(msgspec.Struct):
-    """The outcome of one part of a search on one node."""
+    """The hits and notes from searching one kind of data, such as daemon logs, on one node."""
 
     rows: list[Hit] = []
     notes: list[NoteFields] = []
@@ -101,7 +101,7 @@ class SearchMethods:
         return await self._search_logs(part, query, may_operate)
 
     async def _search_logs(self, part: str | None, query: LogQuery, may_operate: bool) -> OwnSearchResponse:
-        """Searches the part "host" or "logs".
+        """Searches the host's services and their logs if `part` is "host", and otherwise the daemons' logs.
 
         Logs are read only if both the caller's role and this node's settings allow it.
         """
@@ -176,7 +176,10 @@ class SearchMethods:
     async def _search_mesh_records(
         self, link: Link, query: LogQuery, mesh: str | None, selected: Collection[str] | None
     ) -> _Result:
-        """Searches this node's records and the mesh-wide records and alerts, keeping only hits about the selected nodes."""
+        """Searches events, failures, the audit log, specs, host changes and alerts, as seen from this node.
+
+        `mesh` and the node ids in `selected` filter the hits, unless they are None.
+        """
         hits = await self._host_search.records(
             query, audit=True, redacted=not has_role(link.login, OPERATE), mesh_wide=True
         )
@@ -239,7 +242,7 @@ class SearchMethods:
         return _parse_response(response, self._context.name, self._context.mesh)
 
     async def _search_remote(self, member: Member, request: OwnSearchRequest) -> _Result:
-        """Runs one part of the search on another node."""
+        """Searches one kind of data on another node. The request's `part` selects it, for example "logs"."""
         responses = await self._fanout.call_all(
             [member], OWN_SEARCH, request, PART_TIMEOUTS_S[request["part"]]
         )

@@ -108,7 +108,10 @@ class ServiceMethods:
                 yield message
 
     async def _open_log(self, name: str, query: LogQuery) -> AsyncGenerator[SentLine, None]:
-        """Returns the log lines of a local service, or else of a removed daemon, or else of the host's whole journal."""
+        """Returns the log lines of the local service `name`, or else of a removed daemon with that name.
+
+        If neither exists and `name` is JOURNAL, returns the lines of the host's whole systemd journal.
+        """
         try:
             service = await self._host_services.find_log(name)
         except Refused as error:

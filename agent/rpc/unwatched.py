@@ -130,7 +130,7 @@ class Unwatched:
         return Report(rows, more=more, unread=[])
 
     def _own_mesh_rows(self) -> list[ListedUnwatched]:
-        """Returns the mesh-wide gaps that this node has detected: duplicate node keys and undelivered notifications."""
+        """Returns the mesh-wide monitoring problems seen here: nodes that share a key, and undelivered notifications."""
         rows = []
         for name, reason in self._sources.twins().items():
             rows.append(ListedUnwatched(subject=name, reason=reason, lost=True, kind=TWINS))
@@ -141,7 +141,7 @@ class Unwatched:
         return rows
 
     def _unread_sources(self) -> list[UnreadSource]:
-        """Returns the sources that this host can't read, each with the duration of the gap."""
+        """Returns the data sources, such as systemd, that this host can't read, each with how long that has lasted."""
         gaps = list(self._sources.unread())
         if os.geteuid() != 0:
             gaps.append(UnreadSource("root", NOT_ROOT_REASON, is_absent=True))
@@ -153,9 +153,11 @@ class Unwatched:
         ]
 
     async def gather(self, query: Query) -> Listing:
-        """Returns the monitoring gaps of all hosts, and of this mesh's checks and contacts.
+        """Returns the rows of `qd unwatched`: everything that currently can't raise or deliver an alert.
 
-        A brief query includes contacts only if some node has an undelivered notification.
+        These are the hosts' unreadable data sources, unresponsive hosts, and this mesh's checks without results and
+        failing contacts. `query.all` adds the items that work or are ignored. With `query.brief`, contacts are included
+        only if some node has an undelivered notification.
         """
         mesh = self._context.mesh
         includes_own_mesh = query.mesh in (None, mesh)
@@ -180,7 +182,7 @@ class Unwatched:
         return reports
 
     async def _mesh_rows(self, reports: Reports, checks: Listing, query: Query) -> list[ListedUnwatched]:
-        """Returns the rows for this mesh's checks, contacts and duplicate node keys."""
+        """Returns the `qd unwatched` rows for this mesh's checks and alert contacts, and for nodes that share a key."""
         reported = UNWATCHED.parse(
             row for _, response in reports.responses for row in rows_of(response, OF_MESH)
         )
@@ -193,7 +195,7 @@ class Unwatched:
         ]
 
     async def _host_rows(self, reports: Reports, query: Query) -> list[Row]:
-        """Returns a row for each live host that didn't report its gaps, because it is outdated or unresponsive."""
+        """Returns a `qd unwatched` row for each live host that sent no report, being outdated or unresponsive."""
         missing = reports.missing
         now = time.monotonic()
         for node, _ in reports.responses:
@@ -268,9 +270,12 @@ def _waits_for_systemd(gap: UnreadSource, lost: Sequence[UnreadSource]) -> bool:
 
 
 def check_rows(checks: Listing, *, with_undecided: bool = False) -> Iterator[ListedUnwatched]:
-    """Yields a row for each check, and for each host of a command check.
+    """Yields `qd unwatched` rows that say whether each check is producing results.
 
-    `with_undecided` includes the hosts that have no verdict at the moment, so that their alerts don't resolve."""
+    A row's state is SEEN if it is, IGNORED if the check is disabled, and by default UNSEEN. A check that runs a command
+    also gets rows for its hosts. `with_undecided` includes the hosts that have no verdict at the moment, because an
+    open alert would resolve if its row disappeared.
+    """
     try:
         behind_uplink = msgspec.convert(checks.more.get(LINE_DOWN), LineDown).checks
     except msgspec.ValidationError:  # the key is missing while the uplink works
@@ -314,7 +319,10 @@ def _command_rows(check: ListedCheck, with_undecided: bool) -> Iterator[ListedUn
 
 
 def contact_rows(contacts: Listing, reported: Iterable[ListedUnwatched]) -> Iterator[ListedUnwatched]:
-    """Yields a row for each contact. `reported` has the hosts' rows about undelivered notifications."""
+    """Yields a `qd unwatched` row for each alert contact, which says whether notifications reach it.
+
+    `reported` has the hosts' rows about undelivered notifications.
+    """
     # If several hosts report the same contact, the longest wait wins.
     by_wait = sorted(reported, key=lambda row: row.since_ms or 0)
     waits = {row.subject: row for row in by_wait if row.kind == CONTACT}

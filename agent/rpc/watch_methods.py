@@ -157,9 +157,9 @@ class WatchMethods:
         return frame
 
     def _unheard_ms(self, now: float) -> int | None:
-        """Returns the time since this console or workstation last received a packet from a host, or None if none is overdue.
+        """Returns how long this console or workstation has had no packet from any host; None if none is overdue.
 
-        Frames continue during a network outage, so this value shows how stale their rows are.
+        The local `watch` stream keeps sending during a network outage, so this value shows how stale its rows are.
         """
         timeout_s = UNHEARD_PROBES * self._swim.config.probe_interval_s
         if now - self._last_packet_s < timeout_s:
@@ -259,7 +259,11 @@ class WatchMethods:
         entries: Mapping[int, Entry],
         remote: Mapping[int, RemoteNode],
     ) -> bool:
-        """Appends the offline nodes' rows whose version isn't in `sent`. Returns False if the frame fills up first."""
+        """Appends to `rows` each offline node whose row has changed since it was last sent to this watcher.
+
+        `sent` has the last sent version of each row, and is updated. Returns False if `rows` reaches ROWS_PER_FRAME
+        before all nodes were examined.
+        """
         now = time.monotonic()
         now_ms = wall_ms()
         for node in (*entries, *remote):
@@ -292,5 +296,3 @@ class WatchMethods:
                 del watcher.sent_remotes[member_id]
                 gone.add(member_id)
         return gone
-
-

@@ -30,7 +30,10 @@ def is_plain_json(url: str) -> bool:
 
 
 def url_problem(url: str, *, ping: bool = False) -> str:
-    """Returns an error message with a suggested fix if the URL is invalid; otherwise an empty string."""
+    """Validates a contact's URL. Returns an error message with a suggested fix, or "" if the URL is valid.
+
+    `ping` is True for a contact that is added with `--ping`, which needs an HTTP or HTTPS URL.
+    """
     parts = _URL.fullmatch(url)
     if parts is None:
         return "not a URL; write it as SERVICE://…, such as ntfys://ntfy.sh/TOPIC"

@@ -30,7 +30,10 @@ def may_hold_secrets(kind: str, max_role: str) -> bool:
 
 
 class SecretStore:
-    """Stores the values that the admin chain refers to, and deletes all others. Stores nothing if `holder` is False."""
+    """Stores the mesh's current secrets and contact URLs in encrypted files, and deletes obsolete ones.
+
+    `holder` is False on a node that may not receive secrets, which then stores nothing.
+    """
 
     def __init__(
         self, folder: Path, identity: Identity, *, holder: bool, now_s: Callable[[], float] = time.monotonic
@@ -154,7 +157,7 @@ class SecretStore:
             write_later(self._folder, self._save)
 
     def _save(self) -> None:
-        """Makes the files match the values. Runs in the writer thread."""
+        """Writes a file for each new secret, and deletes the files of removed secrets. Runs in the writer thread."""
         self._is_dirty = False  # before the copy, so that a concurrent change isn't forgotten
         envelopes = self._envelopes.copy()
         try:

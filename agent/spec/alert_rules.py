@@ -79,7 +79,7 @@ class AlertRule(msgspec.Struct, frozen=True, kw_only=True, rename={"for_": "for"
     """Set if routes affect the rule. `to` then has every contact that may get one of the rule's alerts."""
 
     def as_declared(self) -> AlertRule:
-        """Returns a copy of the rule without routing and without the severities of checks."""
+        """Returns the rule as it was before the spec's alert routes and per-check severities were merged into it."""
         to = self.to if self.routing is None else self.routing.unrouted
         return msgspec.structs.replace(self, to=to, routing=None, check_severities={})
 
@@ -92,7 +92,11 @@ class AlertRule(msgspec.Struct, frozen=True, kw_only=True, rename={"for_": "for"
 
 
 def severity_of(rule: AlertRule, checks: Iterable[str] = ()) -> str:
-    """Returns the severity of a rule's alert. Of several `checks` in one alert, the most severe counts."""
+    """Returns the severity of an alert that `rule` raises.
+
+    `checks` names the checks that the alert is about. Their highest severity is used if the rule is `check failed`, or
+    has no severity itself.
+    """
     rule_severity = rule.severity or (WARNING if rule.name in WARNING_BY_DEFAULT else None)
     # A check's severity rates its failure. A certificate with two weeks left is no more urgent on a critical check.
     if rule_severity is not None and rule.name != "check failed":
@@ -119,7 +123,7 @@ def needs_of(alert: AlertRule) -> ReceiverNeeds:
 
 
 def for_ms(alert: AlertRule) -> int:
-    """Returns how long a row must exist before the alert is sent."""
+    """Returns how long the rule's condition must keep matching before the alert is sent."""
     return duration_ms(alert.for_)
 
 
@@ -129,7 +133,10 @@ def reminder_ms(alert: AlertRule) -> int | None:
 
 
 def check_alert(alert: AlertSpec, *, when: bool) -> None:
-    """Raises LocalError if an alert is invalid. Validates the condition only with `when`, as that imports the views."""
+    """Raises LocalError if an `[[alert]]` entry is invalid.
+
+    Its condition is validated only if `when` is True, because that requires importing the modules of the list views.
+    """
     name = alert.name
     if not name.strip() or not name.isprintable() or name != name.strip():
         raise LocalError(
@@ -216,9 +223,10 @@ def _check_when(label: str, when: str) -> None:
 
 
 def with_view(text: str) -> str:
-    """Prefixes a stored alert or silence condition with `fleet` if its first word is in LATER_VIEWS.
+    """Returns a stored alert or silence condition, prefixed with `fleet` if that is needed to keep its meaning.
 
-    This preserves the meaning from version 0.3.0, where that word was a search term and not a view.
+    A condition's first word can name the view (table) to search. Version 0.3.0 didn't have the views in LATER_VIEWS, so
+    a first word such as `secrets` meant a search for that word in the view `fleet`.
     """
     return f"fleet {text}" if not LATER_VIEWS.isdisjoint(text.split()[:1]) else text
 

@@ -17,7 +17,7 @@ HASH_BYTES = 4
 
 
 class AssignmentBits:
-    """Encoder and decoder for the daemon names of one spec."""
+    """Converts sets of daemon names to and from a compact bitmap, with one bit for each daemon in the spec."""
 
     def __init__(self, names: Iterable[str]) -> None:
         self._sorted_names = sorted(names)
@@ -26,7 +26,7 @@ class AssignmentBits:
         self._has_second_row = HASH_BYTES + rows_bytes <= MAX_KEEPS_BYTES - NEWER_BYTES
 
     def encode(self, reserved: Collection[str], running: Collection[str] = ()) -> bytes:
-        """Encodes a node's reserved and running daemons. Returns empty bytes if there are none."""
+        """Encodes the daemons assigned to a node (`reserved`) and running on it as a bitmap; empty if there are none."""
         running_row = self._encode_row(self.limit_running(running))
         bits = self._encode_row(reserved) | (running_row << len(self._sorted_names))
         if not bits:
@@ -34,11 +34,18 @@ class AssignmentBits:
         return self._spec_hash + bits.to_bytes((bits.bit_length() + 7) // 8, "little")
 
     def limit_running(self, running: Collection[str]) -> Collection[str]:
-        """Returns `running`, or nothing if the spec has too many daemons for the record to include the running ones."""
+        """Returns `running` if the bitmap has room to list running daemons, and otherwise an empty tuple.
+
+        The bitmap is sent in the node's gossip record, whose size is limited, and it grows with each daemon in the
+        spec.
+        """
         return running if self._has_second_row else ()
 
     def decode(self, encoded: bytes) -> frozenset[str] | None:
-        """Decodes another node's reserved daemons. Returns None if that node's spec has different daemon names."""
+        """Returns the names of the daemons assigned to another node, from that node's bitmap.
+
+        Returns None if the bitmap was encoded for a spec with different daemon names.
+        """
         return self._decode_row(encoded, 0)
 
     def decode_running(self, encoded: bytes) -> frozenset[str] | None:

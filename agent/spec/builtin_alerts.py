@@ -76,14 +76,21 @@ def routed_rules(
 
 
 def as_applied_before_0_6(alert: AlertSpec) -> AlertSpec:
-    """Stops a user's `mesh down` alert from before 0.6.0 from inheriting keys of the newer built-in alert."""
+    """Returns an alert from a spec that was applied before 0.6.0, adjusted to keep its original meaning.
+
+    The built-in alert `mesh down` didn't exist then. A user's own alert of that name gets an empty `to` if it has none,
+    so that it doesn't inherit the built-in alert's settings.
+    """
     if alert.name == MESH_DOWN.name and alert.when is not None and alert.to is None:
         return msgspec.structs.replace(alert, to=[])
     return alert
 
 
 def _replaces_builtin(alert: AlertSpec) -> bool:
-    """Returns True if an alert replaces the built-in alert of its name instead of inheriting keys, as all did in 0.3.0."""
+    """Returns True if an alert has its own condition and receivers, and so replaces a built-in of the same name.
+
+    Any other alert inherits its missing settings from the built-in alert. In 0.3.0, alerts never inherited.
+    """
     return alert.when is not None and (alert.to is not None or alert.run is not None)
 
 
@@ -95,9 +102,10 @@ def _build_rule(alert: AlertSpec, builtin: AlertRule | None) -> AlertRule:
 
 
 def _job_alert(rules: Sequence[AlertRule]) -> list[AlertRule]:
-    """Returns a list with JOB_ALERT, or an empty list if a rule already covers jobs or no rule has receivers.
+    """Returns the implicit alert rule for scheduled jobs (JOB_ALERT), as a list of one rule or none.
 
-    The receivers are copied from the first `fleet` rule that has any, or else from the first such rule of any view.
+    The list is empty if a rule already covers jobs, or if no rule has receivers. The receivers are copied from the
+    first rule that has any, preferring rules whose condition starts with `fleet`.
     """
     with_receivers = [rule for rule in rules if rule.to or rule.run]
     if not with_receivers or any(rule.when.split()[:1] == ["jobs"] for rule in rules):
@@ -109,7 +117,7 @@ def _job_alert(rules: Sequence[AlertRule]) -> list[AlertRule]:
 
 
 def check_complete(alert: AlertSpec) -> None:
-    """Raises LocalError for an alert that has no `when` and can't take one from a built-in alert."""
+    """Raises LocalError if an alert has no condition (`when`), and no built-in alert of its name supplies one."""
     disables_job_alert = alert.name == JOB_ALERT.name and not alert.enabled
     if alert.when is None and alert.name not in BUILTIN and not disables_job_alert:
         raise LocalError(

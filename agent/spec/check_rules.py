@@ -54,7 +54,7 @@ def grace_ms(check: CheckSpec) -> int:
 
 
 def good_statuses(check: CheckSpec) -> Collection[int]:
-    """Returns the exit statuses of a job that count as success."""
+    """Returns the exit statuses that the check counts as success: its `good` setting, or by default only 0."""
     return check.good or (0,)
 
 
@@ -75,7 +75,7 @@ def http_statuses(check: CheckSpec) -> tuple[int, ...]:
 
 
 def required_level(check: CheckSpec) -> int:
-    """Returns the version level that a node needs to read the check's keys and URL scheme."""
+    """Returns the lowest feature level (agent capability number) that supports the check's settings and URL scheme."""
     has_range = any(isinstance(status, str) for status in check.status or ())
     if has_range or non_default_keys(check, KEYS_SINCE_0_6["check"]):
         level = levels.SPEC_0_6
@@ -88,7 +88,10 @@ def required_level(check: CheckSpec) -> int:
 
 
 def period_ms(check: CheckSpec) -> int | None:
-    """Returns the time between two runs of a heartbeat; None if it has a schedule as in a crontab."""
+    """Returns the interval at which a heartbeat check expects its job to run.
+
+    Returns None if the check has a cron schedule instead, or isn't a heartbeat check.
+    """
     text = check.heartbeat
     is_cron = isinstance(text, str) and (len(text.split()) > 1 or text.startswith("@"))
     if text is None or is_cron:

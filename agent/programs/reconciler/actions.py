@@ -85,7 +85,7 @@ class PullReplica(msgspec.Struct, frozen=True, tag_field="kind", tag="pull_repli
 
 
 class DropReplica(msgspec.Struct, frozen=True, tag_field="kind", tag="drop_replica"):
-    """Deletes this node's copy of a chain."""
+    """An action that deletes this node's copy of a chain (a replicated log)."""
 
     KIND: ClassVar[str] = "drop_replica"
     ENDS_AT_WRITE_BACK: ClassVar[bool] = False
@@ -144,7 +144,10 @@ class MigrateBlob(
 
 
 class MarkAvoid(msgspec.Struct, frozen=True, tag_field="kind", tag="mark_avoid"):
-    """Puts a peer on the avoid list for `ttl_ms`. Only changes the engine's state, in `write_back`."""
+    """An action that puts a slow peer on the avoid list for `ttl_ms`, so that it gets no new replicas.
+
+    It only changes the engine's own state, and is complete once `write_back` has applied it.
+    """
 
     KIND: ClassVar[str] = "mark_avoid"
     ENDS_AT_WRITE_BACK: ClassVar[bool] = True
@@ -165,7 +168,10 @@ class CommitMaintenanceTransition(
     tag="commit_maintenance_transition",
     rename={"state": "target"},
 ):
-    """Commits this node's next maintenance state. `state` is encoded as `target`; `reason` is set for drain_failed."""
+    """An action that commits this node's move to the maintenance state `state`.
+
+    In JSON, the field `state` is named `target`. `reason` is set if the new state is `drain_failed`.
+    """
 
     KIND: ClassVar[str] = "commit_maintenance_transition"
     ENDS_AT_WRITE_BACK: ClassVar[bool] = False

@@ -47,7 +47,7 @@ class Defer(msgspec.Struct, frozen=True, tag_field="verdict", tag="defer"):
 
 
 class Gate(msgspec.Struct, frozen=True, tag_field="verdict", tag="gate"):
-    """The action is refused until a loop time, and not retried by the executor."""
+    """Verdict that the action is refused until `until_ms` on the engine's clock. The executor doesn't retry it."""
 
     until_ms: int
     reason: str
@@ -75,7 +75,7 @@ class Slots:
         """The latest replacement slot that `use` gave to an action that would have exceeded the rate."""
 
     def reserve(self, now_ms: int) -> int:
-        """Reserves the next free slot, `now_ms` or later, and returns it."""
+        """Reserves and returns the earliest time from `now_ms` on at which the rate limit allows an action."""
         self._prune(now_ms)
         slot_ms = self._first_free(now_ms)
         insort(self._times, slot_ms)
@@ -147,7 +147,7 @@ class Slots:
         return None
 
     def _prune(self, now_ms: int) -> None:
-        """Deletes used slots that are so old that they no longer count."""
+        """Deletes the used time slots that have dropped out of the rate limiter's sliding window."""
         old_ms = now_ms - self._window_ms
         while self._used and self._used[0] <= old_ms:
             expired_ms = self._used.pop(0)
@@ -239,7 +239,7 @@ class Admission:
         return self._reserve(key, self._zones[zone], now_ms, MIGRATION_RATE, None)
 
     def dispatched(self, action: Action) -> None:
-        """Ends the reservation of a dispatched action: its slot stays used."""
+        """Deletes a dispatched action's reservation. Its time slot still counts towards the rate limit."""
         self._reservations.pop(key_of(action), None)
 
     def release(self, action: Action) -> None:
@@ -302,9 +302,10 @@ class Admission:
         self._stabilising[chain] = reservation.window_ms
 
     def _is_for_newer_version(self, pull: PullReplica) -> bool:
-        """Returns True if the pull fetches a version that appeared after the chain's cooldown began.
+        """Returns True if a replica download is for a version that appeared after the cooldown began.
 
-        Such a pull skips the cooldown, because too few nodes have the new version.
+        After this node downloads or deletes a replica, a cooldown normally delays the next download. A newer version
+        skips the cooldown, because too few nodes have that version.
         """
         began_ms = self._stabilising[pull.chain] - self._config.stabilise_ms
         return pull.overtaken_ms is not None and pull.overtaken_ms > began_ms

@@ -18,7 +18,10 @@ from discovery.backoff import Backoff
 
 
 class CrashBackoff(msgspec.Struct):
-    """Backoff of one daemon. `until_ms`: the loop time from which it may start; None: at once."""
+    """The delay before a crashed daemon is restarted, and the recent crashes that determine it.
+
+    `until_ms` is the earliest time for the restart on the engine's clock, or None if the daemon may start now.
+    """
 
     until_ms: int | None = None
     looping: bool = False

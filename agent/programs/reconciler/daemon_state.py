@@ -55,7 +55,10 @@ def fold_lifecycle(state: EngineState, event: DaemonLifecycle) -> Transition | N
 
 
 def _record_start(state: EngineState, key: Id, daemon: Daemon, event: DaemonLifecycle) -> None:
-    """Records a daemon's start. When a starting process becomes ready, pending stop and restart requests still apply."""
+    """Records that a daemon's process has started or has become ready.
+
+    A stop or restart that was requested while the process was starting stays pending when it becomes ready.
+    """
     is_new_process = not daemon.running
     ready = event.signal == "started"
     if is_new_process:
@@ -88,7 +91,10 @@ def _check_version(state: EngineState, key: Id, daemon: Daemon) -> None:
 
 
 def _record_end(state: EngineState, key: Id, daemon: Daemon, event: DaemonLifecycle) -> None:
-    """Records a daemon's exit, and starts its backoff after a crash."""
+    """Records a daemon's exit, and delays its restart (backoff) if the exit counts as a crash.
+
+    The daemon's intent is its desired state: whether it should run, and in which version.
+    """
     now_ms = state.now_ms
     config = state.config
     intent = state.desired.daemons.get(key)
@@ -148,7 +154,10 @@ def _record_failure(state: EngineState, key: Id, daemon: Daemon) -> None:
 
 
 def mark_changed(state: EngineState, key: Id, daemon: Daemon) -> Transition | None:
-    """Marks a daemon as changed; returns this node's transition if it becomes Degraded or recovers."""
+    """Schedules a changed daemon for reconciling, and rechecks whether it makes this node Degraded.
+
+    Returns the node's state transition if it becomes Degraded or recovers, and otherwise None.
+    """
     mark_for_pass(state, key)
     intent = state.desired.daemons.get(key)
     is_unwanted = intent is not None and not intent.run
@@ -164,7 +173,7 @@ def mark_changed(state: EngineState, key: Id, daemon: Daemon) -> Transition | No
 
 
 def on_backoff_timer(state: EngineState, key: Id) -> Transition | None:
-    """Handles the timer of a daemon: its backoff or its crash loop may be over."""
+    """Checks whether a daemon's restart delay or crash loop is over. Returns the node's state change, if any."""
     daemon = state.daemons.get(key)
     if daemon is None or not (daemon.backoff.expire(state.now_ms) or key in state.unhealthy_daemons):
         return None
@@ -183,7 +192,7 @@ def fold_freed_disk(state: EngineState, event: DiskFreed) -> Transition | None:
 
 
 def export_backoffs(state: EngineState) -> list[BackoffRestored]:
-    """Returns the backoffs that the next process of this node has to restore."""
+    """Returns the daemons' restart delays and recent crashes, as events for the next agent process to restore."""
     return [
         BackoffRestored(
             key,
@@ -244,7 +253,10 @@ def fold_intent(state: EngineState, event: DaemonIntent) -> Transition | None:
 
 
 def _reset_unwanted(state: EngineState, key: Id, daemon: Daemon) -> Transition | None:
-    """Resets the backoff of a stopped daemon that shouldn't run, and deletes its record if it has no intent."""
+    """Clears the restart delay of a stopped daemon that shouldn't run. Returns the node's state change, if any.
+
+    If the desired state doesn't mention the daemon at all, its record is deleted too.
+    """
     if not daemon.running:
         daemon.reset_backoff()
         if key not in state.desired.daemons:
@@ -253,7 +265,11 @@ def _reset_unwanted(state: EngineState, key: Id, daemon: Daemon) -> Transition |
 
 
 def delete_unwanted(state: EngineState) -> Transition | None:
-    """Deletes the restored records of stopped daemons that have no intent. Call this once all intents are known."""
+    """Deletes the records of stopped daemons that the desired state doesn't mention.
+
+    Such records are restored from the previous agent process. Call this once the desired state is complete. Returns the
+    node's state change, if any.
+    """
     transitions = [
         _reset_unwanted(state, key, daemon)
         for key, daemon in tuple(state.daemons.items())

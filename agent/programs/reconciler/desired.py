@@ -1,4 +1,4 @@
-"""Desired state: the intents for daemons, for the number of holders of chains, and for this node's own copies."""
+"""The desired state: which daemons should run, how many replicas should exist, and which this node stores."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Intent(msgspec.Struct, frozen=True):
 
 
 class Desired:
-    """Latest intent of each daemon and chain. Each method returns True if it changed something."""
+    """The desired state of each daemon and replicated log. Each setter returns True if it changed something."""
 
     __slots__ = ("counts", "daemons", "followers", "local")
 
@@ -70,7 +70,10 @@ class Desired:
         return self.set_local_intent(event.chain, None if event.intent == "none" else event.intent)
 
     def set_local_intent(self, chain: Id, intent: Literal["hold", "drop"] | None) -> bool:
-        """Sets or forgets the intent for this node's copy of a chain."""
+        """Sets whether this node should store ("hold") or delete ("drop") its copy of a replicated log.
+
+        None removes the setting. Returns True if the setting changed.
+        """
         before = self.local.get(chain)
         if intent is None:
             self.local.pop(chain, None)

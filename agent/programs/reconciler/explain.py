@@ -16,7 +16,7 @@ from agent.programs.reconciler.state import EngineState
 
 
 class ExplainedAction(msgspec.Struct, frozen=True):
-    """An event about an action: its kind, its target and its reason."""
+    """An entry for the event log that says which action the engine took, on which target, and why."""
 
     kind: str
     target: str
@@ -62,7 +62,10 @@ def _holder_text(state: EngineState, chain: Id) -> str:
 
 
 def _score_text(state: EngineState, chain: Id, victim: Id) -> str:
-    """Returns why the scheduler moves a replica: the avoid list, or the score compared with the best other node."""
+    """Returns the event log's explanation for moving a replica away from the node `victim`.
+
+    Either the node is being avoided, or its placement score is low: "it scores 0.20, the best other node 0.90".
+    """
     avoided = state.avoid.get(victim)
     if avoided is not None:
         return f"it is avoided, {avoided.reason}"

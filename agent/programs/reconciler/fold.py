@@ -1,8 +1,8 @@
-"""Fold of the engine: applies one event to the state and returns this node's state transition, if there is one.
+"""Applies ("folds") one event at a time to the engine's state, and returns the node's state change, if any.
 
-The fold changes the state and nothing else: it uses no clock, no file and no randomness. The same events give the same
-state, and no sequence of events makes the fold raise. Time is the event's `at_ms`; a time before the latest one counts as
-the latest. Times of maintenance count from the last tick.
+Folding changes the state and nothing else: it uses no clock, no file and no randomness. The same events give the same
+state, and no sequence of events raises an exception. The current time is the highest `at_ms` of any event so far, so it
+never goes back. Maintenance uses the time of the last tick instead.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from discovery.lifecycle import State
 
 
 def is_idle(state: EngineState, every_ms: float) -> bool:
-    """Returns True if the next two ticks with this interval have nothing to do unless an event arrives."""
+    """Returns True if the engine has no work due within two ticks of `every_ms` each, unless an event arrives."""
     if state.life.state not in (State.ALIVE, State.DEGRADED):
         return False
     if state.life.maintenance.state is not MaintenanceState.ACTIVE:

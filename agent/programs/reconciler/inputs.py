@@ -1,8 +1,8 @@
-"""Events that the engine folds: one frozen struct each, with its type in the `event` tag.
+"""The engine's input events: one frozen struct each, with its type in the `event` tag.
 
-`at_ms` is the loop time in milliseconds. The loop sets it when it takes the event; publishers leave it at 0. The same
-structs are the lines of a recorded run: see `encode_line` and `decode_line`. To add an event, add a struct and list it in
-`Event`.
+`at_ms` is the time in milliseconds on the clock of the engine's loop. Publishers leave it at 0, and the loop sets it
+when it takes the event. `qd agent --record` writes these structs to a file, one per line: see `encode_line` and
+`decode_line`. To add an event, add a struct and list it in `Event`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Id: TypeAlias = int | str
 
 
 def by_id(key: Id) -> tuple[bool, Id]:
-    """Returns the sort key of an id: numbers first, each type in its own order."""
+    """Returns a sort key for ids of mixed types, which puts all integers before all strings."""
     return isinstance(key, str), key
 
 
@@ -90,7 +90,7 @@ class Leaving(Stamped, frozen=True, tag="leaving"):
 
 
 class UpdateStarted(Stamped, frozen=True, tag="update_started"):
-    """An update began. `deadline_ms` is a duration."""
+    """An update of this agent began. `deadline_ms` is how long it may take, not a point in time."""
 
     deadline_ms: int
     by: str | None = None
@@ -207,7 +207,7 @@ class ReplicaLeader(Stamped, frozen=True, tag="replica_leader"):
 
 
 class LocalReplicaIntent(Stamped, frozen=True, tag="local_replica_intent"):
-    """Intent for this node's copy of a chain; `none` forgets the intent."""
+    """Sets whether this node should store (`hold`) or delete (`drop`) a replica. `none` removes the setting."""
 
     chain: Id
     intent: Literal["hold", "drop", "none"]
@@ -222,7 +222,10 @@ class Blob(Stamped, frozen=True, tag="blob"):
 
 
 class Scores(Stamped, frozen=True, tag="scores"):
-    """Scores of nodes as holders of a chain, from 0 to 1, by node id as text; None: unknown."""
+    """Rates how suitable each node is for storing a replicated log, from 0 (worst) to 1 (best).
+
+    The keys of `scores` are node ids as text. A score of None is unknown.
+    """
 
     chain: Id
     scores: dict[str, float | None]
@@ -263,13 +266,13 @@ class AdminOp(msgspec.Struct, frozen=True):
 
 
 class Admin(Stamped, frozen=True, tag="admin"):
-    """An op that was authorized and accepted."""
+    """An event that delivers an operator's command, such as a drain, after it was authorized and accepted."""
 
     admin: AdminOp
 
 
 class MaintenanceObserved(Stamped, frozen=True, tag="maintenance_observed"):
-    """A committed maintenance transition of a node."""
+    """An event reporting that a node's move to the maintenance state `state` was committed and can be applied."""
 
     node: Id
     state: MaintenanceState
@@ -317,7 +320,7 @@ class BackoffRestored(Stamped, frozen=True, tag="backoff_restored"):
 
 
 class PeerState(Stamped, frozen=True, tag="peer_state"):
-    """State that a peer reports about itself, as far as placement needs it."""
+    """A peer's own report of whether it is cordoned, draining or in maintenance. Used for placing replicas."""
 
     peer: Id
     cordoned: bool = False

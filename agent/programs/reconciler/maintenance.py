@@ -32,7 +32,7 @@ DRAINING = frozenset({ENTERING, MAINTENANCE, DRAIN_FAILED})
 
 
 class Maintenance(msgspec.Struct):
-    """Maintenance state of this node. Times are loop times of ticks."""
+    """This node's maintenance state. Its times are on the engine's clock, as read at a tick."""
 
     state: MaintenanceState = ACTIVE
     since_ms: int | None = None
@@ -49,7 +49,11 @@ class Maintenance(msgspec.Struct):
         return self.state in DRAINING
 
     def enter(self, now_ms: int, deadline_ms: int, by: str | None, op_id: str | None) -> bool:
-        """Starts to enter maintenance, or sets a new deadline if that has begun. Returns False if it has no effect."""
+        """Starts entering maintenance, with `deadline_ms` allowed for draining the node.
+
+        If the node is already entering maintenance, its deadline is replaced. Returns False if maintenance can't be
+        entered from the current state.
+        """
         if self.state is not ENTERING and self.state not in ENTERED_FROM:
             return False
         if self.state is not ENTERING:

@@ -71,9 +71,9 @@ class NodeHealthMonitor(msgspec.Struct):
     def sample(
         self, cpu: int | None, mem: int | None, config: EngineConfig, disk: int | None = None
     ) -> list[str]:
-        """Adds a load sample in permille, and returns a message for each problem that it resolves.
+        """Records CPU, memory and disk usage in permille. Returns a message for each problem that is now over.
 
-        The sample also accounts for any late tick since the previous sample.
+        Also records whether the engine's loop has run late since the previous call, which is a problem if it persists.
         """
         window = _window_text(config)
         recovered = []

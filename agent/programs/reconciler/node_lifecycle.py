@@ -20,7 +20,10 @@ from discovery.lifecycle import Cause, State, can_transition
 
 
 class Transition(msgspec.Struct, frozen=True):
-    """A state transition of this node. `old` is None at the start of a process that replaced no other."""
+    """A change of this node's state, such as from Alive to Draining.
+
+    `old` is None for the first state of a newly started agent, unless it replaced a running agent process.
+    """
 
     at_ms: int
     old: State | None
@@ -73,7 +76,7 @@ class NodeLifecycle(msgspec.Struct):
 
     @property
     def empty_by_ms(self) -> int | None:
-        """The deadline by which a drain or maintenance ends this node's daemons; None without one."""
+        """The time by which a drain or maintenance must have stopped all daemons; None if there is no deadline."""
         drained_by_ms = None if self.drain is None else self.drain.deadline_at_ms
         deadlines = (drained_by_ms, self.maintenance.deadline_at_ms)
         return min((at_ms for at_ms in deadlines if at_ms is not None), default=None)
@@ -149,13 +152,14 @@ class NodeLifecycle(msgspec.Struct):
         return self.maintenance.state.value.replace("_", " ")
 
     def update_reason(self) -> None:
-        """Updates the reason if the node stays Draining."""
+        """Refreshes the text that explains why the node is Draining, unless that text reports a failed update."""
         if self.state is State.DRAINING and not self.after_failed_update:
             self.reason = self.draining_reason()
 
     def apply_admin_op(self, op: AdminOp, now_ms: int, config: EngineConfig) -> str:
-        """Applies a drain, resume, cordon or uncordon, and returns the reason for the transition. Check `refusal`
-        first.
+        """Applies a drain, resume, cordon or uncordon. Returns a word for the change, such as "resumed".
+
+        The caller must first check with `refusal` that the node's state allows the command.
         """
         if op.op == "drain":
             deadline_ms = config.drain_deadline_ms if op.deadline_ms is None else op.deadline_ms
@@ -169,7 +173,7 @@ class NodeLifecycle(msgspec.Struct):
         return "cordoned" if self.cordon else "uncordoned"
 
     def update_started(self, event: UpdateStarted, now_ms: int) -> None:
-        """Records the start of an update. Check `refusal` first."""
+        """Records that an agent update began. The caller must first check with `refusal` that this is allowed."""
         self.update = Update(now_ms + event.deadline_ms, event.by, event.op_id)
 
     def update_failed(
@@ -188,8 +192,11 @@ class NodeLifecycle(msgspec.Struct):
 
 
 def refusal(state: State, op: str, maintenance: MaintenanceState = MaintenanceState.ACTIVE) -> Refused | None:
-    """Returns why a node in `state` and `maintenance` refuses an admin op (or `update`); None if the op may be applied.
-    The fold checks this again, so an accepted op always has its effect."""
+    """Returns the error with which a node in the given state refuses a command, or None if it is allowed.
+
+    `op` is the name of an admin command, or `update`. The engine uses this same check when it applies the command, so
+    an accepted command always takes effect.
+    """
     if state is State.LEAVING:
         return Refused("bad_state", "the node is leaving; it accepts no more commands")
     if state is State.UPDATING:

@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 
 class Dispatch(msgspec.Struct, frozen=True):
-    """Dispatch the action, then call `succeeded` or `failed`."""
+    """Decision that the caller should dispatch the action now, and then call `Outbox.succeeded` or `failed`."""
 
     action: Action
 
@@ -114,7 +114,10 @@ class Outbox:
         return bool(self._waiting) or bool(self._deferred and self._deferred[0][0] <= now_ms)
 
     def backpressure_changes(self) -> deque[tuple[bool, int]]:
-        """Returns the changes of backpressure to report, as (on, depth). The caller removes those that it reports."""
+        """Returns the queue of unreported backpressure changes, each as (is on, number of queued actions).
+
+        This is not a copy: the caller removes each entry that it reports.
+        """
         return self._backpressure_changes
 
     def admit_next(self, now_ms: int) -> Decision | None:
@@ -152,13 +155,15 @@ class Outbox:
         return Deferred(item.action, verdict)
 
     def succeeded(self, action: Action) -> None:
-        """Ends an action whose dispatch succeeded."""
+        """Removes an action from the outbox after it was dispatched successfully."""
         self._dispatching.pop(key_of(action), None)
         self.admission.dispatched(action)
 
     def failed(self, action: Action, retry_after_ms: int | None, now_ms: int) -> Dropped | None:
-        """Defers an action whose dispatch failed, or drops it if it failed too often. Without `retry_after_ms` the action
-        leaves the outbox."""
+        """Schedules a retry of a failed action after `retry_after_ms`, or discards the action if that is None.
+
+        Returns `Dropped` if the action has failed too often to be retried, and otherwise None.
+        """
         key = key_of(action)
         item = self._dispatching.pop(key, None)
         self.admission.release(action)

@@ -1,7 +1,7 @@
-"""Folds events about peers: their round-trip time, their health, and whether they accept work.
+"""Applies events about peers to the engine's state: round-trip time, health, and whether they accept work.
 
-Health samples expire, but the time at which a replica holder became unreachable is retained. The holder therefore
-still counts as dead after a minute, even if gossip has dropped it by then.
+A peer that is unreachable for a minute is declared dead. Its health samples may expire sooner, if gossip drops the
+peer. So for a peer that stores replicas, the time at which it became unreachable is kept separately.
 """
 
 from __future__ import annotations
@@ -89,8 +89,9 @@ def on_dead_timer(state: EngineState, peer: Id) -> None:
 
 
 def uncounted_in_ms(state: EngineState, peer: Id) -> int | None:
-    """Returns the time until an unreachable peer's replicas stop counting, at least 0. Returns None for a reachable
-    peer.
+    """Returns the time until an unreachable peer is declared dead, and its replicas are treated as missing.
+
+    Returns 0 if that time has passed, and None for a reachable peer.
     """
     since_ms = state.unreachable_since.get(peer)
     return None if since_ms is None else max(0, since_ms + state.config.dead_after_ms - state.now_ms)
@@ -135,7 +136,10 @@ def clear_avoid_list(state: EngineState) -> None:
 
 
 def mark_avoid_list_changed(state: EngineState) -> None:
-    """Marks all chains that this node leads for the next reconcile pass, because the avoid list affects their scores."""
+    """Schedules a review of replica placement after the list of slow peers to avoid has changed.
+
+    The next reconcile pass then examines every replicated log that this node leads.
+    """
     state.changed.add("avoid_list")
     state.work.chains.update(state.led)
 

@@ -17,7 +17,11 @@ from agent.programs.reconciler.tuning import EngineConfig
 def adjust_scores(
     scores: Mapping[str, float], holders: Collection[Id], avoided: frozenset[Id]
 ) -> Mapping[str, float]:
-    """Returns the scores with avoided holders set to 0, and all other avoided nodes removed."""
+    """Returns the placement scores, changed so that replicas move away from the `avoided` nodes.
+
+    An avoided node that stores a replica (is in `holders`) scores 0. Other avoided nodes are omitted, so that they
+    can't become a destination.
+    """
     if not avoided:
         return scores
     names = {str(node) for node in avoided}
@@ -53,7 +57,11 @@ def choose_victim(
     now_ms: int,
     config: EngineConfig,
 ) -> Id | None:
-    """Returns the holder to evict, or None."""
+    """Returns the node whose replica should move to a better node, or None if none should move now.
+
+    The lowest-scoring holder is chosen if it scores below `score_floor`, another node beats it by more than
+    `score_gap`, and the cooldown since the last move has passed.
+    """
     if last_rebalance_ms is not None and now_ms - last_rebalance_ms < config.rebalance_cooldown_ms:
         return None
     worst = lowest_scored(holders, scores)

@@ -39,8 +39,10 @@ from agent.programs.reconciler.tuning import EngineConfig
 
 @dataclass(slots=True)
 class ReconcileContext:
-    """Input of a reconcile rule. `now_ms` is the time of the last tick. `work` has the changed ids, or None in a full
-    pass.
+    """The input of each reconcile rule: the actual state, the desired state and the engine's settings.
+
+    `now_ms` is the time of the last tick. `work` has the ids that changed since the last pass, or is None if the rule
+    must examine everything.
     """
 
     actual: EngineState
@@ -70,7 +72,7 @@ class ReconcileContext:
         return self._excluded_nodes
 
     def newly_slow_peers(self) -> frozenset[Id]:
-        """Returns the peers that this pass adds to the avoid list."""
+        """Returns the peers whose round-trip time exceeds `degraded_rtt_ms`, and that aren't being avoided yet."""
         limit_ms = self.config.degraded_rtt_ms
         avoid = self.actual.avoid
         rtt = self.actual.rtt
@@ -78,7 +80,7 @@ class ReconcileContext:
         return frozenset(peer for peer in peers if rtt[peer].rtt_ms > limit_ms and peer not in avoid)
 
     def adjusted_scores(self, scores: Mapping[str, float], holders: Collection[Id]) -> Mapping[str, float]:
-        """Returns the scores of a chain, corrected by the avoid list."""
+        """Returns the placement scores with slow peers penalised: 0 if they store a replica, and otherwise omitted."""
         if self._avoided is None:
             self._avoided = self.newly_slow_peers() | self.actual.avoid.keys()
         return adjust_scores(scores, holders, self._avoided)
@@ -98,7 +100,7 @@ Rule: TypeAlias = Callable[[ReconcileContext], Iterable[Action]]
 
 
 def daemons(context: ReconcileContext) -> Iterator[Action]:
-    """Starts wanted daemons that don't run, stops unwanted ones that run, and reports backoffs."""
+    """Yields the actions that start or stop daemons as the desired state requires, or report a restart delay."""
     state = context.actual
     work = context.work
     if work is None or work.all_daemons:
@@ -132,7 +134,7 @@ def _daemon_action(context: ReconcileContext, key: Id) -> Action | None:
 
 
 def _stop_deadline_ms(context: ReconcileContext, daemon: Daemon) -> int:
-    """Returns the deadline of a stop: the daemon's own grace period, but at most the time when the node must be empty."""
+    """Returns when to kill a daemon that won't stop: after its grace period, or at an earlier drain deadline."""
     grace_ms = context.config.stop_grace_ms if daemon.grace_ms is None else daemon.grace_ms
     empty_by_ms = context.actual.life.empty_by_ms
     end_by_ms = context.now_ms + grace_ms
@@ -186,10 +188,10 @@ def waits_for(state: EngineState, key: Id, this_node: Id) -> Id | None:
 
 
 def local_replicas(context: ReconcileContext) -> Iterator[Action]:
-    """Pulls and drops this node's replicas to match their intents. In a drain, also migrates artifacts with no other
-    copy.
+    """Yields the actions that download or delete this node's replicas to match the desired state.
 
-    A draining node still pulls the chains assigned to it, because only a chain's leader changes its holders.
+    During a drain, artifacts that only this node has are also copied to other nodes. A draining node still downloads
+    the replicated logs assigned to it, because only a log's leader may change that assignment.
     """
     state = context.actual
     this_node = context.this_node
@@ -210,7 +212,10 @@ def local_replicas(context: ReconcileContext) -> Iterator[Action]:
 
 
 def pull_source(context: ReconcileContext, others: Collection[Id]) -> Id:
-    """Returns the holder to pull from: the lowest id that is neither avoided nor unreachable, or else the lowest."""
+    """Chooses the node in `others` to download a replica from.
+
+    Prefers nodes that are reachable and aren't avoided for being slow. Ties go to the lowest id.
+    """
     state = context.actual
     preferred = [
         node
@@ -243,7 +248,11 @@ def migrations(context: ReconcileContext) -> Iterator[Action]:
 
 
 def _receivers(context: ReconcileContext) -> list[Id]:
-    """Returns the nodes that may receive an artifact: eligible reachable peers, or else any eligible known holders."""
+    """Returns the peers to which a draining node may copy its artifacts.
+
+    Cordoned, draining, slow and unreachable peers are excluded. Uses the peers with a recent health or round-trip
+    sample, and falls back to the peers that are known to store any replica or artifact.
+    """
     state = context.actual
     excluded = context.excluded_nodes()
     reachable = {node for node, sample in state.health.items() if sample.health is not Health.UNREACHABLE}
@@ -259,9 +268,9 @@ def _receivers(context: ReconcileContext) -> list[Id]:
 
 
 def replica_counts(context: ReconcileContext) -> Iterator[Action]:
-    """Requests one more or one fewer replica for each chain that this node leads and that has the wrong number.
+    """Yields a request to add or remove one replica for each replicated log that has too few or too many.
 
-    Dead and draining holders are never evicted, because they don't count towards that number.
+    Covers only the logs that this node leads. Replicas on dead or draining nodes are neither counted nor removed.
     """
     state = context.actual
     desired = context.desired.counts
@@ -291,7 +300,7 @@ def replica_counts(context: ReconcileContext) -> Iterator[Action]:
 
 
 def locality(context: ReconcileContext) -> Iterator[Action]:
-    """Avoids peers whose round trip is strictly above the limit, unless they are on the list already."""
+    """Yields a `MarkAvoid` for each peer that isn't avoided yet and has a round trip above `degraded_rtt_ms`."""
     limit_ms = context.config.degraded_rtt_ms
     rtt = context.actual.rtt
     for peer in sorted(context.newly_slow_peers(), key=by_id):
@@ -303,7 +312,7 @@ def locality(context: ReconcileContext) -> Iterator[Action]:
 
 
 def maintenance(context: ReconcileContext) -> Iterator[Action]:
-    """Commits this node's next maintenance state once its condition is met."""
+    """Yields the action that advances this node's maintenance state when due, such as after it has drained."""
     state = context.actual
     if not state.surveyed:
         return
@@ -367,7 +376,11 @@ def _by_target(action: Action) -> tuple[bool, Id]:
 
 
 def reconcile(state: EngineState, rules: tuple[Rule, ...] = RULES, work: Work | None = None) -> list[Action]:
-    """Returns the actions that follow from the state at its last tick, in the order of the rules. Changes nothing."""
+    """Returns the actions that move the actual state towards the desired state, without changing `state`.
+
+    The rules run in order, with the time of the last tick. Actions already in flight are omitted. `work` limits the
+    pass to the ids that have changed.
+    """
     context = ReconcileContext(state, state.desired, state.this_node, state.config, state.last_tick_ms, work)
     in_flight = state.in_flight
     return [action for rule in rules for action in rule(context) if key_of(action) not in in_flight]

@@ -40,7 +40,7 @@ NO_LIMIT = 2**31
 
 
 class RunHeader(msgspec.Struct, frozen=True):
-    """Line 1 of a recorded run."""
+    """The first line of an event recording: the node's id, non-default settings and initial placement scores."""
 
     this_node: Id
     config: dict[str, object] = {}
@@ -75,7 +75,7 @@ _header = msgspec.json.Decoder(RunHeader)
 
 
 def read(lines: Iterable[bytes]) -> Run:
-    """Reads a recorded run; raises BadLine with the number of an invalid line and the reason."""
+    """Parses a file written by `qd agent --record`. Raises BadLine with an invalid line's number and the reason."""
     number = 0
     header: RunHeader | None = None
     config = EngineConfig()
@@ -145,7 +145,10 @@ EVENT_NAMES: tuple[str, ...] = tuple(
 
 
 def play(run: Run, *, admit: bool = False) -> Iterator[dict[str, Any]]:
-    """Yields a JSON document `{"at_ms", "actions"}` per tick, then `{"snapshot"}`."""
+    """Replays recorded events. Yields `{"at_ms", "actions"}` for each tick, and finally `{"snapshot"}`.
+
+    With `admit`, rate limiting is simulated too, and each action includes its verdict.
+    """
     state = EngineState(run.header.this_node, run.config)
     for chain, scores in run.header.scores.items():
         set_scores(state, chain, scores)

@@ -1,4 +1,4 @@
-"""State of chains and artifacts: their holders, leaders and scores, as far as this node knows."""
+"""Tracks which nodes store each replicated log (chain) and artifact, and each log's leader and node scores."""
 
 from __future__ import annotations
 
@@ -79,20 +79,23 @@ def fold_placement_intent(state: EngineState, event: PlacementIntent) -> None:
 
 
 def fold_local_intent(state: EngineState, event: LocalReplicaIntent) -> None:
-    """Sets whether this node should hold a chain. A change clears any in-flight pull or drop."""
+    """Sets whether this node should store a replica. A change resets the in-flight status of its actions."""
     if state.desired.set_local_replica_intent(event):
         on_local_intent_change(state, event.chain)
 
 
 def on_local_intent_change(state: EngineState, key: Id) -> None:
-    """Clears a chain's in-flight pull or drop, so that the next reconcile pass acts on the new intent."""
+    """Lets the next reconcile pass act on a changed decision to store or delete this node's replica.
+
+    An earlier download or deletion of that replica no longer counts as in flight.
+    """
     state.clear_in_flight(("pull_replica", key))
     state.clear_in_flight(("drop_replica", key))
     mark_changed(state, key)
 
 
 def mark_changed(state: EngineState, key: Id) -> None:
-    """Marks a chain for the next pass and the next snapshot."""
+    """Marks a replicated log as changed, so that the next reconcile pass and the next snapshot examine it."""
     state.work.chains.add(key)
     state.changed.add("replicas")
     state.changed_chains.add(key)
@@ -120,12 +123,15 @@ def fold_blob(state: EngineState, event: Blob) -> None:
 
 
 def fold_scores(state: EngineState, event: Scores) -> None:
-    """Replaces the scores of a chain."""
+    """Replaces the scores that rate how suitable each node is for storing a replicated log."""
     set_scores(state, str(event.chain), event.scores)
 
 
 def set_scores(state: EngineState, chain: str, scores: Mapping[str, float | None]) -> None:
-    """Sets the scores of a chain; chain and nodes are ids as text. NaN counts as unknown."""
+    """Stores how suitable each node is for storing the replicated log `chain`.
+
+    `chain` and the keys of `scores` are ids converted to text. Scores of None or NaN are unknown, and are dropped.
+    """
     valid = {node: value for node, value in scores.items() if value is not None and not math.isnan(value)}
     if valid == state.scores.get(chain, {}):
         return

@@ -42,7 +42,10 @@ class DaemonView(msgspec.Struct, frozen=True):
 
 
 class ReplicaView(msgspec.Struct, frozen=True):
-    """A chain with its holders, its wanted number of holders, its leader, and the intent for this node's copy."""
+    """A snapshot of one replicated log: the nodes that store it, its desired replica count and its leader.
+
+    `intent` says whether this node should store or delete its own copy.
+    """
 
     holders: tuple[Id, ...]
     desired: int | None
@@ -76,7 +79,7 @@ class DrainView(msgspec.Struct, frozen=True):
 
 
 class LocalView(msgspec.Struct, frozen=True):
-    """Lifecycle of this node."""
+    """The snapshot's section about this node: its state and the reason, and any cordon, drain or update."""
 
     state: State
     since_ms: int
@@ -215,7 +218,7 @@ def _maintenance_view(state: EngineState) -> MaintenanceView:
 def _daemon_views(
     state: EngineState, before: Mapping[Id, DaemonView] | None = None
 ) -> Mapping[Id, DaemonView]:
-    """Returns the views of all daemons: those of `before`, with the changed ones replaced."""
+    """Returns a snapshot entry for each daemon, reusing unchanged entries from the previous snapshot, `before`."""
     views = dict(before or {})
     daemons = state.daemons
     intents = state.desired.daemons
@@ -274,7 +277,7 @@ def _state_word(state: EngineState, key: Id, daemon: Daemon) -> str:
 def _replica_views(
     state: EngineState, before: Mapping[Id, ReplicaView] | None = None
 ) -> Mapping[Id, ReplicaView]:
-    """Returns the views of all chains: those of `before`, with the changed ones replaced."""
+    """Returns a snapshot entry for each replicated log, reusing the unchanged entries in `before`."""
     views = dict(before or {})
     chains = state.chains
     counts = state.desired.counts
@@ -297,7 +300,7 @@ def _replica_views(
 
 
 def _peer_views(state: EngineState, before: Mapping[Id, PeerView] | None = None) -> Mapping[Id, PeerView]:
-    """Returns the views of all peers: those of `before`, with the changed ones replaced."""
+    """Returns a snapshot entry for each peer, reusing unchanged entries from the previous snapshot, `before`."""
     views = dict(before or {})
     rtts = state.rtt
     healths = state.health

@@ -121,14 +121,14 @@ class Daemon:
 
 
 class Rtt(msgspec.Struct, frozen=True):
-    """Latest round trip to a peer, and the time when it was folded."""
+    """The latest round-trip time to a peer, and when the engine recorded it."""
 
     rtt_ms: float
     at_ms: int
 
 
 class PeerHealth(msgspec.Struct, frozen=True):
-    """Latest health of a peer, and the time when it was folded."""
+    """The latest health of a peer, and when the engine recorded it."""
 
     health: Health
     reason: str
@@ -136,7 +136,7 @@ class PeerHealth(msgspec.Struct, frozen=True):
 
 
 class AvoidEntry(msgspec.Struct, frozen=True):
-    """A peer that this node avoids until a loop time."""
+    """An entry in the list of slow peers that get no new replicas. It expires at `until_ms` on the engine's clock."""
 
     reason: str
     since_ms: int
@@ -185,7 +185,7 @@ class Emitted(msgspec.Struct, frozen=True):
 
 
 class Counts:
-    """Counters since the start: the `stats` section of the snapshot."""
+    """Counts actions, failures and state changes since the engine started, for the snapshot's `stats` section."""
 
     __slots__ = (
         "actions_dispatched",
@@ -421,7 +421,7 @@ class EngineState:
     # --- actions in flight
 
     def mark_in_flight(self, key: Key, until_ms: int) -> None:
-        """Marks an action as under way, until that loop time at the latest."""
+        """Marks an action as in progress, so that it isn't emitted again. The mark expires at `until_ms`."""
         self.in_flight[key] = until_ms
         self.set_timer(until_ms, "flight", key)
 

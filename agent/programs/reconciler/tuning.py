@@ -15,7 +15,7 @@ Positive: TypeAlias = Annotated[int, Meta(ge=1)]
 
 
 class EngineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """All settings of the engine. A recorded run contains the fields that differ from the defaults."""
+    """All settings of the engine. `qd agent --record` saves the non-default ones, so that a replay can use them."""
 
     # the loop
     tick_interval_ms: Positive = 500

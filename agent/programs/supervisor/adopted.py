@@ -16,7 +16,10 @@ TAKEN_OVER_MS = 1_000
 
 
 def adoption_reason(running_ms: int) -> str:
-    """Returns the reason for the start event of a daemon that was already running, or "" if it has just started."""
+    """Returns "taken over after running for …", the text for the start event of an already running daemon.
+
+    Returns "" if the daemon has only just started.
+    """
     if running_ms < TAKEN_OVER_MS:
         return ""
     from agent.core.formatting import age  # imported here because an idle agent needs no views

@@ -48,14 +48,20 @@ def hook_for(hooks: ControlHooks, control: DaemonControl) -> Hook | None:
 
 
 def limit_grace(control: DaemonControl, spec: DaemonSpec) -> DaemonControl:
-    """Caps the grace period of a DrainStart at the daemon's own, because the daemon is stopped when the drain starts."""
+    """Returns the control message, with a DrainStart's grace period capped at the daemon's `grace_s`.
+
+    The daemon is stopped as soon as the drain starts, so it has only `grace_s` left, however long the drain may take.
+    """
     if isinstance(control, DrainStart):
         return DrainStart(min(control.grace_period_ms, round(spec.grace_s * 1000)))
     return control
 
 
 class ControlSender:
-    """Sends controls to one daemon in order. `send_signal` signals its main process, whose id `pid` returns."""
+    """Sends control messages, such as the start of a drain, to one daemon in order.
+
+    The callback `pid` returns the id of the daemon's main process, and `send_signal` signals that process.
+    """
 
     def __init__(
         self,
@@ -80,11 +86,11 @@ class ControlSender:
         self._retries = 0
 
     def update_spec(self, spec: DaemonSpec) -> None:
-        """Uses the hooks of this spec from now on."""
+        """Replaces the daemon's spec, so that later control messages trigger the hooks that the new spec defines."""
         self._spec = spec
 
     def send(self, control: DaemonControl) -> None:
-        """Sends a control, or queues it behind earlier ones. Never waits."""
+        """Sends a control message to the daemon, or queues it behind unsent messages. Never blocks."""
         self._datagrams.append(msgspec.json.encode(control))
         if self._retry_timer is None:
             self._send_datagrams()
@@ -125,7 +131,10 @@ class ControlSender:
                 self._retries = 0
 
     def _retry(self, failure: str) -> bool:
-        """Schedules a retry and returns True. After 5 s, drops the datagrams, reports `failure` and returns False."""
+        """Schedules another attempt to send the queued control messages, and returns True.
+
+        After 5 s of failed attempts, drops the messages instead, reports the error text `failure`, and returns False.
+        """
         self._retries += 1
         if self._retries <= RETRIES_MAX:
             self._retry_timer = asyncio.get_running_loop().call_later(RETRY_INTERVAL_S, self._send_datagrams)

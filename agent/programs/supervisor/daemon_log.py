@@ -215,7 +215,10 @@ class DaemonLog:
         return lines[-limit:] if limit > 0 else []
 
     def newer(self, added: int) -> list[LogLine]:
-        """Returns the complete lines in memory that were read since `self.added` had the value `added`."""
+        """Returns the complete lines that are new since the caller last checked, as far as they are still in memory.
+
+        `added` is the value that the line counter `self.added` had at that check.
+        """
         count = min(self.added - added, len(self._lines))
         return list(islice(reversed(self._lines), count))[::-1]
 
@@ -244,7 +247,7 @@ class DaemonLog:
         return text if len(text) <= limit else text[: limit - 1] + "…"
 
     async def flush(self) -> None:
-        """Waits for a rotation under way, and writes the timestamps for the next agent."""
+        """Waits for any log rotation to finish, and saves the lines' timestamps so that they survive an agent restart."""
         if self._rotation is not None:
             await asyncio.wait([self._rotation])
         self._appended_marks = None
@@ -324,9 +327,10 @@ class DaemonLog:
         return safe_files.open_file(self.path, os.O_RDONLY) if self._fd is None else os.dup(self._fd)
 
     def _read(self, size: int, *, is_new: bool = True) -> None:
-        """Reads the file up to `size` and adds its lines.
+        """Reads the log file from the current position up to the offset `size`, and adds its lines to memory.
 
-        Lines that aren't new get their times from the timestamps file."""
+        With `is_new`, the lines are stamped with the current time. Otherwise their saved timestamps are used.
+        """
         at_ms = self._wall_ms() if is_new else None
         if size - self._offset > READ_MAX_BYTES:
             skipped = size - READ_MAX_BYTES - self._offset

@@ -529,7 +529,7 @@ class DaemonProcess:
     async def _diagnose_and_finish(self, fd: int, end: ProcessEnd, background: str = "") -> None:
         """Checks the daemon's command and disks for the cause of a crash, then publishes the exit.
 
-        Hung paths are skipped.
+        A check is skipped if its file system doesn't respond.
         """
         if self._closed:
             return
@@ -554,7 +554,7 @@ class DaemonProcess:
         hint: str = "",
         full_disk: FullDisk | None = None,
     ) -> None:
-        """Kills the rest of the process group, closes everything, and publishes the end with its reason."""
+        """Cleans up after the daemon has exited: kills its process group, closes its files, and publishes the exit."""
         self._signal_all(signal.SIGKILL)
         poll_exit(fd, reap=True)
         if self._leader_fd is not None and self._leader_fd != fd:

@@ -118,7 +118,7 @@ def directory_error(cwd: str, env: Mapping[str, str]) -> str:
 
 
 def _find_program(program: str, env: Mapping[str, str], cwd: str | None) -> Path | None:
-    """Returns the first file with the program's name, executable or not."""
+    """Searches for a program as a shell would with PATH, but also accepts a file that isn't executable."""
     folders = [""] if "/" in program else os.get_exec_path(env)
     paths = [Path(cwd or ".") / folder / program for folder in folders]
     return next((path for path in paths if os.path.exists(path)), None)  # noqa: PTH110 - never raises

@@ -30,9 +30,9 @@ def has_log(folder: Path, name: str) -> bool:
 
 
 def delete_former(folder: Path, present: Collection[str], logs_max_bytes: int = LOGS_MAX_BYTES) -> None:
-    """Applies the age and size limits to the files of daemons that aren't in `present`.
+    """Deletes the files of removed daemons after a week, and their oldest logs beyond `logs_max_bytes` in total.
 
-    Disk errors are ignored, and the next call tries again.
+    `present` names the daemons that still exist. Disk errors are ignored, and the next call tries again.
     """
     former: list[tuple[float, Path]] = []
     for daemon in folder.glob("[!.]*"):
@@ -56,9 +56,10 @@ def delete_former(folder: Path, present: Collection[str], logs_max_bytes: int = 
 
 
 def _left_at_s(daemon: Path) -> float:
-    """Returns the Unix time at which a daemon was removed, and creates its marker file if needed.
+    """Returns the approximate Unix time at which the daemon with this folder was removed from the spec.
 
-    The newest file decides, because the daemon may have run again since the marker was created.
+    The first call records the time by creating a marker file. The result is the newest modification time in the folder,
+    because the daemon may have run again since then.
     """
     if not (daemon / MARK).exists():
         with log_and_ignore(

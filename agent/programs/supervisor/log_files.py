@@ -68,7 +68,10 @@ async def read_log(log: DaemonLog, query: LogQuery) -> AsyncGenerator[LogLine, N
 
 
 def read_files(path: Path, end: int, query: LogQuery, more: Sequence[LogLine] = ()) -> Iterator[LogLine]:
-    """Yields the matching lines of the rotated files, the current file up to offset `end`, and `more`, in that order."""
+    """Yields the log lines that match the query: from the rotated files, then from `path` up to the offset `end`.
+
+    `more` has extra lines that are treated as the end of the log, such as a line that has no newline yet.
+    """
     with ExitStack() as stack:
         files: list[tuple[_LogFile, int | None]] = []
         for number in range(OLD_FILES + 1):
@@ -184,9 +187,10 @@ def _numbered_rows(
     first: int,
     is_wanted: Callable[[bytes], bool],
 ) -> Iterator[tuple[int, Row | LogLine]]:
-    """Yields (line number, row) for the complete lines of consecutive files, and then for `more`.
+    """Yields (line number, undecoded line) for each complete line in `files`, then numbers the lines in `more`.
 
-    Skips blocks that end before line `first`, or that `is_wanted` rejects.
+    The files are read in blocks. A block's lines are only counted, and not yielded, if the block ends before line
+    number `first` or `is_wanted(block)` is False.
     """
     number = 0
     pending = b""

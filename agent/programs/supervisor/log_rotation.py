@@ -38,7 +38,7 @@ PUNCH_HOLE = 2 | 1
 
 
 class Rotated(NamedTuple):
-    """Offsets in the log after its rotation."""
+    """The result of a log rotation: how many bytes were cut from the file, and where its data now starts."""
 
     removed: int
     """Number of bytes cut from the start of the file. All remaining offsets decrease by this amount."""

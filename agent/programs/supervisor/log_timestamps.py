@@ -25,7 +25,10 @@ The time is None for bytes that were written while no agent ran.
 
 
 class SavedTimestamps(msgspec.Struct, frozen=True):
-    """The first line of a timestamps file. `file` identifies the log. Each later line is one more `Mark`."""
+    """The first line of the file that stores a log's timestamps. `file` identifies the log.
+
+    Each later line adds one (end offset, time) pair to `marks`.
+    """
 
     file: FileId
     begin: int
@@ -63,7 +66,7 @@ class LogTimestamps:
             self._marks = deque(_downsample(list(self._marks)))
 
     def cut(self, length: int) -> None:
-        """Shifts all marks after `length` bytes were removed from the head of the file."""
+        """Adjusts the timestamps' byte offsets after `length` bytes were removed from the start of the log file."""
         self._begin = max(0, self._begin - length)
         self._marks = deque((end - length, at_ms) for end, at_ms in self._marks if end > length)
 
@@ -95,7 +98,7 @@ class LogTimestamps:
         return msgspec.json.encode(SavedTimestamps(file, self._begin, list(self._marks))) + b"\n"
 
     def dump_new(self) -> bytes:
-        """Returns the marks since the last dump, to be appended to the timestamps file."""
+        """Returns the unsaved timestamps as JSON lines to append to the timestamps file, and treats them as saved."""
         lines = b"".join(msgspec.json.encode(mark) + b"\n" for mark in self._unsaved)
         self._unsaved.clear()
         return lines
@@ -129,7 +132,10 @@ def timestamps_path(log: Path) -> Path:
 
 
 def _downsample(marks: list[Mark]) -> list[Mark]:
-    """Returns fewer marks by merging ranges that are close in time. A merged range gets the later time."""
+    """Returns fewer (end offset, time) pairs by merging byte ranges that were read at nearly the same time.
+
+    A merged range gets the later time.
+    """
     times = [at_ms for _, at_ms in marks if at_ms is not None]
     step_ms = 2 * (max(times) - min(times)) / len(marks) if times else 0
     kept = marks[-1:]

@@ -66,7 +66,10 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse(data: bytes) -> tuple[Notification, int]:
-    """Returns the notification, and the number of its invalid lines. Unknown names are ignored, like in systemd."""
+    """Parses an sd_notify datagram of `NAME=VALUE` lines. Returns (notification, number of invalid lines).
+
+    Names that start with `X_QD_` are Quarterdeck's extensions. Unknown names are ignored, as in systemd.
+    """
     fields: dict[str, object] = {}
     invalid = 0
     for line in host_text(data).split("\n"):
@@ -186,7 +189,10 @@ class NotifySocket:
                 return
 
     def _pause(self) -> None:
-        """Stops reading until the window is over. The kernel's queue fills up meanwhile, and the sender blocks."""
+        """Throttles a daemon that sends too many notifications, by not reading until the rate-limit window ends.
+
+        The kernel's queue fills up meanwhile, and the sender blocks.
+        """
         if self._sock.fileno() >= 0:
             self.pauses += 1
             self._loop.remove_reader(self._sock)

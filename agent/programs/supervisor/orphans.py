@@ -26,7 +26,11 @@ def end_orphans(state: Path) -> list[str]:
 
 
 def end_daemons(folders: Iterable[Path]) -> list[str]:
-    """Kills the daemons in these `daemons` folders, unless their agent runs. Returns their names."""
+    """Kills the daemons that outlived their agent, and returns their names.
+
+    Each folder is the `daemons` folder of one node. It is skipped if it is locked, because its agent is then still
+    running. A daemon's processes are found by the random run id in their environment, which is also in its `run.json`.
+    """
     with contextlib.ExitStack() as locks:
         runs = []
         for folder in folders:

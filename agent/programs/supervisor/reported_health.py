@@ -53,7 +53,7 @@ class HealthState:
         self.publish()
 
     def publish(self) -> None:
-        """Publishes changes, at once or when 0.2 s have passed since the last ones."""
+        """Publishes any change of the daemon's health or saturation, delayed if the last was under 0.2 s ago."""
         if not self._started or self._timer is not None or not self._has_changes():
             return
         condition = self.condition
@@ -66,7 +66,7 @@ class HealthState:
         self._timer = asyncio.get_running_loop().call_later(PUBLISH_INTERVAL_S, self._on_timer)
 
     def close(self) -> None:
-        """Stops publishing."""
+        """Stops publishing the daemon's health changes, and cancels any delayed update."""
         self._started = False
         if self._timer is not None:
             self._timer.cancel()

@@ -295,7 +295,10 @@ class Supervisor:
             process.stop(self._timeout_s(limit_ms))
 
     def limit_stops(self, limit_ms: int | None) -> None:
-        """Changes the timeout of all stops in progress. With None, only each daemon's own grace period applies."""
+        """Changes how long the daemons that are currently stopping may take before they are killed.
+
+        With None, only each daemon's own grace period applies.
+        """
         processes: list[DaemonProcess | AdoptedUnit] = [*self._processes.values()]
         if self._adopted_units is not None:
             processes += self._adopted_units.all()
@@ -308,7 +311,7 @@ class Supervisor:
         return min(timeout_s, max(0.0, self._stop_all_deadline - time.monotonic()))
 
     def send_control(self, control: DaemonControl, name: str | None = None) -> None:
-        """Sends a control to one daemon, or to all. Shutdown is left out, because `stop` sends it."""
+        """Sends a control message to the daemon `name`, or to all for None. Ignores Shutdown, which `stop` sends."""
         for key, process in tuple(self._processes.items()):
             if name in (None, key):
                 process.send_control(control)
@@ -342,7 +345,10 @@ class Supervisor:
         return sorted(name for name, process in self._processes.items() if process.code_changed)
 
     def _adopted_unit(self, name: str) -> AdoptedUnit | None:
-        """Returns a daemon's unit or container, or None if it has none or an earlier process of that name still runs."""
+        """Returns the systemd unit or container that is managed as the daemon `name`, or None if there is none.
+
+        Also returns None while the supervisor still runs a process of its own under that name.
+        """
         if self._adopted_units is None or name in self._processes:
             return None
         return self._adopted_units.of(name)
@@ -390,7 +396,7 @@ class Supervisor:
         return self._open_log(name) if former_daemons.has_log(self._context.folder, name) else None
 
     def delete_former(self) -> None:
-        """Deletes the files of daemons that left the spec long ago."""
+        """Deletes the expired logs and snapshots of daemons that were removed from the spec, in the background."""
         self._close_former_logs()
         present = {*self._specs, *self._processes, *self._starting}
         write_later(
@@ -412,7 +418,7 @@ class Supervisor:
         return (process is not None and process.has_snapshots) or self.snapshot_file(name).exists()
 
     def copied_log(self, name: str) -> DaemonLog | None:
-        """Returns the log of a daemon if other nodes may keep copies of it."""
+        """Returns a daemon's log for replication to other nodes, or None unless its spec enables `copy_log`."""
         spec = self._specs.get(name)
         return self.log(name) if spec is not None and spec.copy_log else None
 
@@ -440,7 +446,7 @@ class Supervisor:
     # --- helpers
 
     def _update_process(self, name: str) -> None:
-        """Passes a changed spec to the running process, unless the change needs a new one."""
+        """Applies a daemon's changed spec to its running process, unless the change requires a restart."""
         process = self._processes.get(name)
         spec = self._specs.get(name)
         if process is None or spec is None or spec == process.spec:
@@ -449,7 +455,10 @@ class Supervisor:
             process.update_spec(spec)
 
     async def _find_leaders(self, runs: list[RunFile]) -> None:
-        """Finds and sets `leader` for runs whose agent was killed before it could save the pid."""
+        """Fills in `leader`, the daemon's session leader process, in the run files that lack it.
+
+        It is missing if the previous agent was killed between starting the daemon and saving its pid.
+        """
         for attempt in range(2):
             run_ids = {run.id for run in runs if run.leader is None}
             if not run_ids:
@@ -462,7 +471,10 @@ class Supervisor:
                     run.leader = leader_among(pids_by_run.get(run.id, ()))
 
     async def _recover_runs(self, exclude: set[str]) -> list[RunFile]:
-        """Reports damaged and missing run files, and returns new runs for the daemons that are still running."""
+        """Returns rebuilt run files (saved process state) for running daemons whose file is damaged or missing.
+
+        Each such file is also reported as a failure. The daemons in `exclude` are skipped.
+        """
         context = self._context
         names = {*self._specs, *(path.name for path in context.folder.glob("[!.]*"))} - exclude
         lost = await asyncio.to_thread(find_lost_runs, context, names) if names else {}
@@ -485,7 +497,11 @@ class Supervisor:
         return runs
 
     def _recover_run(self, name: str, pids_by_run: Mapping[str, list[int]]) -> RunFile | None:
-        """Returns a new run file for the daemon's oldest run that still has a session leader, and kills the other runs."""
+        """Rebuilds a daemon's lost run file (saved process state) from its surviving processes.
+
+        `pids_by_run` has one group of processes for each start of the daemon. The oldest group that still has a session
+        leader is recovered, and the others are killed. Returns None if no group has one.
+        """
         run = None
         recovered_group = None
         for run_id, pids in pids_by_run.items():

@@ -24,7 +24,7 @@ class Watchdog:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Starts a new period. Without a period the watchdog never fires."""
+        """Activates the watchdog and restarts its countdown. It never fires while its timeout is 0."""
         self._active = True
         self.feed()
         self._set_timer()
@@ -33,7 +33,7 @@ class Watchdog:
         self._fed_at = self._loop.time()
 
     def set_period(self, period_s: float) -> None:
-        """Changes the period, and starts a new one if the watchdog is active. 0 switches it off."""
+        """Sets the watchdog's timeout, and restarts the countdown if it is active. 0 disables the watchdog."""
         self._period_s = period_s
         if self._active:
             self.start()
