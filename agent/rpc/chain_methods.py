@@ -81,7 +81,9 @@ class ChainMethods:
             "content": content,
             "withheld": is_withheld,
             "unconfirmed": next(iter(chains.trial.rows()), None),
+            # Which live members have received the spec.
             "nodes": chains.spec_reach(),
+            # The daemons that placement must leave on each node.
             "keeps": {
                 id_text(node): sorted(names) for node, names in self._assignments.kept_by_node().items()
             },

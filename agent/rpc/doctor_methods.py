@@ -107,6 +107,7 @@ class DoctorMethods:
                 "self_test": page.get("self_test"),
             }
             if "self_test" not in page:
+                # The node's version is too old to report a self-test.
                 pages.missing.old.add(member.record.name)
 
         # The defects of this node and of the mesh already have their own checks below.
@@ -115,23 +116,21 @@ class DoctorMethods:
             problem for problem in problems[DEFECTS.name] if problem.node_id not in (None, own_id)
         ]
         daemons = [*self._local_node.daemons(), *(row for _, row in pages.rows("daemons"))]
-        notes = {
-            code: [
-                f"{note.node}: {note.text}"
-                for note in services.notes
-                if note.code == code and note.text != NO_SYSTEMD
-            ]
-            for code in (None, UNREAD)
-        }
+        notes = [note for note in services.notes if note.text != NO_SYSTEMD]
+        general_notes = [f"{note.node}: {note.text}" for note in notes if note.code is None]
+        unreadable_sources = [f"{note.node}: {note.text}" for note in notes if note.code == UNREAD]
         return {
             "checks": [
                 *with_host_text(await self._self_checks.run()),
                 path_check,
                 *self._name_conflicts.checks(),
-                *self._adoption_checks(daemons, notes[None]),
+                *self._adoption_checks(daemons, general_notes),
                 *access_checks(keys, self._chains.spec_record, wall_ms()),
                 *alert_checks,
-                *(DoctorCheck(what="services", ok=None, text=text, of_mesh=True) for text in notes[UNREAD]),
+                *(
+                    DoctorCheck(what="services", ok=None, text=text, of_mesh=True)
+                    for text in unreadable_sources
+                ),
                 *(
                     check
                     for name, list_problems in problems.items()

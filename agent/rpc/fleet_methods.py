@@ -141,6 +141,7 @@ class FleetMethods:
         is_complete = self._covers_whole_mesh(query, listing)
         running = {row["name"] for row in listing.rows if row["mesh"] == mesh}
         for node, response in listing.responses:
+            # With `query.all`, the key `absent` has the unplaced daemons and the daemons of dead nodes.
             listing.rows += _valid_rows(DAEMONS, response, "absent", {"state": None, "mesh": node["mesh"]})
 
         if query.all:
@@ -151,6 +152,7 @@ class FleetMethods:
                 name: start for name, start in starts.items() if isinstance(start, dict)
             }
         listing.rows = self._missing_daemons.with_real_counts(listing.rows)
+        # A unit or container can be reported as existing nowhere only if every node has responded.
         if query.all and is_complete:
             listing.rows += Listing.of(self._missing_daemons.unmatched_adoption_rows(running)).rows
         return listing

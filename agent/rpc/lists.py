@@ -131,6 +131,7 @@ class Lists:
         allows_copies = members is not None
         if members is None:
             members = await self._selected_members(spec, query)
+            # The nodes are already selected, so the fields that select them are cleared.
             request = msgspec.structs.replace(query, mesh=None, nodes=None, announced=False)
             includes_self = query.mesh in (None, context.mesh) and _is_selected(
                 spec, query, context.id, context.settings.kind
@@ -141,8 +142,9 @@ class Lists:
             includes_self = True
         own_refusal = self._own_refusal(spec, query) if includes_self else None
 
-        # The other nodes read their rows while this node reads its own.
+        # With `announced`, cached responses are reused for the nodes that have announced no change.
         ask = self._ask_changed if query.announced and not allows_copies else self._ask_each
+        # The other nodes read their rows while this node reads its own.
         remote_task = asyncio.ensure_future(ask(spec, members, request, _timeout_s(spec, query)))
         own = []
         try:
@@ -155,6 +157,7 @@ class Lists:
         reports = Reports(missing=responses.missing, row_type=spec.row)
         if own_refusal is not None:
             reports.missing.refused[context.name] = own_refusal
+        # A `fan_out` other than "nodes" means that the list is about hosts.
         if query.nodes is None and spec.fan_out != "nodes":
             # Outdated workstations aren't reported, because `qd deploy` doesn't upgrade them.
             reports.missing.old -= {member.record.name for member in members if not member.record.is_host}

@@ -76,8 +76,13 @@ class LocalNode:
         return rows
 
     def _daemon_row(self, daemon: EngineDaemon, resources: object) -> OwnDaemon:
+        """Returns a daemon's row for `qd daemons`, from its state in the engine and the supervisor's process facts.
+
+        An adopted daemon is an existing systemd unit or container, and not a process that the agent started.
+        """
         name = daemon["name"]
         facts = self._engine.daemons.facts(name)
+        # Set if the daemon's state was restored from a snapshot.
         origin = self._assignments.restore.origins.get(name)
         errors = None
         if facts.pid is not None and not facts.adopted:

@@ -73,6 +73,7 @@ class MissingDaemons:
         spec = self._assignments.spec
         everywhere = {daemon.name for daemon in spec.daemon if daemon.adopts and daemon.count is None}
         adopted_rows = [row for row in rows if row["mesh"] == self._mesh and row["name"] in everywhere]
+        # A row with a `state` comes from a live host that has the unit or container.
         host_counts = Counter(row["name"] for row in adopted_rows if row.get("state"))
         for row in adopted_rows:
             wanted = row.get("wanted")
@@ -121,6 +122,7 @@ class MissingDaemons:
             state = member.state
             if state is State.DEAD and self._is_forgotten(record):
                 continue
+            # `obstacle` is a phrase such as "is draining", or empty if the node can run daemons.
             obstacle = "" if may_run(state.word, record.maintenance) else f"is {state.word}"
             if record.takes_no_work and not obstacle:
                 obstacle = "is cordoned"

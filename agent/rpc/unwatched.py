@@ -175,8 +175,10 @@ class Unwatched:
             # Of the mesh-wide rows, only those of command checks belong to a host.
             selected = query.nodes or ()
             rows = [row for row in check_rows(checks, with_undecided=query.all) if row.node_id in selected]
+        # UNSEEN marks the items that aren't being monitored.
         listed = Listing.of(row for row in rows if query.all or row.state == UNSEEN).rows
         reports.rows += [*({**row, "mesh": mesh} for row in listed), *await self._host_rows(reports, query)]
+        # Drop the notes about offline nodes.
         reports.notes = [note for note in reports.notes if note.code != AWAY]
         reports.missing.old.clear()  # outdated hosts have their own rows
         return reports
@@ -296,6 +298,7 @@ def check_rows(checks: Listing, *, with_undecided: bool = False) -> Iterator[Lis
                 since_ms=check.since_ms,
                 lost=bool(check.lost),
                 kind=CHECK,
+                # Another alert already reports the cause: an offline host or a failed uplink.
                 explained=bool(check.away) or check.name in behind_uplink,
             )
         else:

@@ -188,9 +188,11 @@ def check_receiver(to: str) -> None:
 
 
 def _check_receiver_url(url: str) -> None:
+    """Raises LocalError if an alert's URL is malformed, has a disallowed scheme, or may contain credentials."""
     advice = "store the URL with `qd contacts add NAME URL`, and write NAME here"
     try:
         parts = urlsplit(url)
+        # Reading `port` also validates it: it raises ValueError if the port isn't a valid number.
         has_login = "@" in parts.netloc or parts.port == 0
     except ValueError as error:
         raise LocalError(f"not a URL ({error}); write it as json://HOST:PORT/PATH") from error

@@ -99,18 +99,16 @@ def _record_end(state: EngineState, key: Id, daemon: Daemon, event: DaemonLifecy
     config = state.config
     intent = state.desired.daemons.get(key)
     is_unwanted = intent is not None and not intent.run
-    is_replaced = intent is not None and not same_process(daemon.version or intent.version, intent.version)
+    is_replaced = intent is not None and _needs_new_process(daemon, intent.version)
     run_ms = None if daemon.started_ms is None else now_ms - daemon.started_ms
     # An exit doesn't count as a crash if the daemon was about to be stopped or replaced anyway.
     is_crash = not is_unwanted and not is_replaced and _is_crash(state, daemon, event, run_ms)
 
-    daemon.reason = event.reason
-    if is_crash and event.signal == "exited_cleanly":
-        # A clean exit is a crash only because the run was short, so the reason shows its length.
-        daemon.reason = event.reason or f"exited after {run_ms} ms"
+    daemon.reason = _exit_reason(event, run_ms, is_crash=is_crash)
     if daemon.running:
         daemon.since_ms = now_ms
         daemon.crashed_last = is_crash
+    # The version that a crash counts against. It is read before the process state is cleared below.
     version = daemon.version if intent is None or is_replaced else intent.version
 
     daemon.running = daemon.ready = daemon.stopping = daemon.restart = False
@@ -129,6 +127,19 @@ def _record_end(state: EngineState, key: Id, daemon: Daemon, event: DaemonLifecy
     elif is_replaced:
         # The new version doesn't inherit the old one's backoff and restart count.
         daemon.reset_history()
+
+
+def _needs_new_process(daemon: Daemon, wanted_version: str) -> bool:
+    """Returns True if switching the daemon to `wanted_version` requires a restart; False if its version is unknown."""
+    return not same_process(daemon.version or wanted_version, wanted_version)
+
+
+def _exit_reason(event: DaemonLifecycle, run_ms: int | None, *, is_crash: bool) -> str:
+    """Returns the text that explains why a daemon exited after running for `run_ms`."""
+    if is_crash and event.signal == "exited_cleanly":
+        # A clean exit is a crash only because the run was short, so the reason shows its length.
+        return event.reason or f"exited after {run_ms} ms"
+    return event.reason
 
 
 def _is_crash(state: EngineState, daemon: Daemon, event: DaemonLifecycle, run_ms: int | None) -> bool:

@@ -149,16 +149,19 @@ def should_run(context: ReconcileContext, key: Id, daemon: Daemon | None) -> boo
     """
     state = context.actual
     if state.draining:
+        # A drain stops all daemons, except those that keep running until another node takes them over.
         return None if state.overlaps(key) else False
     intent = context.desired.daemons.get(key)
     if intent is None:
         return None
     is_pinned_elsewhere = intent.node not in (None, context.this_node)
+    # `held` is a reason why an otherwise wanted daemon must not run.
     if not intent.run or intent.held or is_pinned_elsewhere:
         return False
     if daemon is None or not daemon.running:
         if state.life.leaving is not None or state.life.update is not None:
             return None
+        # The start is postponed during a cordon, and until the daemon's dependencies are healthy.
         if held_by_cordon(state, daemon) or waits_for(state, key, context.this_node) is not None:
             return None
     return True

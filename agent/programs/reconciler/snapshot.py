@@ -152,7 +152,7 @@ class SnapshotBuilder:
         if not changed:
             return last
         if state.draining and not changed.isdisjoint(("daemons", "replicas")):
-            # Both sections list the work that remains in a drain.
+            # The two sections about this node list the daemons and replicas that the drain still has to move.
             changed.update(("local", "local_maintenance"))
         self.last = Snapshot(
             state.now_ms,

@@ -32,6 +32,7 @@ async def read_log(log: DaemonLog, query: LogQuery) -> AsyncGenerator[LogLine, N
 
     The files are read only if the lines in memory aren't enough.
     """
+    # A plain request for the last lines, without a filter, can often be served from memory.
     if not query.selects and query.limit is not None and log.has_in_memory(query.limit):
         if query.follow:
             async for line in log.follow(query.limit):
@@ -42,29 +43,40 @@ async def read_log(log: DaemonLog, query: LogQuery) -> AsyncGenerator[LogLine, N
         return
 
     # Subscribe before reading the files, so that no line is lost in between.
-    new_lines = log.follow(0) if query.follow else None
-    first_new = None if new_lines is None else asyncio.ensure_future(anext(new_lines))
+    subscription = _subscribe(log) if query.follow else None
     try:
-        await asyncio.sleep(0)  # Lets the `first_new` task run and subscribe.
+        await asyncio.sleep(0)  # Lets the subscription's task start.
         async with log.pause_rotation() as end:
+            # A follower gets a line without a newline later, once it is complete.
             unfinished = () if query.follow else log.unfinished_line()
             lines = read_files(log.path, end, query, unfinished)
             while batch := await run_on_disk(lambda: list(islice(lines, LINES_PER_BATCH))):
                 for line in batch:
                     yield line
-        if new_lines is None or first_new is None:
+        if subscription is None:
             return
 
+        first_new, new_lines = subscription
         line = await first_new
         while True:
             if query.matches(line.at_ms, line.line):
                 yield line
             line = await anext(new_lines)
     finally:
-        if new_lines is not None and first_new is not None:
+        if subscription is not None:
+            first_new, new_lines = subscription
             first_new.cancel()
             await asyncio.wait([first_new])
             await new_lines.aclose()
+
+
+def _subscribe(log: DaemonLog) -> tuple[asyncio.Future[LogLine], AsyncGenerator[LogLine, None]]:
+    """Starts following a log. Returns (task that waits for the first new line, generator of the later lines).
+
+    The task is needed because the generator subscribes only when its first line is requested.
+    """
+    new_lines = log.follow(0)
+    return asyncio.ensure_future(anext(new_lines)), new_lines
 
 
 def read_files(path: Path, end: int, query: LogQuery, more: Sequence[LogLine] = ()) -> Iterator[LogLine]:

@@ -59,7 +59,8 @@ def end_daemons(folders: Iterable[Path]) -> list[str]:
                 kill_run(pids, run_id)
             killed |= processes.keys()
             empty_searches = 0 if processes else empty_searches + 1
-            if empty_searches == 2:  # a process that executes a program has no environment for a moment
+            # One empty search isn't enough: during exec, a process briefly has no environment to be found by.
+            if empty_searches == 2:
                 break
             time.sleep(SEARCH_INTERVAL_S)
         return sorted(run.daemon for run in runs if run.id in killed)
