@@ -27,7 +27,7 @@ STAND_INS = 3
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """One claim of a holder.
+    """A node's claim to hold the lease that entitles one node to publish its mesh's summary.
 
     Fields are encoded by position, so only append new ones, with a default that suits older senders.
     """
@@ -53,13 +53,15 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     @property
     def order(self) -> tuple[int, int]:
-        """Returns the value that orders claims of one holder by age."""
+        """The sort key (epoch, renewal) among the lease claims of one holder. A newer claim has a greater key."""
         return self.epoch, self.renewal
 
     @property
     def precedence(self) -> tuple[int, int, int]:
-        """Returns the value that orders claims of different holders, all else equal: higher epoch first, then lower
-        rank."""
+        """The key that breaks a tie between the lease claims of different nodes. The greater key wins.
+
+        The higher epoch wins, then the lower tier (a gateway beats a console), and finally the lower node id.
+        """
         return self.epoch, -self.tier, -self.holder_id
 
 
@@ -78,10 +80,11 @@ _signed = msgspec.msgpack.Decoder(SignedClaim)
 
 
 def eligible_holders(kinds: Mapping[int, str], holder: int | None) -> dict[int, int]:
-    """Returns the tier of each lease candidate, by node id.
+    """Returns the nodes that may hold the lease, as a map from node id to priority tier (lower is better).
 
-    The candidates are the gateways and consoles. Without any, a few other nodes stand in, including the current holder.
-    They are few so that renewals needn't be sent to all members.
+    `kinds` maps each node id to its kind. Normally only gateways and consoles are eligible. If there are none, up to
+    STAND_INS other nodes are eligible, including the current `holder`. That limit avoids sending lease renewals to all
+    members.
     """
     regular = {node: TIERS[kind] for node, kind in kinds.items() if kind in TIERS}
     if regular:
@@ -93,11 +96,11 @@ def eligible_holders(kinds: Mapping[int, str], holder: int | None) -> dict[int, 
 
 
 def claim_weight(claim: Claim, *, live: bool, is_active: bool) -> Weight:
-    """Returns the sort key of a claim. The claim with the greater key wins the lease.
+    """Returns the sort key of a lease claim. The claim with the greater key wins the lease.
 
-    A valid claim beats an expired claim. Next, a recently renewed claim (`is_active`) beats a new claim, so that an
-    active holder isn't replaced. After a partition both are active: then the higher epoch wins, and finally the lower
-    rank.
+    An unexpired (`live`) claim beats an expired claim. Next, a recently renewed claim (`is_active`) beats a new claim,
+    so that an active holder isn't replaced. If both are active, as after a network partition, `Claim.precedence`
+    decides.
     """
     return live, live and is_active, *claim.precedence
 
@@ -127,12 +130,12 @@ def is_signed_by_holder(signed: SignedClaim, claim: Claim, verify: Verify) -> bo
 
 
 def pack_claim(signed: SignedClaim) -> bytes:
-    """Returns the encoded claim, for the body of a note."""
+    """Encodes a signed lease claim as the body of a gossip message (`wire.Note`)."""
     return _encode(signed)
 
 
 def unpack_claim(body: bytes) -> SignedClaim:
-    """Returns the signed claim from a note's body. Raises RemoteError if it isn't one."""
+    """Decodes a signed lease claim from the body of a gossip message. Raises RemoteError if it is malformed."""
     try:
         return _signed.decode(body)
     except (msgspec.MsgspecError, ValueError) as error:

@@ -43,19 +43,19 @@ class SendClaim(msgspec.Struct, frozen=True):
 
 
 class PersistEpoch(msgspec.Struct, frozen=True):
-    """Store this epoch, and pass it to `Lease.raise_epoch` at the next start.
+    """Asks the caller to save the lease's epoch on disk, for `Lease.raise_epoch` at the next start.
 
-    Later effects don't wait for the disk: a node that has lost an epoch learns it from the claims of other nodes, or
-    from the backbone.
+    The caller needn't wait for the write. If the write is lost, the node learns the epoch from the claims of other
+    nodes, or from the gossip between meshes.
     """
 
     epoch: int
 
 
 class PublishSummary(msgspec.Struct, frozen=True):
-    """Publish the summary, because this node has just claimed or renewed the lease.
+    """Asks the caller to publish the mesh's summary, because this node has claimed or renewed the lease.
 
-    Report the result by `on_publish_result`.
+    The caller passes the result to `on_publish_result`.
     """
 
     epoch: int
@@ -63,7 +63,10 @@ class PublishSummary(msgspec.Struct, frozen=True):
 
 
 class LeaseChanged(msgspec.Struct, frozen=True):
-    """The holder or the epoch changed; without a holder the lease is vacant. `epoch` is that of the current claim."""
+    """Reports that the lease has a new holder or a new epoch.
+
+    `holder` is None if the lease is vacant. `epoch` is the epoch of the current lease claim.
+    """
 
     holder: int | None
     pub: bytes | None

@@ -63,10 +63,12 @@ LOCK_OUTS = 7
 
 
 def level_of(node: Record | Mapping[str, object]) -> int:
-    """Returns a node's feature level, from its record, its row or its challenge.
+    """Returns a node's feature level, the number that identifies what its version supports (2 for 0.2.0).
 
-    Versions up to 0.3.0 report no level, so it is inferred from the fields that each version added. A row produced by
-    such an agent never shows a higher level than the agent's own.
+    `node` is a gossip record, a row of the node list, or the node's response to a `challenge` request.
+
+    Versions up to 0.3.0 report no level, so it is inferred from the fields that each version added. If such an old
+    agent produced the row, the result is at most that agent's level, even for a newer node.
     """
     if isinstance(node, Mapping):
         level = node.get("level")
@@ -88,7 +90,10 @@ def supports(node: Record | Mapping[str, object], feature: int) -> bool:
 
 
 def too_old(*names: str, to: str = "do this") -> str:
-    """Returns the error message for nodes whose version lacks a feature. Without `names`, it starts with "runs"."""
+    """Returns an error message such as "web-1 runs an older version that can't do this; upgrade ...".
+
+    `to` is the unsupported action. Without `names`, the message starts at "runs", so the caller can add a subject.
+    """
     runs = "run" if len(names) > 1 else "runs"
     hosts = "their hosts" if len(names) > 1 else "its host"
     subject = some_names(sorted(names))

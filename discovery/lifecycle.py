@@ -26,7 +26,7 @@ class State(IntEnum):
 
 
 class Actor(StrEnum):
-    """Origin of a transition: the node itself, an operator's op, or observers (only to Dead)."""
+    """Who changes a node's state: the node itself, an operator, or other nodes that declare it dead."""
 
     NODE = "node"
     OPERATOR = "operator"

@@ -109,8 +109,10 @@ class Mdns:
             await browser.async_cancel()
 
     async def _bind_to_interface(self, interface: str) -> None:
-        """Ties all sockets to one interface. zeroconf listens at every address, and would respond to a direct query
-        there."""
+        """Restricts zeroconf's sockets to one network interface.
+
+        Otherwise zeroconf would also respond to unicast queries that arrive on other interfaces.
+        """
         await self._zeroconf.zeroconf.async_wait_for_start()
         for reader in self._zeroconf.zeroconf.engine.readers:
             reader.sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
@@ -194,11 +196,10 @@ class Mdns:
 
 
 def plan_advertising(addrs: Sequence[Addr]) -> tuple[list[Addr], list[str]]:
-    """Returns the addresses to advertise, and the addresses whose interfaces to use.
+    """Returns (addresses to advertise by mDNS, local IPs of the interfaces on which to run mDNS).
 
-    Loopback is advertised only if there is no other address, and then only on the loopback interface. Without any
-    address nothing is advertised, and browsing uses all interfaces. All addresses have the port of the first one,
-    because one service has one port.
+    Loopback addresses are advertised only if `addrs` has no others, and then only on the loopback interface. If `addrs`
+    is empty, nothing is advertised, and all interfaces are used to discover other nodes.
     """
     local_ips = _local_ips()
     external = [(host, port) for host, port in addrs if not ipaddress.ip_address(host).is_loopback]

@@ -119,12 +119,12 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     @property
     def max_role(self) -> str:
-        """The highest role that anybody has on the node."""
+        """The node's cap on access roles. No key has more rights on the node than this role."""
         return MAX_ROLES[max(0, len(MAX_ROLES) - 1 - self.limit)]
 
     @property
     def runs_no_programs(self) -> bool:
-        """True if the node's `max_role` or its restriction keeps it from running daemons."""
+        """True if the node may not run daemons, because it caps access roles or is restricted, as a console is."""
         return self.limit > 0 or bool(self.restriction)
 
     @property
@@ -144,9 +144,10 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     @property
     def takes_no_work(self) -> bool:
-        """True if the node is cordoned, limited or restricted.
+        """True if the node accepts no new daemons, because it is cordoned or may not run programs at all.
 
-        A workstation still runs daemons that target it by name.
+        The `cordoned` flag of a workstation is ignored, because a workstation still runs daemons that target it by
+        name.
         """
         return self.runs_no_programs or (self.cordoned and not self.workstation)
 
@@ -159,7 +160,7 @@ class SignedRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PatchCounts(msgspec.Struct, frozen=True, array_like=True):
-    """Pending upgrades of a node's host; None if they aren't known."""
+    """A host's numbers of pending package upgrades (None if unknown), and whether it needs a reboot."""
 
     pending: Annotated[int, Meta(ge=0, le=65535)] | None
     security: Annotated[int, Meta(ge=0, le=65535)] | None
@@ -220,9 +221,9 @@ DROPPABLE = ("tells", "keeps")
 
 
 def truncate_to_fit(record: Record) -> Record:
-    """Returns the record with a reason short enough for RECORD_MAX_BYTES.
+    """Returns the record, shortened if its encoding exceeds RECORD_MAX_BYTES.
 
-    If that isn't enough, the fields of DROPPABLE are removed one after the other.
+    First `causes` is dropped, then the text of `reason` is cut, and finally the DROPPABLE fields are emptied.
     """
     if len(_encoder.encode(record)) <= RECORD_MAX_BYTES:
         return record
@@ -282,8 +283,7 @@ def open_record(signed: SignedRecord, verify: Callable[[bytes, bytes, bytes], bo
 
 
 def supersedes(new: Record, old: Record) -> bool:
-    """Returns True if `new` replaces `old` of the same node: it has a higher incarnation, or the same one and a higher
-    version."""
+    """Returns True if `new` is the newer of two records of one node, by incarnation and then by version."""
     return (new.incarnation, new.version) > (old.incarnation, old.version)
 
 
@@ -319,7 +319,7 @@ class Member:
 
     @property
     def heard_at(self) -> float:
-        """Time of the member's latest response, record or load report."""
+        """The time at which this node last received a response, a record or load metrics from the member."""
         return max(self.last_seen, self.vitals_at or self.last_seen)
 
     @property
@@ -341,7 +341,10 @@ class Member:
 def placeholder_member(
     pub: bytes, mesh: str, name: str, kind: str, addrs: list[Addr], host: bytes, now: float = 0.0
 ) -> Member:
-    """Returns a row for a node known only from a run file or a summary: enough to dial it and to pin its key."""
+    """Builds a minimal, unsigned `Member`, with just enough data to connect to a node and verify its key.
+
+    Use it for a node that was found in a local runtime file or in a mesh summary, without its gossip record.
+    """
     record = Record(
         pub=pub,
         mesh=mesh,

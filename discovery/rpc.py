@@ -141,7 +141,7 @@ class TunnelMethod(Declaration[Request, Response]):
 
 
 class Call(Protocol[Target_contra]):
-    """A function that calls a method of another node, for components that don't manage links themselves."""
+    """A function that makes an RPC to another node, for components that don't manage connections themselves."""
 
     def __call__(
         self, target: Target_contra, method: Method[Request, Response], request: Request, timeout_s: float, /

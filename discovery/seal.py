@@ -80,7 +80,7 @@ class IncompatibleVersion(SealError):
 
 
 class UnknownKey(SealError):
-    """The packet's key isn't in the ring: it belongs to another mesh, or was rotated away."""
+    """The packet's encryption key isn't in the keyring: it is another mesh's key, or has been retired."""
 
     code = "unknown_key"
 
@@ -169,7 +169,10 @@ class Sealer:
         self.rotate(keyring)
 
     def rotate(self, keyring: Keyring) -> None:
-        """Encrypts with this keyring's primary key from now on. The counter continues, so openers see no gap."""
+        """Encrypts with this keyring's primary key from now on.
+
+        The packet counter isn't reset, so the receivers' replay protection is unaffected.
+        """
         self._keyring = keyring
         key = keyring._primary
         self._key_id = key.id
@@ -196,7 +199,7 @@ class Sealer:
 
 
 class _SaltState:
-    """The ciphers and the replay window for one process of a sender."""
+    """The ciphers and the replay window for packets with one salt. A sender picks a new salt at each start."""
 
     __slots__ = ("admitted", "aeads", "opened_bits", "received_at", "start_ms", "top")
 
@@ -229,7 +232,10 @@ class _SaltState:
 
 
 class _Sender:
-    """The replay state of one sender's recent processes, by salt."""
+    """The replay protection for one sending node, with an entry for each of its recently used salts.
+
+    A sender picks a new salt each time its process starts.
+    """
 
     __slots__ = ("newest", "salts")
 
@@ -250,7 +256,7 @@ class Opener:
         """Publishes (sender, key) for each packet that was encrypted with a non-primary key."""
 
     def rotate(self, keyring: Keyring) -> None:
-        """Decrypts with this keyring from now on. Windows are kept; ciphers of removed keys are dropped."""
+        """Decrypts with this keyring from now on. Clears the cached ciphers, but keeps the replay protection."""
         self._keyring = keyring
         for sender in self._senders.values():
             for state in sender.salts.values():
@@ -272,6 +278,9 @@ class Opener:
 
     def open(self, packet: bytes, now: float, addr: Hashable = None) -> tuple[int, bytes]:
         """Decrypts a packet, and returns (sender id, body). Raises SealError if the packet is invalid or replayed.
+
+        The salt in the header identifies one run of the sender's process. Each salt has its own cached ciphers, and its
+        own window of received packet counters to detect replays.
 
         `now` is in monotonic seconds. `addr` is the source address, which is recorded for `key_for`.
         """
@@ -328,9 +337,10 @@ class Opener:
     def _admit(
         self, sender_id: int, sender: _Sender | None, salt: bytes, state: _SaltState | None, now: float
     ) -> _SaltState:
-        """Admits a salt after its first authentic packet.
+        """Starts to accept packets with `salt`, and returns their replay protection state.
 
-        Raises OldSalt, without a change, if a newer process replaced it.
+        A salt identifies one run of the sender's process. Call this only for an authenticated packet. Raises OldSalt,
+        and changes nothing, if a newer run of the sender has sent a packet within the last QUIET_S seconds.
         """
         if sender is None:
             state = _SaltState(int.from_bytes(salt[:8], "big"))

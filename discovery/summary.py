@@ -73,7 +73,7 @@ class Summary(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     @property
     def order(self) -> tuple[int, int]:
-        """Returns the value that orders summaries of one mesh by age."""
+        """The sort key (epoch, renewal) among the summaries of one mesh. A newer summary has a greater key."""
         return self.epoch, self.renewal
 
 
@@ -117,12 +117,12 @@ def open_summary(signed: SignedSummary, verify: Callable[[bytes, bytes, bytes], 
 
 
 def pack_summary(signed: SignedSummary) -> bytes:
-    """Returns the encoded summary, for the body of a note or for storage."""
+    """Encodes a signed mesh summary for storage, or as the body of a gossip message (`wire.Note`)."""
     return _encode(signed)
 
 
 def unpack_summary(body: bytes) -> SignedSummary:
-    """Returns the signed summary from a note's body. Raises RemoteError if it isn't one."""
+    """Decodes a signed mesh summary from the body of a gossip message. Raises RemoteError if it is malformed."""
     try:
         return _signed.decode(body)
     except (msgspec.MsgspecError, ValueError) as error:

@@ -122,7 +122,7 @@ class Receiver(Protocol):
         """Handles an ICMP "port unreachable" for `addr`. `flush` is called afterwards."""
 
     def flush(self) -> None:
-        """Executes the effects of all inputs since the last call."""
+        """Performs the actions, such as sending replies, that `receive` and `on_refused` have queued."""
 
 
 class UdpMux:
@@ -168,7 +168,7 @@ class UdpMux:
         self._pools = (*self._pools, pool)
 
     def detach(self, pool: Receiver) -> None:
-        """Stops the delivery to this pool. Datagrams that only its key opens then count as sealed with an unknown key."""
+        """Stops delivering datagrams to `pool`. Those that no other pool can decrypt then count as `unknown_key`."""
         if pool not in self._pools:
             return
         self._pools = tuple(other for other in self._pools if other is not pool)
@@ -183,7 +183,7 @@ class UdpMux:
             self._loop.add_reader(sock.fileno(), self._on_readable, sock)
 
     def remove_socket(self, host: str) -> None:
-        """Closes the socket of that address."""
+        """Closes the socket that is bound to the local IP address `host`."""
         sock = self._sockets.pop(host)
         if self._pools:
             self._loop.remove_reader(sock.fileno())
@@ -288,7 +288,10 @@ class UdpMux:
         raise refusal or UnknownKey("sealed with a key of no pool on this node")
 
     def _read_errors(self, sock: socket.socket) -> bool:
-        """Reads the socket's error queue and informs the pools. Returns True if the queue had entries."""
+        """Reads the socket's error queue, and reports each ICMP "port unreachable" to all gossip pools.
+
+        Returns True if the queue had any entries.
+        """
         if self._closed:
             return False
         refused: dict[Addr, None] = {}

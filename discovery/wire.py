@@ -47,9 +47,10 @@ class Message(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Ping(Message, frozen=True, tag=1):
-    """Requests an ack from `target`, which is named because its address may now belong to another node.
+    """Requests an ack from the node `target`. The id is included because another node may now have its address.
 
-    `incarnation`, `version` and the hash `view` describe the sender, so that every probe can reveal missed updates.
+    `incarnation` and `version` identify the sender's current record, and `view` is a hash of its member table. The
+    receiver compares them with its own data to detect missed gossip.
     """
 
     nonce: Nonce
@@ -103,7 +104,11 @@ class Hello(Message, frozen=True, tag=5):
 
 
 class HelloAck(Message, frozen=True, tag=6):
-    """The response to a join request. `members` counts the sender's other members, some of which follow as updates."""
+    """The response to a join request.
+
+    `members` is the number of members that the sender knows besides itself. The records of some of them follow in
+    `Update` messages.
+    """
 
     nonce: Nonce
     record: SignedRecord
@@ -132,7 +137,10 @@ class Accuse(Message, frozen=True, tag=8):
 
 
 class Retract(Message, frozen=True, tag=9):
-    """Retracts all accusations of `target` by this accuser up to `stamp`, because `target` has responded."""
+    """Withdraws the suspect messages that `accuser` sent about `target`, because `target` has responded.
+
+    It covers all such messages up to the accuser's sequence number `stamp`.
+    """
 
     target: NodeId
     incarnation: U64
@@ -142,7 +150,10 @@ class Retract(Message, frozen=True, tag=9):
 
 
 class DeadNotice(Message, frozen=True, tag=10):
-    """Notifies `target` that the sender considers this incarnation dead, so that it can refute. Other nodes ignore it."""
+    """Tells the node `target` that the sender considers it dead at `incarnation`.
+
+    The node can refute that by announcing a higher incarnation. Other nodes ignore the message.
+    """
 
     target: NodeId
     incarnation: U64
@@ -170,7 +181,8 @@ class Want(Message, frozen=True, tag=13):
 class Load(Message, frozen=True, tag=14):
     """A member's load metrics, which are unsigned and only for display.
 
-    It is the response to a ping with `looks` set, and version 0.1.0 also gossips it. `seq` grows within an incarnation.
+    This is the response to a load request (a `Ping` with the flag `looks`). Version 0.1.0 also gossips it. `seq` is a
+    sequence number that orders the reports of one incarnation.
     """
 
     node: NodeId
@@ -182,9 +194,10 @@ class Load(Message, frozen=True, tag=14):
 
 
 class Note(Message, frozen=True, tag=15):
-    """A user message: a lease claim or a mesh summary. The topic's delegate verifies the signed `body`.
+    """An application message that gossip carries: a lease claim or a mesh summary.
 
-    `age_ms` is the time since its creation. Each forwarding node adds the time for which it held the note.
+    The receiving application (`Delegate`) verifies the signature in `body`. `age_ms` is the time since the message was
+    created; each forwarding node adds its own delay.
     """
 
     topic: Annotated[int, Meta(ge=0, le=255)]
@@ -214,7 +227,10 @@ KNOWN_TAGS: Final = frozenset(range(1, 16))
 
 
 class Tomb(msgspec.Struct, frozen=True, array_like=True):
-    """A tombstone in a push/pull: the last known record (after a goodbye, the goodbye itself), and the accusations."""
+    """A dead or departed member, as sent in a state sync: its last record and the suspect messages about it.
+
+    If the member left gracefully, `record` is the record with which it announced the leave.
+    """
 
     record: SignedRecord
     evidence: Evidence
@@ -265,12 +281,12 @@ HEADER_MAX_BYTES: Final = 3
 
 
 def encode(message: AnyMessage) -> bytes:
-    """Returns one encoded message, for `join`."""
+    """Encodes one gossip message. The function `join` combines such messages into a datagram's body."""
     return _encode(message)
 
 
 def join(parts: Iterable[bytes]) -> bytes:
-    """Returns a body of encoded messages. It is at most HEADER_MAX_BYTES longer than their sum."""
+    """Combines encoded messages into a datagram's body, by prepending a header of at most HEADER_MAX_BYTES."""
     parts = list(parts)
     count = len(parts)
     # The header of a msgpack array: fixarray, or array 16.
@@ -279,9 +295,9 @@ def join(parts: Iterable[bytes]) -> bytes:
 
 
 def decode(body: bytes) -> tuple[list[AnyMessage], dict[str, int]]:
-    """Returns the messages of a body, and the number of skipped ones by reason code.
+    """Decodes a datagram's body, and returns (messages, number of skipped messages by reason code).
 
-    Raises RemoteError if it isn't a body.
+    Unknown and malformed messages are skipped. Raises RemoteError if the body is too long or isn't a list of messages.
     """
     if len(body) > BODY_MAX_BYTES:
         raise RemoteError(f"gossip body of {len(body)} bytes exceeds {BODY_MAX_BYTES}")
@@ -319,7 +335,7 @@ def _has_unknown_tag(part: msgspec.Raw) -> bool:
 
 
 def encode_sync(body: SyncRequest | SyncResponse | Tomb | SignedRecord) -> bytes:
-    """Returns an encoded push/pull body, or a part of one whose length is needed."""
+    """Encodes the request or response of a state sync, or a single entry so that its size can be measured."""
     return _encode(body)
 
 
@@ -351,19 +367,22 @@ _FOUR_U64 = Pack(">QQQQ")
 
 
 def ack_statement(mesh: str, nonce: int, node: int, incarnation: int) -> bytes:
-    """Returns the bytes that an ack signs."""
+    """Returns the bytes that the signature or MAC of an `Ack` message covers."""
     return b"quarterdeck/ack/1\0" + mesh.encode() + b"\0" + _THREE_U64.pack(nonce, node, incarnation)
 
 
 def hello_statement(mesh: str, nonce: int, requester: int, node: int) -> bytes:
-    """Returns the bytes that the response to a hello signs. Its record has a signature of its own."""
+    """Returns the bytes that `node` signs when it responds to a join request from `requester`.
+
+    They omit the node record in the response, which is signed separately.
+    """
     return b"quarterdeck/hello/1\0" + mesh.encode() + b"\0" + _THREE_U64.pack(nonce, requester, node)
 
 
 def accuse_statement(
     mesh: str, target: int, incarnation: int, accuser: int, stamp: int, refused: list[Addr]
 ) -> bytes:
-    """Returns the bytes that an accuser signs."""
+    """Returns the bytes that the node `accuser` signs to report that it suspects `target` has failed."""
     head = (
         b"quarterdeck/accuse/1\0"
         + mesh.encode()

@@ -1,4 +1,4 @@
-"""Imports asyncssh without its deprecation warnings, its search for C libraries and X.509.
+"""Imports asyncssh, skipping its search for C libraries, its X.509 support and a deprecation warning.
 
 Import this module before asyncssh.
 """

@@ -17,7 +17,10 @@ _NOT_LOGGED = contextlib.nullcontext()
 
 
 def log_call(kind: str, method: str, peer: Addr) -> contextlib.AbstractContextManager[None]:
-    """Returns a context that logs method, outcome and duration at its end. `kind` starts the line, as in `served call`."""
+    """Returns a context manager that logs an RPC call's method, outcome and duration when the block ends.
+
+    `kind` is the prefix of the log line, such as `served call`.
+    """
     if not logger.isEnabledFor(logging.DEBUG):
         return _NOT_LOGGED
     return _timed(kind, method, peer)

@@ -122,7 +122,7 @@ def _key_name(key: Key) -> str:
 def _with_time_for_touch(
     key: Key, timeout: asyncio.Timeout, client: _HostKeyClient, on_touch_needed: OnTouchNeeded
 ) -> asyncssh.SSHKeyPair:
-    """Returns the key pair, with the timeout paused while it signs."""
+    """Wraps `key` so that `timeout` is paused during signing, when a hardware key may wait for a touch."""
     pair: Any = copy.copy(asyncssh.load_keypairs([key])[0])
     sign_async = getattr(pair, "sign_async", None)
 
@@ -156,15 +156,20 @@ async def dial(
     on_touch_needed: OnTouchNeeded = lambda key: None,
     timeout_per_step: bool = False,
 ) -> Link:
-    """Returns a link to the node at `addr`, logged in as `username` with the first key that the node accepts.
+    """Opens an RPC connection over SSH to the node at `addr`, as `username` with the first accepted key.
 
-    `expect_pub` is the node's 32-byte key; None accepts any (`link.login` has it). `sock` is a connected socket to use
-    instead of dialling. With `timeout_per_step`, the host key, the login and the channel have `timeout_s` each, so that
-    a slow host that makes progress isn't dropped. The user has extra time to touch a key (`on_touch_needed`).
+    `expect_pub` is the node's 32-byte host key. None accepts any host key, which is then available in `link.login`.
+    `methods` has the handlers for the peer's calls. `sock` is an already connected socket to use.
 
-    Raises Unreachable if there is no response in time; Refused with `host_key` for another node's key, `login` or a
-    code of _REFUSAL_CODES for a refused key, `signing` if the key doesn't sign, `busy` if the node has no room;
-    RemoteError if it isn't a node.
+    With `timeout_per_step`, the timeout restarts after the key exchange and after the login, so that a slow host that
+    makes progress isn't dropped. It pauses while a hardware key waits for a touch, which `on_touch_needed` announces.
+
+    Raises Unreachable on a timeout, RemoteError if the server isn't a Quarterdeck node, and Refused with these codes:
+
+    - `host_key`: the server's key isn't `expect_pub`.
+    - `login`, or one of _REFUSAL_CODES: the server refused the client's keys.
+    - `signing`: the client's key didn't sign.
+    - `busy`: the server has too many connections.
     """
     client = _HostKeyClient(expect_pub)
     peer = addr_text(addr)

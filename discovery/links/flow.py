@@ -60,7 +60,7 @@ class Inbound:
 
 
 class Outbound:
-    """A stream that this side serves: its task, and the credit that is left."""
+    """The sending end of an RPC stream: its task, and the number of bytes that flow control still allows."""
 
     task: asyncio.Task[None]
 

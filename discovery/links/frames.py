@@ -21,12 +21,13 @@ ITEM_COST_BYTES = 256
 
 
 class Kind(IntEnum):
-    """Kind of a frame. CALL, STREAM, CANCEL, CREDIT and TUNNEL go to the serving side; RESULT to END come back from
-    there.
+    """The type of an RPC frame.
 
-    A tunnel is requested with TUNNEL and accepted with RESULT. Then each side sends at most the bytes that the other
-    granted, and both end the tunnel with one SHUT each; only then is its id free. Kinds with BACK come from the serving
-    side.
+    The caller sends CALL, STREAM, CANCEL, CREDIT and TUNNEL. The server responds with RESULT, ERROR, ITEM and END.
+
+    A tunnel is requested with TUNNEL and accepted with RESULT. Each side then sends only as many bytes (DATA) as the
+    other has allowed (GRANT). The tunnel's id can be reused once both sides have sent SHUT. The server sends the
+    `_BACK` variants of these three kinds.
     """
 
     CALL = 0
@@ -47,9 +48,10 @@ class Kind(IntEnum):
 
 
 class Frame(msgspec.Struct, array_like=True, frozen=True):
-    """One frame.
+    """One message on an RPC connection.
 
-    `body` has params, a result, an item, an error (None is possible in a SHUT), bytes, or a number of bytes.
+    Depending on `kind`, `body` is a request, a result, a stream item, an error, tunnel data, or a byte count for flow
+    control. The body of a SHUT frame, which closes a tunnel, is an error or None.
     """
 
     kind: Annotated[int, Meta(ge=0, le=255)]

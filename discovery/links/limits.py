@@ -41,7 +41,10 @@ class Login(msgspec.Struct, frozen=True):
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """Limits of a listener and of its links; a dialled link uses the last four."""
+    """Resource limits of the SSH server and of each RPC connection.
+
+    An outgoing connection uses only `max_frame_bytes`, `max_calls`, `stream_window_bytes` and `max_unsent_bytes`.
+    """
 
     max_unauthenticated: int = 32
     """Maximum number of connections without a link yet.
@@ -91,7 +94,10 @@ def address_key(host: str) -> tuple[str, bool]:
 
 
 class HandshakeBuckets:
-    """Token buckets of the addresses seen most recently. The caller passes the time in seconds."""
+    """Limits the rate of SSH handshakes, with a token bucket for each recent client address.
+
+    The caller passes the current time in seconds.
+    """
 
     MAX_ADDRESSES = 4096
 

@@ -63,7 +63,7 @@ class Wire(Protocol):
 
 
 async def let_sockets_close() -> None:
-    """Waits a few turns of the event loop, which needs them to close its sockets."""
+    """Yields to the event loop a few times, so that asyncio can finish closing sockets."""
     for _ in range(4):
         await asyncio.sleep(0)
 
@@ -266,7 +266,7 @@ class Link:
         self.on_lost("closed here")
 
     def close_refused(self, error: Refused) -> None:
-        """Closes at once, and sends the reason to all consumers of streams on the peer."""
+        """Sends `error` on every stream that the peer is reading, and then closes the connection immediately."""
         for call_id in self._outbound:
             self._write(encode(Kind.ERROR, call_id, body=encode_error(error)))
         self.close_reason = f"{error.code}: {error.sentence}"

@@ -159,7 +159,7 @@ class Listener:
         return listener
 
     def serve(self, methods: Mapping[str, Handler]) -> None:
-        """Listens from now on, and serves these methods on each link."""
+        """Starts to accept connections. `methods` has the RPC handlers that each client can call, by name."""
         self.methods = methods
         self._accepting = asyncio.create_task(self.accept_on(self._sock))
 
@@ -171,7 +171,7 @@ class Listener:
 
     @property
     def waiting(self) -> int:
-        """Number of connections that aren't links yet."""
+        """Number of accepted connections that haven't yet completed their login and opened a channel."""
         return len(self._pending)
 
     async def close(self) -> None:
@@ -272,7 +272,10 @@ class Listener:
                 log_error(logger, "reporting a refused login", error)
 
     def reserve_touch_slot(self, connection: _LoginConnection, key: bytes) -> bool:
-        """Reserves a slot for a connection that waits for the user to touch this key. Returns False if none is free."""
+        """Reserves one of the limited slots for logins that wait for the user to touch a hardware key.
+
+        Returns False if all slots are taken, or if another login is already waiting for `key`.
+        """
         if key in self._touch_slots or len(self._touch_slots) >= self.limits.max_touch_waits:
             return False
         self._touch_slots[key] = connection
@@ -339,10 +342,14 @@ class _LoginConnection(asyncssh.SSHServerConnection):
             self.abort()
 
     async def reload_config(self) -> None:
-        """Does nothing, because no configuration depends on the user."""
+        """Overrides asyncssh's hook to do nothing, because this server has no per-user configuration."""
 
     async def validate_public_key(self, username: str, key_data: bytes, msg: bytes, signature: bytes) -> bool:
-        """Returns True if this key may log in, and if its signature, once there is one, is valid."""
+        """Overrides asyncssh's check of a client's public key. Returns True if the login may proceed.
+
+        With an empty `msg`, the client only asks whether it should sign with the key. Otherwise, the key must be
+        authorized and `signature` must be valid.
+        """
         self.offers += 1
         self._was_denied = True
         if self.offers > self.listener.limits.max_offers:
@@ -391,7 +398,10 @@ class _LoginConnection(asyncssh.SSHServerConnection):
             return bool(await super().create_agent_listener())
 
     def _extend_for_touch(self, login: Login | Refused, key: bytes) -> None:
-        """Extends the login timeout so that the user can touch a known key, if a slot is free."""
+        """Extends the login timeout so that the user has time to touch a hardware key.
+
+        Does nothing if the key needs no touch, or if too many logins are already waiting for one.
+        """
         if self.waits_for_touch or not (isinstance(login, Refused) or login.may_need_touch):
             return
         if self.listener.reserve_touch_slot(self, key):
@@ -426,7 +436,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         return None if login is None else (key, login)
 
     def close_with_code(self, code: str) -> None:
-        """Closes the connection, and counts it under this code."""
+        """Aborts the connection. `code` is the reason for the listener's statistics, such as `too_many_keys`."""
         self._close_code = self._close_code or code
         self._end_pending()
         self.abort()
@@ -435,7 +445,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         self.close_with_code("login_timeout")
 
     def _end_pending(self) -> None:
-        """Removes the connection from the pending ones, and counts it unless it has a link."""
+        """Ends the connection's login phase, and counts the connection as refused if it opened no channel."""
         self._timer.cancel()
         if self in self.listener._pending:
             self.listener.remove_pending(self)
@@ -449,9 +459,10 @@ class _LoginConnection(asyncssh.SSHServerConnection):
                 )
 
     def on_connection_lost(self, exc: Exception | None) -> None:
-        """Classifies and counts a connection that has closed.
+        """Records why the connection closed, for the listener's statistics, and stops tracking it.
 
-        A voluntary disconnect isn't a failed login, because a node dials several routes at once and keeps only one.
+        A client that just hangs up isn't counted as a failed login, because nodes connect over several routes at once
+        and drop all but one connection.
         """
         if not self._close_code:
             if self._was_denied:
@@ -514,7 +525,7 @@ class _LoginConnection(asyncssh.SSHServerConnection):
         self.listener.counters["refused_request"] += 1
 
     def on_session_ended(self) -> None:
-        """Closes the connection soon if none of its sessions runs any more and the client keeps it open."""
+        """Starts a timer that closes the connection, if all its SSH sessions have ended."""
         sessions = self.listener.stock_sessions.get(self)
         if sessions and all(session.ended for session in sessions):
             self.set_close_timer(CLOSE_AFTER_S)
@@ -542,7 +553,10 @@ class _LoginConnection(asyncssh.SSHServerConnection):
 
 
 class _LoginServer(asyncssh.SSHServer):
-    """Refuses everything except public keys and one session. asyncssh refuses what isn't defined here."""
+    """The asyncssh callbacks of one connection, which allow only public-key logins and session channels.
+
+    asyncssh refuses by default any request that has no callback here.
+    """
 
     def __init__(self, connection: _LoginConnection) -> None:
         self._connection = connection
@@ -572,7 +586,7 @@ class _LoginServer(asyncssh.SSHServer):
 
 
 class _LinkSession(ServerSession):
-    """The session of an accepted connection, which becomes a link when it requests the subsystem."""
+    """A server-side SSH session that accepts only the RPC subsystem, and creates a `Link` when it starts."""
 
     def __init__(self, connection: _LoginConnection, chan: asyncssh.SSHServerChannel[bytes]) -> None:
         self._connection = connection
@@ -595,7 +609,11 @@ class _LinkSession(ServerSession):
 
 
 def _user_present(login: Login, blob: bytes, signature: bytes) -> bool:
-    """Returns True if a hardware key was touched and verified its user, as far as the login requires it."""
+    """Returns True if the signature meets the login's requirements for FIDO hardware keys.
+
+    `login` can require a touch, and user verification such as a PIN. A software key passes unless user verification is
+    required.
+    """
     if not key_line(blob).startswith("sk-"):
         return not login.need_verified
     flags = _hardware_flags(signature)

@@ -71,7 +71,7 @@ def key_line(blob: bytes) -> str:
 
 
 class _Agent(asyncssh.SSHAgentClient):
-    """An ssh-agent client that connects for each request, so that a key can be kept without a connection."""
+    """An ssh-agent client that disconnects after each request, so that holding a key keeps no socket open."""
 
     async def _make_request(self, msgtype: int, *args: bytes) -> Any:
         try:
@@ -108,8 +108,11 @@ class Channel:
         self._timeout = None if self._tcp is None else TcpTimeout(self._tcp)
 
     def write(self, data: bytes | bytearray) -> None:
-        """Sends a small frame in one TCP segment. asyncssh writes an empty packet before each real one, which by itself
-        would cost a segment, an acknowledgement, and a wake-up of the other end."""
+        """Writes `data` with the socket corked, so that a small frame needs only one TCP segment.
+
+        asyncssh writes an empty SSH packet before each real one. Without corking, the empty packet would cost an extra
+        segment, an acknowledgement, and a wake-up of the peer.
+        """
         if self._timeout is not None:
             self._timeout.before_write()
         self._cork(True)

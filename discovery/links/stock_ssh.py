@@ -39,9 +39,11 @@ MEMORY_FOLDER = "/dev/shm"
 
 @contextlib.contextmanager
 def sockets_in_memory() -> Iterator[None]:
-    """Makes asyncssh create the socket of a forwarded ssh-agent in memory, because it does so on the event loop.
+    """Points `tempfile` at /dev/shm during the block, for the socket of a forwarded ssh-agent.
 
-    The fallback isn't TMPDIR, which can be too long for a socket's path."""
+    asyncssh creates that socket on the event loop, which a slow disk would block. If /dev/shm isn't writable, /tmp is
+    used. TMPDIR is ignored, because it can be too long for a socket's path.
+    """
     tempfile.tempdir = MEMORY_FOLDER if os.access(MEMORY_FOLDER, os.W_OK) else "/tmp"
     try:
         yield
@@ -131,7 +133,7 @@ class StockSession(asyncssh.SSHServerSession[bytes]):
         return accepted
 
     def write(self, data: bytes, error: bool = False) -> None:
-        """Writes output to the user."""
+        """Writes `data` to the ssh client's stdout, or to its stderr if `error` is True."""
         write = self._chan.write_stderr if error else self._chan.write
         try:
             write(data)
@@ -146,7 +148,10 @@ class StockSession(asyncssh.SSHServerSession[bytes]):
             self._chan.resume_reading()
 
     def exit(self, status: int) -> None:
-        """Ends the session. The user's ssh closes the connection after the last one; if it doesn't, this side does."""
+        """Ends the SSH session, and sends the exit status to the client.
+
+        If this was the last session and the client doesn't disconnect, the server closes the connection after a delay.
+        """
         with log_and_ignore(logger, "sending the exit status", OSError):
             self._chan.exit(status)
         self._end()
@@ -157,9 +162,10 @@ class StockSession(asyncssh.SSHServerSession[bytes]):
             self._connection.on_session_ended()
 
     async def link_over(self, sock: socket.socket) -> Link:
-        """Returns a link for the user over a socket whose other end belongs to the handler.
+        """Opens an RPC connection on `sock`, so that the session's handler can make calls as the user.
 
-        The link has the user's permissions, and closes when they are withdrawn.
+        The handler has the other end of the socket. The connection has the logged-in user's permissions, and closes
+        when they are withdrawn.
         """
         return await self._connection.link_over(sock, self.login)
 

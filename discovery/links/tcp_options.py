@@ -41,7 +41,7 @@ def set_tcp_options(sock: socket.socket) -> None:
 
 
 class TcpTimeout:
-    """Switches one connection between the idle timeout and the send timeout."""
+    """Keeps a socket's TCP_USER_TIMEOUT short while data is in flight, and long while the socket is idle."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
@@ -55,7 +55,7 @@ class TcpTimeout:
             self._schedule_update(IDLE_CHECK_S)
 
     def watch_host(self, on: bool) -> None:
-        """Starts or ends a keepalive every second."""
+        """Turns one-second TCP keepalives on or off. They quickly reveal a failure of the peer's host."""
         self._is_watched = on
         if on:
             _set_keepalive(self._sock, WATCH_KEEPALIVE_S, WATCH_KEEPALIVE_S)

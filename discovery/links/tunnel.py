@@ -153,7 +153,10 @@ class Tunnel:
         self._granted.set()
 
     def data_received(self, data: object) -> None:
-        """Handles bytes from the peer. Raises BadFrame if they are invalid, too early, or beyond the window."""
+        """Buffers bytes from the peer for `read`.
+
+        Raises BadFrame if `data` is invalid, arrives before the tunnel is accepted, or exceeds the flow-control window.
+        """
         if not isinstance(data, bytes) or not data:
             raise BadFrame("bad_frame", "data of a tunnel that are not bytes")
         if not (self.accepted or self._shut_sent):
@@ -166,14 +169,17 @@ class Tunnel:
             self._arrival.set()
 
     def credit_received(self, credit: object) -> None:
-        """Adds credit from the peer."""
+        """Handles a flow-control message, in which the peer allows this side to send `credit` more bytes."""
         if not isinstance(credit, int) or not 0 < credit <= GRANT_MAX_BYTES - self._credit:
             raise BadFrame("bad_frame", "a grant that is not a number of bytes")
         self._credit += credit
         self._granted.set()
 
     def shut_received(self, error: object) -> None:
-        """Handles the close by the peer, and closes this side too; then the id is free."""
+        """Closes this end of the tunnel after the peer has closed its end, which frees the tunnel's id.
+
+        `error` is the peer's encoded error, or None for a normal close.
+        """
         if not self._closed:
             self._error = decode_error(error) if error is not None else None
         self.shut(None)
@@ -221,11 +227,10 @@ async def splice(
     bytes_per_s: float | None = None,
     failed: Callable[[QuarterdeckError], None] = lambda error: None,
 ) -> None:
-    """Copies bytes between two streams until one of them ends, then closes both. `failed` is called before that if the end
-    was the loss of a connection.
+    """Copies bytes in both directions between two streams until one ends, and then closes both.
 
-    `bytes_per_s` limits the rate of each direction. Raises IdleTimeout if no byte was sent in either direction for
-    `idle_s`.
+    If a stream raises QuarterdeckError, as for a lost connection, `failed` is called before the streams are closed.
+    `bytes_per_s` limits the rate of each direction. Raises IdleTimeout if neither stream sends data for `idle_s`.
     """
     loop = asyncio.get_running_loop()
     idle_timeout = asyncio.timeout(idle_s)

@@ -20,7 +20,7 @@ SharedKey = Callable[[bytes], bytes | None]
 
 
 class AckProofs:
-    """Creates and checks the proofs of one node. Without `shared_key` it only signs."""
+    """Creates and verifies the signatures or MACs that authenticate acks. MACs require `shared_key`."""
 
     def __init__(self, sign: Sign, verify: Verify, shared_key: SharedKey | None) -> None:
         self._sign = sign

@@ -20,9 +20,9 @@ _MIN_FREE_BYTES = 40
 
 
 class Broadcasts:
-    """Encoded messages by subject. A newer message about the same subject replaces the older one.
+    """The queue of messages to spread by gossip. A new message replaces a queued one with the same subject.
 
-    There is one dict for each number of transmissions, so that `take` costs only what it returns.
+    Messages are grouped by how often they have been sent, so `take` finds the least sent ones without a full scan.
     """
 
     __slots__ = ("_by_count", "_sent_count")

@@ -134,8 +134,7 @@ class Swim:
 
     @property
     def load_history(self) -> Mapping[int, bytes]:
-        """Recent CPU load by node id, in the format of `wire.Load.past`: of this node, and of members whose load was
-        requested."""
+        """The recent CPU samples of this node and of each polled member, by node id, encoded as `wire.Load.past`."""
         return self._load_reports.history
 
     @property
@@ -154,7 +153,7 @@ class Swim:
 
     @property
     def tombstones(self) -> Mapping[int, Tombstone]:
-        """Tombstones by id, also of Dead members that are not evicted yet."""
+        """The markers of members that left or died, by node id. Includes dead members still listed in `members`."""
         return self.view.tombstones
 
     @property
@@ -184,7 +183,7 @@ class Swim:
 
     @property
     def synced(self) -> bool:
-        """True once this node has done a push/pull with another one since its start."""
+        """True once this node has completed its first exchange of member lists (push/pull) with another node."""
         return self.view.synced
 
     # inputs
@@ -230,7 +229,10 @@ class Swim:
             self._joiner.on_unknown_sender(addr)
 
     def datagram_refused(self, addr: Addr, now: float) -> None:
-        """Handles an ICMP "port unreachable" from `addr`. Anybody can forge one, so it only starts a check."""
+        """Handles an ICMP "port unreachable" by checking whether the member at `addr` is still running.
+
+        The ICMP message alone never marks a member as dead, because anybody can forge one.
+        """
         self._set_time(now)
         node = self.view.by_addr.get(addr)
         if node is not None and not self.view.leaving:
@@ -262,7 +264,7 @@ class Swim:
             self._notify_dead_member(member)
 
     def link_closed(self, node: int, now: float) -> None:
-        """Handles a link that the peer closed."""
+        """Checks whether the member `node` is still running, after it has closed its SSH connection."""
         self._set_time(now)
         if not self.view.leaving:
             self._detector.on_failure_hint(node)
@@ -276,8 +278,8 @@ class Swim:
     def set_idle(self, is_idle: bool, now: float) -> None:
         """Turns idle mode on or off. In idle mode the engine sends few probes.
 
-        The caller must then monitor the sentinels' hosts by other means, and call `probe` if one stops responding. An
-        agent that hangs on a healthy host is detected later than usual.
+        The caller must then monitor the members of the last `Sentinels` effect by other means, such as TCP keepalives,
+        and call `probe` if one stops responding. An agent that hangs on a healthy host is detected later than usual.
         """
         if is_idle != self.view.is_idle and not self.view.leaving:
             self._set_time(now)
@@ -297,11 +299,14 @@ class Swim:
         self._joiner.join(addrs)
 
     def admit_only(self, admits: Callable[[int], bool]) -> None:
-        """Refuses the records of nodes for which `admits` returns False. Current members stay until they are expelled."""
+        """Sets the membership filter: records of a node id for which `admits` returns False are refused.
+
+        Existing members stay until `expel` removes them.
+        """
         self.view.admits = admits
 
     def admits(self, node: int) -> bool:
-        """Returns False for a node whose records are refused."""
+        """Returns True if the node passes the membership filter that was set with `admit_only`."""
         return self.view.admits(node)
 
     def expel(self, node: int, now: float) -> None:
@@ -380,21 +385,21 @@ class Swim:
         self._load_reports.request_all(newer_than)
 
     def set_delegate(self, delegate: Delegate) -> None:
-        """Sets the delegate that accepts notes and supplies those of a push/pull.
+        """Sets the object that receives gossiped application messages, and supplies them for state syncs.
 
-        Without a delegate, notes are dropped.
+        Without a delegate, received application messages (`wire.Note`) are dropped.
         """
         self.view.delegate = delegate
 
     def broadcast_note(self, topic: int, subject: str, body: bytes, now: float, age_s: float = 0.0) -> None:
-        """Broadcasts a note of this node to all members."""
+        """Gossips an application message, such as a lease claim, to all members. `age_s` is its current age."""
         self._set_time(now)
         self.view.broadcast_note(AgingNote(topic, subject, body, now - age_s))
 
     def send_note(
         self, nodes: Iterable[int], topic: int, subject: str, body: bytes, now: float, age_s: float = 0.0
     ) -> None:
-        """Sends a note to these members directly, once. Unknown ids are skipped."""
+        """Sends an application message, such as a lease claim, directly to `nodes`, once. Skips unknown ids."""
         self._set_time(now)
         part = AgingNote(topic, subject, body, now - age_s).encode(now)
         for node in nodes:

@@ -17,16 +17,16 @@ AGE_MAX_MS = 2**32 - 1
 
 
 class Delegate(Protocol):
-    """Stores the notes of one or more topics."""
+    """The interface through which an application receives and supplies its own gossip messages (notes)."""
 
     def merge_note(self, note: wire.Note, sender: int, now: float) -> bool:
-        """Merges a note that is `note.age_ms` old.
+        """Handles a received application message, such as a lease claim, created `note.age_ms` ago.
 
-        Returns True if the note is new and should be broadcast. Never raises.
+        Returns True if the message is new and should be gossiped to other members. Must not raise.
         """
 
     def local_notes(self, now: float) -> Iterable[wire.Note]:
-        """Returns the notes for a push/pull, with their ages at `now`."""
+        """Returns the stored application messages to send to a peer in a state sync, with their ages at `now`."""
 
 
 class AgingNote(msgspec.Struct, frozen=True):

@@ -9,14 +9,17 @@ from discovery.member import Addr, Member
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Seal `body` and send it as one datagram."""
+    """Asks the caller to encrypt `body` and send it to `addr` as one datagram."""
 
     addr: Addr
     body: bytes
 
 
 class Connect(msgspec.Struct, frozen=True):
-    """Open a new TCP connection to each address. Report each result by `connect_result`, with this incarnation."""
+    """Asks the caller to try a new TCP connection to each address, to test whether `node` is still running.
+
+    The caller passes each outcome to `Swim.connect_result`, together with `incarnation`.
+    """
 
     node: int
     incarnation: int
@@ -24,9 +27,9 @@ class Connect(msgspec.Struct, frozen=True):
 
 
 class Sentinels(msgspec.Struct, frozen=True):
-    """Keep SSH links to exactly these members, which follow this node in id order.
+    """Asks the caller to keep SSH connections to exactly `nodes`, the next members after this node by id.
 
-    A link that closes reveals an exited process at once.
+    If the process of such a member exits, its connection closes, which reveals the failure immediately.
     """
 
     nodes: tuple[int, ...]
@@ -42,9 +45,9 @@ class PushPull(msgspec.Struct, frozen=True):
 
 
 class SendOverLink(msgspec.Struct, frozen=True):
-    """Send `body` to this member over a link, because datagrams get lost; report a response by `link_responded`.
+    """Asks the caller to send `body` to `node` over SSH, because UDP datagrams aren't getting through.
 
-    With `dial`, open a link if there is none.
+    With `dial`, the caller opens a connection if there is none. It calls `Swim.link_responded` if the node responds.
     """
 
     node: int
@@ -69,9 +72,9 @@ class PersistIncarnation(msgspec.Struct, frozen=True):
 
 
 class LeaveDone(msgspec.Struct, frozen=True):
-    """The leave is complete: enough members have acknowledged the goodbye, or the time for that is over.
+    """Reports that this node has left the gossip pool, so the process may exit.
 
-    The process may exit.
+    Either enough members have acknowledged the leave message, or the wait for them has timed out.
     """
 
 
@@ -86,10 +89,11 @@ class Joined(msgspec.Struct, frozen=True):
 
 
 class Changed(msgspec.Struct, frozen=True):
-    """A member changed: its state (`old` ≠ `new`), or only its record or suspicion.
+    """Reports a change of a member's state, of its record, or of whether it is suspected to have failed.
 
-    `member` is the live row and may change later; `old`, `new` and `incarnation` are values of this moment. `evidence`
-    and `by` (ids) are set if `new` is Dead.
+    `old` and `new` are equal unless the state changed. They and `incarnation` are snapshots, while `member` is mutable
+    and may change later. If `new` is Dead, `evidence` says how the member disappeared, and `by` has the ids of the
+    nodes that reported it.
     """
 
     member: Member

@@ -29,9 +29,10 @@ class FalseSuspicions:
             self._accusers[accuser] = now
 
     def count(self, now: float) -> int:
-        """Returns the number of suspects, or of accusers if that is lower.
+        """Returns the number of members that were recently suspected in error, as a measure of overload.
 
-        So a single member counts once, even if it freezes again and again, or accuses all others.
+        The result is capped at the number of distinct members that raised the suspicions. One faulty member therefore
+        counts only once, whether it freezes repeatedly or suspects all others.
         """
         for times in (self._suspects, self._accusers):
             times.drop_oldest_while(lambda at: at < now - WINDOW_S)

@@ -70,10 +70,10 @@ class Joiner:
         self.seeds.pop(addr, None)
 
     def contact_seeds(self) -> None:
-        """Sends hellos to the seeds, and schedules a retry with backoff.
+        """Sends join requests (hellos) to a random sample of the seed addresses, and schedules a retry with backoff.
 
-        After the join, only unresponsive seeds are retried, until the backoff reaches its maximum. They may belong to
-        another partition of the mesh.
+        Once this node has joined, it still retries the seeds that haven't responded, because they may belong to another
+        partition of the mesh. Those retries end when the backoff reaches its maximum.
         """
         view = self.view
         has_joined = view.synced and bool(view.ring)
@@ -127,7 +127,7 @@ class Joiner:
             self.send_ssh_hello(addrs[0])
 
     def _has_seed_responded(self, addr: Addr) -> bool:
-        """Returns True if a present member has responded at this seed."""
+        """Returns True if a node has responded at the seed address `addr`, and hasn't since died or left."""
         if self._is_present(self.seeds[addr]):
             return True
         node = self.view.by_addr.get(addr)
@@ -143,7 +143,7 @@ class Joiner:
         return [addr for addr in record.addrs if is_dialable(addr, is_same_host)]
 
     def send_hello(self, addr: Addr) -> None:
-        """Sends a hello by datagram. A response is valid only with the same nonce."""
+        """Sends a join request to `addr` by UDP, and stores its random nonce, which the response must repeat."""
         view = self.view
         nonce = view.rng.getrandbits(NONCE_BITS)
         self._pending_hellos.drop_oldest_while(lambda old: old[1] < view.now - RESPONSE_AGE_MAX_S)
@@ -203,9 +203,9 @@ class Joiner:
         view.send_batched(addr, parts)
 
     def _encode_dead_notice(self, record: Record) -> list[bytes]:
-        """Returns a list with a dead notice if a tombstone blocks `record`, or else an empty list.
+        """Returns a list with one encoded `DeadNotice` if the record's incarnation is known to have died or left.
 
-        The notice makes the node refute its death with a higher incarnation.
+        Otherwise the list is empty. The notice makes the record's node announce a higher incarnation, so it can rejoin.
         """
         tombstone = self.view.tombstones.get(record.id)
         if tombstone is None or record.incarnation > tombstone.incarnation:
@@ -242,10 +242,10 @@ class Joiner:
             self.check_synced()
 
     def _on_first_contact(self, node: int) -> None:
-        """Starts the initial push/pull with `node`.
+        """Starts the initial exchange of member lists (push/pull) with `node`.
 
-        A node with seeds counts as synced after a timeout, even without a response. A node without seeds does so at
-        once.
+        If this node has seed addresses, it is marked as synced after a timeout at the latest, even without a response.
+        Without seeds, it is marked as synced immediately.
         """
         view = self.view
         view.effects.append(fx.PushPull(node))
@@ -255,7 +255,7 @@ class Joiner:
             self.mark_synced()
 
     def check_synced(self) -> None:
-        """Marks this node as synced once it has as many members as a hello ack announced."""
+        """Ends the initial sync once the member table is as large as a peer reported in its join response."""
         if not self.view.synced and len(self.view.ring) > self._expected_members:
             self.mark_synced()
 

@@ -52,9 +52,9 @@ class LoadReports:
     # requests
 
     def request_all(self, newer_than: float = -inf) -> None:
-        """Requests the loads of all members for the next REQUEST_FOR_S seconds.
+        """Keeps polling all members for their load metrics during the next REQUEST_FOR_S seconds.
 
-        Metrics from before `newer_than` count as old.
+        Metrics from before the time `newer_than` count as stale, and are requested again.
         """
         must_start = self._view.now >= self._requested_until or newer_than > self._newer_than
         self._requested_until = self._view.now + REQUEST_FOR_S
@@ -154,7 +154,10 @@ class LoadReports:
     # responses
 
     def on_load(self, message: wire.Load) -> None:
-        """Merges a response, or the gossiped metrics of a member of version 0.1.0."""
+        """Stores a member's load metrics if they are newer than the stored metrics.
+
+        `message` is the response to a poll, or unrequested gossip from version 0.1.0.
+        """
         view = self._view
         member = view.members.get(message.node)
         if member is None or not member.present or message.incarnation != member.record.incarnation:
@@ -175,7 +178,7 @@ class LoadReports:
             self.pending.discard(sender)
 
     def forget(self, node: int) -> None:
-        """Removes the data of a removed member."""
+        """Discards the load history and the pending request of a member that was removed from the pool."""
         self.history.pop(node, None)
         self._requested_at.pop(node, None)
         self.pending.discard(node)

@@ -179,12 +179,18 @@ class MemberTable:
         self.effects.append(fx.Counted(code, sender, addr))
 
     def scale_timeout(self, seconds: float) -> float:
-        """Returns a timeout extended by this node's health score (Lifeguard): an unhealthy node gives others more time."""
+        """Returns the timeout `seconds`, lengthened while this node is unhealthy or the whole pool is slow.
+
+        As in SWIM's Lifeguard extension, this keeps a slow node from suspecting healthy members.
+        """
         return seconds * max(self.awareness + 1, self.slowness_factor())
 
     def slowness_factor(self) -> float:
-        """Returns the factor by which timeouts grow while all members respond slowly, or several were wrongly
-        suspected; 1 otherwise."""
+        """Returns the multiplier for timeouts: normally 1, and more while the pool seems overloaded.
+
+        The signs of overload are a high mean round-trip time, or several members that were wrongly suspected of
+        failure.
+        """
         if len(self.ring) < _MIN_MEMBERS_FOR_MEAN:
             return 1.0
         factor = 1.0
@@ -229,7 +235,7 @@ class MemberTable:
         )
 
     def _emit(self, node: int, effect: fx.Effect) -> None:
-        """Adds an effect about a member, and the member's id to the watchers' sets."""
+        """Queues `effect` for the engine's caller, and marks `node` as changed for users of `watch_changes`."""
         self.effects.append(effect)
         for watcher in self.change_watchers:
             watcher.add(node)
@@ -293,7 +299,7 @@ class MemberTable:
             self._gossip_after(self.config.gossip_spacing_s)
 
     def broadcast_note(self, note: AgingNote) -> None:
-        """Queues a note for all members. A newer note about the same subject replaces it."""
+        """Queues an application message for gossip, replacing any queued one with the same topic and subject."""
         if self.ring and self.broadcasts.put((note.topic, note.subject), note):
             self._gossip_after(self.config.gossip_spacing_s)
 
@@ -318,7 +324,7 @@ class MemberTable:
         self.timers.set_sooner("gossip", max(self.now, self._gossiped_at + pause_s))
 
     def random_members(self, count: int, *, exclude: tuple[int, ...] = ()) -> list[int]:
-        """Returns up to `count` different present members at random."""
+        """Returns the ids of up to `count` distinct random members that are neither dead nor leaving."""
         ring = self.ring
         if len(ring) <= count + len(exclude):
             chosen = [node for node in ring if node not in exclude]
@@ -348,7 +354,7 @@ class MemberTable:
         return addrs
 
     def addr_of(self, member: Member) -> Addr | None:
-        """Returns the first address to try, or None."""
+        """Returns the preferred address for sending to the member, or None if it has no usable address."""
         if member.addr is not None:
             return member.addr
         addrs = self.addrs_of(member)
@@ -408,7 +414,11 @@ class MemberTable:
     def merge_record(
         self, signed: SignedRecord, sender: int | None, addr: Addr | None, *, rebroadcast: bool = True
     ) -> Record | None:
-        """Merges a record that came from any member. Returns None if the record is invalid or of another mesh."""
+        """Applies a node's signed self-description to the member table, which adds, updates or removes the node.
+
+        Returns the decoded record, even if it is outdated and changes nothing. Returns None if it is invalid or belongs
+        to another mesh. `sender` and `addr` identify the peer that forwarded the record, for reporting a refusal.
+        """
         record = self.verified_record(signed)
         member = self.members.get(record.id) if record is not None else None
         if member is not None and member.record is record:
@@ -527,7 +537,7 @@ class MemberTable:
             self.index_addr(member.id, addr)
 
     def index_addr(self, node: int, addr: Addr) -> None:
-        """Enters an address into `by_addr`, until the member gets a new record or is removed."""
+        """Maps `addr` to `node` in the lookup table `by_addr`, until the member's record is replaced or removed."""
         self.by_addr[addr] = node
         self._indexed.setdefault(node, set()).add(addr)
 
@@ -580,7 +590,10 @@ class MemberTable:
             self._remove(node, member.evidence or Evidence.SILENT, member.record, member.evidence_by)
 
     def expel(self, node: int) -> None:
-        """Removes a member at once, whatever its state. If the node is admitted again, it refutes its tombstone."""
+        """Removes a member immediately, whatever its state, and keeps a tombstone as if the member had died.
+
+        If the node is allowed back later, it rejoins by announcing a higher incarnation than the tombstone has.
+        """
         member = self.members[node]
         if member.state is not State.DEAD:
             self.add_tombstone(Tombstone(member.record, member.signed, Evidence.SILENT, self.now))
@@ -600,7 +613,7 @@ class MemberTable:
         )
 
     def add_tombstone(self, tombstone: Tombstone) -> None:
-        """Stores a tombstone, made here or by another member."""
+        """Stores the marker of a dead or departed member, and schedules its expiry. It may come from a peer."""
         self.tombstones.pop(tombstone.record.id, None)
         if len(self.tombstones) >= self.config.max_tombstones:
             oldest = next((node for node in self.tombstones if node not in self.members), None)
@@ -653,7 +666,10 @@ class MemberTable:
     # links and vitals
 
     def update_sentinels(self) -> None:
-        """Emits a `Sentinels` effect if the set of members to keep links to has changed."""
+        """Selects the next few members after this node by id, which it monitors through open SSH connections.
+
+        Emits a `Sentinels` effect if the selection has changed.
+        """
         self.ring_changed = False
         sentinels: tuple[int, ...] = ()
         if self.synced and not self.leaving:
@@ -666,7 +682,7 @@ class MemberTable:
             self.effects.append(fx.Sentinels(sentinels))
 
     def set_vitals(self, member: Member, vitals: Vitals | None) -> None:
-        """Stores vitals that a member sent with a probe or an ack."""
+        """Stores the load metrics that a member sent, for example with a ping or an ack. Ignores None."""
         if vitals is not None:
             member.vitals = vitals
             member.vitals_at = self.now

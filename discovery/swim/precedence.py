@@ -1,4 +1,4 @@
-"""Rules that decide between two claims about a node, each a small pure function."""
+"""Pure functions that resolve conflicting gossip about a node, such as a record versus a death report."""
 
 from __future__ import annotations
 
@@ -118,8 +118,10 @@ def is_loopback(addr: Addr) -> bool:
 
 
 def is_dialable(addr: Addr, same_host: bool) -> bool:
-    """Returns True if packets to this address can reach its node: an IP address (names are never resolved), no
-    multicast, and loopback only on the same host."""
+    """Returns True if another node can be contacted at `addr`, which must be a unicast IP address.
+
+    Host names are never resolved. A loopback address is usable only if that node runs on this host (`same_host`).
+    """
     reach = _reachability(addr[0])
     return reach == "yes" or (same_host and reach == "loopback")
 

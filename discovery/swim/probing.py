@@ -102,9 +102,9 @@ class Prober:
     # own probes
 
     def probe_next(self, due: float) -> None:
-        """Probes the next members of the round, and schedules the next tick.
+        """Probes the next members in the probe order, and schedules the next call. `due` is this call's due time.
 
-        A larger pool sends batches at longer intervals, which keeps the probe rate and saves wake-ups.
+        A large pool probes several members at once at longer intervals, which gives the same rate with fewer wake-ups.
         """
         view = self.view
         if view.is_idle or not view.ring:
@@ -119,9 +119,9 @@ class Prober:
             self._probe_one()
 
     def _probe_while_idle(self) -> None:
-        """Probes this node's successor in the ring, and on every second call also the next member of the round.
+        """Probes the member with the next higher id, and on every second call also one from the random order.
 
-        Every member is the successor of some node, so each is still probed regularly in idle mode.
+        The ids wrap around, so every member has a predecessor that still probes it regularly in idle mode.
         """
         view = self.view
         if not view.ring:
@@ -138,7 +138,7 @@ class Prober:
         self.view.timers.set_sooner("tick", self.view.now + self.view.config.probe_interval_s)
 
     def _probe_one(self) -> None:
-        """Probes the next member. A new round has a new random order."""
+        """Probes the next member in the random probe order, which is reshuffled after each pass."""
         view = self.view
         for _ in range(_TARGET_ATTEMPTS_MAX):
             if not self._probe_order:
@@ -153,10 +153,10 @@ class Prober:
                 return
 
     def add_to_order(self, node: int) -> None:
-        """Inserts a new member at a random position in the probe order, and schedules its first probe.
+        """Inserts a new member at a random position in the probe order, and schedules an early first probe.
 
-        The first probe is early, because a refused connection is evidence only at an address that has responded before.
-        A large pool spreads its first probes over a longer time.
+        The early probe confirms the member's address. Only at a confirmed address does a refused connection later show
+        that the member has exited. A large pool spreads these first probes over a longer time.
         """
         view = self.view
         self.schedule_probe_soon()
@@ -172,7 +172,7 @@ class Prober:
             self.ensure_probe(node, self.view.now)
 
     def ensure_probe(self, node: int, since: float) -> None:
-        """Probes a member now, unless a probe sent at `since` or later is open."""
+        """Probes a member now, unless a probe sent at or after the time `since` is still awaiting its ack."""
         view = self.view
         member = view.members.get(node)
         if member is None or not member.present:
@@ -185,7 +185,10 @@ class Prober:
         self.start_probe(node, member, routine=False)
 
     def start_probe(self, node: int, member: Member, *, routine: bool) -> None:
-        """Starts a new probe with its first ping."""
+        """Starts to probe a member: sends the first ping, and sets the timer for the next attempt.
+
+        `routine` is True for a probe of the periodic cycle, and False for an extra probe.
+        """
         view = self.view
         config = self.view.config
         addrs = [member.addr] if member.addr is not None else view.addrs_of(member)
@@ -252,7 +255,7 @@ class Prober:
             view.timers.set(("probe", nonce), max(probe.ends_at, view.now + timeout_s / 2))
 
     def _ping_indirectly(self, probe: Probe) -> None:
-        """Sends ping requests to random members. A routine probe also falls back to an SSH link."""
+        """Asks random members to ping the probe's target. A periodic probe also pings the target over SSH."""
         view = self.view
         probe.helpers = view.random_members(view.config.indirect_probes, exclude=(probe.target,))
         logger.debug("no ack from %016x: pinging through %s members", probe.target, len(probe.helpers))
@@ -462,7 +465,12 @@ class Prober:
     def _compare_versions(
         self, node: int, member: Member, incarnation: int, version: int, view_hash: int, reply: list[bytes]
     ) -> None:
-        """Compares the record version and view hash of a ping or ack with the local ones, and repairs any difference."""
+        """Detects missed gossip from the version numbers in a member's ping or ack, and starts the repair.
+
+        If the stored record of the member disagrees with `incarnation` and `version`, or the member is marked dead, a
+        request or correction is appended to `reply`. Otherwise, a different `view_hash` (the hash of the sender's
+        member table) can trigger a full state sync.
+        """
         view = self.view
         record = member.record
         if (incarnation, version) > (record.incarnation, record.version):
@@ -491,7 +499,10 @@ class Prober:
         view.timers.set(("relay", message.nonce), view.now + 0.8 * view.config.probe_timeout_s)
 
     def send_nack(self, nonce: int) -> None:
-        """Sends a nack for an indirect ping that timed out. The second call stops waiting for a late ack."""
+        """Tells the requester of an indirect ping that the target hasn't responded in time.
+
+        A late ack is still forwarded for two probe intervals. A timer then calls this again, to discard the request.
+        """
         relay = self._relays.get(nonce)
         if relay is None:
             return

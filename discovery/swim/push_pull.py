@@ -82,9 +82,10 @@ class StateSync:
             view.effects.append(fx.PushPull(view.rng.choice(nodes)))
 
     def on_view_differs(self, node: int) -> None:
-        """Starts a push/pull because a member's view hash differs, unless the local view has just changed.
+        """Starts a state sync (push/pull), because the hash of a peer's member table differs from the local one.
 
-        The interval between such push/pulls doubles for as long as they change nothing.
+        Does nothing if the local table has just changed, or if the last such sync was too recent. The minimum interval
+        doubles for as long as the syncs change nothing.
         """
         view = self.view
         if view.changed_at > self._compared_at:
@@ -313,14 +314,17 @@ class StateSync:
             self.receive_note(note, sender)
 
     def receive_note(self, note: wire.Note, sender: int) -> None:
-        """Passes one note to the delegate, and broadcasts it with its age if it is new."""
+        """Passes a received application message to the `Delegate`, and gossips it onward if it is new."""
         view = self.view
         if view.delegate is not None and view.delegate.merge_note(note, sender, view.now):
             created_at = view.now - note.age_ms / 1000
             view.broadcast_note(AgingNote(note.topic, note.subject, note.body, created_at))
 
     def newest_records(self, ids: list[int]) -> list[bytes]:
-        """Returns encoded updates with the newest record of each id, goodbyes included."""
+        """Returns an encoded `Update` message with the latest record of each node in `ids`.
+
+        Includes nodes that left gracefully, but skips dead and unknown nodes.
+        """
         view = self.view
         parts = []
         for node in ids:

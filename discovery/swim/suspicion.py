@@ -189,9 +189,9 @@ class FailureDetector:
             view.timers.set("review", view.now + view.config.probe_interval_s)
 
     def _update_timeout(self, member: Member, suspicion: Suspicion) -> None:
-        """Recomputes a suspicion's timeout from its number of confirmations, and reschedules its timers.
+        """Recomputes when a suspected member may be declared dead, and reschedules the suspicion's timers.
 
-        The final probe is sent one probe interval before the timeout.
+        The timeout shrinks as more members confirm the suspicion. A final probe is sent one probe interval before it.
         """
         view = self.view
         confirmed = min(max(0, len(suspicion.accusations) - 1), view.config.confirmations)
@@ -212,9 +212,9 @@ class FailureDetector:
             )
 
     def ping_over_link(self, node: int) -> None:
-        """Sends a suspect its accusation over an SSH link, once per suspicion.
+        """Pings a suspected member over SSH, once per suspicion, and includes the suspect message to refute.
 
-        This must precede the verdict `silent`, because many firewalls drop only UDP.
+        This must happen before an unresponsive member is declared dead, because many firewalls drop only UDP.
         """
         suspicion = self.suspicions.get(node)
         if suspicion is not None and suspicion.link_ping_at == -inf:
@@ -222,12 +222,19 @@ class FailureDetector:
             self.view.ping_over_link(node, self.encode_accusation(node), dial=suspicion.is_examiner)
 
     def is_left_to_others(self, node: int) -> bool:
-        """Returns True if the member is suspected, but other nodes perform the indirect pings and the SSH check."""
+        """Returns True if `node` is suspected, but this node isn't one of the few that check it thoroughly.
+
+        Only the members that raised the suspicion, and a random sample of others, ping it indirectly and open an SSH
+        connection to it.
+        """
         suspicion = self.suspicions.get(node)
         return suspicion is not None and not suspicion.is_examiner
 
     def _silence_verdict_at(self, suspicion: Suspicion) -> float:
-        """Returns the earliest time for the verdict `silent`, when both the suspicion and the SSH ping have timed out."""
+        """Returns the earliest time at which an unresponsive member may be declared dead.
+
+        Both the suspicion and the fallback ping over SSH must have timed out by then.
+        """
         return max(suspicion.expires, suspicion.link_ping_at + self.view.config.link_timeout_s)
 
     def start_final_probe(self, node: int) -> None:
@@ -283,16 +290,17 @@ class FailureDetector:
         return True
 
     def recheck_exited(self, node: int) -> None:
-        """Re-evaluates a member that refuses TCP connections, after the wait for its UDP ack."""
+        """Declares a member dead if it refused TCP connections, and has sent no UDP ack during the grace period."""
         member = self.view.members.get(node)
         suspicion = self.suspicions.get(node)
         if member is not None and suspicion is not None and member.present:
             self._conclude_exited(member, suspicion)
 
     def forget(self, node: int) -> None:
-        """Ends the suspicion of a removed member.
+        """Stops suspecting a member that was removed from the pool.
 
-        In a smaller pool fewer refusals are needed, so other suspicions may be decided now.
+        If only one peer remains, any suspicion of that peer is re-evaluated: with no third node to confirm it, this
+        node's refused connection is now enough to declare the peer dead.
         """
         self._close_suspicion(node)
         if len(self.view.ring) == 1:
@@ -309,7 +317,10 @@ class FailureDetector:
         return suspicion
 
     def _clear_suspicion(self, node: int) -> Suspicion | None:
-        """Ends the suspicion of a live member, and stops broadcasting its accusations."""
+        """Stops suspecting a member that proved to be alive, and stops gossiping the suspect messages about it.
+
+        Returns the ended suspicion, or None if there was none.
+        """
         suspicion = self._close_suspicion(node)
         if suspicion is None:
             return None
@@ -460,8 +471,10 @@ class FailureDetector:
             self.view.index_addr(member.id, addr)
 
     def encode_accusation(self, node: int) -> list[bytes]:
-        """Returns an encoded accusation of the member, to send with a probe so that the member can refute; empty if
-        there is none."""
+        """Returns a list with one encoded suspect message about `node`, or an empty list if there is none.
+
+        Probes carry the message, so that the node learns that it is suspected and can refute that.
+        """
         suspicion = self.suspicions.get(node)
         if suspicion is None or not suspicion.accusations:
             return []
@@ -499,7 +512,7 @@ class FailureDetector:
             view.timers.cancel(("update_deadline", member.id))
 
     def on_update_deadline(self, node: int) -> None:
-        """Checks an Updating member whose announced deadline has passed."""
+        """Probes a member that announced an update of its agent, and hasn't returned by the announced deadline."""
         member = self.view.members.get(node)
         if member is not None and member.present:
             self.request_connects(member)
@@ -519,7 +532,10 @@ class FailureDetector:
             self.request_connects(member)
 
     def request_connects(self, member: Member) -> None:
-        """Requests a TCP check of the member's confirmed addresses, or of all its addresses if none is confirmed."""
+        """Emits a rate-limited `Connect` effect, to test whether the member still accepts TCP connections.
+
+        Tests the addresses at which the member has responded before, or all its addresses if it never has.
+        """
         view = self.view
         contact = view.contacts[member.id]
         interval_s = _CONNECT_TIMEOUT_S if contact.connect_pending else _CONNECT_SPACING_S

@@ -97,10 +97,11 @@ def suspicion_min_s(n: int, config: SwimConfig) -> float:
 
 
 def suspicion_timeout_s(n: int, confirmed: int, config: SwimConfig) -> float:
-    """Returns the suspicion timeout `max(min, max − (max − min)·ln(c+1)/ln(k+1))` with `k = min(2, n − 2)`; `min` if k
-    < 1.
+    """Returns how long a suspected member has to respond, which shrinks as more members confirm the suspicion.
 
-    `confirmed` (c) is the number of members that accuse after the first one. Source: Lifeguard (Dadgar et al., 2017).
+    `n` is the pool's size, and `confirmed` counts the suspecting members after the first. The timeout falls
+    logarithmically from its maximum, and reaches its minimum at `min(config.confirmations, n - 2)` confirmations.
+    Source: Lifeguard (Dadgar et al., 2017).
     """
     if config.suspicion_fixed_s is not None:
         return config.suspicion_fixed_s

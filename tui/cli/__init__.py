@@ -67,9 +67,10 @@ def split_heartbeat(args: list[str]) -> tuple[list[str], list[str]]:
 
 
 def _run_heartbeat(qd_args: list[str], job: list[str]) -> int:
-    """Runs `qd heartbeat`, and executes the job directly if qd fails, for example on a bad option or a broken library.
+    """Runs `qd heartbeat`, which wraps the command `job`. If qd itself fails, executes `job` directly.
 
-    `qd heartbeat` never returns once it has started the job, so the job can't run twice.
+    A bad option or a broken library therefore can't prevent a cron job. The job can't run twice, because `qd heartbeat`
+    exits instead of returning once it has started the job.
     """
     from tui.cli.commands.alerting.watched_job import exec_job
 

@@ -249,7 +249,7 @@ def _warn_of_clock_skew(preview: MeshPreview) -> None:
 
 
 def _print_already_joined(scope: Scope, preview: MeshPreview) -> None:
-    """Reports that this home is already in the mesh, so that using the token again changed nothing."""
+    """Prints that `qd join` changed nothing, because this machine already has the mesh's keys."""
     if scope.json:
         print_json(
             {
@@ -293,7 +293,7 @@ def _join_json(home: Home, plan: JoinPlan, inviter: str) -> dict[str, object]:
 
 
 def _grant_command(home: Home) -> str:
-    """Returns the command that gives this home's operator access to the whole mesh."""
+    """Returns the shell command that grants this machine's operator key access to the whole mesh."""
     from tui.keys.signers import grant_command
 
     path = home.operator_key_file
@@ -387,10 +387,10 @@ async def _rotate(scope: Scope) -> int:
 
 
 async def _wait_for_dead_to_expire(client: Client, keys: KeysResponse) -> KeysResponse:
-    """Waits until the dead nodes have expired from every member's view, and returns the current key state.
+    """Waits until all members have evicted the dead nodes, and returns the refreshed `keys` response.
 
-    A node that is still in a view can log in with its node key, and would receive the new mesh key.
-    Raises Fail if a dead node returns during the wait.
+    Until its eviction, a dead node can still log in with its node key, and would receive the rotated mesh key. Raises
+    Fail if a dead node comes back during the wait.
     """
     dead = {row["id"]: row["name"] for row in keys["members"] if row["state"] == "dead"}
     if not dead:

@@ -1,4 +1,4 @@
-"""`qd forget`: removes permanently offline nodes, by adding a signed record for each to the mesh's admin chain."""
+"""`qd forget`: removes permanently offline nodes, with a signed entry in the mesh's replicated admin log."""
 
 from __future__ import annotations
 

@@ -48,7 +48,7 @@ class OperatorsGroup(ListGroup):
 
 
 def _hosts_of_key(row: Mapping[str, Any]) -> list[object] | None:
-    """Returns the only host that accepts a key, or None for an operator of the whole mesh."""
+    """Returns [node id, node name] for a key that only one host accepts, or None for a mesh-wide key."""
     return own_node(row) if row.get("node") else None
 
 
@@ -194,7 +194,11 @@ async def _print_consequences(
     created: Mapping[str, list[str]],
     granted: Sequence[ListedOperator],
 ) -> None:
-    """Prints the items and grants that outlast the revocation, and the key's remaining access to other meshes."""
+    """Prints what revoking `key` doesn't undo, including the key's access to other meshes.
+
+    `created` has the names of the objects that the key created, by kind. `granted` has the keys to which it gave a
+    role.
+    """
     from tui.ops.revocation import access_in_other_meshes, key_label
 
     lines = []
@@ -225,7 +229,10 @@ async def _print_consequences(
 
 
 async def _send(scope: Scope, client: Client, verb: str, args: Mapping[str, object], change: str) -> OpResult:
-    """Signs a change of the list of operators, and has the responding node commit it."""
+    """Signs a change to the mesh's operators, and sends it to the connected agent to commit.
+
+    `change` describes the change in the confirmation prompt.
+    """
     from tui.ops.sender import Target
 
     (result,) = await send_op(scope, verb, [(Target.agent(client), args)], f"{change} in mesh {client.mesh}?")

@@ -87,7 +87,7 @@ def _find_mesh(home: Home, node: str, selected_mesh: str | None) -> str:
 
 
 def _local_nodes(home: Home) -> set[tuple[str, str]]:
-    """Returns (mesh, folder name) for each node that has a key in the home."""
+    """Returns (mesh, folder name) for each node that has a private key in the local state directory."""
     folders = [path.parent for path in home.state.glob("*/*/identity_ed25519")]
     return {(folder.parent.name, folder.name) for folder in folders}
 

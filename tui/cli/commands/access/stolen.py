@@ -139,7 +139,7 @@ def _ask_for_keys(host: str, guessed: Collection[str], keys: Sequence[ListedOper
 
 
 async def _open_session(scope: Scope, command: str, stolen_names: Collection[str] = ()) -> LockOutSession:
-    """Returns a session whose signer is an admin of the mesh."""
+    """Opens the session for locking out a thief. Raises Refused unless its signing key is a mesh admin."""
     if attach.ssh_session_client is not None:
         raise Fail(
             USAGE, f"{command}: --stolen stores keys, so it doesn't work over ssh; run it on your own machine"
@@ -180,7 +180,11 @@ async def _is_admin(session: LockOutSession, *, quiet: bool = False) -> bool:
 async def _lock_out(
     session: LockOutSession, command: str, theft: Theft, view: MeshView, problems: list[str]
 ) -> int:
-    """Plans, confirms and runs the lock-out, and prints the report. Returns FAILED if any problems remain."""
+    """Revokes stolen keys and replaces the mesh key, after confirmation, and prints what remains to be done.
+
+    `problems` collects the reasons why the thief may still have access. Returns FAILED if there are any, except in a
+    dry run, which only prints the plan.
+    """
     scope = session.scope
     mesh = str(scope.mesh)
     if len(scope.home.meshes()) > 1:
@@ -232,7 +236,10 @@ async def _lock_out(
 
 
 def _running_node_ids(home: Home) -> set[str]:
-    """Returns the ids of the nodes that run on this machine. A restored folder can have the keys of other nodes too."""
+    """Returns the ids of the nodes that are currently running on this machine.
+
+    The stored node keys aren't a reliable source, because a restored backup can have the keys of other machines.
+    """
     return {entry.id for entry in home.running()}
 
 
@@ -333,9 +340,10 @@ def _rekey_local_nodes(home: Home, names: Iterable[str], report: LockOutReport) 
 
 
 def _is_home_stolen(home: Home, theft: Theft) -> bool:
-    """Returns True if a current or former operator key of this home is stolen.
+    """Returns True if the stolen keys include a current or former operator key of this machine.
 
-    The thief then has a copy of the whole folder, as when the home was restored from the stolen machine's backup.
+    The thief is then assumed to have all files in `home`. This happens when the files were restored from a backup of
+    the stolen machine.
     """
     own_keys = {key_fingerprint(home.operator_key_file), *former_operator_keys(home)}
     return not theft.keys.isdisjoint(own_keys)
@@ -360,7 +368,10 @@ async def _replace_signer(session: LockOutSession, theft: Theft) -> str:
 
 
 def _own_consoles(home: Home, mesh: str, view: MeshView) -> dict[str, str]:
-    """Returns the folder names of this machine's nodes that aren't hosts, by node id. The thief has their node keys."""
+    """Returns the folder name of each console or workstation node of this machine, by node id.
+
+    These nodes must be locked out too if the thief has a copy of `home`, which contains their private keys.
+    """
     hosts = {node.id for node in view.nodes if node.is_host}
     return {node_id: name for node_id, name in local_nodes(home, mesh).items() if node_id not in hosts}
 
@@ -368,7 +379,10 @@ def _own_consoles(home: Home, mesh: str, view: MeshView) -> dict[str, str]:
 async def _add_next_steps(
     session: LockOutSession, theft: Theft, plan: TheftPlan, report: LockOutReport
 ) -> None:
-    """Adds the manual steps that remove the thief's remaining access to the report, such as changing secrets."""
+    """Fills `report["next_steps"]` with what the operator must still do by hand after locking out a thief.
+
+    Also adds the names of the secrets and alert contacts to the report, because they must be changed.
+    """
     scope = session.scope
     home = scope.home
     client = await session.client()
@@ -417,7 +431,10 @@ async def _add_next_steps(
 
 
 async def _spec_steps(client: Client) -> list[str]:
-    """Returns a step if a revoked key applied the active spec, because the thief's programs would keep running."""
+    """Returns advice to review the active spec if a revoked key applied it, and otherwise an empty list.
+
+    Revoking a key doesn't stop the programs that a thief may have added to the spec.
+    """
     if not levels.supports(client.hello, levels.SECRETS):
         return []
     query = Query(mesh=client.mesh)
@@ -432,7 +449,7 @@ async def _spec_steps(client: Client) -> list[str]:
 
 
 async def _other_mesh_steps(scope: Scope, theft: Theft) -> list[str]:
-    """Returns a step for each other mesh that a stolen key may still access."""
+    """Returns a line of advice, with the revoke command, for each other mesh that a stolen key may access."""
     home = scope.home
     backups = former_operator_keys(home)
     replaced = sorted(theft.keys & backups.keys())

@@ -138,7 +138,10 @@ async def _show(scope: Scope, text: str) -> int:
 
 
 async def _explained_row(scope: Scope, client: Client, text: str) -> Row:
-    """Returns the row of the alert that `text` selects, with its timeline and decisions if its sender provides them."""
+    """Returns the alert that `text` selects, with the details that explain its history and notifications.
+
+    The details need a second request. They are missing if the agent is too old, or if the alert has since disappeared.
+    """
     listed = await all_alerts(scope, client)
     try:
         alert = _find_alert(text, listed.typed_rows(), or_resolved=True)
@@ -404,7 +407,10 @@ async def _resolve_silence(
 
 
 def _announce_alert_silence(alert: ListedAlert, *, ends_silence: bool) -> str:
-    """Prints which alert is affected, and returns the locator of the silence to start or end."""
+    """Prints which alert `qd silence` affects, and returns the filter text that identifies the silence.
+
+    With `ends_silence`, that is the silence which currently mutes the alert, and which may also cover other alerts.
+    """
     from agent.alerts.silence.alert_silence import alert_locator
 
     target = alert_locator(alert.id, alert.name, str(alert.subject))
@@ -424,7 +430,10 @@ async def _review_filter(scope: Scope, client: Client, mesh: str, text: str, loc
 
 
 async def _check_filter_compatibility(scope: Scope, client: Client, mesh: str, locator: Locator) -> None:
-    """Warns if version 0.5.0 interprets the filter differently, and asks to confirm any additional hosts that match."""
+    """Warns if agents of version 0.5.0 would interpret a silence's filter differently.
+
+    If the filter matches more hosts than it did in 0.5.0, asks the user to confirm them.
+    """
     from agent.views.host_terms import comma_warning, host_filter, reinterpreted_terms
     from agent.views.registry import VIEWS
     from tui.cli.host_filters import confirm_added_hosts
@@ -520,7 +529,10 @@ async def _matching_node_names(client: Client, mesh: str, locator: Locator) -> s
 
 
 async def _committing_node(client: Client, mesh: str) -> Target:
-    """Returns the node that commits an op to the admin chain of a mesh."""
+    """Returns the node to which to send a mesh-wide change, such as a silence, for the replicated admin log.
+
+    This is the connected agent if it belongs to `mesh`, and otherwise a running node of `mesh`, preferably a gateway.
+    """
     from tui.ops.sender import Target, target_of
 
     client = await client.closest_to(mesh)

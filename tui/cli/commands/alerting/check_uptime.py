@@ -55,7 +55,10 @@ def _parse_date(option: str, text: str, now_ms: float) -> date:
 
 
 def uptime_output(listing: Listing[ListedCheck], days: DateRange, cells: int) -> tuple[Row, list[Line]]:
-    """Returns the JSON document and the page for the only check in `listing`."""
+    """Returns the uptime report of the single check in `listing`, as (`--json` output, lines of text).
+
+    `cells` is the width of the text in terminal columns.
+    """
     [check] = listing.typed_rows()
     history = check.history
     if history is None or not history.days:

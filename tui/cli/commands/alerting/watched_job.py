@@ -53,7 +53,7 @@ NOT_EXECUTABLE = 126
 
 
 def exec_job(argv: Sequence[str]) -> NoReturn:
-    """Replaces this process with the job, after restoring the signals and variables that Python changed at startup."""
+    """Replaces this process with `argv`, after undoing Python's changes to signal handlers and the environment."""
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
     environment = _original_environment()
@@ -85,7 +85,7 @@ def _original_environment() -> dict[bytes, bytes]:
 
 
 class WatchedJob:
-    """A running job whose output is captured.
+    """The child process that `qd heartbeat` runs, such as a cron job, with its output captured.
 
     If the constructor raises an exception, the job has not started, and the caller can safely run it with `exec_job`.
     """
@@ -141,7 +141,7 @@ class WatchedJob:
                     os.kill(self._pid, received.si_signo)
 
     def tail(self) -> bytes:
-        """Waits until the relay has copied the job's output, and returns up to TAIL_BYTES from the end."""
+        """Waits until the job's output has been forwarded, and returns its last TAIL_BYTES bytes at most."""
         tail = b""
         with contextlib.suppress(OSError):
             self._relay.shutdown(socket.SHUT_WR)
@@ -203,7 +203,10 @@ def _open_outputs(stack: contextlib.ExitStack) -> tuple[dict[int, int], dict[int
 
 
 def _close_all_but(keep_open: set[int]) -> None:
-    """Closes all other descriptors, so that the relay doesn't hold an inherited lock or input longer than the job."""
+    """Closes all file descriptors except `keep_open`.
+
+    The process that forwards a job's output can outlive the job, and must not keep an inherited lock or input open.
+    """
     for descriptor in {int(each.name) for each in Path("/proc/self/fd").iterdir()} - keep_open:
         with contextlib.suppress(OSError):
             os.close(descriptor)

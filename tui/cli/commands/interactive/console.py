@@ -78,7 +78,10 @@ def console(scope: Scope, view: tuple[str, ...]) -> int:
 
 
 def _run_on_local_meshes(scope: Scope, locator: str) -> int:
-    """Opens the console on this machine's meshes. Without any, uses the host's agent or offers first-time setup."""
+    """Opens the console on the meshes that this user has configured, and returns the exit status.
+
+    If there are none, connects to the agent deployed on this host if possible, or else offers first-time setup.
+    """
     from tui.client.console_source import ConsoleSource
     from tui.keys.known_hosts import KnownHosts
 

@@ -20,7 +20,10 @@ Without this limit, healthy meshes would time out on a busy machine.
 
 
 class RoundRobinSelector(selectors.DefaultSelector):
-    """Reports one ready file at a time, in rotation. The others are still ready at the next call."""
+    """A selector that returns one ready descriptor per call, in rotation, to keep loop iterations short.
+
+    The other descriptors stay ready for later calls. If a backlog lasts over MAX_BACKLOG_S, all are returned at once.
+    """
 
     _last_fd = -1
     _backlog_since: float | None = None

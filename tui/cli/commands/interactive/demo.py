@@ -160,7 +160,10 @@ async def _faults(fleet: Fleet) -> AsyncIterator[Faults]:
 
 @contextlib.asynccontextmanager
 async def _activity(fleet: Fleet, is_showcase: bool, faults: Faults) -> AsyncIterator[Tour]:
-    """Runs the showcase's services and incidents during the block. Yields the tour, which receives their notifications."""
+    """Yields the demo's guided tour. With `is_showcase`, runs sample services and incidents during the block.
+
+    The tour receives the notifications that they cause.
+    """
     from tui.demo.activity import DemoActivity
     from tui.demo.tour import STEPS, Tour
     from tui.keys.signers import find_signer

@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
 
 def meshes_to_join(home: Home, wanted: str | None) -> list[str]:
-    """Returns the meshes in which the console must start a node: `wanted`, or enough to show all meshes of the home.
+    """Returns the meshes in which the console must start a node: `wanted`, or enough to show all local meshes.
 
-    Meshes that run in one home discover each other, so joining one running mesh is enough. If none is running, the
-    console joins them all. Returns an empty list if the home has no mesh.
+    Meshes that run from the same `home` directories discover each other, so joining one running mesh is enough. If none
+    is running, all configured meshes are returned. The list is empty if none is configured.
     """
     meshes = home.meshes()
     if wanted is not None:

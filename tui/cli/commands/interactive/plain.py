@@ -118,7 +118,7 @@ class SpokenOutput:
 
 
 class RowPager:
-    """Splits the rows of a view into pages of sentences."""
+    """Formats each row of a table as a sentence for screen readers, and returns them one page at a time."""
 
     def __init__(self) -> None:
         self._rest: list[str] = []

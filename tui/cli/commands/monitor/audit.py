@@ -76,9 +76,10 @@ async def _audit(scope: Scope, selection: RowSelection, export_dir: Path | None)
 async def read_audit(
     scope: Scope, client: Client, mesh: str | None = None, *, with_bytes: bool = False
 ) -> tuple[list[AuditRecord], Listing]:
-    """Returns (records, gaps): the audit records, oldest first, and a listing of the nodes that didn't respond.
+    """Returns (audit records with the oldest first, a listing of the nodes that didn't respond).
 
-    Without `mesh`, reads all meshes. Scripts and exports read only one mesh, as in 0.5.0.
+    Without `mesh`, reads all meshes. As in 0.5.0, only the client's mesh is read if the output is for a script, or if
+    `with_bytes` requests the signed bytes for an export.
     """
     from tui.client.mesh_requests import request_from_meshes
 

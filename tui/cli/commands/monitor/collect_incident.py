@@ -145,7 +145,7 @@ class IncidentCollector:
         return sorted(commands, key=lambda row: row.get("at_ms") or 0)
 
     def _is_in_scope(self, at_ms: int | None, mesh: str | None) -> bool:
-        """Returns True if a record of this time and mesh belongs in the file."""
+        """Returns True if a record's time and mesh are within the period and mesh selected for the incident file."""
         is_in_span = isinstance(at_ms, int) and at_ms >= self._from_ms
         return is_in_span and (self._mesh is None or mesh in (None, self._mesh))
 
@@ -158,7 +158,7 @@ class IncidentCollector:
             return None
 
     async def _first_frame(self) -> WatchFrame:
-        """Returns the nodes and meshes that the client's agent sees, as one frame of `watch`."""
+        """Returns a snapshot of the current nodes and meshes, in the format of the `watch` RPC's updates."""
         return {**await self._client.snapshot(self._mesh), "events": []}
 
     async def _read_list(self, spec: ListSpec) -> list[Row]:
@@ -229,7 +229,10 @@ class IncidentCollector:
         return [log for log in logs if log.lines]
 
     def _log_sources(self, rows: Iterable[Row]) -> dict[tuple[str, str], AnyService]:
-        """Returns the services whose logs can be redacted, by (node id, log name)."""
+        """Returns the services whose logs to collect, by (node id, log name).
+
+        Meshes without a login are skipped and recorded as missing, because their secrets couldn't be redacted.
+        """
         services: dict[tuple[str, str], AnyService] = {}
         for row in rows:
             service = decode_row(AnyService, row)

@@ -174,7 +174,7 @@ def host_document(target: Target, response: History) -> dict[str, object]:
 
 
 def host_page(target: Target, response: History, cells: int) -> list[str]:
-    """Returns the graphs of a host."""
+    """Returns a heading and the graphs of a host's past load, as lines for a width of `cells` columns."""
     from agent.core.formatting import finite_number
     from agent.views.graph import load_graphs
 
@@ -186,7 +186,7 @@ def host_page(target: Target, response: History, cells: int) -> list[str]:
 
 
 def service_page(target: Target, response: ServiceHistory, cells: int) -> list[str]:
-    """Returns the graphs of a service."""
+    """Returns a heading and the graphs of a service's past load, as lines for a width of `cells` columns."""
     from agent.views.service_graph import service_graphs
 
     graphs = service_graphs(response, cells, GRAPH_HEIGHT, _glyphs())

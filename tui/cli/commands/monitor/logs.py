@@ -416,7 +416,10 @@ async def _listed_programs(scope: Scope, targets: Sequence[Target]) -> list[Prog
 async def _print_backlog(
     programs: Sequence[Program], logs: Sequence[_ProgramLog], query: LogQuery
 ) -> dict[str, int]:
-    """Prints the existing lines of all logs, sorted by time. Returns the exit status for each printed error message."""
+    """Prints the existing lines of all logs, sorted by time, and then an error for each incomplete log.
+
+    Returns a map from each error message to the exit status that it calls for.
+    """
     read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
     lines: list[tuple[float, int, SentLine]] = []
     problems: dict[str, int] = {}

@@ -105,7 +105,7 @@ def _is_known_locally(scope: Scope, name: str) -> bool:
 
 
 async def _forget(scope: Scope, name: str) -> list[OpResult]:
-    """Sends `forget_mesh` to each mesh that may monitor the mesh `name`, and returns the results."""
+    """Asks the other meshes to stop monitoring the mesh `name`, and returns the result of each request."""
     from tui.client.attach_meshes import MeshesUnreachable
     from tui.client.mesh_config import read_mesh_config
     from tui.client.mesh_requests import request_from_meshes
@@ -129,7 +129,10 @@ async def _forget(scope: Scope, name: str) -> list[OpResult]:
 
 
 async def _watchers(scope: Scope, client: Client, name: str) -> list[str]:
-    """Returns the meshes that must forget the mesh `name`. Raises Refused (`unknown_mesh`) if the name is unknown."""
+    """Returns the other meshes that may be monitoring the mesh `name`, and so must be told to forget it.
+
+    Warns if `name` is still running. Raises Refused (`unknown_mesh`) if neither the agent nor this machine knows it.
+    """
     rows = {str(row["mesh"]): row for row in await client.meshes()}
     if name not in rows and not _is_known_locally(scope, name):
         raise Refused(

@@ -30,7 +30,7 @@ NAMES_SHOWN = 5
 
 
 class NotProbed(TypedDict, total=False):
-    """The row of a node that got no request. The row lacks the keys of a probe's result."""
+    """The `qd reach` result of a node that didn't run the connection test. It has no measurements."""
 
     node: str
     node_id: str
@@ -135,7 +135,10 @@ async def _probe_from(resolver: TargetResolver, targets: Sequence[Target], endpo
 async def _probe_through(
     client: Client, targets: dict[str, Target], endpoint: str, *, raise_refusal: bool
 ) -> list[NodeResult]:
-    """Probes the endpoint from the targets of one client. Without `raise_refusal`, a refusal is each target's result."""
+    """Has each target test its connection to `endpoint`, by a request through `client`. Returns the results.
+
+    If the request is refused, raises Refused with `raise_refusal`, and otherwise returns that error for every target.
+    """
     try:
         rows: list[NodeResult] = [row async for row in client.reach(endpoint, list(targets))]
     except Refused as error:

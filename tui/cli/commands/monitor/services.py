@@ -101,7 +101,10 @@ def _require_services(listing: Listing, names: Sequence[str]) -> None:
 
 
 async def _print_no_failures(scope: Scope, listing: Listing, nodes: Sequence[str]) -> int:
-    """Prints a summary instead of an empty table: the number of running services, or the sources that can't be read."""
+    """Prints a summary when no failed service was found, and returns the exit status.
+
+    The summary counts the running services, or names the hosts and service managers that couldn't be queried.
+    """
     if not listing.missing.names and all(each.is_absent for each in listing.unread):
         listing = Listing.join(listing, await read_list(scope, SERVICES, nodes, all=True, brief=True))
     unread = [
@@ -175,7 +178,7 @@ def top(scope: Scope, selection: RowSelection, by: str, at: int | None) -> int:
 
 
 def _top_at(scope: Scope, selection: RowSelection, at_ms: int, by: str, limit: int) -> int:
-    """Prints the services of a past minute, sorted by the metric `by`."""
+    """Runs `qd top --at`: prints the `limit` services that used the most CPU or memory (`by`) at `at_ms`."""
     from agent.core.formatting import date
 
     if at_ms > time.time() * 1000 + MINUTE_MS:

@@ -182,7 +182,7 @@ async def _read_page(resolver: TargetResolver, text: str) -> NodePage:
 
 
 async def _read_page_lists(resolver: TargetResolver, node: ListedNode) -> dict[str, list[Row]]:
-    """Returns the node's rows of each list that its page shows, by the list's name."""
+    """Fetches the lists that `qd node` shows for a node, such as its services and checks, by list name."""
     names = [name for name in WATCHED if LISTS[name].fan_out == "hosts"] + ["services", "checks"]
     if is_terminal(sys.stdout):
         names.append(FAILURES.name)
@@ -191,7 +191,7 @@ async def _read_page_lists(resolver: TargetResolver, node: ListedNode) -> dict[s
 
 
 async def _read_patches(resolver: TargetResolver, row: ListedNode) -> list[Row]:
-    """Returns the row of `qd patches` for a node's page, if the node has read its packages."""
+    """Fetches a node's pending package upgrades for `qd node`. Returns no rows before its first package scan."""
     if row.reboot_needed is not None:
         with optional_request():
             client = await resolver.primary_client()
@@ -333,7 +333,11 @@ def _as_table(spec: AnyView, rows: list[Row], locator: Locator, own_id: str) -> 
 async def show_view(
     scope: Scope, text: str, format_view: Callable[[AnyView, list[Row], Locator, str], str]
 ) -> None:
-    """Prints the view that the locator `text` selects, as JSON or as the text that `format_view` returns."""
+    """Runs `qd view`: fetches, filters and prints the table that `text`, a view name with filters, selects.
+
+    Without --json, the output is `format_view(view, unfiltered rows, parsed text, id of the connected agent)`. The id
+    is "" for a view that is fetched as a plain list.
+    """
     from agent.views.host_terms import comma_warning
     from agent.views.logs import without_sources
     from agent.views.registry import VIEW_ALIASES, VIEWS, LocatorError, check_first_word, parse_typed
@@ -385,7 +389,7 @@ async def show_view(
 
 
 async def _read_view(scope: Scope, client: Client, locator: Locator, mesh: str | None) -> Listing:
-    """Returns the rows of a view that needs more than one plain list request, such as fleet, logs or audit."""
+    """Fetches the rows for `qd view`, for the views that need custom requests, such as fleet, logs or audit."""
     from agent.views.audit import with_names
     from tui.cli.commands.monitor.audit import read_audit
     from tui.cli.lists import fetch_daemons_and_services

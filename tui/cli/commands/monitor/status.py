@@ -98,7 +98,7 @@ def status(scope: Scope) -> int:
 
 @retry_on_lost_link
 async def read_status(scope: Scope) -> Status:
-    """Returns the current state of the fleet, its problems and its monitoring gaps."""
+    """Fetches the data of `qd status`: the fleet's state, its problems, and what isn't being monitored."""
     fleet = Fleet()
     try:
         client = await scope.attach_across(quiet=True)
@@ -124,7 +124,10 @@ async def read_status(scope: Scope) -> Status:
 
 
 async def _read_fleet(scope: Scope, client: MultiMeshClient, fleet: Fleet) -> list[MeshLists]:
-    """Loads the current nodes and meshes into `fleet`, and returns the lists of each mesh that has a running host."""
+    """Loads the current nodes and meshes into `fleet`, and returns each mesh's alerts, daemons and other lists.
+
+    Meshes without a running host are omitted from the result.
+    """
     if scope.mesh is not None:
         await known_meshes(client, scope.mesh)
     frame = await client.snapshot(scope.mesh)
@@ -172,7 +175,11 @@ def _outage_frame(scope: Scope, error: Unreachable) -> WatchFrame:
 
 
 async def _read_mesh(scope: Scope, attached: Client, fleet: Fleet, mesh: str) -> MeshLists:
-    """Returns the status lists of one mesh. Prefers a node of that mesh, because other meshes may read only some."""
+    """Fetches the lists that `qd status` needs from one mesh, such as its alerts and daemons.
+
+    Connects to a node of `mesh` if possible. Otherwise uses the client `attached`, which can read only the lists that
+    `mesh` shares with other meshes.
+    """
     result = MeshLists({}, [])
 
     async def read(spec: ListSpec, client: Client) -> None:
@@ -209,7 +216,10 @@ async def _read_mesh(scope: Scope, attached: Client, fleet: Fleet, mesh: str) ->
 
 
 def _outdated_agent_notes(client: Client, fleet: Fleet) -> list[ProblemLine]:
-    """Returns a note if the responding agent is older than another host of its mesh, and so may omit newer checks."""
+    """Returns a warning that the status may be incomplete, if the connected agent is older than its peers.
+
+    The list is empty unless a running host of the agent's mesh has a newer version, which may detect more problems.
+    """
     hosts = (row for row in fleet.rows.values() if row.is_host and row.present and row.mesh == client.mesh)
     newer = sorted(row.name for row in hosts if level_of(row.data) > level_of(client.hello))
     if not newer:
@@ -233,7 +243,7 @@ def _sentence_with_mesh(problem: ProblemLine) -> str:
 
 
 def _entries(problems: list[ProblemLine]) -> Iterator[Entry]:
-    """Yields one JSON entry for each case of each problem."""
+    """Yields the entries of `qd status --json`: one for each host, service or check that a problem affects."""
     for problem in problems:
         if not problem.cases:
             subject = ", ".join(problem.names) or problem.brief or problem.status

@@ -156,7 +156,11 @@ async def _confirm(scope: Scope, ids: Sequence[str], force: bool) -> int:
 
 
 async def _read_pending(client: Client, ids: Sequence[str]) -> Listing[ListedUnconfirmed]:
-    """Returns the unconfirmed changes. Offline hosts that may have a selected change count as not responding."""
+    """Fetches the changes that hosts will roll back unless `qd confirm` is run.
+
+    A host that went offline after a change in `ids` (by default, any change) was made may have that change too, so the
+    listing reports the host as not responding.
+    """
     listing = await client.fetch(UNCONFIRMED)
     meshes = {change.mesh for change in listing.typed_rows() if not ids or change.id in ids}
     if meshes and listing.more_by_mesh:

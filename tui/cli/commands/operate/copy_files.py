@@ -399,7 +399,7 @@ class _FileCopy:
 
 
 def _json_row(row: Mapping[str, object]) -> dict[str, object]:
-    """Returns a row with all documented keys, which come first."""
+    """Returns `row` as `--json` prints it: the JSON_KEYS first, with None if missing, and then any other keys."""
     return {**dict.fromkeys(JSON_KEYS), **row}
 
 
@@ -461,7 +461,10 @@ def warn_of_permissions(rows: Sequence[CopyResult], destination: Destination) ->
 
 
 def _warn_of_world_readable(done: Sequence[CopyResult]) -> None:
-    """Warns of each private local file whose new copy all users can read. An unknown state counts as readable."""
+    """Warns of each file that isn't world-readable locally, but whose new copy on a host is.
+
+    If a host doesn't report the permissions of the copy, the copy is assumed to be world-readable.
+    """
     for file in dict.fromkeys(row["file"] for row in done):
         new = [row for row in done if row["file"] == file and row["created"] is not False]
         names = [row["node"] for row in new if row["open_to_all"] is not False]

@@ -161,7 +161,10 @@ async def _preview(scope: Scope, security: bool, reboot: str, plan: str, batches
 
 
 def _option_overrides(host: ListedPatches, security: bool, reboot: str) -> Row:
-    """Returns replacement fields for a host's row, without the work that --security and --reboot exclude."""
+    """Returns the fields to replace in a host's row, so that a dry run reflects --security and --reboot.
+
+    For example, with --security the row lists only security upgrades, and the service restarts that they cause.
+    """
     overrides: Row = {}
     if security:
         packages = [package for package in host.packages if package.security]

@@ -133,10 +133,10 @@ async def run_rolling(
     options: JobOptions,
     preview: Preview | None = None,
 ) -> int:
-    """Starts a rolling job, prints its progress until it ends, and returns the exit status.
+    """Starts a job that processes hosts batch by batch, prints its progress, and returns the exit status.
 
-    `fields` has the job's work: the arguments of `run`, a `patch` entry, or nothing for a reboot. If `preview` is set,
-    no job starts, and `preview` is called with the plan's text and the batches of hosts.
+    `fields` describes the work on each host: the arguments of `qd run`, a `patch` entry, or nothing for a reboot.
+    Passing `preview` makes this a dry run, which only calls `preview(description of the plan, batches of hosts)`.
     """
     from tui.ops.prepare import JobOperation
 

@@ -162,9 +162,10 @@ async def _expand_all_hosts(
 async def _send_stages(
     scope: Scope, verb: str, stages: Sequence[Sequence[Target]], services: _ServiceResolver
 ) -> list[OpResult]:
-    """Sends the ops stage by stage, and returns the results in the order of the targets.
+    """Sends the operation `verb` to one group of services after another. Returns the results in target order.
 
-    If the verb needs running dependencies, a failure skips the later containers of the same Compose project.
+    If the operation needs a container's dependencies to be running, a failure skips the containers of the same Compose
+    project in later groups.
     """
     from tui.model.services.compose_projects import VERBS_NEEDING_DEPENDENCIES
 

@@ -210,7 +210,7 @@ def _review_plans(plans: Sequence[PlannedHost], console_keys: ConsoleKeys, *, is
 
 
 def _is_unusual_install(plan: PlannedHost) -> bool:
-    """Returns True for a new host that can't use sudo, runs other nodes, or replaces a former node."""
+    """Returns True for a first install on a host that can't use sudo, runs other agents, or replaces a node."""
     host = plan.host
     return host.is_new and bool(host.sudo_obstacle or host.other_nodes() or plan.former)
 
@@ -223,7 +223,11 @@ async def _finish_setup(
     *,
     is_interactive: bool,
 ) -> None:
-    """Grants access to the console over ssh, connects the operator's meshes, and suggests remaining setup steps."""
+    """Runs the last steps of `qd deploy`, once the agents are running.
+
+    Authorizes the operator's ssh keys to open the console on the hosts, gives the operator's meshes each other's
+    addresses, and suggests remaining setup, such as adding a contact for alerts.
+    """
     from tui.cli.commands.alerting.contacts import warn_of_alert_gap
     from tui.cli.commands.setup.workstation_offer import offer_to_stop
 

@@ -1,4 +1,4 @@
-"""`qd doctor`: checks this home and its nodes, with one line for each problem and its fix."""
+"""`qd doctor`: checks the local setup and its nodes, and prints each problem with its fix."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def brief_lines(checks: list[Check]) -> list[str]:
 
 
 async def _run_self_tests(scope: Scope) -> list[Check]:
-    """Runs the self-test on each running node of this home, or only on the node of --via."""
+    """Runs the self-test on each locally running node, or only on the node that --via names."""
     from tui.client.connect import BUSY_TIMEOUT_S, attach_entry
     from tui.client.mesh_agent import no_agent_text
 
@@ -155,7 +155,7 @@ async def _run_self_test(client: Client) -> Check:
 
 
 async def _check_home(scope: Scope) -> list[Check]:
-    """Checks this home, its running nodes, and one remote host of each mesh that no local node serves."""
+    """Checks the local setup, each local agent, and one remote agent of each mesh that has no local agent."""
     from tui.cli.commands.setup.workstation_offer import needless_nodes
     from tui.client.mesh_config import local_agents
 
@@ -390,7 +390,7 @@ def _check_multicast(home: Home) -> Check:
 
 
 async def _check_local_agent(home: Home, entry: RunEntry) -> list[Check]:
-    """Connects to a running node of this home and checks it. A failed connection becomes a failed check."""
+    """Connects to an agent on this machine and checks it. A failed connection is returned as a failed check."""
     from agent.process.home.hanging import hanging_text, is_hanging
     from tui.client.connect import BUSY_TIMEOUT_S, attach_entry
 
@@ -427,9 +427,10 @@ async def _check_cut_off_hosts(scope: Scope, client: Client) -> list[Check]:
 
 
 async def _check_agent(home: Home, client: Client, requested_at_s: float) -> list[Check]:
-    """Returns the checks of an agent's response time and clock, and the checks that the agent runs itself.
+    """Returns the `qd doctor` findings for one agent: response time, clock, its own checks, and its mesh's hosts.
 
-    `requested_at_s` is the Unix time at which `client.hello` was requested.
+    Each finding is passed (True), failed (False) or a warning (None). `requested_at_s` is the Unix time at which the
+    agent's greeting, `client.hello`, was requested.
     """
     from agent.core.unanswered import Unanswered
     from tui.client.all_nodes import list_all_nodes
@@ -460,7 +461,7 @@ async def _check_agent(home: Home, client: Client, requested_at_s: float) -> lis
 
 
 def _add_mesh_option(checks: list[Check], mesh: str) -> None:
-    """Adds --mesh to the commands that the checks suggest, which would otherwise change the default mesh."""
+    """Adds `--mesh MESH` to the commands that the checks suggest, so that they don't act on the default mesh."""
     for check in checks:
         check["text"] = with_mesh_option(check["text"], mesh)
 
@@ -500,7 +501,7 @@ async def _check_hosts(
 
 
 def _check_state_and_version(row: ListedNode) -> list[Check]:
-    """Returns a check if the node is dead or degraded, and another if its version is outdated."""
+    """Returns a `qd doctor` finding if the node is dead or degraded, and another if its version is outdated."""
     from discovery.lifecycle import CauseCode
     from tui.model.agent_version import older_version
 

@@ -39,7 +39,10 @@ class SudoPasswords:
         self.available = self._can_ask or self._file_password is not None
 
     async def unlock(self, hosts: Sequence[ConnectedHost]) -> None:
-        """Tries one password on all hosts, then prompts for each host that refused it. Fails hosts that stay locked."""
+        """Tries one sudo password on all hosts, and then prompts separately for each host that refused it.
+
+        A host on which sudo accepts no password is marked as failed.
+        """
         if not hosts:
             return
         names = some_names([_login_label(host) for host in hosts], NAMES_SHOWN)
@@ -59,7 +62,11 @@ class SudoPasswords:
             await self._retry_or_fail(host, shared_password, refused[_account(host)])
 
     async def _retry_or_fail(self, host: ConnectedHost, password: bytes, refused: set[bytes]) -> None:
-        """Prompts for other passwords while the host is locked. `password` is the last attempt; an empty one skips."""
+        """Prompts again while sudo refuses the password, and marks the host as failed if no attempt succeeds.
+
+        `password` is the one that was already tried. An empty password means that the user skips this host. `refused`
+        collects the wrong passwords, so that none is tried twice.
+        """
         for _ in range(MAX_ATTEMPTS - 1):
             if not (password and self._can_ask and _is_locked(host)):
                 break

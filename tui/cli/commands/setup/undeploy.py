@@ -84,9 +84,9 @@ async def _undeploy(scope: Scope, host_arguments: Sequence[str]) -> int:
 async def _open_memberships(
     scope: Scope, hosts: Sequence[InspectedHost], stack: AsyncExitStack
 ) -> dict[str, MeshMembership]:
-    """Returns a `MeshMembership` for each mesh of the hosts, by name.
+    """Returns a `MeshMembership` for each mesh that the hosts belong to, by mesh name.
 
-    Ends the task of each host that has no installation, or that isn't in the mesh of --mesh.
+    Also reports the final result of each host that has nothing to uninstall, or isn't in the mesh that --mesh names.
     """
     from tui.deploy.membership import MeshMembership
 
@@ -106,7 +106,7 @@ async def _open_memberships(
 
 
 async def _warn_of_data_loss(memberships: Mapping[str, MeshMembership], leaving: Collection[str]) -> bool:
-    """Prints the files and chains that would be lost with the leaving nodes. Returns True if there are any."""
+    """Warns of the files and replicated logs that only the `leaving` nodes store. Returns True if any exist."""
     lost: list[str] = []
     for membership in memberships.values():
         lost += await membership.chains_lost(leaving)
@@ -219,10 +219,10 @@ async def _remove_hosts(
 def _report_not_installed(
     scope: Scope, host: InspectedHost, selected: Collection[tuple[str | None, str | None]]
 ) -> None:
-    """Ends the task of a host on which the login user has no agent.
+    """Reports that there is nothing to uninstall on a host, because the ssh user has no agent there.
 
-    If another user's agent runs there, the task fails with advice on removing that agent. Agents in `selected`, the
-    (node, mesh) pairs that this command already removes, are ignored.
+    If another user's agent runs there, marks the host as failed, with advice on removing that agent. Agents in
+    `selected`, the (node, mesh) pairs that this command already removes, are ignored.
     """
     from tui.deploy.inspected_host import agent_text
 
