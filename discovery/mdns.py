@@ -205,11 +205,13 @@ def plan_advertising(addrs: Sequence[Addr]) -> tuple[list[Addr], list[str]]:
     external = [(host, port) for host, port in addrs if not ipaddress.ip_address(host).is_loopback]
     advertised = external or list(addrs)
     if advertised:
+        # An mDNS service has a single port, so addresses with another port are omitted.
         _, first_port = advertised[0]
         advertised = [(host, port) for host, port in advertised if port == first_port][:MAX_ADDRS]
 
     interfaces = [host for host, _ in advertised if host in local_ips]
-    if not interfaces and (external or not addrs):
+    is_loopback_only = bool(addrs) and not external
+    if not interfaces and not is_loopback_only:
         interfaces = _routable_ips(local_ips)
     return advertised, interfaces or ["127.0.0.1"]
 

@@ -286,6 +286,7 @@ class Opener:
         """
         # This runs for every packet, so it is one function to avoid call overhead.
         if len(packet) < OVERHEAD:
+            # Another wire version may have a shorter header.
             if packet and packet[0] != WIRE_VERSION:
                 raise IncompatibleVersion(packet[0])
             raise ShortPacket(f"a packet of {len(packet)} bytes")
@@ -322,6 +323,7 @@ class Opener:
                 state.aeads[key.raw] = aead
             state.add(counter, now)
             self._senders.move_to_end(sender_id)
+            # During a key rotation, track the peers that use a non-primary key, so that replies can use it too.
             if key.raw != self._keyring._primary.raw:
                 self._on_other_key(sender_id, key.raw, addr)
             elif self._other_keys:

@@ -230,6 +230,10 @@ class UdpMux:
                 return
 
     def _on_readable(self, sock: socket.socket) -> None:
+        """Reads a batch of datagrams, and delivers each to the gossip pool whose key decrypts it.
+
+        Each pool that received a datagram is flushed once at the end, which sends its replies.
+        """
         now = self._clock()
         pools_to_flush: list[Receiver] = []
         for _ in range(RECEIVE_BATCH):
@@ -238,6 +242,7 @@ class UdpMux:
             except (BlockingIOError, InterruptedError):
                 break
             except OSError:
+                # An ICMP error for an earlier send makes the read fail. More datagrams may still be waiting.
                 if not self._read_errors(sock):
                     break
                 continue
@@ -253,7 +258,8 @@ class UdpMux:
                 self.counters[error.code] += 1
                 self._on_incompatible(addr, error.theirs, error.ours)
             except SealError as error:
-                if not (isinstance(error, UnknownKey | Forged) and self.is_expected(packet)):
+                is_for_unjoined_pool = isinstance(error, UnknownKey | Forged) and self.is_expected(packet)
+                if not is_for_unjoined_pool:
                     # Anyone can send datagrams, so only the first of each kind is logged.
                     if not self.counters[error.code]:
                         logger.debug("dropped a datagram from %s: %s", addr, error.code)
@@ -262,6 +268,7 @@ class UdpMux:
                 pool.receive(body, sender, addr, now)
                 if pool not in pools_to_flush:
                     pools_to_flush.append(pool)
+            # A callback may have detached the last pool.
             if not self._pools:
                 break
         for pool in pools_to_flush:

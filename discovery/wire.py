@@ -106,8 +106,8 @@ class Hello(Message, frozen=True, tag=5):
 class HelloAck(Message, frozen=True, tag=6):
     """The response to a join request.
 
-    `members` is the number of members that the sender knows besides itself. The records of some of them follow in
-    `Update` messages.
+    `members` counts the members besides the sender and the joining node. The records of some of them follow in `Update`
+    messages.
     """
 
     nonce: Nonce
@@ -335,7 +335,7 @@ def _has_unknown_tag(part: msgspec.Raw) -> bool:
 
 
 def encode_sync(body: SyncRequest | SyncResponse | Tomb | SignedRecord) -> bytes:
-    """Encodes the request or response of a state sync, or a single entry so that its size can be measured."""
+    """Encodes the request or response of a state sync (push/pull), or one of its entries, as msgpack."""
     return _encode(body)
 
 

@@ -332,6 +332,10 @@ async def _open_link(
 
 
 def _dial_error(error: Exception, peer: str, client: _HostKeyClient, keys: Sequence[Key]) -> QuarterdeckError:
+    """Translates the exception of a failed SSH connection to `peer` into an error with a message for the user.
+
+    `client` has the details from the handshake, and `keys` are the keys that were offered for the login.
+    """
     match error:
         case asyncssh.HostKeyNotVerifiable() if client.presented_key:
             return Refused(

@@ -85,13 +85,17 @@ class Joiner:
         logger.debug("pool %s: sending join requests to %s seeds", view.mesh, len(chosen))
         for addr in chosen:
             self.send_hello(addr)
-        if self._retry_s > view.config.join_retry_min_s:  # the first hellos got no response
-            for addr in chosen[: 1 if has_joined else _SSH_HELLOS_AT_ONCE]:
+        is_retry = self._retry_s > view.config.join_retry_min_s
+        if is_retry:
+            # The first requests got no response, so the network may be dropping UDP.
+            ssh_limit = 1 if has_joined else _SSH_HELLOS_AT_ONCE
+            for addr in chosen[:ssh_limit]:
                 self.send_ssh_hello(addr)
 
         if has_joined and self._retry_s >= view.config.join_retry_max_s:
             return
-        view.timers.set("join", view.now + self._retry_s * (0.75 + view.rng.random() / 2))
+        jitter = 0.75 + view.rng.random() / 2
+        view.timers.set("join", view.now + self._retry_s * jitter)
         backoff = Backoff(view.config.join_retry_min_s, view.config.join_retry_max_s)
         self._retry_s = backoff.next_delay(self._retry_s)
 

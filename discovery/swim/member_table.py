@@ -421,6 +421,7 @@ class MemberTable:
         """
         record = self.verified_record(signed)
         member = self.members.get(record.id) if record is not None else None
+        # `verified_record` caches its results, so a duplicate yields the very object that is already stored.
         if member is not None and member.record is record:
             return record  # Fast path: gossip delivers each record about a dozen times.
         record = self.check_record(signed, sender, addr)
@@ -428,6 +429,7 @@ class MemberTable:
             return None
         node = record.id
         if node == self.id:
+            # Gossip never overwrites the local record, but a conflicting version may have to be refuted.
             if signed != self.local.signed:
                 self.on_own_record(record)
             return record

@@ -48,6 +48,7 @@ def forget(scope: Scope, nodes: tuple[str, ...], stolen: bool, keep: tuple[str, 
 
 
 async def _forget(scope: Scope, nodes: tuple[str, ...]) -> int:
+    """Removes the named offline nodes from their mesh and from this machine's known hosts. Returns the exit status."""
     from tui.client.nearby_agents import forget_host
     from tui.ops.sender import Target, unlisted_target
 
@@ -56,6 +57,7 @@ async def _forget(scope: Scope, nodes: tuple[str, ...]) -> int:
 
         async def resolve(text: str) -> Target:
             client, node = await resolver.resolve_offline(text)
+            # Other commands read `all` as every host, so it must not select a node whose name only resembles it.
             if text == ALL_HOSTS and node["name"] != text:
                 raise Fail(USAGE, f"{VERB} {text}: takes node names; for {node['name']}, write its full name")
             incarnations[node["id"]] = node["incarnation"]
@@ -71,6 +73,7 @@ async def _forget(scope: Scope, nodes: tuple[str, ...]) -> int:
                 print_text("\n".join([f"would forget {name}" for name in names] + ["nothing was sent"]))
             return max((status for _, status, _ in unresolved), default=OK)
 
+        # An offline node can't receive the operation, so it goes to the connected agent.
         ops = [
             (
                 Target.agent(node.client),
@@ -81,6 +84,7 @@ async def _forget(scope: Scope, nodes: tuple[str, ...]) -> int:
         results = await send_op(scope, VERB, ops, f"forget {', '.join(names)}?")
 
     for node, result in zip(offline, results, strict=True):
+        # Report the result under the forgotten node, instead of the agent that executed the operation.
         result |= {**node.named_in(result), "state": None}
         if result["result"] in SUCCESS_RESULTS:
             forget_host(scope.home, node.id)

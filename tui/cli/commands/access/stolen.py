@@ -221,6 +221,7 @@ async def _lock_out(
     if needs_confirmation(scope):
         require_yes(command, "continue?", *lines)
 
+    # Connect to a host that stays in the mesh, preferably one whose version supports lock-outs.
     await session.use_one_of(plan.coordinators or plan.hosts)
     try:
         await _run_steps(session, theft, plan, report)

@@ -99,6 +99,7 @@ def command(
     has_console = not (headless or check)
     _check_usage(plan, showcase=showcase, check=check, has_console=has_console)
     parsed = parse_plan(plan or DEFAULT_FLEET)
+    # The showcase, a fleet with sample services and incidents, is the default of the interactive demo.
     is_showcase = showcase or (has_console and not plan)
 
     async def run() -> int:

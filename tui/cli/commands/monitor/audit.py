@@ -46,6 +46,10 @@ def audit(scope: Scope, selection: RowSelection, place: Path | None) -> None:
 
 @retry_on_lost_link
 async def _audit(scope: Scope, selection: RowSelection, export_dir: Path | None) -> None:
+    """Prints the audit records that match `selection`, and warns of nodes whose records are unavailable.
+
+    With `export_dir`, writes the signed commands to that directory instead of printing the table.
+    """
     async with await scope.attach() as client:
         require_mesh(client, scope.mesh, "audit")
         rows, gaps = await read_audit(scope, client, with_bytes=export_dir is not None)

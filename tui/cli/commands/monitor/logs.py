@@ -86,10 +86,12 @@ def logs(scope: Scope, source: str | None, since: int | None, until: int | None,
     node, slash, name = _split_source(source or "")
     if source is not None and (not node or (slash and not name)):
         raise Fail(USAGE, f"logs {source}: not a log; use NODE/NAME as `qd services` lists them, or NODE")
+    # No argument, a node filter, or `NODE --all`: merge the logs of several programs.
     if source is None or selects_group(node) or (scope.options["all"] and not name):
         return run_async(_print_selected_logs(scope, node, name, query))
     if name:
         return run_async(_service_or_project(scope, node, name, query))
+    # NODE alone: print the events of the node's agent.
     run_async(_print_log(scope, node, name, query, _NodeEvents(scope, query)))
     if not scope.json and is_terminal(sys.stdout):
         print_notice(

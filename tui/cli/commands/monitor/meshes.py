@@ -143,8 +143,10 @@ async def _watchers(scope: Scope, client: Client, name: str) -> list[str]:
             f"mesh {name} is still running, so it will be monitored again immediately; `qd undeploy` removes its hosts"
         )
     if scope.mesh is not None or scope.via is not None:
+        # --mesh and --via limit the command to one mesh.
         candidates = [scope.mesh or client.mesh]
     else:
+        # Skip meshes without hosts. If a mesh reports no host count, use its node count.
         candidates = [mesh for mesh, row in rows.items() if (row.get("hosts") or row["nodes"])["total"]]
     return [mesh for mesh in candidates if mesh != name]
 

@@ -396,9 +396,12 @@ async def _read_view(scope: Scope, client: Client, locator: Locator, mesh: str |
     from tui.model.services.compose_projects import selects_containers
 
     if locator.view in ("fleet", "map"):
-        return _listing_of((await all_nodes(client, mesh, away=locator.view == "fleet"))["rows"])
+        include_offline = locator.view == "fleet"
+        response = await all_nodes(client, mesh, away=include_offline)
+        return _listing_of(response["rows"])
     if locator.view == "logs":
         return _listing_of(await _read_log_lines(client, locator))
+    # This also validates `mesh` for all views below: it raises Refused if the mesh is unknown.
     meshes = await known_meshes(client, mesh)
     match locator.view:
         case "meshes":

@@ -324,6 +324,12 @@ class _FileCopy:
         return [self._result(index, outcome) for index, outcome in enumerate(outcomes)]
 
     async def _copy_to(self, index: int) -> ExecResult:
+        """Copies the file to the target at `index`, and returns the outcome with the remote path.
+
+        The request's arguments depend on the target's version, which is only known from its `Challenge`, so a callback
+        builds them and saves them in `sent_fields`. The target streams back its progress and, with --then, the details
+        of the written file and the output of the --then command.
+        """
         from tui.ops.condition import with_condition
         from tui.ops.exec_many import exec_on
 
@@ -358,7 +364,7 @@ class _FileCopy:
             outcome["reason"] = f"{host_text(name)}: {NOT_TEXT}; give it another name in {destination.path}"
 
         # An old agent needs the file's full path, so the first attempt assumed that the destination is a directory.
-        is_old_agent = "keep" not in sent_fields
+        is_old_agent = "keep" not in sent_fields  # Only newer agents are sent the argument `keep`.
         if is_old_agent and outcome["code"] == "no_directory" and not destination.is_folder:
             logger.debug(
                 "%s: the destination is not a directory; retrying with it as the file name", target.name
@@ -371,7 +377,8 @@ class _FileCopy:
             if outcome["result"] != "done":
                 outcome["reason"] = f"the file is in place; --then: {outcome['reason']}"
         path = str(sent_fields.get("path", destination.path))
-        return {"path": path, "old_build": is_old_agent and bool(sent_fields), **outcome}
+        is_version_known = bool(sent_fields)  # False if the attempt failed before the request was built.
+        return {"path": path, "old_build": is_old_agent and is_version_known, **outcome}
 
     def _result(self, index: int, outcome: ExecResult) -> CopyResult:
         target = self._targets[index]

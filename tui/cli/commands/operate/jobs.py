@@ -136,6 +136,10 @@ def cancel(scope: Scope, job: str) -> int:
 
 
 async def _control_job(scope: Scope, verb: str, text: str, retry: bool = False) -> int:
+    """Pauses, resumes or cancels the rolling job that `text` identifies, and returns the exit status.
+
+    `verb` is `job_pause`, `job_resume` or `job_cancel`. A resumed job skips its failed hosts, unless `retry` is set.
+    """
     from agent.views.jobs import JobRow
     from tui.model.ops.job_plan import cancel_warnings
     from tui.ops.job_client import change_fields, find_job, list_jobs

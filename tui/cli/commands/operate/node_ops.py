@@ -328,6 +328,7 @@ async def act_on_nodes(
     async with scope.resolver() as resolver:
         selection, offline = await _select_nodes(scope, resolver, verb, nodes, hint, can_queue=can_queue)
         targets = selection.targets
+        # A rolling operation handles one node at a time, and prints each result immediately.
         is_rolling = VERBS[verb].rolling and len(targets) > 1 and not scope.options["at_once"]
 
         if offline:
@@ -341,9 +342,8 @@ async def act_on_nodes(
 
         if is_rolling:
             results = await _send_rolling(verb, scope, resolver, targets, fields)
-            deadline_s = (
-                time.monotonic() + scope.timeout_s
-            )  # Each node had its own timeout, and so does --wait.
+            # Each node had its own timeout, so --wait gets a full timeout too.
+            deadline_s = time.monotonic() + scope.timeout_s
         else:
             deadline_s = time.monotonic() + scope.timeout_s
             results = await send_op(scope, verb, [(target, fields) for target in targets])

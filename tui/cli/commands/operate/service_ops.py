@@ -191,6 +191,11 @@ async def _send_stages(
 
 
 async def _act_on_services(verb: str, scope: Scope, names: Sequence[str]) -> int:
+    """Starts, stops or restarts (`verb`) the services named as `NODE/NAME`, and returns the exit status.
+
+    A Compose project expands to its containers, which are handled in stages according to their start order. With
+    --wait, each service whose operation succeeded is then polled until it has the requested state.
+    """
     from tui.model.services.compose_projects import operation_stages
 
     state: str | None = scope.options["wait"]
@@ -216,6 +221,7 @@ async def _act_on_services(verb: str, scope: Scope, names: Sequence[str]) -> int
         results = await _send_stages(scope, verb, stages, services)
         sent = list(zip(targets, results, strict=True))
         for target, result in sent:
+            # The node has no such service, so suggest a similar name.
             if result["code"] == "unknown":
                 error = Refused("unknown", str(result["reason"]))
                 suggestion = await target.client.with_suggestion(error, op_names[target.name], target.id)

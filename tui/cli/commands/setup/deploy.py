@@ -152,6 +152,11 @@ def _check_usage(scope: Scope, settings: dict[str, Any], host_count: int) -> Non
 
 
 async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], python: str | None) -> int:
+    """Installs or upgrades the agent on `hosts` over ssh, and returns the exit status.
+
+    Inspects the hosts, plans each installation, asks for confirmation, and installs. Each host has a task object that
+    records its result. A host that fails a step is left out of the later steps, while the others continue.
+    """
     from tui.deploy.access_warnings import check_access, warn_of_former_keys
     from tui.deploy.console_keys import ConsoleKeys
     from tui.deploy.membership import MeshMembership
@@ -167,6 +172,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
         membership = MeshMembership(scope, target_mesh(scope, inspected))
         stack.push_async_callback(membership.close)
         await membership.add_running_hosts(inspected)
+        # Find out which nodes have the current mesh key, and which hosts were reported stolen.
         survey = await membership.survey(inspected)
 
         configured = await choose_settings(without_stolen(inspected, survey), membership, settings)
@@ -179,6 +185,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
                 preview(plan)
             return print_results(scope, tasks)
 
+        # Find the operator's ssh keys, to authorize them for opening the console over ssh.
         console_keys = ConsoleKeys(scope, membership)
         await console_keys.find([plan.host.ssh for plan in plans])
         is_interactive = bool(plans) and must_confirm(scope.options["yes"], scope.json)

@@ -242,6 +242,11 @@ def local_checks(home: Home, entries: list[RunEntry], has_agent: bool = False) -
 
 
 def _check_keys(home: Home) -> list[Check]:
+    """Checks that this machine's key files are usable, and returns the findings for `qd doctor`.
+
+    Each finding is passed (True), failed (False) or a warning (None). A missing operator key is only a warning. The
+    keys of individual nodes are reported only if they are unusable.
+    """
     from tui.deploy.key_check import key_files
 
     is_deployed = home == deployed_home()
@@ -253,6 +258,7 @@ def _check_keys(home: Home) -> list[Check]:
         return [_result("meshes", False, text)]
 
     keys = key_files(home, meshes)
+    # List the operator key after the backbone and client keys, and before the keys of each mesh.
     keys.insert(2, ("operator key", home.operator_key_file, _read_operator_key))
     checks = []
     for subject, path, read in keys:
@@ -262,7 +268,9 @@ def _check_keys(home: Home) -> list[Check]:
             is_optional = not path.exists() and subject == "operator key"
             text = str(error)
             if is_deployed and subject != "operator key":
-                text = f"{text.rpartition('; ')[0] or text}; run `qd deploy` for this host, from your own machine"
+                # The error reads "problem; advice". A host that `qd deploy` installed needs different advice.
+                problem = text.rpartition("; ")[0] or text
+                text = f"{problem}; run `qd deploy` for this host, from your own machine"
             checks.append(_result(subject, None if is_optional else False, text))
         else:
             checks.append(_result(subject, True, f"{path}, mode {stat.S_IMODE(path.stat().st_mode):04o}"))
@@ -449,6 +457,7 @@ async def _check_agent(home: Home, client: Client, requested_at_s: float) -> lis
             node = None if reported.get("of_mesh") else name
             text = str(reported.get("text") or "no details")
             checks.append(_result(str(reported.get("what")), reported.get("ok"), text, node))
+        # Report the hosts that couldn't be checked. An agent that omits `hosts` is too old to query them.
         missing = Unanswered.read(response) if "hosts" in response else Unanswered(old={name})
         checks += [_result("not checked", None, line, name) for line in missing.lines()]
         rows = await list_all_nodes(client, client.mesh)
