@@ -1,4 +1,4 @@
-"""The program of an agent with an error in each part: `python broken_parts.py FOLDER FLAGS…`.
+"""The program of an agent with an error in each component: `python broken_components.py FOLDER FLAGS…`.
 
 The methods of BROKEN raise until FOLDER has a file `mended`, those of BROKEN_ONCE at their first call. A method that is
 called after that leaves a file of its name in FOLDER.
