@@ -53,5 +53,3 @@ class Watchers(set[Watcher]):
         for watcher in self:
             watcher.remotes.update(remotes)
             watcher.wake.set()
-
-
