@@ -167,8 +167,12 @@ class History(msgspec.Struct, omit_defaults=True):
         self.changes = changes[max(0, old - 1) :][-CHANGES_MAX:]
 
     def spend(self, state: str, ms: int, took_ms: float | None, hosts: int, now_ms: int) -> None:
-        """Adds `ms` spent in `state` to the uptime summaries. `hosts` is the number of hosts that contributed
-        results."""
+        """Records that the check was in `state` for another `ms` milliseconds, in its half-hourly and daily uptime.
+
+        `took_ms` is the check's response time, if known, and updates the mean response time. `hosts` is the number of
+        hosts that contributed results; more hosts increase the summary's `weight`. Time in an inconclusive state,
+        such as `unknown`, isn't counted.
+        """
         if state not in CONCLUSIVE_STATES or ms <= 0:
             return
         if now_ms // DAY_MS != self._newest_day:

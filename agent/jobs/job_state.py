@@ -291,8 +291,13 @@ class Turns(NamedTuple):
 
 
 def turns_of(jobs: Iterable[tuple[Job, Progress]], now_ms: int) -> Turns:
-    """Returns the hosts whose alerts the jobs mute, and the drained hosts whose mute has expired. `jobs` is ordered
-    oldest first, and a host's latest job decides."""
+    """Returns which hosts have their alerts muted or unmuted by rolling jobs, such as a fleet-wide reboot.
+
+    A host is `muted` while a job works on it, for at most `mute_limit_ms`. If the job still has it drained after that
+    time, it is `unmuted`: it alerts again, although a drain normally mutes alerts.
+
+    `jobs` must be ordered oldest first, because only the latest job on each host counts.
+    """
     latest = {host: (job, progress) for job, progress in jobs for host in progress.steps}
     muted = set()
     unmuted = set()

@@ -29,7 +29,7 @@ class _StoredBackoffs(msgspec.Struct, frozen=True):
 
 
 class BackoffStore:
-    """Saves and loads the daemons' backoff state in the journal. `now_ms` returns the loop time."""
+    """Saves and loads the daemons' backoff state in the journal. `now_ms` returns the node loop's time."""
 
     def __init__(self, journal: Journal, now_ms: Callable[[], int], boot: str | None = None) -> None:
         self._journal = journal

@@ -173,7 +173,7 @@ class Engine:
     # --- start and stop
 
     async def begin(self, assignments: AssignedDaemons, replicas: ReplicaDispatcher) -> None:
-        """Starts the loop and the executor, and restores the backoffs and operator settings of the previous process."""
+        """Starts the node loop and the executor, and restores the saved backoffs and operator settings."""
         self._assignments = assignments
         self._replicas = replicas
         context = self._context
@@ -217,7 +217,7 @@ class Engine:
         self.has_started = True
 
     def _end_node_on_error(self, task: asyncio.Task[None]) -> None:
-        """Stops the agent if the loop or the executor has crashed, because nothing would supervise the daemons.
+        """Stops the agent if the node loop or the executor has crashed, because nothing would supervise the daemons.
 
         The daemons keep running, and the next agent process adopts them.
         """
@@ -298,7 +298,11 @@ class Engine:
         self._history.collect_usage = take
 
     def record_vitals(self, vitals: Vitals) -> None:
-        """Passes a load sample to the loop and the history, and checks whether full disks have free space again."""
+        """Passes a sample of the host's CPU, memory and disk usage to the node loop and to the load history.
+
+        If a daemon has failed because of a full disk, also checks in the background whether that disk has space
+        again.
+        """
         folders = full_folders(self.loop.state)
         if folders and not self._disk_checks:
             self._disk_checks.spawn(self._publish_freed_disks(folders))
@@ -519,7 +523,7 @@ class Engine:
         """Returns (reason, causes, deadline), which explain this node's lifecycle state to its peers.
 
         `reason` is text for users, and is empty if there is nothing to explain. `causes` are machine-readable codes.
-        `deadline` is when the current drain or update must finish, in milliseconds on the loop's clock, or None.
+        `deadline` is when the current drain or update must finish, in milliseconds on the node loop's clock, or None.
         """
         life = self.loop.life
         reason = "" if life.state in (State.JOINING, State.ALIVE) else life.reason

@@ -1,4 +1,4 @@
-"""Runtime of the engine: starts the loop and the executor together, and ends them together.
+"""Runtime of the engine: starts the node loop and the executor together, and ends them together.
 
 `EngineRuntime.start(config, dispatcher, this_node=…)` starts both as tasks of the running event loop. A runtime that is
 dropped without `await runtime.shutdown()` cancels its tasks and raises a ResourceWarning.
@@ -29,7 +29,7 @@ from discovery.error_log import log_and_ignore
 logger = logging.getLogger(__name__)
 
 SHUTDOWN_S = 5.0
-"""Time for the loop to end by itself at a shutdown; after that its task is cancelled."""
+"""Time for the node loop to end by itself at a shutdown; after that its task is cancelled."""
 
 
 class EngineRuntime:
@@ -60,7 +60,7 @@ class EngineRuntime:
         zone_of: Callable[[Id], str] = lambda node: "",
         clock: Callable[[], float] = time.monotonic,
     ) -> EngineRuntime:
-        """Starts the loop and the executor as tasks of the running event loop.
+        """Starts the node loop and the executor as tasks of the running event loop.
 
         `on_control` receives the control messages for all daemons. `keep` stores the outcome of each action.
         """
@@ -106,7 +106,7 @@ class EngineRuntime:
 
     @property
     def tasks(self) -> tuple[asyncio.Task[Any], ...]:
-        """The tasks of the loop and the executor. If one ends before `shutdown`, that is a bug."""
+        """The tasks of the node loop and the executor. If one ends before `shutdown`, that is a bug."""
         return tuple(self._tasks)
 
     @property
@@ -115,7 +115,7 @@ class EngineRuntime:
         return self.loop.snapshot
 
     def stats(self) -> dict[str, int]:
-        """Returns the counters of the loop and the executor since the start."""
+        """Returns the counters of the node loop and the executor since the start."""
         return self.loop.stats()
 
     def install_rtt_probe(self, name: str, probe: RttProbe) -> None:
@@ -140,7 +140,7 @@ class EngineRuntime:
         return self._daemons.register(daemon)
 
     async def shutdown(self) -> dict[str, int]:
-        """Stops the loop and the executor, and returns their counters. Safe to call twice.
+        """Stops the node loop and the executor, and returns their counters. Safe to call twice.
 
         Events that are already queued are still applied to the state. Actions that haven't started are discarded.
         """

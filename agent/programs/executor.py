@@ -2,7 +2,7 @@
 
 The pure `Outbox` selects the next action, and this module adds the clock and the tasks. Several dispatches run
 concurrently, so one that hangs blocks no other, and each is cancelled after a minute. Every outcome is published to
-the loop as an event, and written to the journal.
+the node loop as an event, and written to the journal.
 
 An exception from a dispatcher or from the journal, even `SystemExit`, is reported and counted. Only cancelling `run`
 stops the executor.
@@ -178,7 +178,7 @@ class Executor:
         retry_after_ms: int | None = None,
         until_ms: int | None = None,
     ) -> None:
-        """Publishes the outcome of an action to the loop, and writes it to the journal."""
+        """Publishes the outcome of an action to the node loop, and writes it to the journal."""
         logger.debug("action %s on %s: %s", action.KIND, action.target, outcome)
         event = ActionOutcome(action.KIND, action.target, outcome, reason, retry_after_ms, until_ms)
         self._publish(event)

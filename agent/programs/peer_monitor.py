@@ -28,7 +28,7 @@ SAMPLE_MAX_AGE_S = 30.0
 
 
 class PeerMonitor:
-    """Samples the round-trip time, health and state of peers each time the engine's loop polls for them.
+    """Samples the round-trip time, health and state of peers each time the node loop polls for them.
 
     Gossip adds the ids of changed members to `changed_members`. `waiting_ms(node)` returns how long a response from
     that node is overdue.

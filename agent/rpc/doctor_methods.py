@@ -44,7 +44,7 @@ from discovery.links import Link
 from discovery.rpc import Empty
 from discovery.swim import Swim
 
-PAGE_TIMEOUT_S = 3.0
+NODE_REPORT_TIMEOUT_S = 3.0
 PROBLEMS_SHOWN_MAX = 10
 """Maximum number of problems that are shown individually for each list."""
 _RELEASED_NAMES = {"disks": "file systems", "daemons": "services"}
@@ -84,38 +84,42 @@ class DoctorMethods:
         """
         others = self._fanout.live_members()
         mesh = self._swim.local.record.mesh
-        path_check, problems, services, keys, alert_checks, pages = await asyncio.gather(
-            self._paths.check(others),
-            mesh_problems(self._lists.gather, mesh, role_of(link.login), brief=False),
-            self._lists.gather(SERVICES, Query(mesh=mesh)),
-            self._lists.gather(OPERATORS, Query(all=True)),
-            self._alert_checks(),
-            self._fanout.call_all(
-                others,
-                NODE,
-                lambda member: NodeRequest(id=id_text(member.id)),
-                PAGE_TIMEOUT_S,
-                needs="daemons",
-            ),
+
+        # These coroutines don't start until `gather` runs them concurrently.
+        get_path_check = self._paths.check(others)
+        get_problems = mesh_problems(self._lists.gather, mesh, role_of(link.login), brief=False)
+        get_services = self._lists.gather(SERVICES, Query(mesh=mesh))
+        get_operators = self._lists.gather(OPERATORS, Query(all=True))
+        get_alert_checks = self._alert_checks()
+        # Each other node reports on itself, including its daemons, Python interpreter and last self-test.
+        get_node_reports = self._fanout.call_all(
+            others,
+            NODE,
+            lambda member: NodeRequest(id=id_text(member.id)),
+            NODE_REPORT_TIMEOUT_S,
+            needs="daemons",
+        )
+        path_check, problems, services, operators, alert_checks, node_reports = await asyncio.gather(
+            get_path_check, get_problems, get_services, get_operators, get_alert_checks, get_node_reports
         )
 
         hosts = {self._swim.local.record.name: self._self_checks.host()}
-        for member, page in pages.received:
-            node = page.get("node")
+        for member, report in node_reports.received:
+            node = report.get("node")
             hosts[member.record.name] = {
                 "python": cast(PythonInfo | None, node.get("python")) if isinstance(node, dict) else None,
-                "self_test": page.get("self_test"),
+                "self_test": report.get("self_test"),
             }
-            if "self_test" not in page:
+            if "self_test" not in report:
                 # The node's version is too old to report a self-test.
-                pages.missing.old.add(member.record.name)
+                node_reports.missing.old.add(member.record.name)
 
         # The defects of this node and of the mesh already have their own checks below.
         own_id = id_text(self._swim.local.id)
         problems[DEFECTS.name] = [
             problem for problem in problems[DEFECTS.name] if problem.node_id not in (None, own_id)
         ]
-        daemons = [*self._local_node.daemons(), *(row for _, row in pages.rows("daemons"))]
+        daemons = [*self._local_node.daemons(), *(row for _, row in node_reports.rows("daemons"))]
         notes = [note for note in services.notes if note.text != NO_SYSTEMD]
         general_notes = [f"{note.node}: {note.text}" for note in notes if note.code is None]
         unreadable_sources = [f"{note.node}: {note.text}" for note in notes if note.code == UNREAD]
@@ -125,7 +129,7 @@ class DoctorMethods:
                 path_check,
                 *self._name_conflicts.checks(),
                 *self._adoption_checks(daemons, general_notes),
-                *access_checks(keys, self._chains.spec_record, wall_ms()),
+                *access_checks(operators, self._chains.spec_record, wall_ms()),
                 *alert_checks,
                 *(
                     DoctorCheck(what="services", ok=None, text=text, of_mesh=True)
@@ -138,7 +142,7 @@ class DoctorMethods:
                 ),
             ],
             "hosts": hosts,
-            **pages.missing.fields(),
+            **node_reports.missing.fields(),
         }
 
     async def own_defects(self, query: Query) -> Report[ListedDefect]:

@@ -77,7 +77,11 @@ class FailureRow(ReportedRow):
         return None if after is None or age is None else after - age
 
     def retry_text(self, now: float) -> str:
-        """Returns the countdown to the next attempt, as `rests 4:20` or `retry 0:03`. Empty if none is scheduled."""
+        """Returns a countdown until the failed action may be tried again, or an empty string if there is none.
+
+        The text is like `rests 4:20` if the node reported how long new attempts are blocked (`until_ms`), and like
+        `retry 0:03` if it reported only a delay after the failure (`retry_after_ms`).
+        """
         left = self.left_ms(now)
         if left is None or left <= 0:
             return ""

@@ -33,7 +33,7 @@ class ViewRow(Protocol):
 
     @property
     def search(self) -> str:
-        """The lower-case text that filters search."""
+        """The row's searchable text, in lower case. A plain word in a filter, such as `nginx`, is looked up in it."""
 
 
 T = TypeVar("T", bound=ViewRow)

@@ -56,7 +56,11 @@ class Impostor(msgspec.Struct):
 
 
 class Pin(msgspec.Struct):
-    """The public key that is trusted for a mesh name. It is kept even after the mesh is removed from the directory."""
+    """The public key that is trusted for a mesh name.
+
+    It is kept after the mesh is removed from the directory. If it wasn't configured, it may then be evicted to stay
+    within `max_pins`.
+    """
 
     pub: bytes
     configured: bool

@@ -33,7 +33,11 @@ RowTest = Callable[[Mapping[str, Any]], bool]
 async def select_rows(
     scope: Scope, declared: ListArguments, words: Sequence[str], since_ms: int | None
 ) -> RowSelection:
-    """Returns the selection of a list command. Raises a usage error for a condition that fits neither hosts nor rows."""
+    """Converts the arguments of a list command, such as `qd disks`, to the hosts to query and filters for rows.
+
+    `words` has host names and conditions such as `state:failed`. `since_ms` filters the rows by time. Raises a usage
+    error for a condition that is valid neither for hosts nor for the list's rows.
+    """
     view = list_view(CONFIG) if declared.view == CONFIG.name else VIEWS[declared.view]
     words = _without_sorting(view, words)
     terms = [word for word in words if is_term(word) and not declared.is_own_word(word)]

@@ -41,7 +41,7 @@ def processor_problem(facts: Facts) -> str:
 
 
 def libc_problem(facts: Facts) -> str:
-    """Checks that the C library is known, and recent enough."""
+    """Returns an error message if the host's C library is unidentified or too old, and otherwise an empty string."""
     name, version = facts["libc"]
     if not name:
         return (

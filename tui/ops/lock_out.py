@@ -91,10 +91,13 @@ class LockOutSession:
         return better
 
     async def _connect_to_known_host(self) -> Client | None:
-        """Connects to a known host that isn't stolen. Returns None if the default connection is safe, or none responds.
+        """Connects to one of the hosts whose addresses this machine has saved, skipping the stolen ones.
 
-        The default connection saves the responding host's node list, so a stolen host could hide or replace the other
-        hosts.
+        An ordinary connection (`scope.attach`) might reach a stolen host, and would save that host's node list. The
+        thief could use the list to hide or replace the other hosts.
+
+        Returns None, so that the caller connects in the ordinary way, if no mesh is selected, `--via` chooses the
+        host, none or all of the saved hosts are stolen, or no trusted host responds.
         """
         scope = self.scope
         if scope.mesh is None or scope.via is not None:

@@ -53,9 +53,13 @@ class LocalNode(NamedTuple):
 
 
 class Inhibitor:
-    """Attributes matches to their root cause, so that a dead host or a network partition produces one alert.
+    """Merges the problems that a dead host or a network partition causes into one alert about that cause.
 
-    `fleet()` returns the node rows by id. `reports_deaths()` returns True if the built-in alerts are enabled.
+    For example, a check that fails because its host is dead becomes part of the host's alert. A "match" is a problem
+    that meets the condition of an alert rule.
+
+    `fleet()` returns the node rows by id. `reports_deaths()` returns True if the built-in alerts, which include the
+    alert for a dead host, are enabled.
     """
 
     def __init__(

@@ -96,17 +96,21 @@ CRASH_LISTED_MS = 7_000
 def failure_problems(row: AnyFailure) -> Iterator[Problem]:
     """Converts a row of the list `failures` to one `Problem` for alerts, according to what has failed.
 
-    If the problem has no `text`, its notification lists all fields of the row. `causes` has the keys by which
-    notifications are deduplicated, and `more` is the command that shows details.
+    If the problem has no `text`, its notification lists all fields of the row. `more` is the command that shows
+    details.
+
+    Two fields have similar names. `causes` has deduplication keys: a receiver is notified once per key, even if
+    several alerts have it. `cause` is a category, such as DAEMON for a failed daemon.
     """
     subject = row.target or row.node or ""
     title = subject_on_node(subject, row.node)
-    row_id = f"{row.node_id or row.node}/{float(row.at_ms)}"
+    node_and_time = f"{row.node_id or row.node}/{float(row.at_ms)}"
     daemon_down = failing_daemon_text(row.target)
     base = Problem(subject, row.node, row.node_id, Rank.NOTE, since_ms=row.age_ms, more="qd failures")
     if row.source in EVENT_SOURCES:
-        # A one-time event, such as a reboot, never resolves. Its row must not resolve an alert either, because the
-        # hosts of an outage share an id.
+        # A one-time event, such as a reboot, never resolves. Its row must not resolve an alert either: after an
+        # outage of all hosts, each host's reboot row gets the same row id (`event_rows.OUTAGE`), so a row that
+        # doesn't match a rule would resolve the alert that another host's row has fired.
         base = base._replace(rank=Rank.FAILING, is_event=True, is_current=False)
 
     match row.source:
@@ -120,7 +124,7 @@ def failure_problems(row: AnyFailure) -> Iterator[Problem]:
                 title=title,
                 text=with_reason(f"{title} was not confirmed, and could not be undone", row.reason),
                 details=(f"The change: {row.target}",) if row.target else (),
-                causes=(same_row_key("failures", row_id),),
+                causes=(same_row_key("failures", node_and_time),),
             )
         case "unit" | "container":
             yield base._replace(
@@ -140,18 +144,18 @@ def failure_problems(row: AnyFailure) -> Iterator[Problem]:
         case _:
             yield base._replace(
                 title=title,
-                causes=(same_row_key("failures", f"{row_id}/{row.action or ''}/{row.target or ''}"),),
+                causes=(same_row_key("failures", f"{node_and_time}/{row.action or ''}/{row.target or ''}"),),
                 may_fire=row.source != "alert",  # Alerts about failed notifications would never stop.
             )
 
 
 def _oom_problem(row: AnyFailure, base: Problem, title: str) -> Problem:
     if row.target:
-        cause = failing_daemon_key(row.node_id, failing_daemon_text(row.target))
+        dedup_key = failing_daemon_key(row.node_id, failing_daemon_text(row.target))
     else:
-        cause = same_row_key("failures", f"{row.node_id}/oom/")
+        dedup_key = same_row_key("failures", f"{row.node_id}/oom/")
     text = f"{title}: {row.reason or KILLED}"  # A host whose `max_role` is `observe` omits the reason.
-    return base._replace(text=text, more=f"qd top {row.node} --by mem", causes=(cause,))
+    return base._replace(text=text, more=f"qd top {row.node} --by mem", causes=(dedup_key,))
 
 
 def _boot_problem(row: AnyFailure, problem: Problem) -> Problem:

@@ -78,7 +78,7 @@ def _read_array(
         first_name=None if history.first_name == name else history.first_name,
     )
     lost = expected - working if slots else failed_count
-    return counts.evaluate(array, _members(folder), lost)
+    return counts.evaluate(array, members=_members(folder), lost=lost)
 
 
 def _update_history(

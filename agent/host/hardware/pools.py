@@ -92,7 +92,7 @@ def parse_zpool_status(text: str, counts: MemberCounts, root: Path) -> Iterator[
             progress = re.search(r"([\d.]+)% done", block)
             reasons.append(f"{activity}, {progress[1]} %" if progress else activity)
         pool = Device("pool", name, state, "; ".join(reasons) or None, model="zfs", faults=faults)
-        yield counts.evaluate(pool, members, len(failed), f"zpool clear {name}")
+        yield counts.evaluate(pool, members=members, lost=len(failed), clear_command=f"zpool clear {name}")
 
 
 def _has_device(root: Path, member: str) -> bool:
@@ -155,7 +155,9 @@ def _read_btrfs_pool(root: Path, folder: Path, counts: MemberCounts) -> Device |
     name = read_sysfs(folder / "label") or folder.name
     pool = Device("pool", name, "failing" if lost else "ok", reason, model="btrfs")
     present = [_btrfs_member(each) for each in members if each not in missing]
-    evaluated = counts.evaluate(pool, present, len(missing), "btrfs device stats -z")
+    evaluated = counts.evaluate(
+        pool, members=present, lost=len(missing), clear_command="btrfs device stats -z"
+    )
     if evaluated.state != "ok":
         evaluated = _with_mount_point(evaluated, root, folder)
     if len(members) <= 1 and not evaluated.reason and not counts.had_errors(pool):

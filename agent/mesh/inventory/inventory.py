@@ -347,7 +347,7 @@ class Inventory:
         """Returns the nodes that were running when last recorded, but aren't current members of the mesh.
 
         Such nodes are common just after this node has started or joined. `away()` omits them, because no departure is
-        recorded yet.
+        recorded yet. Forgotten nodes, and nodes that are expected to be offline, aren't returned.
         """
         present = self._present_ids()
         return [

@@ -99,7 +99,10 @@ class PutPolicy(Protocol):
         """Records an accepted artifact upload in the journal and the event log."""
 
     def check_signer(self, signer: SignerKey, put: Put) -> None:
-        """Raises Refused unless the uploader of a replicated artifact may upload now, or could when signing `put`."""
+        """Raises Refused unless the key that signed a replicated artifact has a role that allows uploads.
+
+        Expiry is checked as of the time when `put` was signed, but a key that was revoked since then is refused.
+        """
 
 
 class HoldingsFlags(Protocol):

@@ -41,7 +41,7 @@ class StartDaemon(msgspec.Struct, frozen=True, tag_field="kind", tag="start_daem
 
 
 class StopDaemon(msgspec.Struct, frozen=True, tag_field="kind", tag="stop_daemon"):
-    """Stops a daemon; from the loop time `deadline_ms` on it is killed."""
+    """Stops a daemon, and kills it if it still runs at `deadline_ms` on the node loop's clock."""
 
     KIND: ClassVar[str] = "stop_daemon"
     ENDS_AT_WRITE_BACK: ClassVar[bool] = False

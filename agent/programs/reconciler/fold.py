@@ -465,4 +465,4 @@ _FOLDS: dict[type, Callable[[EngineState, Any], Transition | None]] = {
     ActionOutcome: _fold_action_outcome,
     LocalFailure: _fold_local_failure,
 }
-"""Fold function of each event type. `Shutdown` has none: it ends the loop and does not change the state."""
+"""Fold function of each event type. `Shutdown` has none: it ends the node loop and does not change the state."""

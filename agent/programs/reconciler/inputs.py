@@ -1,6 +1,6 @@
 """The engine's input events: one frozen struct each, with its type in the `event` tag.
 
-`at_ms` is the time in milliseconds on the clock of the engine's loop. Publishers leave it at 0, and the loop sets it
+`at_ms` is the time in milliseconds on the clock of the node loop. Publishers leave it at 0, and the node loop sets it
 when it takes the event. `qd agent --record` writes these structs to a file, one per line: see `encode_line` and
 `decode_line`. To add an event, add a struct and list it in `Event`.
 """
@@ -50,7 +50,7 @@ class Tick(Stamped, frozen=True, tag="tick"):
 
     late_ms: int = 0
     polled: Count = 0
-    """Number of following events that this tick polled. A replay folds them before it reconciles, as the loop did."""
+    """Number of following events that this tick polled. A replay folds them before reconciling, like the node loop."""
 
 
 class Started(Stamped, frozen=True, tag="started"):
@@ -358,7 +358,7 @@ class LocalFailure(Stamped, frozen=True, tag="local_failure"):
 
 
 class Shutdown(Stamped, frozen=True, tag="shutdown"):
-    """Ends the loop; events queued behind this one are not folded."""
+    """Ends the node loop; events queued behind this one are not folded."""
 
 
 Event: TypeAlias = (

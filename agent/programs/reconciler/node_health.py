@@ -73,7 +73,7 @@ class NodeHealthMonitor(msgspec.Struct):
     ) -> list[str]:
         """Records CPU, memory and disk usage in permille. Returns a message for each problem that is now over.
 
-        Also records whether the engine's loop has run late since the previous call, which is a problem if it persists.
+        Also records whether the node loop has run late since the previous call, which is a problem if it persists.
         """
         window = _window_text(config)
         recovered = []

@@ -1,7 +1,7 @@
 """Replay of a recorded run in virtual time: the same events give the same actions, byte for byte.
 
 Line 1 has the recorded node (`this_node`), the config fields that differ from the defaults, and the scores known from the
-start. Each further line is one event, with the time and in the order in which the loop folded it. Rules:
+start. Each further line is one event, with the time and in the order in which the node loop folded it. Rules:
 
 - times never decrease; a line that goes back in time is refused, like every other invalid line;
 - `shutdown` ends the run, even if lines follow; blank lines and unknown fields are ignored;

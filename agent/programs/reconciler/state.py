@@ -324,7 +324,7 @@ class EngineState:
         self.failures: deque[FailureRecord] = deque(maxlen=self.config.recent_failures_capacity)
         self.counts = Counts()
         self.controls: deque[DaemonControl] = deque(maxlen=MAX_CONTROLS)
-        """Control messages that the loop has yet to send to the daemons."""
+        """Control messages that the node loop has yet to send to the daemons."""
 
         self.work = Work()
         self.timers: list[tuple[int, int, str, Id | Key]] = []
@@ -397,7 +397,7 @@ class EngineState:
         return record
 
     def gate_of(self, daemon: Id) -> int | None:
-        """Returns the loop time until which a daemon may not start; None if it may start now."""
+        """Returns the node loop's time until which a daemon may not start; None if it may start now."""
         record = self.daemons.get(daemon)
         return None if record is None else record.backoff.until_ms
 

@@ -17,7 +17,7 @@ Positive: TypeAlias = Annotated[int, Meta(ge=1)]
 class EngineConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """All settings of the engine. `qd agent --record` saves the non-default ones, so that a replay can use them."""
 
-    # the loop
+    # the node loop
     tick_interval_ms: Positive = 500
     idle_tick_interval_ms: Positive = 5_000
     """Interval of ticks while no event arrives and nothing is due soon (`is_idle`)."""

@@ -44,7 +44,10 @@ class AdoptedUnit(Protocol):
 
     @property
     def health_known(self) -> bool:
-        """True if any of the unit's health checks has a result."""
+        """True if the spec defines a health check for the unit, or its service manager reports a health status.
+
+        The spec's health check needn't have run yet.
+        """
 
     @property
     def timer_problem(self) -> str:

@@ -341,10 +341,10 @@ def _rekey_local_nodes(home: Home, names: Iterable[str], report: LockOutReport) 
 
 
 def _is_home_stolen(home: Home, theft: Theft) -> bool:
-    """Returns True if the stolen keys include a current or former operator key of this machine.
+    """Returns True if the thief is assumed to have a copy of `home`, this machine's configuration folder.
 
-    The thief is then assumed to have all files in `home`. This happens when the files were restored from a backup of
-    the stolen machine.
+    That is assumed if one of the folder's current or former operator keys is among the stolen keys. For example, the
+    user may have restored the folder from a backup of the stolen laptop.
     """
     own_keys = {key_fingerprint(home.operator_key_file), *former_operator_keys(home)}
     return not theft.keys.isdisjoint(own_keys)
