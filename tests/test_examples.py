@@ -109,7 +109,7 @@ def test_benchmarks_that_the_manual_names_exist() -> None:
 
 @pytest.mark.real_time
 def test_shortest_daemon_in_python_reports_that_it_is_ready(tmp_path: Path) -> None:
-    code = MANUAL.partition("```python\n")[2].partition("```")[0]
+    code = page_with("daemon_main(").partition("```python\n")[2].partition("```")[0]
     program = tmp_path / "sleeper.py"
     program.write_text(code)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as reports:

@@ -35,7 +35,7 @@ async def add_contact(
     )
     builds = Mock()
     if too_old:
-        getattr(builds, f"refuse_without_{too_old}").side_effect = Refused("old_build", "too old")
+        getattr(builds, f"require_{too_old}_support").side_effect = Refused("old_build", "too old")
     sync = SimpleNamespace(spread=AsyncMock(return_value=False))
     handler = SecretHandlers(context, chains, builds, sync, check_contact).handlers()["add_contact"]
     envelope = seal(value, to.pub)
