@@ -90,10 +90,10 @@ class EngineRuntime:
         executor = Executor(
             daemons,
             config,
-            publish=loop.publish_nowait,
+            tell=loop.publish_nowait,
             gate_of=loop.state.gate_of,
             zone_of=zone_of,
-            write_outcome=keep,
+            keep=keep,
             clock=clock,
         )
         loop.add_stats(executor.stats)

@@ -55,23 +55,26 @@ def journal_outcomes(journal: Any, wall_ms: Callable[[], int] = wall_ms) -> Outc
 
 
 class Executor:
-    """Queues actions (`submit`) and executes them (`run`). `publish` receives each outcome as an event."""
+    """Queues actions (`submit`) and executes them (`run`).
+
+    `tell` receives each outcome as an event, and `keep` stores it. Both parameters keep their released names.
+    """
 
     def __init__(
         self,
         dispatcher: ActionDispatcher,
         config: EngineConfig,
         *,
-        publish: Callable[[Event], None],
+        tell: Callable[[Event], None],
         gate_of: Callable[[Id], int | None] = lambda daemon: None,
         zone_of: Callable[[Id], str] = lambda node: "",
-        write_outcome: OutcomeWriter | None = None,
+        keep: OutcomeWriter | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._dispatcher = dispatcher
         self._config = config
-        self._publish = publish
-        self._write_outcome = write_outcome
+        self._publish = tell
+        self._write_outcome = keep
         self._clock = clock
         self.outbox = Outbox(config, Admission(config, gate_of, zone_of))
         self._running: set[asyncio.Task[None]] = set()

@@ -58,7 +58,8 @@ class NodeLifecycle(msgspec.Struct):
     reason: str = "starting"
     by: str | None = None
     op_id: str | None = None
-    has_started: bool = False
+    begun: bool = False
+    """True once the initial transition to Joining has been reported."""
     joined: bool = False
     cordon: bool = False
     """Set by a cordon op. A drain cordons the node, too."""
@@ -95,9 +96,9 @@ class NodeLifecycle(msgspec.Struct):
 
     def start(self, event: Started, now_ms: int) -> Transition | None:
         """Records the agent's start, and returns the transition to Joining. Returns None for a repeated start."""
-        if self.has_started or self.state is not State.JOINING:
+        if self.begun or self.state is not State.JOINING:
             return None
-        self.has_started = True
+        self.begun = True
         self.since_ms = now_ms
         self.by = event.by
         self.op_id = event.op_id

@@ -51,7 +51,7 @@ class Bench:
     def __init__(self, config: EngineConfig = QUICK, dispatcher: Any = None, **options: Any) -> None:
         self.dispatcher = dispatcher or LoggingDispatcher()
         self.reported: list[Event] = []
-        self.executor = Executor(self.dispatcher, config, publish=self.reported.append, **options)
+        self.executor = Executor(self.dispatcher, config, tell=self.reported.append, **options)
 
     def outcomes(self) -> list[tuple[str, Any, str]]:
         return [(e.kind, e.target, e.outcome) for e in self.reported if isinstance(e, ActionOutcome)]
@@ -186,7 +186,7 @@ def test_journal_that_fails_is_counted_and_stops_nothing() -> None:
     def broken(action: Action, disposition: Any) -> None:
         raise OSError("disk full")
 
-    bench = Bench(write_outcome=broken)
+    bench = Bench(keep=broken)
 
     async def body() -> None:
         bench.executor.submit(StopDaemon("a", 0))
@@ -233,7 +233,7 @@ def test_executor_that_ended_refuses_actions() -> None:
 
 def test_outcomes_are_stored_in_the_journal_and_folded_into_recent_failures(tmp_path: Path) -> None:
     journal = Journal(tmp_path / "journal.db", Identity.generate())
-    bench = Bench(write_outcome=journal_outcomes(journal, lambda: 777), gate_of={"web": 10**15}.get)
+    bench = Bench(keep=journal_outcomes(journal, lambda: 777), gate_of={"web": 10**15}.get)
     bench.dispatcher.fail_next(DispatchError("no route"))
 
     async def body() -> None:
