@@ -1,7 +1,10 @@
 """The failures of services stay listed after their recovery, within limits."""
 
+import pytest
+
 from agent.chain.journal.journal import Journal
 from agent.host.past_failures import FAILURES_MAX, PER_SERVICE_MAX, RETENTION_MS, PastFailures
+from agent.host.services.timer_jobs import TimerJob
 from agent.process.event_log import wall_ms
 from tests.agent.host.test_host_events import NODE
 
@@ -35,3 +38,25 @@ def test_flapping_service_displaces_no_other_and_old_failures_expire(tmp_path, c
         assert len(past.recovered([])) == FAILURES_MAX
         clock.advance(RETENTION_MS / 1000)
         assert past.recovered([]) == []
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{}, {"began_ms": None}, {"failure": ""}, {"is_running": True}, {"is_scheduled": False}, {"due_ms": 0}],
+    ids=str,
+)
+def test_failed_timer_job_is_stored_without_its_changing_schedule(tmp_path, change):
+    job = TimerJob(
+        timers=("backup.timer",),
+        is_scheduled=True,
+        is_running=False,
+        began_ms=0,
+        due_ms=60_000,
+        failure="exit status 1",
+    )
+    status = job._replace(**change).status(now_ms=5_000)
+    with Journal(tmp_path / "journal.db", NODE) as journal:
+        past = PastFailures(journal)
+        past.record([failure("backup.service", reason=f"exit status 1: disk full; giving up; {status}")])
+        [row] = past.recovered([])
+    assert row["reason"] == "exit status 1: disk full; giving up"
