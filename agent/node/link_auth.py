@@ -247,7 +247,7 @@ class LinkAuth:
         else:
             self._report(code, addr, key_fingerprint)
             return
-        logger.debug("login from %s refused (%s): waiting for gossip to identify the peer", addr[0], code)
+        logger.debug("login from %s refused (%s): routine, unless the peer stays unknown", addr[0], code)
         self.routine_refusals[code] += 1
         self._tasks.spawn(self._report_if_unknown(is_known, code, addr, key_fingerprint))
 

@@ -527,7 +527,7 @@ class Assignments:
         name = str(intent.daemon)
         if self._published.get(name) == intent:
             return
-        logger.debug("daemon %s: intent is now %s (held: %s)", name, intent.intent, bool(intent.held))
+        logger.debug("daemon %s: intent is now %s (%s)", name, intent.intent, intent.held or "not held back")
         if intent.intent == "none":
             self._published.pop(name, None)
         else:

@@ -245,7 +245,7 @@ class OpSender:
             advice = grant_hint(self._signer)
             if advice:
                 result["reason"] = f"{result['reason']}; {advice}"
-        logger.debug("%s on %s: %s (%s)", verb, target_id, result["result"], result["code"])
+        logger.debug("%s on %s: %s (%s)", verb, target_id, result["result"], result["code"] or "no error")
         result["took_ms"] = round((loop.time() - started_at) * 1000, 1)
         return result
 

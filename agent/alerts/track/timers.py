@@ -182,7 +182,7 @@ class AlertTimers:
             elif not may_fire(match):
                 next_s = min(next_s, now.s + UNSURE_S)
             elif len(fired) < capacity:
-                logger.debug("alert %s (%s): firing, node %s", pending.id, rule, match.node)
+                logger.debug("alert %s (%s): firing, node %s", pending.id, rule, match.node or "-")
                 del self.pending[key]
                 fired.append(self._new_alert(key, pending, now, is_muted))
             else:
