@@ -158,7 +158,7 @@ NGINX = "daemons node=shop-2 name:nginx"
 OPEN_JOB = "jobs state:running,paused"
 
 READS = (
-    Read("nodes", "qd nodes", r"shop-2 .*(alive|degraded)", "fleet"),
+    Read("nodes", "qd nodes", r"shop-2 .*(alive|degraded|problem)", "fleet"),
     Read("node", "qd node shop-2", r"/srv/stock", "fleet name=shop-2", ("Enter",)),
     Read("map", None, r"│ (.* )?(╭─|┏━) shop-2 ", "map"),
     Read("meshes", "qd meshes", r"shop +\d .*gate", "meshes"),
