@@ -260,8 +260,7 @@ class RecentEvents:
     def backfill(self, events: Sequence[Event]) -> int:
         """Adds older events, up to the buffer's capacity, and returns the number added.
 
-        Adds nothing if all of `events` are older than the oldest buffered event, because events in between may be
-        missing.
+        The batch is ignored unless it overlaps the buffered events in time, because events in between could be missing.
         """
         if self.items:
             if not events:

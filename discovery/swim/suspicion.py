@@ -112,7 +112,7 @@ class FailureDetector:
         return self.view.now < member.received + min(record.deadline_ms / 1000, config.update_deadline_max_s)
 
     def on_probe_failed(self, member: Member, sent_at: float) -> None:
-        """Handles a probe of this node, sent at `sent_at`, that got no response in time."""
+        """Suspects `member` after a probe that was sent to it has timed out, and declares it dead once that is due."""
         if not member.present or self.is_updating(member):
             return
         # A retraction shows that the member responded to another node after this probe was sent.

@@ -154,13 +154,15 @@ class Inhibitor:
     def _place_with_dead_host(
         self, key: AlertKey, match: Problem, host: NodeRow, follows_host: bool, now: Now
     ) -> tuple[AlertKey, Problem]:
-        """Returns the alert key and problem for a match that a dead host explains."""
+        """Groups a symptom of a dead host under the host's own alert, and returns the key and problem to alert on.
+
+        A symptom that is already firing keeps its own alert, unless `follows_host` is set.
+        """
         rule, row_id = key
         firing = self._known.firing_for(key)
         if row_id == host.id and not all(alert.reports_death for alert in firing):
-            group_id = host_down_key(
-                host.id
-            )  # The host's own key is taken by the alert about an earlier problem.
+            # The host's own key is taken by the alert about an earlier problem.
+            group_id = host_down_key(host.id)
         elif follows_host or not firing:
             group_id = host.id
         else:

@@ -1,4 +1,4 @@
-"""The clock reading that the pure stages take as an argument."""
+"""The current time as a value, which is passed through the alert pipeline so that its stages never read a clock."""
 
 from __future__ import annotations
 

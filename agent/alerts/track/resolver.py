@@ -73,10 +73,10 @@ class Resolver:
     def clear_gone(
         self, view: ViewRows[ViewRow], silent: Collection[str], whole: WholeList, now: Now
     ) -> None:
-        """Clears the matches and alerts whose row has left the view, if the unfiltered list shows recovery or
-        removal.
+        """Clears the pending and firing alerts whose row is no longer in `view`.
 
-        `silent` names the nodes that didn't respond.
+        Where absence alone doesn't prove a recovery, the complete list `whole` must show that the object is healthy or
+        was removed. `silent` names the nodes that didn't respond, whose rows are missing only for that reason.
         """
         gone = self._gone(view, view.rows, silent)
         # Index the unfiltered rows only when needed, because the list can be long.

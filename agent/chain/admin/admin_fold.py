@@ -91,7 +91,8 @@ class AdminFold:
     lines).
 
     Pass each event to `add` once, in any order, and call `advance` to get the state. The fold starts from the
-    checkpoint `base`, with the revocations `cuts` and the `forks` already known.
+    checkpoint `base`. `cuts` holds the key revocations that are already known, and `forks` the writers that are known
+    to have signed two different records with the same number.
     """
 
     def __init__(

@@ -155,6 +155,7 @@ def _read_btrfs_pool(root: Path, folder: Path, counts: MemberCounts) -> Device |
     name = read_sysfs(folder / "label") or folder.name
     pool = Device("pool", name, "failing" if lost else "ok", reason, model="btrfs")
     present = [_btrfs_member(each) for each in members if each not in missing]
+    # Unplugged disks are still among `present`, so only the missing ones are passed as lost.
     evaluated = counts.evaluate(
         pool, members=present, lost=len(missing), clear_command="btrfs device stats -z"
     )

@@ -115,7 +115,7 @@ class HoldingsFlags(Protocol):
         """Returns the ids of the members that left the mesh gracefully."""
 
     def get(self, node: int) -> bool | None:
-        """Returns whether a node advertises that it stores any chain or artifact; None if it advertises no flag."""
+        """Returns True if a node stores any replicated log or file, False if it stores none, and None if unknown."""
 
     def set_own(self, holds_anything: bool) -> None:
         """Advertises by gossip whether this node stores any chain or artifact."""

@@ -259,7 +259,10 @@ def _daemon_summary(verb: str, daemon_counts: Sequence[int]) -> str:
 
 
 def _lease_summary(verb: str, successors: Mapping[str, NodeRow | None]) -> str:
-    """Says in how many meshes another node takes over publishing to other meshes, and in how many none can."""
+    """Describes the effect of stopping publishers, such as `1 mesh gets another publisher`.
+
+    A publisher is the node that reports its mesh's state to the other meshes.
+    """
     if verb not in AGENT_STOPPING_VERBS:
         return ""
     unpublished = sum(successor is None for successor in successors.values())
