@@ -266,7 +266,7 @@ def test_update_keeps_the_restriction(fleet: Fleet) -> None:
     (web,) = fleet.boot("web")
     with open_console(fleet) as desk:
         web.wait("node.joined", node=desk.name)
-        updated = desk.qd("update CONSOLE")
+        updated = desk.qd("update CONSOLE --wait alive")
         assert updated.returncode == 0, updated.stderr
         assert desk.qd("run CONSOLE -- true").returncode == 4
 
