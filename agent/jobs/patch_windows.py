@@ -131,7 +131,7 @@ class PatchWindows:
     async def _begin_first_possible(self, spec: Spec, due: Sequence[tuple[int, PatchSpec]]) -> None:
         """Starts the job of the first patch window in `due` that can start now.
 
-        For each window before that one, records the reason why it can't start.
+        Records for each skipped window why it can't start.
         """
         nodes = self._nodes()
         jobs = self._jobs()

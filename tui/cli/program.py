@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import logging
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,8 +13,6 @@ import click
 from agent.process.log_setup import enable_verbose_log
 from tui.cli.run_command import run_command
 from tui.exit_codes import USAGE, Fail
-
-logger = logging.getLogger(__name__)
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "ack": ("tui.cli.commands.alerting.alerts:ack", "Acknowledge alerts to stop their reminders."),
