@@ -66,8 +66,11 @@ def debian_template(suite: str = SUITE) -> Path:
     return made_once(folder_for(suite, PACKAGES), make)
 
 
-def _packages(name: str, wanted: tuple[str, ...], suite: str = SUITE) -> Path:
-    """Returns a folder with the .deb files that a host lacks to run these packages."""
+def _packages(name: str, wanted: tuple[str, ...], suite: str = SUITE, foreign_arch: str = "") -> Path:
+    """Returns a folder with the .deb files that a host lacks to run these packages.
+
+    With `foreign_arch`, such as `arm64`, the packages and all of their dependencies are for that architecture.
+    """
     template = debian_template(suite)
 
     def make(folder: Path) -> None:
@@ -83,6 +86,9 @@ def _packages(name: str, wanted: tuple[str, ...], suite: str = SUITE) -> Path:
             "Cache::archives": folder,
         }
         apt = ("apt-get", "-qy", *(f"-oDir::{name}={place}" for name, place in places.items()))
+        if foreign_arch:
+            apt += (f"-oAPT::Architecture={foreign_arch}", f"-oAPT::Architectures={foreign_arch}")
+            apt += ("-oDir::State::status=/dev/null",)
         run(*apt, "update")
         # Several downloads read the same template at once, and apt would lock its dpkg.
         run(*apt, "-oDebug::NoLocking=1", "install", "--download-only", "--no-install-recommends", *wanted)
@@ -119,6 +125,19 @@ def drill_programs(suite: str = SUITE) -> Path:
     return made_once(folder_for("drill-programs", packages.name), make)
 
 
+def arm_programs() -> Path:
+    """Returns a folder with the files of qemu-user, and of Debian's Python and coreutils for 64-bit ARM."""
+    arm = _packages("arm-packages", (f"python{SUITE_PYTHON}", "coreutils"), foreign_arch="arm64")
+    emulator = _packages("qemu-user", ("qemu-user-static",))
+
+    def make(folder: Path) -> None:
+        folder.mkdir()
+        for package in (*arm.glob("*.deb"), *emulator.glob("*.deb")):
+            run("dpkg-deb", "-x", package, folder)
+
+    return made_once(folder_for("arm-programs", arm.name + emulator.name), make)
+
+
 def agent_python(version: str = PYTHON) -> Path:
     """Returns a folder with conda-forge's Python: as `python/`, and as `python.tar.gz` in the layout of uv's builds.
 
@@ -152,10 +171,10 @@ def receiver_programs() -> Path:
     return made_once(CACHE / "receivers", make) / "bin"
 
 
-def dependency_wheels() -> Path:
+def dependency_wheels(*platforms: str) -> Path:
     """Returns a folder with the wheels of pip and of Quarterdeck's dependencies, in the versions of requirements.txt:
     for the operator's Python and for the agent's. It includes the extra `nats` and the build backend, for tests that
-    install them."""
+    install them. `platforms` are the wheel tags of another machine."""
     pins = "\n".join(re.findall(r"^[\w.-]+==[^\\\n]+", (ROOT / "requirements.txt").read_text(), re.MULTILINE))
     pyproject = loads((ROOT / "pyproject.toml").read_text())
     project = pyproject["project"]
@@ -168,9 +187,11 @@ def dependency_wheels() -> Path:
         pip = (agent_python() / "python/bin/python3", "-m", "pip")
         for version in (SUITE_PYTHON, PYTHON):
             only = ("--only-binary=:all:", f"--python-version={version}")
+            only += tuple(f"--platform={platform}" for platform in platforms)
             run(*pip, "download", *only, "-c", "pins.txt", "pip", *wanted, cwd=folder)
 
-    return made_once(folder_for("wheels", f"{SUITE_PYTHON} {PYTHON} {pins} {wanted}"), make)
+    recipe = " ".join((SUITE_PYTHON, PYTHON, pins, str(wanted), *platforms))
+    return made_once(folder_for("wheels", recipe), make)
 
 
 if __name__ == "__main__":
