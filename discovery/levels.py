@@ -58,6 +58,8 @@ SERVICE_USAGE = 7
 """A node records the CPU and memory use of each service by the hour."""
 CHECK_HISTORY = 7
 """An aggregator keeps 400 days of uptime, and reports the outages of checks as failures and events."""
+READ_ONLY_HOSTS = 7
+"""A node knows that read-only hosts probe checks and send alerts, but run no programs."""
 LOCK_OUTS = 7
 """A node enforces lock-outs, lists the keys that it accepts, and has disabled the keys that earlier versions copied."""
 

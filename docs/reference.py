@@ -142,7 +142,12 @@ def settings() -> Iterator[str]:
     yield from table(
         ("flag", "variable", "default", "description"),
         (
-            (written(option), f"`{option.variable}`", shown(option), option.help)
+            (
+                written(option),
+                "" if option.command_line_only else f"`{option.variable}`",
+                shown(option),
+                option.help,
+            )
             for option in AGENT_OPTIONS
             if not option.hidden
         ),

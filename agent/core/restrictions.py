@@ -42,9 +42,12 @@ class Restriction(NamedTuple):
 
 CONSOLE = "console"
 """The restriction of the node that `qd console` starts. It runs as the operator, on the machine that has their keys."""
+READ_ONLY = "read_only"
+"""The restriction of `qd agent --read-only`, which monitors its host and changes nothing there."""
 
 RESTRICTIONS: dict[str, Restriction] = {
     CONSOLE: Restriction(frozenset(Effect), "is the node of an operator's console"),
+    READ_ONLY: Restriction(frozenset(Effect) - {Effect.SHOW_LOGS, Effect.SHOW_PROCESSES}, "is read-only"),
 }
 """All restrictions by name, which is also the code of their refusals. Each must include `RUN_PROGRAMS`, because other
 nodes place no daemon on a node that has any restriction (`Record.runs_no_programs`)."""

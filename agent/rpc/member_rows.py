@@ -14,6 +14,7 @@ from agent.chain.admin.admin_state import AdminState, Planned
 from agent.chain.admin.orders import Order
 from agent.core.api.lists import Row
 from agent.core.host_metrics import displayed_disk_usage, metric_fields, metrics_of
+from agent.core.restrictions import READ_ONLY
 from agent.mesh.inventory.inventory_entry import (
     Entry,
     away_member,
@@ -135,6 +136,7 @@ class MemberRows(msgspec.Struct):
             "level": level_of(record),
             "max_role": record.max_role,
             "restriction": record.restriction or None,
+            "read_only": record.restriction == READ_ONLY,
             "udp": member.id not in self.udp_unreachable if is_probed else None,
             "behind_nat": is_behind_nat(member) and not is_gone,
             "incompatible": member.id in self.incompatible,
@@ -302,6 +304,7 @@ def spawned_row(node: str, name: str, mesh: str, kind: str, addr: str | None, ag
         "level": None,
         "max_role": None,
         "restriction": None,
+        "read_only": False,
         "behind_nat": None,
         "causes": [],
     }

@@ -80,6 +80,7 @@ def complete_row(row: Row) -> Row:
         "level": None,
         "max_role": None,
         "restriction": None,
+        "read_only": False,
         "behind_nat": None,
         "causes": None,
         **row,

@@ -150,8 +150,11 @@ class ListedNode(msgspec.Struct, frozen=True, kw_only=True):
     ] = None
     restriction: Annotated[
         str | None,
-        Doc("`console` for the node of an open console, which runs no programs and shows no logs; else null"),
+        Doc("`console` for the node of an open console, `read_only` for a read-only host; else null"),
     ] = None
+    read_only: Annotated[bool, Doc("true if its agent only monitors the host, and refuses to change it")] = (
+        False
+    )
     tags: Annotated[dict[str, str], Doc("its labels, by name")] = {}
 
     rtt_ms: Annotated[float | None, Doc("round-trip time from the responding node")] = None

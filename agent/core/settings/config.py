@@ -61,6 +61,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Milliseconds that the host may stay offline after a shutdown before it counts as dead; None for `never`."""
     workstation: bool = False
     max_role: str = "admin"
+    read_only: bool = False
     ignore_services: tuple[str, ...] = ()
     refresh_patches: bool = True
     never_restart: tuple[str, ...] = ()
@@ -89,9 +90,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     def restriction(self) -> str:
         """The name of the rule set that forbids actions on this node, such as running programs.
 
-        It is `console` for the node that `qd console` starts, and empty for all other nodes.
+        It is `console` for the node that `qd console` starts, `read_only` with `--read-only`, and otherwise empty.
         """
-        return restrictions.CONSOLE if self.ends_with_console else ""
+        if self.ends_with_console:
+            return restrictions.CONSOLE
+        return restrictions.READ_ONLY if self.read_only else ""
 
     @property
     def back_within_s(self) -> float | None:
@@ -132,7 +135,10 @@ def _sources(
     file_values = read_file(config_dir / CONFIG_FILE) if config_dir else {}
     sources = {}
     for option in AGENT_OPTIONS:
-        if environ.get(option.variable, "").strip() and option.name not in on_command_line:
+        if option.command_line_only:
+            if flags.get(option.name):
+                sources[option.name] = "flag"
+        elif environ.get(option.variable, "").strip() and option.name not in on_command_line:
             sources[option.name] = "env"
         elif flags.get(option.name) not in (None, ()):
             sources[option.name] = "flag"
@@ -218,6 +224,8 @@ def resolve(
             values[option.name] = _parse_option(
                 option, flag_value, option.variable if is_from_env else option.switch
             )
+        elif option.command_line_only:
+            values[option.name] = option.default
         elif variable:
             values[option.name] = _parse_option(
                 option, variable.split() if option.many else variable, option.variable

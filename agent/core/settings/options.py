@@ -40,6 +40,8 @@ class Option(msgspec.Struct, frozen=True):
     """Maximum number of values for an option with `many`."""
     in_file: bool = True
     """False if the option can't be set in config.toml."""
+    command_line_only: bool = False
+    """True if neither a variable nor config.toml sets the option. There, its name may belong to another option."""
     short: tuple[str, ...] = ()
     """Short flags such as `-f`, for options where other programs have established one."""
 
@@ -242,6 +244,15 @@ AGENT_OPTIONS: tuple[Option, ...] = (
         "effect on this host.",
         ADMIN,
         metavar="ROLE",
+    ),
+    Option(
+        "read_only",
+        parse.boolean,
+        "Only monitor this host: refuse everything that runs an operator's program or changes the host. Only this "
+        "flag sets the mode, not a variable or config.toml.",
+        False,
+        flag=True,
+        command_line_only=True,
     ),
     Option(
         "ignore_services",
@@ -497,7 +508,7 @@ def click_options(options: Iterable[Option]) -> Callable[[_F], _F]:
                 *option.short,
                 option.switch,
                 option.name,
-                envvar=option.variable,
+                envvar=None if option.command_line_only else option.variable,
                 default=None,
                 hidden=option.hidden,
                 help=_help(option),
