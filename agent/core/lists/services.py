@@ -15,7 +15,7 @@ from agent.core.unanswered import Unanswered
 
 STATES = ("failed", "restarting", "stopping", "starting", "running", "stopped")
 """States of a service, worst first."""
-KINDS = ("daemon", "unit", "container")
+KINDS = ("daemon", "unit", "container", "guest")
 
 Host = Annotated[str | None, Doc("hostname of the machine that it runs on")]
 Boot = Annotated[str | None, Doc("id of that machine's last boot, the same for all agents there")]
@@ -28,7 +28,8 @@ class ListedService(Listed, frozen=True, kw_only=True):
     mesh: Mesh = None
     host: Host = None
     name: Annotated[
-        str, Doc("name of the daemon, of the systemd unit (with its suffix), or of the container")
+        str,
+        Doc("name of the daemon, of the systemd unit (with its suffix), of the container or of the guest"),
     ]
     kind: Annotated[str, Doc("what it is", choices=KINDS)]
     state: Annotated[str | None, Doc("its state", choices=STATES)] = None
@@ -60,7 +61,7 @@ class ListedService(Listed, frozen=True, kw_only=True):
     ] = None
     project: Annotated[str | None, Doc("the Compose project of a container")] = None
     image: Annotated[str | None, Doc("the image of a container")] = None
-    engine: Annotated[str | None, Doc("the engine of a container: docker or podman")] = None
+    engine: Annotated[str | None, Doc("docker or podman; for a guest: proxmox, libvirt or lxc")] = None
     compose_service: Annotated[str | None, Doc("a container's service in its Compose project")] = None
     published: Annotated[
         dict[str, str] | None,
@@ -81,6 +82,8 @@ class ListedService(Listed, frozen=True, kw_only=True):
         str | None,
         Doc("for a timer job with a recent failure: how its last run ended", choices=("failed", "succeeded")),
     ] = None
+    guest_id: Annotated[str | None, Doc("a guest's id, as in `HOST/guest:ID`")] = None
+    guest_type: Annotated[str | None, Doc("the type of a guest", choices=("vm", "container"))] = None
 
 
 SERVICES = ListSpec(

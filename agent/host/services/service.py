@@ -1,4 +1,4 @@
-"""Data model shared by daemons, systemd units and containers, with pure rules for their names, states and filtering."""
+"""Data model shared by daemons, units, containers and guests, with pure rules for their names, states and filtering."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ import msgspec
 from agent.spec.unit_names import find_protected_name, possible_names
 from discovery.errors import Refused
 
-Kind = Literal["daemon", "unit", "container"]
+Kind = Literal["daemon", "unit", "container", "guest"]
 State = Literal["running", "failed", "stopped", "starting", "stopping", "restarting"]
 STATES: tuple[State, ...] = ("failed", "restarting", "stopping", "starting", "running", "stopped")
 """Service states in the order in which lists are sorted: problems first."""
-KINDS: tuple[Kind, ...] = ("daemon", "unit", "container")
+KINDS: tuple[Kind, ...] = ("daemon", "unit", "container", "guest")
 Outcome = tuple[str, State, str | None]
 """Result of a start, stop or restart command (such as `done` or `accepted`), the service's state, and a reason."""
 
@@ -54,7 +54,7 @@ class HealthCheck(NamedTuple):
 
 
 class Service(msgspec.Struct, frozen=True, kw_only=True):
-    """Daemon, systemd unit or container. Unknown values are None."""
+    """Daemon, systemd unit, container or guest. Unknown values are None."""
 
     name: str
     kind: Kind
@@ -118,9 +118,32 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     """Result of the latest run, `failed` or `succeeded`, of a timer-driven service that has failed recently."""
     is_looping: bool = False
     """True if the service keeps exiting right after its start, although with status 0."""
+    guest_id: str | None = None
+    """Identifier of a guest. Unlike the name, it is unique on the host."""
+    guest_type: str | None = None
+    start_delay_ms: int = 0
+    """Pause that the hypervisor makes at boot after starting this guest."""
+    busy: str = ""
+    """Lock or operation in progress on a guest, such as `backup`."""
+    guest_unit: str = ""
+    """systemd unit that may run this guest alone."""
+
+    @property
+    def id(self) -> str:
+        """The identifier that is unique among the host's services of this kind."""
+        return self.guest_id or self.name
 
 
-INTERNAL_FIELDS = ("bad", "one_off", "may_exit", "health_check", "is_looping")
+INTERNAL_FIELDS = (
+    "bad",
+    "one_off",
+    "may_exit",
+    "health_check",
+    "is_looping",
+    "start_delay_ms",
+    "busy",
+    "guest_unit",
+)
 """Fields of `Service` that are not sent to other nodes or clients."""
 CRASH_PREFIX = "restarted after a crash: "
 UNKNOWN_CRASH_REASON = "its exit status could not be read"

@@ -1,0 +1,81 @@
+"""Data model of a guest, and the interface that each hypervisor's backend implements."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal, Protocol
+
+import msgspec
+
+GuestType = Literal["vm", "container"]
+GuestState = Literal["running", "paused", "stopped", "failed"]
+"""`failed` is for an error state of the hypervisor, such as a pause after an I/O error. A crashed guest is `stopped`."""
+StopCause = Literal["requested", "crashed", "inside", "unclear"]
+"""
+- `requested`: stopped, hibernated or migrated through the hypervisor.
+- `crashed`: crashed, was killed, or failed to start.
+- `inside`: shut itself down, without a request to the hypervisor.
+- `unclear`: either `crashed` or `inside`.
+"""
+
+
+class Stop(msgspec.Struct, frozen=True):
+    """Evidence of how a guest's latest run ended."""
+
+    cause: StopCause
+    at_ms: int | None = None
+    """Unix time of the stop, if known. A stop before the host's boot doesn't explain why the guest hasn't started."""
+    reason: str = ""
+    """Replaces the default text for `cause`, for example with `stopped by root@pam`."""
+
+
+class Guest(msgspec.Struct, frozen=True, kw_only=True):
+    """Virtual machine or system container, as its hypervisor's files and the kernel describe it."""
+
+    id: str
+    """Identifier that is unique within the hypervisor. Names need not be unique."""
+    name: str
+    type: GuestType
+    state: GuestState
+    reason: str = ""
+    """Explanation of the state `failed` or `paused`."""
+    autostart: bool = False
+    """True if the guest starts at boot, or if a high-availability manager wants it to run."""
+    start_delay_ms: int = 0
+    """Pause that the hypervisor makes at boot after starting this guest, before starting the next."""
+    started_s: float | None = None
+    """Start of the current run on CLOCK_BOOTTIME. Negative if the guest ran on another host before this one booted."""
+    stop: Stop | None = None
+    """For a stopped guest: how its latest run ended. None counts as `unclear` if the guest ran since the boot."""
+    busy: str = ""
+    """Lock or operation in progress, such as `backup`. A busy guest raises no alert, but a lasting lock gets a note."""
+    busy_since_ms: int | None = None
+    """Unix time at which the guest became busy. By default, the time at which the agent noticed."""
+    moved_to: str = ""
+    """Host to which the guest has migrated. Such a guest has no row on this host."""
+    pid: int | None = None
+    unit: str = ""
+    """systemd unit that may run this guest alone, such as `pve-container@101.service`."""
+    cgroup: str = ""
+    """Control group, as `parse_cgroup` returns it: `qemu.slice/100.scope`, `lxc/101` or `lxc.payload.web`."""
+    cpu: float | None = None
+    """Share of the host's processors, 0 to 1. By default, measured from the processes of `cgroup` and `pid`."""
+    mem_bytes: int | None = None
+
+
+class Hypervisor(Protocol):
+    """Backend that reads the guests of one hypervisor. `hypervisors.py` lists the implementations.
+
+    The constructor takes the root of the file system as a `Path`, and does no I/O.
+    """
+
+    def read(self) -> Sequence[Guest]:
+        """Returns this host's guests, without templates. An omitted guest counts as deleted.
+
+        Blocks, and runs in one thread at a time. Is called every ten seconds, so unchanged files must not be parsed
+        again. Raises OSError if a file is unreadable, or Unreachable with a complete message if the data is stale or
+        invalid. The guests then keep their last state, and the hypervisor is a monitoring gap.
+        """
+
+    def commands(self, verb: str, guest: Guest) -> list[list[str]]:
+        """Returns the command lines that `start`, cleanly `stop`, or `restart` a guest, to be run in order."""

@@ -1,0 +1,42 @@
+"""Table of the supported hypervisors, and detection of the installed ones."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import msgspec
+
+
+class HypervisorKind(msgspec.Struct, frozen=True):
+    """Declaration of a hypervisor. Its backend is imported only on a host that has `folder`."""
+
+    engine: str
+    folder: str
+    """Folder that shows that the hypervisor is installed, relative to the root."""
+    backend: str
+    """`MODULE:CLASS` of the `Hypervisor`, in this package."""
+    access_hint: str
+    """Tells how an agent without root gets access to the guests."""
+    boot_unit: str
+    """systemd unit that starts the guests at boot."""
+
+
+HYPERVISORS = (
+    HypervisorKind(
+        "proxmox",
+        "etc/pve",
+        "proxmox:Proxmox",
+        "add the agent's user to the group www-data, and restart the agent",
+        "pve-guests.service",
+    ),
+    HypervisorKind(
+        "libvirt", "etc/libvirt/qemu", "libvirt:Libvirt", "only root can read them", "libvirt-guests.service"
+    ),
+    HypervisorKind("lxc", "var/lib/lxc", "lxc:Lxc", "only root can read them", "lxc.service"),
+)
+
+
+def installed_hypervisors(root: Path) -> list[HypervisorKind]:
+    """Returns the hypervisors whose folder exists. Blocks."""
+    return [kind for kind in HYPERVISORS if os.access(f"{root}/{kind.folder}", os.F_OK)]
