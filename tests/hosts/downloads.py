@@ -30,6 +30,7 @@ PACKAGES = (
 )
 """The last one, because debootstrap does not look for what provides a virtual package."""
 DNF_PACKAGES = ("dnf", "rpm", "createrepo-c")
+GUEST_PACKAGES = ("lxc", "busybox-static", "libvirt-daemon-system", "libvirt-clients", "qemu-system-x86")
 DRILL_PACKAGES = ("docker.io", "docker-compose", "bindfs", "dnsmasq-base")
 
 
@@ -100,6 +101,11 @@ def _packages(name: str, wanted: tuple[str, ...], suite: str = SUITE, foreign_ar
 def dnf_packages() -> Path:
     """Returns a folder with the .deb files that a host lacks to run dnf and to build a repository for it."""
     return _packages("dnf", DNF_PACKAGES)
+
+
+def guest_packages() -> Path:
+    """Returns a folder with the .deb files that a host lacks to run guests with LXC and libvirt."""
+    return _packages("guests", GUEST_PACKAGES)
 
 
 def venv_packages() -> Path:
