@@ -100,6 +100,10 @@ COMMANDS: dict[str, tuple[str, str]] = {
         "Run a scheduled job, and report its result.",
     ),
     "history": ("tui.cli.commands.monitor.history:history", "Show the load and traffic of a host over time."),
+    "images": (
+        "tui.cli.commands.operate.images:images",
+        "List container images that have an update, and update them.",
+    ),
     "import": (
         "tui.cli.commands.alerting.import_checks:import_",
         "Turn the monitors of Uptime Kuma, Gatus or Healthchecks into checks.",
@@ -213,6 +217,7 @@ SECTIONS: dict[str, tuple[str, ...]] = {
         "run",
         "patches",
         "patch",
+        "images",
         "reboot",
         "jobs",
         "copy",

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import json
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlencode
@@ -27,13 +27,25 @@ stop, and Podman sends no response to a log request until there is a first line.
 """
 BODY_MAX_BYTES = 16 << 20
 HEAD_MAX_BYTES = 64 << 10
+ERROR_MAX_BYTES = 64 << 10
+"""An error of Podman can quote a whole manifest."""
 READ_BYTES = 64 << 10
 FRAME_HEADER_BYTES = 8
 FRAME_MAX_BYTES = 1 << 20
 PIECE_BYTES = 16 << 10
 """Size of the pieces in which Docker stores a long line."""
-_HEADERS = [("Host", "localhost"), ("Connection", "close"), ("Content-Length", "0")]
+_HEADERS = [("Host", "localhost"), ("Connection", "close")]
 _TIME = re.compile(rb"\A\d{4}-\d\d-\d\dT[\d:.]+(?:Z|[+-]\d\d:\d\d) ")
+
+
+class EngineRefused(Refused):
+    """Raised for an error status of an engine. `message` is the engine's complete text, and isn't masked."""
+
+    def __init__(self, engine: str, status: int, message: str) -> None:
+        cause = error_cause(message) if message else f"HTTP status {status}"
+        super().__init__("unknown" if status == 404 else "failed", f"{engine}: {cause}")
+        self.status = status
+        self.message = message
 
 
 class DockerApi:
@@ -68,16 +80,26 @@ class DockerApi:
         """Sends a GET request and returns the decoded JSON, or None for an empty body. An error status raises Refused."""
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                return await self._send("GET", path, query)
+                return await self.send("GET", path, query)
         except TimeoutError as error:
             raise Unreachable(f"{self.name}: no answer within {RESPONSE_TIMEOUT_S:g} s") from error
 
     async def post(self, path: str, **query: str) -> None:
         """Sends a command and returns when the engine has carried it out, however long that takes."""
-        await self._send("POST", path, query)
+        await self.send("POST", path, query)
 
-    async def _send(self, method: str, path: str, query: dict[str, str]) -> Any:
-        async with self._request(method, path, query) as body:
+    async def send(
+        self,
+        method: str,
+        path: str,
+        query: Mapping[str, str] = {},
+        *,
+        headers: Mapping[str, str] = {},
+        document: object = None,
+    ) -> Any:
+        """Sends a request without a timeout, and returns the decoded JSON. `document` is sent as a JSON body."""
+        payload = b"" if document is None else json.dumps(document).encode()
+        async with self._request(method, path, query, headers, payload) as body:
             content = b""
             async for part in body:
                 content += part
@@ -154,31 +176,35 @@ class DockerApi:
 
     @contextlib.asynccontextmanager
     async def _request(
-        self, method: str, path: str, query: dict[str, str]
+        self,
+        method: str,
+        path: str,
+        query: Mapping[str, str],
+        headers: Mapping[str, str] = {},
+        payload: bytes = b"",
     ) -> AsyncIterator[AsyncIterator[bytes]]:
         """Sends a request and yields the response body as a stream. An error status raises Refused."""
         target = await self._versioned_path(path)
         if query:
             target += f"?{urlencode(query)}"
-        async with self._exchange(method, target) as (status, _, body):
+        async with self._exchange(method, target, headers, payload) as (status, _, body):
             if status == 304:  # the container is already started or stopped
                 yield _empty_body()
             elif status >= 300:
-                text = b"".join([part async for part in body])[:4096]
-                raise Refused(
-                    "unknown" if status == 404 else "failed", f"{self.name}: {_error_text(text, status)}"
-                )
+                text = b"".join([part async for part in body])[:ERROR_MAX_BYTES]
+                raise EngineRefused(self.name, status, _error_message(text))
             else:
                 yield body
 
     @contextlib.asynccontextmanager
     async def _exchange(
-        self, method: str, target: str
+        self, method: str, target: str, extra_headers: Mapping[str, str] = {}, payload: bytes = b""
     ) -> AsyncIterator[tuple[int, dict[str, str], AsyncIterator[bytes]]]:
         """Sends a request over a new connection, and yields the response's status, headers and body."""
         parser = h11.Connection(h11.CLIENT, max_incomplete_event_size=HEAD_MAX_BYTES)
+        sent_headers = [*_HEADERS, ("Content-Length", str(len(payload))), *extra_headers.items()]
         try:
-            request = parser.send(h11.Request(method=method, target=target.encode(), headers=_HEADERS))
+            request = parser.send(h11.Request(method=method, target=target.encode(), headers=sent_headers))
         except h11.LocalProtocolError as error:
             raise Refused("failed", f"{self.name}: {target!r} is not a valid request path") from error
         try:
@@ -191,7 +217,7 @@ class DockerApi:
                 f"{self.name}: no answer at {self.socket}; {status_hint(self.socket)}"
             ) from error
         try:
-            writer.write(request)
+            writer.write(request + payload)
             status, headers = await _read_head(reader, parser)
             yield status, headers, _read_body(reader, parser)
         except (h11.RemoteProtocolError, OSError) as error:
@@ -288,10 +314,10 @@ async def _read_frames(body: AsyncIterator[bytes]) -> AsyncIterator[tuple[int, b
             buffer = buffer[end:]
 
 
-def _error_text(text: bytes, status: int) -> str:
+def _error_message(text: bytes) -> str:
     message = None
     with contextlib.suppress(ValueError):
         response = host_json(text)
         if isinstance(response, dict):
             message = response.get("message") or response.get("cause")
-    return error_cause(str(message)) if message else f"HTTP status {status}"
+    return str(message or "")

@@ -1,0 +1,36 @@
+"""The list of running containers, with the state of their images."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, get_args
+
+from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, Node, NodeId
+
+ImageState = Literal["pending", "unknown", "current", "pinned", "local"]
+IMAGE_STATES: tuple[str, ...] = get_args(ImageState)
+CHECK_BUDGET_S = 480.0
+"""Time after which a host's check starts no further registry request."""
+
+
+class ListedImage(Listed, frozen=True, kw_only=True):
+    node: Node = None
+    mesh: Mesh = None
+    name: Annotated[str, Doc("name of the container")]
+    project: Annotated[str | None, Doc("its Compose project")] = None
+    image: Annotated[str, Doc("the image reference that it was created from")]
+    state: Annotated[
+        str, Doc("state of the image; `current` means that the tag hasn't moved", choices=IMAGE_STATES)
+    ]
+    checked_at_ms: Annotated[int | None, Doc("when its tag was last checked")] = None
+    reason: Annotated[str | None, Doc("why the state is unknown")] = None
+    service: Annotated[str | None, Doc("its service in the project")] = None
+    node_id: NodeId = None
+
+
+IMAGES = ListSpec(
+    "images",
+    ListedImage,
+    "running containers, and whether their images have an update",
+    identity=("node_id", "name", "image"),
+    refresh_s=CHECK_BUDGET_S + 130,
+)

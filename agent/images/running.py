@@ -1,0 +1,148 @@
+"""Lists the running containers with the images that they run. Contacts no registry."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Literal
+from urllib.parse import quote
+
+import msgspec
+
+from agent.host.services.containers.compose import PREFIX, project_of, service_of
+from agent.host.services.containers.container_inspection import Container, inspect_all
+from agent.host.services.containers.container_state import mapping
+from agent.host.services.containers.container_units import running_engines
+from agent.host.services.containers.docker_api import DockerApi
+from agent.images.reference import ImageReference, parse_reference
+from discovery.errors import Refused
+
+Origin = Literal["registry", "pinned", "local"]
+RUNNING_STATES = ("running", "paused", "restarting")
+
+
+class RunningImage(msgspec.Struct, frozen=True, kw_only=True):
+    """A running container and its image, which may be older than the image that the local tag names now."""
+
+    socket: str
+    is_podman: bool
+    name: str
+    project: str | None = None
+    service: str | None = None
+    compose_file: str | None = None
+    image: str
+    """The reference as the user wrote it."""
+    image_id: str
+    origin: Origin = "registry"
+    digests: tuple[str, ...] = ()
+    """The digests under which registries have served this image."""
+    platform: str = ""
+    """For example `linux/amd64`; empty if the engine has dropped the image."""
+
+    @property
+    def engine(self) -> DockerApi:
+        return DockerApi(Path(self.socket))
+
+    @property
+    def reference(self) -> ImageReference:
+        """The parsed `image`. Raises ValueError if there is none, which can't happen for the origin `registry`."""
+        reference = parse_reference(self.image)
+        if reference is None:
+            raise ValueError(f"{self.name} has no image reference")
+        return reference
+
+    @property
+    def tag_key(self) -> str:
+        """Identifies the containers that share one registry request. Podman's digests are specific to a platform."""
+        tagged = self.reference.tagged
+        return f"{tagged} {self.platform}" if self.is_podman else tagged
+
+
+def list_running() -> list[RunningImage]:
+    """Lists the running containers of all engines. Blocks. Raises Refused, Unreachable or OSError if an engine fails."""
+
+    async def read() -> list[RunningImage]:
+        engines = (await running_engines()).engines
+        return [image for engine in engines for image in await running_images(engine)]
+
+    return asyncio.run(read())
+
+
+async def running_images(engine: DockerApi) -> list[RunningImage]:
+    """Lists the running containers of one engine. Raises Refused or Unreachable."""
+    inspections: dict[str, Mapping[str, object]] = {}
+    images = []
+    for container in await inspect_all(engine):
+        if container.state.get("Status") not in RUNNING_STATES:
+            continue
+        image_id = str(container.details.get("Image") or "")
+        if image_id not in inspections:
+            inspections[image_id] = await inspect_image(engine, image_id)
+        images.append(await describe_image(container, inspections[image_id]))
+    return images
+
+
+async def inspect_image(engine: DockerApi, name: str) -> Mapping[str, object]:
+    """Inspects a local image by id or reference. The result is empty if the engine has no such image."""
+    if not name.removeprefix("sha256:"):  # Podman can run a folder instead of an image
+        return {}
+    try:
+        return mapping(await engine.get(f"/images/{quote(name, safe='/:@')}/json"))
+    except Refused as error:
+        if error.code == "unknown":
+            return {}
+        raise
+
+
+async def describe_image(container: Container, image: Mapping[str, object]) -> RunningImage:
+    """Combines the inspections of a container and of its image."""
+    project = project_of(container)
+    first_file = container.label(f"{PREFIX}project.config_files").partition(",")[0]
+    folder = container.label(f"{PREFIX}project.working_dir")
+    platform = (image.get(key) for key in ("Os", "Architecture", "Variant"))
+    return RunningImage(
+        socket=str(container.engine.socket),
+        is_podman=container.engine.is_libpod,
+        name=container.name,
+        project=project,
+        service=service_of(container),
+        compose_file=str(Path(folder, first_file)) if project and first_file else None,
+        image=container.image_name or "",
+        image_id=str(container.details.get("Image") or ""),
+        origin=await _origin(container, image),
+        digests=repo_digests(image),
+        platform="/".join(str(part) for part in platform if part),
+    )
+
+
+def repo_digests(image: Mapping[str, object]) -> tuple[str, ...]:
+    """Returns an image's `RepoDigests` without their repositories."""
+    listed = image.get("RepoDigests")
+    if not isinstance(listed, list):
+        return ()
+    return tuple(sorted({str(each).rpartition("@")[2] for each in listed}))
+
+
+async def _origin(container: Container, image: Mapping[str, object]) -> Origin:
+    """Decides whether a container follows a tag of a registry, is pinned to one image, or runs a local build."""
+    name = container.image_name
+    if name is None:
+        return "local"
+    reference = parse_reference(name)
+    image_id = str(container.details.get("Image")).removeprefix("sha256:")
+    is_short_id = len(name) >= 12 and image_id.startswith(name)
+    if reference is None or reference.digest or is_short_id:
+        return "pinned"
+    if container.engine.is_libpod:
+        # Podman gives every image a digest, and names its own builds `localhost/…`.
+        return "local" if reference.registry == "localhost" else "registry"
+
+    if not repo_digests(image):
+        # The containerd store drops an image, or its digests, once the tag moves on. The successor shows the origin.
+        image = await inspect_image(container.engine, name) or image
+    # That store also gives digests to local builds. Those of Compose have its label, and by default a bare name.
+    labels = mapping(mapping(image.get("Config")).get("Labels"))
+    is_compose_build = f"{PREFIX}project" in labels and "/" not in name
+    was_never_pulled = bool(image) and not repo_digests(image)
+    return "local" if is_compose_build or was_never_pulled else "registry"
