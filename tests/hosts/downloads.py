@@ -144,6 +144,18 @@ def arm_programs() -> Path:
     return made_once(folder_for("arm-programs", arm.name + emulator.name), make)
 
 
+def registry_programs() -> Path:
+    """Returns a folder with the files of a container registry, and of a static BusyBox to build images from."""
+    packages = _packages("registry-packages", ("docker-registry", "busybox-static"))
+
+    def make(folder: Path) -> None:
+        folder.mkdir()
+        for package in packages.glob("*.deb"):
+            run("dpkg-deb", "-x", package, folder)
+
+    return made_once(folder_for("registry-programs", packages.name), make)
+
+
 def agent_python(version: str = PYTHON) -> Path:
     """Returns a folder with conda-forge's Python: as `python/`, and as `python.tar.gz` in the layout of uv's builds.
 
