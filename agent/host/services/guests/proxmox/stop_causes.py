@@ -1,0 +1,76 @@
+"""Decides from the task log why a Proxmox guest is down. Does no I/O. All times are Unix times."""
+
+from __future__ import annotations
+
+import msgspec
+
+from agent.host.services.guests.guest import Stop
+from agent.host.services.guests.proxmox.task_log import BULK, Task, TaskLog
+
+STOP_LAG_S = 60
+"""Time for which a guest may outlive its stop task. For a guest under HA, the task only queues a request."""
+TASK_MAX_S = 3600
+"""Longest time for which an unfinished task delays an alert. Backups and migrations also hold a lock."""
+
+
+class Downtime(msgspec.Struct, frozen=True):
+    """The agent's own observations of a stopped guest. The times of its last run are 0 if the agent saw none."""
+
+    noticed_s: float
+    first_seen_running_s: float = 0
+    last_seen_running_s: float = 0
+
+
+def running_task(log: TaskLog, guest_id: str, now_s: float, boot_s: float) -> Task | None:
+    """Returns an unfinished task that may be about to start a stopped guest, or may have stopped the guest."""
+    # A bulk backup takes hours, and locks each guest in turn. It must not hide the crashes of the others.
+    bulk_tasks = (task for task in log.tasks_of(BULK) if task.action != "backup")
+    oldest_start_s = max(boot_s, now_s - TASK_MAX_S)
+    for task in (*log.tasks_of(guest_id), *bulk_tasks):
+        if task.end_s is None and task.start_s >= oldest_start_s:
+            return task
+    return None
+
+
+def find_stop(log: TaskLog, guest_id: str, down: Downtime, boot_s: float) -> Stop | None:
+    """Returns how a guest's latest run ended; None if nothing shows that the guest has run since the boot."""
+    task = _deciding_task(log, guest_id, down)
+    if task is None or (task.action == "start" and not task.error):
+        task = _bulk_stop(log, down) or task
+    unclear = Stop("unclear", round(down.noticed_s * 1000))
+    if task is None or task.end_s is None:
+        return unclear if down.last_seen_running_s else None
+
+    at_ms = task.end_s * 1000
+    if task.action == "stop":
+        return Stop("requested", at_ms, f"stopped by {task.user}")
+    if task.action != "start":
+        return Stop("requested", at_ms, f"stopped for a {task.action} by {task.user}")
+    if task.error:
+        return Stop("crashed", at_ms, f"can't start: {task.error}")
+    return unclear if task.end_s >= boot_s else None
+
+
+def _deciding_task(log: TaskLog, guest_id: str, down: Downtime) -> Task | None:
+    """Returns the guest's latest start or successful stop, unless the guest was seen running after that task."""
+    oldest_end_s = int(max(down.first_seen_running_s, down.last_seen_running_s - STOP_LAG_S))
+    for task in reversed(log.tasks_of(guest_id)):
+        if task.end_s is None or task.action == "backup":
+            continue
+        had_no_effect = bool(task.error) and (task.action != "start" or "already running" in task.error)
+        if not had_no_effect:
+            return task if task.end_s >= oldest_end_s else None
+    return None
+
+
+def _bulk_stop(log: TaskLog, down: Downtime) -> Task | None:
+    """Returns the `stopall` during which the guest went down, unless the log shows that it stopped only other guests."""
+    if not down.last_seen_running_s:
+        return None
+    for task in reversed(log.tasks_of(BULK)):
+        if task.action != "stop" or task.end_s is None:
+            continue
+        overlaps = task.start_s <= down.noticed_s and int(down.last_seen_running_s) <= task.end_s
+        if overlaps and not log.has_subtasks(task):
+            return task
+    return None

@@ -1,0 +1,154 @@
+"""Reads Proxmox's log of tasks, which shows who started or stopped a guest. A crash leaves no task."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from agent.host.services.guests.guest_files import ParsedFiles
+
+logger = logging.getLogger(__name__)
+
+Action = Literal["start", "stop", "migration", "rollback", "backup", "removal"]
+_TYPES: dict[Action, tuple[str, ...]] = {
+    # `hastart` only queues a request. The HA manager then runs `qmstart` or `vzstart`.
+    "start": ("qmstart", "vzstart", "qmreboot", "vzreboot", "startall"),
+    "stop": ("qmstop", "vzstop", "qmshutdown", "vzshutdown", "qmsuspend", "vzsuspend", "hastop", "stopall"),
+    "migration": ("qmigrate", "vzmigrate"),
+    "rollback": ("qmrollback", "vzrollback"),
+    "backup": ("vzdump",),
+    "removal": ("qmdestroy", "vzdestroy"),
+}
+_ACTIONS = {type_: action for action, types in _TYPES.items() for type_ in types}
+_TASK = re.compile(
+    r"(?P<upid>UPID:[^:/\s]+:\w+:\w+:(?P<start>[0-9A-Fa-f]{8}):(?P<type>\w+):(?P<id>\d*):(?P<user>[^:/\s]+):)"
+    r"(?: [01]\b)?"  # only in `active`: 1 if the task is also in `index`
+    r"(?: (?P<end>[0-9A-Fa-f]{8})\b(?P<status>.*))?"
+)
+_BACKUP_STEP = re.compile(r"Starting Backup of VM (\d+)|INFO: stopping (?:virtual guest|vm)\b")
+BULK = ""
+"""Guest id of a task that concerns several guests."""
+
+
+class Task(msgspec.Struct, frozen=True):
+    """Task that can start or stop a guest. Times are Unix times."""
+
+    upid: str
+    action: Action
+    guest_id: str
+    user: str
+    start_s: int
+    end_s: int | None
+    """None while the task runs."""
+    error: str
+
+    def contains(self, other: Task) -> bool:
+        """Returns True if the other task started while this task was running."""
+        return self.start_s <= other.start_s and (self.end_s is None or other.start_s <= self.end_s)
+
+
+def parse_tasks(text: str) -> list[Task]:
+    """Parses the file `index` or `active`. Skips the tasks that never start or stop a guest, such as consoles."""
+    tasks = []
+    for match in _TASK.finditer(text):
+        action = _ACTIONS.get(match["type"])
+        if action is None:
+            continue
+        status = (match["status"] or "").strip()
+        has_succeeded = status == "OK" or status.startswith("WARNINGS")
+        tasks.append(
+            Task(
+                upid=match["upid"],
+                action=action,
+                guest_id=match["id"],
+                user=match["user"],
+                start_s=int(match["start"], 16),
+                end_s=int(match["end"], 16) if match["end"] else None,
+                error="" if has_succeeded else status,
+            )
+        )
+    return tasks
+
+
+def parse_backup_stops(text: str) -> set[str]:
+    """Returns the ids of the guests that a backup has shut down, from the backup's log."""
+    stopped = set()
+    guest_id = ""
+    for step in _BACKUP_STEP.finditer(text):
+        if step[1]:
+            guest_id = step[1]
+        else:
+            stopped.add(guest_id)
+    return stopped
+
+
+class TaskLog:
+    """Recent tasks of this node, by guest. The methods block."""
+
+    def __init__(self, root: Path) -> None:
+        self._folder = str(root / "var/log/pve/tasks")
+        self._lists = ParsedFiles(parse_tasks)
+        self._backup_logs = ParsedFiles(parse_backup_stops)
+        self._parsed: list[list[Task]] = []
+        self._by_guest: dict[str, list[Task]] = {}
+
+    def refresh(self) -> None:
+        """Reads the files that have changed."""
+        # Tasks move through the files in this order, so a task that moves meanwhile is still found.
+        parsed = [self._lists.get(f"{self._folder}/{name}") or [] for name in ("active", "index", "index.1")]
+        if parsed == self._parsed:
+            return
+        active, index, rotated = parsed
+        self._by_guest = _group_by_guest([*rotated, *index, *reversed(active)])
+        self._drop_stops_by_backups()
+        self._parsed = parsed
+
+    def tasks_of(self, guest_id: str) -> Sequence[Task]:
+        """Returns a guest's tasks, oldest first."""
+        return self._by_guest.get(guest_id, ())
+
+    def has_subtasks(self, bulk: Task) -> bool:
+        """Returns True if the log shows on which guests a bulk task has acted."""
+        return any(
+            task.guest_id != BULK and task.action == bulk.action and bulk.contains(task)
+            for tasks in self._by_guest.values()
+            for task in tasks
+        )
+
+    def _drop_stops_by_backups(self) -> None:
+        """Removes the shutdowns that backups in stop mode have requested.
+
+        Such a backup restarts the VM without a task, so the shutdown would otherwise excuse the VM's next crash.
+        """
+        for guest_id, tasks in self._by_guest.items():
+            stops = [task for task in tasks if task.action == "stop"]
+            if guest_id == BULK or not stops:
+                continue
+            for backup in (*tasks, *self.tasks_of(BULK)):
+                if backup.action != "backup" or not backup.contains(stops[-1]):
+                    continue
+                # A backup stops each guest once, so a second stop is an operator's.
+                is_only_stop = sum(map(backup.contains, stops)) == 1
+                if is_only_stop and guest_id in self._stopped_by(backup):
+                    logger.debug("the last stop of guest %s was a step of a backup", guest_id)
+                    tasks[:] = [task for task in tasks if task.action != "stop"]
+        self._backup_logs.prune()
+
+    def _stopped_by(self, backup: Task) -> set[str]:
+        return self._backup_logs.get(f"{self._folder}/{backup.start_s % 16:X}/{backup.upid}") or set()
+
+
+def _group_by_guest(tasks: Iterable[Task]) -> dict[str, list[Task]]:
+    """Groups tasks by guest id, in the order of their starts. The first entry of a task that is listed twice counts."""
+    distinct: dict[str, Task] = {}
+    for task in tasks:
+        distinct.setdefault(task.upid, task)
+    by_guest: dict[str, list[Task]] = {}
+    for task in sorted(distinct.values(), key=lambda task: task.start_s):
+        by_guest.setdefault(task.guest_id, []).append(task)
+    return by_guest
