@@ -21,7 +21,7 @@ ALL_TESTS := -m 'not soak' -n $(or $(WORKERS),5) $(BY_FILE) $(TESTS)
 # Setup compiles all modules, which uv doesn't do, and Python may write compiled files. Without them each start takes twice as long.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-all release-check coverage format lint types contracts bench snapshots screens reference docs man dist setup lock clean
+.PHONY: demo test test-all release-check coverage format lint types contracts bench snapshots screens reference docs man dist image setup lock clean
 
 setup: $(VENV)/.ready
 
@@ -111,6 +111,13 @@ man: setup
 dist: man
 	rm -f dist/*.whl dist/*.tar.gz
 	$(BIN)/python -m hatchling build
+
+# The agent's container image. It needs no `.venv`. BASE=IMAGE replaces the base, and BUILD_FLAGS go to the engine.
+ENGINE ?= $(if $(shell command -v docker),docker,podman)
+IMAGE  ?= localhost/quarterdeck
+image:
+	@command -v $(firstword $(ENGINE)) >/dev/null || { echo "image: $(ENGINE) is missing; install Docker or Podman" >&2; exit 1; }
+	$(ENGINE) build --file Containerfile --tag $(IMAGE) $(if $(BASE),--build-arg BASE=$(BASE)) $(BUILD_FLAGS) .
 
 clean:
 	rm -rf $(VENV) $(DOCS_VENV) build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage .import_linter_cache

@@ -108,6 +108,11 @@ def guest_packages() -> Path:
     return _packages("guests", GUEST_PACKAGES)
 
 
+def busybox_packages() -> Path:
+    """Returns a folder with the .deb file of a BusyBox that needs no C library."""
+    return _packages("busybox", ("busybox-static",))
+
+
 def venv_packages() -> Path:
     """Returns a folder with the .deb files that a host lacks to make a virtual environment with pip."""
     return _packages("venv", ("python3-venv",))
@@ -178,6 +183,25 @@ def agent_python(version: str = PYTHON) -> Path:
         run("tar", "--exclude=*.pyc", "-czf", "python.tar.gz", *parts, cwd=folder)
 
     return made_once(CACHE / f"python-{version}", make)
+
+
+def compose_program() -> Path:
+    """Returns conda-forge's Docker Compose 2. Debian 12 has only version 1."""
+
+    def make(folder: Path) -> None:
+        run(
+            "micromamba",
+            "create",
+            "-qy",
+            "-p",
+            folder,
+            "-c",
+            "conda-forge",
+            "--no-deps",
+            "docker-compose>=2.30,<3",
+        )
+
+    return made_once(CACHE / "compose-2", make) / "bin/docker-compose"
 
 
 def receiver_programs() -> Path:

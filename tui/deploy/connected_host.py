@@ -19,6 +19,13 @@ from tui.deploy.ssh_login import ConnectionLost, HostError, PasswordRefused, Ssh
 logger = logging.getLogger(__name__)
 
 GIVE_PASSWORD = "run the command on a terminal, or with --sudo-password-file FILE"
+RENEW_CONTAINER = (
+    "to upgrade it, recreate the container from a newer image (`make image`); to let it rejoin, recreate the container "
+    "with a token from `qd invite` in QD_INVITATION"
+)
+REMOVE_CONTAINER = (
+    "remove the container and its volume there (`docker compose down --volumes`), then run `qd forget NODE`"
+)
 MAX_RECONNECTS = 4
 T = TypeVar("T")
 
@@ -99,6 +106,10 @@ async def probe_host(task: HostTask, ssh: Ssh, request: Request) -> ConnectedHos
     """Gathers a host's facts and chooses a system or user service. Raises HostError if that service can't be managed."""
     task.step = "look"
     facts = read_facts(await ssh.script(PROBE))
+    if facts.get("container") and not any(facts["installed"].values()):
+        raise HostError(
+            f"its agent runs in a container; {REMOVE_CONTAINER if request.removes else RENEW_CONTAINER}"
+        )
     ssh.sudo.needs_terminal = facts["sudo_needs_tty"]
     # sudo also asks users who aren't in sudoers for a password. Rule that out before prompting the operator.
     may_lack_sudo = facts["sudo_asks"] and not facts["admin"] and means_system(facts, request)
@@ -107,7 +118,9 @@ async def probe_host(task: HostTask, ssh: Ssh, request: Request) -> ConnectedHos
     host = ConnectedHost(task, ssh, facts, request)
     logger.debug("%s: user service=%s, installer Python=%s", host.name, host.place.user, host.runner)
     if not host.place.user and not facts["systemd"]:
-        raise HostError(f"{facts['os']}: has no systemd; start qd-agent there with its own service manager")
+        raise HostError(
+            f"{facts['os']}: has no systemd; use the container image, or start qd-agent with its own service manager"
+        )
     if host.place.user and facts["home_of"]:
         raise HostError(shared_home_error(facts["home_of"], host.place.code))
     if host.needs_password and not request.has_password:

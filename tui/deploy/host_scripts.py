@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from shlex import quote
 from typing import NamedTuple, NotRequired, TypedDict
 
+from agent.process import container_paths
 from agent.process.system.interpreter import BUNDLED_MARKER
 from agent.process.systemd_unit import HOME
 from tui.deploy.host_facts import (
@@ -131,6 +132,9 @@ if [ -d /run/systemd/system ]; then
   systemctl --user show -p Version >/dev/null 2>&1 && say manager yes
 fi
 [ -e "/var/lib/systemd/linger/$(id -un)" ] && say linger yes
+if [ -d {container_paths.MOUNTS} ]; then
+  cat /proc/[0-9]*/cmdline 2>/dev/null | tr '\\0' '\\n' | grep -q '^{container_paths.PYTHON}' && say container yes
+fi
 say system "$(cat "{SYSTEM_CODE}/{RECORD}" 2>/dev/null)"
 [ "$uid" = 0 ] || say own "$(cat "$folder/{USER_CODE}/{RECORD}" 2>/dev/null)"
 say owner "$(cat "$folder/{USER_CODE}/{OWNER}" 2>/dev/null)"
@@ -242,6 +246,8 @@ class Facts(TypedDict):
     kernel_machine: NotRequired[str]
     """The kernel's architecture, which differs from `machine` if a 64-bit kernel runs a 32-bit system."""
     lacks_tar: NotRequired[bool]
+    container: NotRequired[bool]
+    """True if an agent runs there from the container image."""
     firewall: NotRequired[str]
     """The active firewall: `ufw`, `firewalld`, or an empty string."""
     file_systems: NotRequired[dict[str, FileSystem | None]]
@@ -293,6 +299,7 @@ def read_facts(values: Mapping[str, str]) -> Facts:
         "linger": "linger" in values,
         "kernel_machine": machine,
         "lacks_tar": "lacks_tar" in values,
+        "container": "container" in values,
         "firewall": values.get("firewall", ""),
         "file_systems": {
             key: read_file_system(values.get(f"df_{key}", ""), values.get(f"options_{key}", ""))

@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 
 from agent.core.lists.nodes import ListedNode
+from agent.process import container_paths
 from agent.process.system.interpreter import AgentPython
 from agent.programs.copies.member_fitness import CONSOLE
 from discovery.wording import some_names
@@ -29,6 +30,8 @@ def python_problems(pythons: Mapping[str, AgentPython], builds: Sequence[Build])
     systems = []
     older = []
     for host, python in pythons.items():
+        if python.path == str(container_paths.PYTHON):
+            continue  # `qd deploy` can't change the Python of the container image
         version = tuple(map(int, re.findall(r"\d+", python.version)[:3]))
         if not python.bundled:
             systems.append(host)

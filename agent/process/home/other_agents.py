@@ -86,11 +86,7 @@ def _unregistered_agents(home: Home) -> Iterator[tuple[psutil.Process, list[str]
     for process in psutil.process_iter():
         try:
             argv = process.cmdline()
-            if (
-                process.pid not in registered_pids
-                and is_agent(argv)
-                and not _is_in_other_network(process.pid)
-            ):
+            if process.pid not in registered_pids and is_agent(argv) and not is_in_other_network(process.pid):
                 yield process, argv
         except (psutil.Error, OSError):
             continue
@@ -114,10 +110,11 @@ def _xdg_config_home(env: dict[str, str]) -> Path:
     return Path(env.get("XDG_CONFIG_HOME") or Path(env.get("HOME", "/"), ".config"))
 
 
-def _is_in_other_network(pid: int) -> bool:
+def is_in_other_network(pid: int) -> bool:
     """Returns True if a process is in another network namespace, such as that of a container."""
     try:
-        return os.readlink(f"/proc/{pid}/ns/net") != os.readlink("/proc/self/ns/net")  # noqa: PTH115
+        # Each namespace has its own inode for this file. Unlike `ns/net`, it is accessible for other users' processes.
+        return not Path(f"/proc/{pid}/net/dev").samefile("/proc/self/net/dev")
     except OSError:
         return False
 
