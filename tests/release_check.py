@@ -19,6 +19,7 @@ ROOT = Path(__file__).resolve().parents[1]
 PASSED = ROOT / "build" / "release-check"
 JOURNEY = "tests/hosts/test_journey.py"
 """The host test that CI runs."""
+ARM = "tests/hosts/test_arm.py"
 PYTEST = [sys.executable, "-m", "pytest", "--dist", "loadfile"]
 SOAK = [*PYTEST, "--hypothesis-profile=soak", "--timeout=3600"]
 DRILLS = [sys.executable, "-m", "tests.drills"]
@@ -38,9 +39,9 @@ def split(name: str, command: list[str], arguments: Sequence[str], count: int) -
 
 
 def host_parts() -> Parts:
-    files = [file for file in files_matching("tests/hosts/test_*.py") if file != JOURNEY]
+    files = [file for file in files_matching("tests/hosts/test_*.py") if file not in (JOURNEY, ARM)]
     # Each file boots up to four hosts. More files at a time would only wait for the processors.
-    return split("hosts", [*PYTEST, "-n", "3"], files, 2)
+    return {**split("hosts", [*PYTEST, "-n", "3"], files, 3), "arm": [*PYTEST, ARM]}
 
 
 def drill_parts() -> Parts:
