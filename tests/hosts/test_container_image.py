@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.hosts.downloads import busybox_packages, run
+from tests.hosts.downloads import registry_programs, run
 from tests.hosts.image_host import GUIDE, ImageHost, image_host
 from tests.hosts.operator_machine import Operator
 from tests.hosts.receivers import Receivers
@@ -44,8 +44,9 @@ for folder in proc sys dev; do mount --rbind /$folder $folder; done
 @pytest.fixture(scope="module", autouse=True)
 def mesh(operator: Operator) -> None:
     operator.output("qd init --mesh lab")
-    operator.begin("agent", "--name", "laptop", "--workstation", "--no-mdns")
-    wait_until(lambda: operator.sees("laptop"), "the laptop's node runs", WAIT_S, 1)
+    log = operator.write("begun.log", "")
+    operator.begin("agent", "--mesh", "lab", "--name", "laptop", "--workstation", "--no-mdns")
+    wait_until(lambda: "node.ready" in log.read_text(), log.read_text, WAIT_S, 1)
 
 
 @pytest.fixture(scope="module")
@@ -193,7 +194,7 @@ def test_host_with_only_busybox_is_monitored_and_notifies(
 ) -> None:
     nas.remove()
     operator.output(f"qd forget {nas.name} --yes")
-    run("dpkg-deb", "-x", *busybox_packages().glob("*.deb"), nas.host.root / "srv/tiny")
+    run("install", "-Dt", nas.host.root / "srv/tiny/bin", registry_programs() / "bin/busybox")
     Receivers(operator.machine, [nas.host]).install_certificate()
     nas.host.output(f"echo {operator.machine.addr} smtp.example.org >>/etc/hosts\n{BUSYBOX_ROOT}")
 

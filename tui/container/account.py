@@ -14,7 +14,7 @@ from tui.container.setup_checks import below
 PRIVATE_ID = 60742
 """The agent's group, and its user on a host without systemd. Distributions and systemd don't assign this number.
 
-Other programs may run as `nobody`, too. Without this group, they can neither enter the volume nor inspect the agent's process.
+Other programs may run as `nobody`, too. Without this group, they can neither enter the volume nor inspect the agent.
 """
 USERS = ("quarterdeck", "nobody")
 JOURNAL_GROUP = "systemd-journal"
