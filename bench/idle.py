@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import socket
 import struct
 import threading
@@ -63,12 +62,8 @@ def measure(hangar: Hangar) -> Iterator[Figure]:
 
 
 def run_time_s(pid: int) -> float:
-    """Returns the run time of all threads of a process in seconds, exact to the nanosecond."""
-    total = 0
-    for task in Path(f"/proc/{pid}/task").iterdir():
-        with contextlib.suppress(OSError):
-            total += int((task / "schedstat").read_text().split()[0])
-    return total / 1e9
+    """Returns the CPU time of a process in seconds, exact to the nanosecond. Includes the threads that have exited."""
+    return time.clock_gettime(~pid << 3 | 2)  # the clock id that clock_getcpuclockid(3) computes
 
 
 def memory_mb(pid: int) -> dict[str, float]:
