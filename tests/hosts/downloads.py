@@ -108,11 +108,6 @@ def guest_packages() -> Path:
     return _packages("guests", GUEST_PACKAGES)
 
 
-def busybox_packages() -> Path:
-    """Returns a folder with the .deb file of a BusyBox that needs no C library."""
-    return _packages("busybox", ("busybox-static",))
-
-
 def venv_packages() -> Path:
     """Returns a folder with the .deb files that a host lacks to make a virtual environment with pip."""
     return _packages("venv", ("python3-venv",))

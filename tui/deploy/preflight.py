@@ -51,7 +51,7 @@ def libc_problem(facts: Facts) -> str:
     if name == "glibc" and tuple(version) < OLDEST_GLIBC:
         found = ".".join(map(str, version))
         oldest = ".".join(map(str, OLDEST_GLIBC))
-        return f"{facts['os']}: has glibc {found}, and {oldest} or newer is needed; upgrade the system, or use the container image"
+        return f"{facts['os']}: has glibc {found}, and {oldest} or newer is needed; upgrade, or use the container image"
     return ""
 
 

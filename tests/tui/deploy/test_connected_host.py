@@ -60,6 +60,7 @@ def test_order_names_the_place_of_the_agent(facts: dict[str, Any], code: str, un
     ("facts", "message"),
     [
         ({"root": True, "systemd": False}, "has no systemd"),
+        ({"root": True, "systemd": False, "container": True}, "runs in a container.*newer image"),
         ({"home_of": "db"}, "this home folder belongs to db"),
         ({"sudo_asks": True, "installed": {"system": True, "user": False}}, "--sudo-password-file"),
     ],
