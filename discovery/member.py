@@ -39,6 +39,9 @@ Port = Annotated[int, Meta(ge=1, le=65535)]
 Short = Annotated[str, Meta(max_length=64)]
 Permille = Annotated[int, Meta(ge=0, le=1000)]
 
+READ_ONLY = "read_only"
+"""The `Record.restriction` of a read-only host."""
+
 
 def addr_text(addr: Addr) -> str:
     """Returns `HOST:PORT`, with brackets around an IPv6 address."""
@@ -126,6 +129,21 @@ class Record(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     def runs_no_programs(self) -> bool:
         """True if the node may not run daemons, because it caps access roles or is restricted, as a console is."""
         return self.limit > 0 or bool(self.restriction)
+
+    @property
+    def is_read_only(self) -> bool:
+        """True if the agent monitors its host and the network, but changes nothing outside its own folders."""
+        return self.restriction == READ_ONLY
+
+    @property
+    def is_limited(self) -> bool:
+        """True if the node neither probes checks nor stores replicas. A read-only host does both."""
+        return self.limit > 0 or self.restriction not in ("", READ_ONLY)
+
+    @property
+    def takes_no_replicas(self) -> bool:
+        """True if the node accepts no new copies of chains and files."""
+        return self.is_limited or self.has_cordon
 
     @property
     def has_wrong_clock(self) -> bool:

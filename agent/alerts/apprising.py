@@ -41,6 +41,7 @@ from agent.alerts.deliver.incidents import (
     incident_url,
     with_defaults,
 )
+from agent.alerts.deliver.send_sandbox import confine_sender
 from agent.alerts.deliver.send_targets import SendTargets
 from agent.alerts.deliver.send_watch import SendWatch, failure_of_error, failure_of_response
 from agent.alerts.deliver.sessions import STORE_MAX_CHARS, STORE_PREFIX
@@ -114,6 +115,8 @@ def main() -> int:
     signal.signal(signal.SIGALRM, give_up_the_rest)
     signal.alarm(ALL_TARGETS_S)
     trust_host_and_mozilla()
+    if request.is_confined:
+        confine_sender()
     if request.action == "connect":
         exit_when_connected()
     try:

@@ -75,6 +75,11 @@ def command_verdict(check: CheckSpec, roster: Roster, states: Sequence[HostState
     """
     runners = roster.runners(check.on)
     if not runners:
+        if roster.matches_only_read_only(check.on):
+            names = sorted(host.name for host in roster.matching(check.on) if host.is_read_only)
+            return Verdict(
+                UNKNOWN, f"it selects only read-only hosts, which run no commands: {some_names(names, NAMED)}"
+            )
         if roster.matching(check.on):
             return Verdict(
                 UNKNOWN, f"no host that matches {check.on} may run commands; that needs max_role admin"

@@ -39,6 +39,8 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     present: bool = True
     limited: bool = False
     """True if the host's `max_role` setting or its restriction forbids probing."""
+    is_read_only: bool = False
+    """True if the host probes like any other, but runs no command checks."""
     is_old: bool = False
     """True if the host's agent is too old to support checks."""
     lacks_history: bool = False
@@ -212,7 +214,13 @@ class Roster:
 
     def runners(self, on: str) -> list[Host]:
         """Returns the hosts that must run a command check with the selector `on`, including offline hosts."""
-        return [host for host in self.matching(on) if host.kind != CONSOLE and not host.limited]
+        hosts = (host for host in self.matching(on) if host.kind != CONSOLE)
+        return [host for host in hosts if not host.limited and not host.is_read_only]
+
+    def matches_only_read_only(self, on: str) -> bool:
+        """Returns True if the selector `on` matches hosts, and all of them are read-only."""
+        hosts = [host for host in self.matching(on) if host.kind != CONSOLE]
+        return bool(hosts) and all(host.is_read_only for host in hosts)
 
     def pool(self, on: str = "", count: int = COUNT) -> list[Host]:
         """Returns the online hosts that are candidates for probing a check with the selector `on`."""

@@ -14,6 +14,7 @@ import logging
 from enum import Enum
 from typing import NamedTuple
 
+from discovery import member
 from discovery.errors import Refused
 
 logger = logging.getLogger(__name__)
@@ -29,25 +30,31 @@ class Effect(Enum):
     WRITE_FILES = "write files"
     CONTROL_SERVICES = "control services"
     OPEN_SSH = "open ssh sessions"
+    FORWARD_SSH = "forward connections to its sshd"
     SHOW_LOGS = "show logs"
     SHOW_PROCESSES = "show processes"
 
 
 class Restriction(NamedTuple):
-    """The actions that a node refuses to perform, such as running programs, and the reason shown to callers."""
+    """The actions that a node refuses to perform, such as running programs, and the reason and advice shown to callers."""
 
     refused: frozenset[Effect]
     reason: str
+    advice: str
 
 
 CONSOLE = "console"
 """The restriction of the node that `qd console` starts. It runs as the operator, on the machine that has their keys."""
-READ_ONLY = "read_only"
+READ_ONLY = member.READ_ONLY
 """The restriction of `qd agent --read-only`, which monitors its host and changes nothing there."""
 
 RESTRICTIONS: dict[str, Restriction] = {
-    CONSOLE: Restriction(frozenset(Effect), "is the node of an operator's console"),
-    READ_ONLY: Restriction(frozenset(Effect) - {Effect.SHOW_LOGS, Effect.SHOW_PROCESSES}, "is read-only"),
+    CONSOLE: Restriction(frozenset(Effect), "is the node of an operator's console", "select a host instead"),
+    READ_ONLY: Restriction(
+        frozenset(Effect) - {Effect.SHOW_LOGS, Effect.SHOW_PROCESSES, Effect.OPEN_SSH},
+        "is read-only",
+        "log in there with ssh, or change the mode with `qd deploy --no-read-only`",
+    ),
 }
 """All restrictions by name, which is also the code of their refusals. Each must include `RUN_PROGRAMS`, because other
 nodes place no daemon on a node that has any restriction (`Record.runs_no_programs`)."""
@@ -63,7 +70,7 @@ VERB_EFFECTS: dict[str, Effect] = {
 
 METHOD_EFFECTS: dict[str, Effect] = {
     "job_begin": Effect.RUN_PROGRAMS,
-    "connect": Effect.OPEN_SSH,
+    "connect": Effect.FORWARD_SSH,
     "sshd": Effect.OPEN_SSH,
     "daemon_log": Effect.SHOW_LOGS,
     "service_log": Effect.SHOW_LOGS,
@@ -84,19 +91,19 @@ def allows(restriction: str | None, effect: Effect | None) -> bool:
     return known is None or effect not in known.refused
 
 
-def refusal_reason(node: str, restriction: str, effect: Effect | None) -> str:
+def refusal_reason(node: str, restriction: str | None, effect: Effect | None) -> str:
     """Returns an error message if a node's restriction forbids an action, such as writing files; else ""."""
-    if effect is None or allows(restriction, effect):
+    if effect is None or restriction is None or allows(restriction, effect):
         return ""
     return f"{node} {RESTRICTIONS[restriction].reason}, and doesn't {effect.value}"
 
 
-def require_allowed(node: str, restriction: str, effect: Effect | None) -> None:
+def require_allowed(node: str, restriction: str | None, effect: Effect | None) -> None:
     """Raises Refused if a node's restriction forbids an action, such as writing files.
 
     The error code is the name of the restriction.
     """
     reason = refusal_reason(node, restriction, effect)
-    if reason:
+    if restriction and reason:
         logger.debug("refused: %s", reason)
-        raise Refused(restriction, f"{reason}; select a host instead")
+        raise Refused(restriction, f"{reason}; {RESTRICTIONS[restriction].advice}")

@@ -133,6 +133,7 @@ RIGHTS: dict[str, Right] = {
     "service_log": Right(ANYBODY, OPERATE, OPERATE, "node", needs_admin=_is_command_output),
     **_each(Right(ANYBODY, OPERATE, OPERATE, "target", audited_as="connect"), "connect", "sshd"),
     "job_output": Right(OWN_MESH, ADMIN, ADMIN, "node"),
+    "job_obstacles": Right(OWN_MESH, OPERATE),
     "test_alert": Right(OWN_MESH, OPERATE),
     "mask_secrets": Right(READERS, OPERATE),
     "test_contact": Right(READERS, OPERATE),

@@ -21,6 +21,7 @@ from agent.chain.journal.effects import record_effect
 from agent.context.node_context import NodeContext
 from agent.core.api.specs import UnconfirmedChange
 from agent.core.ops.exec_args import AccessAddress, Confirm, CopyArgs, RunArgs, Witness
+from agent.core.restrictions import VERB_EFFECTS, refusal_reason
 from agent.exec.change_store import Change, ChangeStore
 from agent.exec.undo_command import UNDO_WAIT_S, is_first_of_command, needs_reload, run_undo
 from agent.mesh.access.authorization import AuthorizedOp
@@ -263,7 +264,15 @@ class UnconfirmedChanges:
 
     async def _undo(self, change: Change) -> None:
         await self._end_command(change.op_id)
-        if change.file:
+        # The change may date from before the host became read-only.
+        refusal = refusal_reason(
+            self._context.name, self._context.settings.restriction, VERB_EFFECTS[change.op]
+        )
+        if refusal:
+            logger.debug("change %s is not undone, because this node is restricted", change.op_id)
+            is_undone = False
+            outcome = f"but was not undone: {refusal}"
+        elif change.file:
             is_undone, outcome = await self._undo_copy(change)
         else:
             is_undone, outcome = await self._undo_run(change)

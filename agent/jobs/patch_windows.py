@@ -30,6 +30,7 @@ from agent.jobs.window_plan import (
     open_since,
     plan_missed,
     plan_window,
+    selects_only_read_only,
     spec_violation,
 )
 from agent.mesh.inventory.inventory import Inventory
@@ -108,6 +109,7 @@ class PatchWindows:
                     self._note_wait(entry, start_ms, "the spec is waiting for `qd confirm`")
             return LONGEST_SLEEP_S
         self._since_ms = {entry: self._since_ms.get(entry, spec.at_ms) for entry in entries}
+        self._skip_read_only_entries(now_ms)
         has_missed = await self._record_missed(spec)
         due = self._due_windows(entries, now_ms)
         if due:
@@ -115,6 +117,13 @@ class PatchWindows:
             return WAITING_S
         self._due_since = {}
         return _sleep_s(entries, now_ms, WAITING_S if has_missed else LONGEST_SLEEP_S)
+
+    def _skip_read_only_entries(self, now_ms: int) -> None:
+        """Ignores all windows up to now of the entries that select only read-only hosts."""
+        nodes = self._nodes()
+        for entry in self._since_ms:
+            if selects_only_read_only(entry, nodes):
+                self._since_ms[entry] = now_ms + 1
 
     def _due_windows(self, entries: Sequence[PatchSpec], now_ms: int) -> list[tuple[int, PatchSpec]]:
         """Returns the start time and entry of each open patch window that has no job yet, oldest first."""

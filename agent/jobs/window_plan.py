@@ -96,6 +96,8 @@ def blocks_windows(job: Job, progress: Progress, nodes: Iterable[KnownHost]) -> 
 def why_left_out(host: KnownHost) -> str | None:
     """Returns why a patch window must skip a host, or None."""
     record = host.record
+    if record.is_read_only:
+        return "read-only"
     if not host.is_present:
         return "away"
     if record.maintenance != "active":
@@ -105,6 +107,12 @@ def why_left_out(host: KnownHost) -> str | None:
     if record.max_role != "admin":
         return f"max_role {record.max_role}"
     return None if levels.supports(record, levels.PATCHING) else "older version"
+
+
+def selects_only_read_only(entry: PatchSpec, nodes: Iterable[KnownHost]) -> bool:
+    """Returns True if all hosts of an entry are read-only, so that its windows have no work and can't be missed."""
+    selected = [node.record for node in nodes if selects(entry, node.record)]
+    return bool(selected) and all(record.is_read_only for record in selected)
 
 
 def plan_window(

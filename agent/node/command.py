@@ -26,7 +26,7 @@ from agent.process.linux import require_linux
 from agent.process.masking import mask_message
 from agent.process.startup_interrupt import GC_THRESHOLDS
 from discovery.error_log import log_and_ignore
-from discovery.errors import LocalError, QuarterdeckError
+from discovery.errors import LocalError, QuarterdeckError, Refused
 
 logger = logging.getLogger(__name__)
 
@@ -81,8 +81,10 @@ def start(flags: Mapping[str, Any], *, self_check: bool = False, on_command_line
         status = check_self(settings, home) if self_check else run(settings, home)
     except QuarterdeckError as error:
         print(error_text(f"qd: {error}"), file=sys.stderr)
-        status = USAGE_ERROR
-        if home is not None and not self_check:
+        is_old_mesh = isinstance(error, Refused) and error.code == "old_build"
+        status = FAILED if is_old_mesh else USAGE_ERROR
+        may_change_host = not self_check and not flags.get("read_only")
+        if home is not None and may_change_host:
             _undo_overdue(home)
     return status
 

@@ -18,6 +18,7 @@ from agent.core.api.commands import SELF_TEST
 from agent.core.api.doctor import DOCTOR
 from agent.core.api.events import EVENTS, FOLLOW, OTHERS_EVENTS, OWN_EVENTS
 from agent.core.api.history import OWN_SERVICE_HISTORY, SERVICE_HISTORY
+from agent.core.api.jobs import JOB_OBSTACLES
 from agent.core.api.logs import DAEMON_LOG
 from agent.core.api.masking import MASK_SECRETS
 from agent.core.api.meshes import MESHES
@@ -148,5 +149,6 @@ def lazy_methods(handlers: NodeHandlers) -> dict[str, Handler]:
         **TEST_ALERT.serve(lazy(lambda: handlers.alert_methods.test)),
         **TEST_CONTACT.serve(lazy(lambda: handlers.contact_methods.test)),
         **OWN_TEST_CONTACT.serve(lazy(lambda: handlers.contact_methods.own_test)),
+        **JOB_OBSTACLES.serve(lazy(lambda: handlers.job_obstacles.find)),
         **DOCTOR.serve(lazy(lambda: handlers.doctor_methods.doctor)),
     }

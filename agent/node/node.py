@@ -59,7 +59,7 @@ class Node:
         """Runs the node until a stop is requested, and returns the exit status.
 
         After an internal error the status is nonzero, so that systemd restarts the agent. Raises LocalError, after
-        releasing all resources, if the node can't start.
+        releasing all resources, if the node can't start, and Refused if it may not join its mesh.
         """
         manager = ServiceManager()
         async with ComponentStack() as stack:
@@ -81,6 +81,8 @@ class Node:
             if request.reason != "update":
                 manager.stopping(f"leaving ({request.reason})")
             await say_goodbye(components, request)
+        if self.shutdown.refusal is not None:
+            raise self.shutdown.refusal
         if self.shutdown.replacing:
             signals.restore_handlers(ignored_signals)
             os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
@@ -105,7 +107,7 @@ async def say_goodbye(components: Components, request: ShutdownRequest) -> None:
     logger.debug("shutting down: %s", reason)
 
     if not is_update:
-        _set_absence(components, killed=reason == "control_op")
+        _set_absence(components, killed=reason in ("control_op", "refused"))
         with report_errors("jobs"):
             await components.workload.jobs.note_stop()
     with report_errors("federation"):
@@ -159,7 +161,7 @@ def _set_absence(components: Components, *, killed: bool) -> None:
     """Stores in this node's member record how long it may stay offline after the shutdown that is under way.
 
     Members receive that time with the leave message, and other meshes with this mesh's node list. `killed` means that
-    an operator stopped the node, which then isn't expected to return.
+    the node isn't expected to return, because an operator stopped it or it may not join.
     """
     swim = components.gossip.swim
     context = components.resources.context

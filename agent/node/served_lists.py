@@ -123,6 +123,7 @@ def _sources(handlers: NodeHandlers) -> Sources:
         unread = list(workload.failed_services.unwatched())
         for reader in readers:
             unread += reader.unread()
+        unread += _skipped_checks(handlers)
         return unread
 
     def source_names() -> list[str]:
@@ -143,3 +144,15 @@ def _sources(handlers: NodeHandlers) -> Sources:
         duplicate_keys,
         handlers.alerts.waiting_contacts,
     )
+
+
+def _skipped_checks(handlers: NodeHandlers) -> list[UnreadSource]:
+    """Returns a monitoring gap for each command check that selects this host, if the host is read-only."""
+    record = handlers.gossip.swim.local.record
+    if not record.is_read_only:
+        return []
+    from agent.spec.read_only_skips import skipped_checks  # late: most hosts aren't read-only
+
+    reason = "a read-only host runs no command checks; run the command from cron with `qd heartbeat` instead"
+    names = skipped_checks(handlers.workload.chains.spec, record)
+    return [UnreadSource(f"check {name}", reason, is_absent=True) for name in names]

@@ -79,6 +79,13 @@ def _subscribe_to_joining(components: Components, orders: OrderPickup) -> None:
             engine.publish_nowait(Alone(reason))
             network.federation.mark_synced()
 
+    resources = components.resources
+    if resources.context.settings.read_only:
+        from agent.node.read_only_join import ReadOnlyJoin  # late: most hosts aren't read-only
+
+        join = ReadOnlyJoin(resources.context, components.gossip.swim, resources.shutdown)
+        topics.synced.subscribe(tasks.of("members").guard(join.check))
+        topics.alone.subscribe(tasks.of("members").guard(lambda reason: join.check()))
     topics.synced.subscribe(
         tasks.of("members").retrying(end_joining),
         tasks.of("orders").retrying(orders.joined),

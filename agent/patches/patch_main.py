@@ -18,7 +18,7 @@ from agent.patches.apt import Apt
 from agent.patches.kernels import group_by_release
 from agent.patches.manager import Manager, ManagerFailed
 from agent.patches.package_state import Plan, join_messages, load, store
-from agent.patches.reading import Unsupported, find_manager
+from agent.patches.reading import Unsupported, find_manager, require_root
 from agent.patches.source_lists import read_lists, refresh
 from discovery.wording import some_names
 
@@ -35,8 +35,7 @@ def _run_step(args: argparse.Namespace) -> None:
         # If this step dies, the agent must not read the previous step's result.
         args.plan.unlink(missing_ok=True)
     manager = find_manager(args.node)
-    if os.geteuid() != 0:
-        raise ManagerFailed(f"its agent does not run as root; use `qd deploy root@{args.node}`")
+    require_root(args.node)
     if not manager.has_sources() and not manager.lists():
         raise ManagerFailed(f"{manager.name} has no sources")
     if args.step == "clean":

@@ -10,6 +10,7 @@ import asyncio
 import logging
 import math
 import os
+import re
 import shutil
 import sys
 import time
@@ -65,6 +66,8 @@ REFRESH_AGAIN_S = 3 * 3600.0
 UNITS_MAX_AGE_S = 10.0
 """Time for which requests reuse the last scan for units that need a restart."""
 COUNT_MAX = 65535
+SUGGESTED_COMMAND = r"[;,] [^;,`]*`qd [^;]*"
+"""Matches a clause such as "; `qd patches --refresh` fetches them"."""
 
 
 def state_folder(context: NodeContext) -> Path:
@@ -214,7 +217,7 @@ class PatchWatch:
         counts = self.counts()
         units = self._units.value
         state = self._full_state().as_of(now_ms)
-        state_reason = state.reason if state.stamp else "its packages have not been read yet"
+        state_reason = self._reason_of(state) if state.stamp else "its packages have not been read yet"
         return ListedPatches(
             manager=state.manager,
             pending=counts.pending if counts else None,
@@ -240,6 +243,12 @@ class PatchWatch:
             busy=self._work is not None and not self._work.done(),
         )
 
+    def _reason_of(self, state: PackageState) -> str | None:
+        """Returns why the upgrades are unknown. On a read-only host, omits the suggested commands, which it refuses."""
+        if state.reason is None or not self._context.settings.read_only:
+            return state.reason
+        return re.sub(SUGGESTED_COMMAND, "", state.reason)
+
     def unread(self) -> list[UnreadSource]:
         """Returns an entry for each reason why this host's pending upgrades can't be fully monitored.
 
@@ -249,7 +258,9 @@ class PatchWatch:
         last = self._reading.value
         gaps = self._reading.unread() or self._units.unread()
         if last.stamp and last.manager is None:
-            gaps.append(UnreadSource("packages", last.reason or "no known package manager", is_absent=True))
+            gaps.append(
+                UnreadSource("packages", self._reason_of(last) or "no known package manager", is_absent=True)
+            )
         if not self._context.settings.refresh_patches:
             return gaps
         for source in last.failed_sources:
@@ -279,7 +290,8 @@ class PatchWatch:
         # The oldest list decides, because an update of one source says nothing about the others.
         oldest_ms = min(last.sources.values(), default=last.fetched_ms)
         is_old = oldest_ms is None or wall_ms() - oldest_ms > REFRESH_AGE_MS
-        is_allowed = self._context.settings.refresh_patches and last.can_refresh
+        settings = self._context.settings
+        is_allowed = settings.refresh_patches and last.can_refresh and not settings.read_only
         return is_allowed and is_old and time.monotonic() >= self._refresh_at
 
     def _is_current(self, stamp: str) -> bool:
@@ -374,6 +386,9 @@ class PatchWatch:
         """
         from agent.exec.remote_command import CommandRecord, RemoteCommand  # late: most days it isn't needed
 
+        if self._context.settings.read_only:
+            logger.debug("not refreshing the package lists: the agent is read-only")
+            return "package lists were not fetched, because the host is read-only"
         if os.geteuid() != 0:
             logger.debug("not refreshing the package lists: the agent isn't root")
             return "package lists were not fetched, because the agent does not run as root"

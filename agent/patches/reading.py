@@ -71,6 +71,22 @@ def find_manager(node: str = HOST) -> Manager:
     raise Unsupported(next(filter(shutil.which, (*natives, *UNSUPPORTED_MANAGERS)), None), node)
 
 
+def require_root(node: str) -> None:
+    """Raises ManagerFailed unless this process may install packages."""
+    if os.geteuid() != 0:
+        raise ManagerFailed(f"its agent does not run as root; use `qd deploy root@{node}`")
+
+
+def find_patch_obstacle(node: str) -> str:
+    """Returns why this host's agent can never install upgrades, or an empty string if it can."""
+    try:
+        find_manager(node)
+        require_root(node)
+    except ManagerFailed as error:
+        return str(error)
+    return ""
+
+
 def read_state(folder: str) -> PackageState:
     """Returns the package state, and caches it in `folder`. A lock lets agents that share the folder reuse one reading."""
     state_folder = Path(folder)

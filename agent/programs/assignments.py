@@ -118,7 +118,7 @@ class Assignments:
         specs = {daemon.name: daemon for daemon in self.spec.daemon}
         self._assignment_bits = AssignmentBits(specs)
         specs = self._allowed(specs)
-        adopted = await self._engine.begin_daemons(specs)
+        adopted = await self._engine.begin_daemons(specs, may_run_commands=not self._is_limited)
         self._adopted = True
         for name in adopted:
             # While the spec is unavailable, a daemon that isn't listed may still be wanted.

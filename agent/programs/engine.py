@@ -235,9 +235,11 @@ class Engine:
         for event in restored_events(self._context.journal, self._context.id):
             await self.publish(event)
 
-    async def begin_daemons(self, specs: dict[str, DaemonSpec]) -> list[str]:
+    async def begin_daemons(
+        self, specs: dict[str, DaemonSpec], *, may_run_commands: bool = True
+    ) -> list[str]:
         """Takes over the daemons that the previous agent process left running, and returns their names."""
-        adopted = await self.daemons.adopt_processes(specs)
+        adopted = await self.daemons.adopt_processes(specs, may_run_commands=may_run_commands)
         if adopted:
             self._context.events.emit("daemons.adopted", reason=", ".join(adopted))
         return adopted

@@ -14,7 +14,6 @@ from agent.chain.admin.admin_state import AdminState, Planned
 from agent.chain.admin.orders import Order
 from agent.core.api.lists import Row
 from agent.core.host_metrics import displayed_disk_usage, metric_fields, metrics_of
-from agent.core.restrictions import READ_ONLY
 from agent.mesh.inventory.inventory_entry import (
     Entry,
     away_member,
@@ -136,7 +135,7 @@ class MemberRows(msgspec.Struct):
             "level": level_of(record),
             "max_role": record.max_role,
             "restriction": record.restriction or None,
-            "read_only": record.restriction == READ_ONLY,
+            "read_only": record.is_read_only,
             "udp": member.id not in self.udp_unreachable if is_probed else None,
             "behind_nat": is_behind_nat(member) and not is_gone,
             "incompatible": member.id in self.incompatible,

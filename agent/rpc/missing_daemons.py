@@ -10,16 +10,19 @@ from agent.core.lists.daemons import ListedDaemon
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing
 from agent.core.planned_work import is_planned
+from agent.core.restrictions import READ_ONLY
 from agent.mesh.inventory.inventory import Inventory
 from agent.programs.assignments import Assignments
 from agent.programs.node_chains import DEAD_NODE_TTL_S, NodeChains
 from agent.spec.placement import may_run
+from agent.spec.selector import read_selector
 from agent.spec.spec_file import DaemonSpec
-from agent.spec.unschedulable import NodeAvailability, daemons_missing_from, unschedulable
+from agent.spec.unschedulable import NodeAvailability, Unschedulable, daemons_missing_from, unschedulable
 from discovery.identity import id_text
 from discovery.lifecycle import Evidence, State
 from discovery.member import Record
 from discovery.swim import Swim
+from discovery.wording import some_names
 
 
 class MissingDaemons:
@@ -58,7 +61,7 @@ class MissingDaemons:
                 obstacle=missing.obstacle,
                 absent_nodes=[id_text(node) for node in missing.absent],
                 barred_nodes=[id_text(node) for node in missing.unavailable],
-                held_for="drain" if missing.planned else None,
+                held_for=_held_for(missing),
             )
             for missing in unschedulable(self._assignments.spec, plan, self._placement_candidates())
         ]
@@ -90,17 +93,27 @@ class MissingDaemons:
         """
         plan = self._assignments.plan
         return [
-            ListedDaemon(
-                mesh=self._mesh,
-                name=spec.name,
-                reason=f"no node has the {' '.join(spec.adopts or ())}",
-                intent="run",
-                wanted=len(plan.placed[spec.name]),
-                placed=0,
-            )
+            self._unmatched_adoption_row(spec, len(plan.placed[spec.name]))
             for spec in unmatched_adoptions(self._assignments.spec.daemon, running)
             if plan is not None and plan.placed.get(spec.name)
         ]
+
+    def _unmatched_adoption_row(self, spec: DaemonSpec, wanted: int) -> ListedDaemon:
+        reason = f"no node has the {' '.join(spec.adopts or ())}"
+        matching = filter(read_selector(spec.on).matches, self._placement_candidates())
+        # The service may run on a read-only host, which monitors the service without adopting it.
+        skipped = sorted(node.name for node in matching if node.is_read_only)
+        if skipped:
+            reason += f"; read-only hosts are skipped: {some_names(skipped)}"
+        return ListedDaemon(
+            mesh=self._mesh,
+            name=spec.name,
+            reason=reason,
+            intent="run",
+            wanted=wanted,
+            placed=0,
+            held_for=READ_ONLY if skipped else None,
+        )
 
     def assigned_to_dead_node(self, node: int) -> set[str]:
         """Returns the names of the daemons that the spec assigns to a dead node, even if they weren't running when it died.
@@ -147,6 +160,8 @@ class MissingDaemons:
         post_mortem = self._chains.replicas.local_postmortem(record.id) if needs_post_mortem else None
         if record.limit:
             obstacle = f'has max_role = "{record.max_role}"'
+        elif record.is_read_only:
+            obstacle = "is read-only"
         elif record.restriction:
             obstacle = "runs no daemons"
         return NodeAvailability(
@@ -157,6 +172,7 @@ class MissingDaemons:
             obstacle,
             workstation=record.workstation,
             runs_no_programs=record.runs_no_programs,
+            is_read_only=record.is_read_only,
             has_left=has_left,
             absent=absent,
             planned=not absent and is_planned(record, record.state),
@@ -199,6 +215,13 @@ class MissingDaemons:
                     restarts=daemon["restarts"] if isinstance(daemon["restarts"], int) else None,
                     age_ms=max(0, round((now - seen_at) * 1000)),
                 )
+
+
+def _held_for(missing: Unschedulable) -> str | None:
+    """Returns the harmless reason for which a daemon lacks instances, or None if the lack is a failure."""
+    if missing.is_skipped:
+        return READ_ONLY
+    return "drain" if missing.planned else None
 
 
 def unmatched_adoptions(daemons: Iterable[DaemonSpec], running: Container[object]) -> list[DaemonSpec]:

@@ -34,6 +34,7 @@ class NodeAvailability(msgspec.Struct, frozen=True):
     workstation: bool = False
     runs_no_programs: bool = False
     """True if the node's `max_role` or restriction forbids daemons. No daemon is then expected there."""
+    is_read_only: bool = False
     planned: bool = False
     """True while the node is drained, in maintenance or being updated."""
     last_daemons: frozenset[str] | None = None
@@ -53,6 +54,8 @@ class Unschedulable(msgspec.Struct, frozen=True):
     """Ids of the matching nodes that can't run the daemon, such as dead or cordoned nodes."""
     planned: bool = False
     """True if a matching node is drained, in maintenance or being updated."""
+    is_skipped: bool = False
+    """True if only read-only hosts match, so that the daemon isn't expected to run."""
 
     @property
     def reason(self) -> str:
@@ -81,8 +84,11 @@ def unschedulable(spec: FleetSpec, plan: Plan, nodes: Iterable[NodeAvailability]
             reason = _obstacle_text(daemon, matching) + _workstation_hint(selector, matching, view)
         absent = tuple(node.id for node in matching if node.absent and not node.runs_no_programs)
         unavailable = tuple(node.id for node in _unavailable_nodes(matching))
-        planned = any(node.planned for node in matching)
-        daemons.append(Unschedulable(daemon.name, wanted, placed, reason, absent, unavailable, planned))
+        planned = any(node.planned and not node.runs_no_programs for node in matching)
+        is_skipped = bool(matching) and all(node.is_read_only for node in matching)
+        daemons.append(
+            Unschedulable(daemon.name, wanted, placed, reason, absent, unavailable, planned, is_skipped)
+        )
     return daemons
 
 

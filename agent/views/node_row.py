@@ -53,6 +53,7 @@ _STABLE_KEYS = (
     "fresh",
     "incompatible",
     "cordoned",
+    "read_only",
 )
 """Keys that rarely change. The attributes derived from them are only recomputed after a change."""
 
@@ -412,7 +413,7 @@ def _sample_of(value: object) -> int | None:
     return None if number is None else int(number)
 
 
-_MARK_KEYS = frozenset({"incompatible", "suspect", "cordoned", "workstation"})
+_MARK_KEYS = frozenset({"incompatible", "suspect", "cordoned", "workstation", "read_only"})
 
 
 def node_marks(
@@ -452,6 +453,8 @@ def _status_marks(row: NodeRow) -> list[tuple[str, str, str]]:
         marks.append(("cordoned", "text", "takes no new work"))
     if node.workstation:
         marks.append(("workstation", "text", "an operator's own machine: only its name selects it"))
+    if node.read_only:
+        marks.append(("read-only", "text", "is only monitored: refuses commands that change the host"))
     if node.max_role not in (None, "admin"):
         marks.append(
             (f"max_role {node.max_role}", "text", "refuses commands above this role; excluded from the spec")

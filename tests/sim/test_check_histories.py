@@ -323,6 +323,9 @@ def play(seed: int) -> None:
     brief = Query(brief=True)
 
     spec_rng = random.Random(f"specs {seed}")
+    mode_rng = random.Random(f"modes {seed}")
+    for machine in world.machines.values():
+        machine.is_read_only = mode_rng.random() < 0.5
 
     def apply_spec() -> None:
         """Applies a spec that only reorders the checks."""
@@ -345,6 +348,7 @@ def play(seed: int) -> None:
         host, address = rng.choice(list(SITES)), rng.choice(addresses)
         match fault := rng.choice(("host", "host", "target", "line", "split")):
             case "host" if world.machines[host].node is None:
+                world.machines[host].is_read_only = mode_rng.random() < 0.5
                 world.start(host)
             case "host" if len(world.running()) > 1:
                 world.kill(host)

@@ -269,3 +269,18 @@ def test_check_with_a_host_header_is_described_by_the_url_of_its_site() -> None:
     watched = Watched(replace(SHOP, url="http://10.0.0.9:8080/health", headers={"Host": "shop.test"}))
     [problem] = check_problems(watched.world.rows()["shop"])
     assert problem.text.startswith("shop (http://shop.test/health at 10.0.0.9:8080) is ")
+
+
+@pytest.mark.slow
+def test_conversion_to_read_only_ends_the_hosts_alert_and_raises_no_other() -> None:
+    watched = Watched()
+    watched.exits(n2="down")
+    assert watched.titles() == ["check failed: queue on n2"]
+    titles = []
+    for host in ("n2", "n3"):
+        watched.world.kill(host)
+        watched.world.machines[host].is_read_only = True
+        watched.world.start(host)
+        titles += watched.titles(1000)
+    assert len(titles) == 1 and not watched.mesh.known_alerts.unclosed(), titles
+    assert watched.world.rows()["queue"].reason.endswith("run no commands: n2, n3")

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from agent.process.log_setup import discard_logs_by_default
-from discovery.errors import QuarterdeckError
+from discovery.errors import QuarterdeckError, Refused
 from tui.exit_codes import FAILED, USAGE, error_line, status_of, text_of
 from tui.prompts import ask_yes
 
@@ -58,9 +58,13 @@ def _report_click_error(error: click.ClickException, args: list[str], command: s
 
 
 def _report_command_error(error: QuarterdeckError, args: list[str], command: str | None) -> int:
+    from agent.core.restrictions import RESTRICTIONS  # late: `qd --help` doesn't need it
+
     status = status_of(error)
+    # A restriction has the exit status of a missing role, so scripts need its code to tell them apart.
+    code = error.code if isinstance(error, Refused) and error.code in RESTRICTIONS else None
     guess_message = _wrong_guess_message(args) if status == USAGE else None
-    return _print_error(guess_message or text_of(error), status, command)
+    return _print_error(guess_message or text_of(error), status, command, code)
 
 
 def _report_os_error(error: OSError, command: str | None) -> int:
@@ -111,14 +115,14 @@ def _offer_restart(cause: QuarterdeckError) -> bool:
     return True
 
 
-def _print_error(text: str, status: int, command: str | None) -> int:
+def _print_error(text: str, status: int, command: str | None, code: str | None = None) -> int:
     """Prints an error on one line and returns the status."""
     try:
         _flush()
     except OSError:
         _redirect_to_devnull(sys.stdout)
     try:
-        click.echo(error_line(text, status, command), err=True)
+        click.echo(error_line(text, status, command, code), err=True)
     except OSError:
         pass
     return status

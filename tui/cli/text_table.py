@@ -132,6 +132,8 @@ def row_note(row: NodeRow) -> str:
         notes.append(f"cordoned {row.planned_text(row.received)}".rstrip())
     if node.workstation:
         notes.append("workstation")
+    if node.read_only:
+        notes.append("read-only")
     if node.max_role not in (None, "admin"):
         notes.append(f"max_role {node.max_role}")
     if node.behind_nat:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from agent.core.api.operations import TargetRequest
 from agent.core.api.sshd import CONNECT, SSHD
+from agent.core.restrictions import READ_ONLY, Effect, require_allowed
 from agent.core.settings.option_parsers import host_port
 from agent.process.home import Home, write_private
 from discovery.error_log import log_and_ignore
@@ -40,7 +41,7 @@ logger = logging.getLogger(__name__)
 
 NO_SSHD = "no_sshd"
 """Error code of an agent that finds no sshd on 127.0.0.1. An sshd may still listen on the host's other addresses."""
-NO_TUNNEL_CODES = ("old_build", "in_update", "gone", NO_SSHD)
+NO_TUNNEL_CODES = ("old_build", "in_update", "gone", NO_SSHD, READ_ONLY)
 """Error codes that rule out a tunnel through the mesh, but not a direct connection to the host's sshd."""
 CONNECT_TIMEOUT_S = 20.0
 DIRECT_TIMEOUT_S = 1.0
@@ -225,6 +226,7 @@ async def _choose_route(
         return await _direct_route(row, addr, key, pin, login)
     if agent_error is not None:
         raise agent_error
+    require_allowed(name, row.restriction, Effect.FORWARD_SSH)
 
     logger.debug("shell on %s: no direct connection; tunnelling through the mesh", name)
     is_known_agent = client.entry is not None or KnownHosts(home).with_id(client.id) is not None

@@ -11,6 +11,7 @@ from tui.console.keymap import SETUP_VERBS, Action
 from tui.console.navigator import Navigator
 from tui.console.ops.dispatcher import OpDispatcher, SendOp, node_of_mesh
 from tui.console.ops.flow import OpFlow
+from tui.console.ops.read_only_hosts import refusal_of_all
 from tui.console.ops.run_ops import RunOps
 from tui.console.overlays import Overlays
 from tui.ops.permissions import Permissions
@@ -40,6 +41,9 @@ class ConsoleOps:
         from tui.console.ops import alert_ops, job_ops, node_ops, service_ops
 
         refusal = self.refusal()
+        # `run` is refused after its prompt, because the letters of the command would otherwise act as console keys.
+        if not refusal and verb != "run":
+            refusal = refusal_of_all(self.ctx, self._navigator.current, verb)
         if refusal:
             self.ctx.show_status(refusal, "error")
             return
@@ -78,6 +82,8 @@ class ConsoleOps:
             return self._offers_setup(SETUP_VERBS[action.id])
         if not action.verb:
             return action.id != "export" or not export_refusal(ctx)
+        if refusal_of_all(ctx, self._navigator.current, action.verb):
+            return False
         selected = self._navigator.current.row()
         agent = ctx.fleet.rows.get(ctx.fleet.my_id)
         # Roles are per mesh, so the connected agent can report them for all nodes of its own mesh.

@@ -220,7 +220,8 @@ def diff_with_current(current: CurrentSpec, spec: FleetSpec, rows: Sequence[List
     if current.spec is None:
         return None
     nodes = _candidates(rows, current)
-    windows = tuple(preview(entry, nodes, current.now_ms()) for entry in spec.patch)
+    patchable = _candidates([row for row in rows if not row.read_only], current)
+    windows = tuple(preview(entry, patchable, current.now_ms()) for entry in spec.patch)
     return msgspec.structs.replace(diff_specs(current.spec, spec, nodes, current.stopped), windows=windows)
 
 
@@ -242,7 +243,7 @@ def _candidate(row: ListedNode, current: CurrentSpec) -> Candidate | None:
     cpu = capacity.cpu if capacity else None
     memory = capacity.memory if capacity else None
     eligible = may_run(str(row.state), row.maintenance or "active")
-    eligible = eligible and row.max_role in (None, "admin")
+    eligible = eligible and row.max_role in (None, "admin") and not row.restriction
     return Candidate(
         id=number,
         name=row.name,
@@ -323,11 +324,13 @@ async def _route_warnings(target: SpecTarget, current: CurrentSpec, spec: FleetS
 
 def _coverage(target: SpecTarget, current: CurrentSpec, spec: FleetSpec) -> Iterator[str]:
     """Yields the hosts that alert rules and silence windows cover, and warnings about suspicious `on` selectors."""
+    from agent.spec.read_only_skips import skip_lines
     from agent.spec.rule_coverage import coverage_lines
     from agent.spec.selector import read_selector, space_warning
     from agent.spec.silence_rules import plan_line
 
     yield from coverage_lines(spec.alert, [row.data for row in target.rows])
+    yield from skip_lines(spec, _candidates([row for row in target.rows if row.read_only], current))
     nodes = _candidates(target.rows, current)
     for window in spec.silence:
         yield plan_line(window, nodes, current.now_ms())
@@ -357,7 +360,7 @@ async def _security_warnings(target: SpecTarget, current: CurrentSpec, spec: Fle
         return []  # `qd patches` reports such hosts later.
 
     unmarked_ids = {row.node_id for row in rows if row.marks_security is False}
-    nodes = _candidates([row for row in target.rows if row.id in unmarked_ids], current)
+    nodes = _candidates([row for row in target.rows if row.id in unmarked_ids and not row.read_only], current)
     warnings = []
     for entry in entries:
         names = some_names(sorted(node.name for node in nodes if selects(entry, node)))

@@ -136,6 +136,7 @@ async def notify(receiver: Receiver, notification: Notification, connected: Conn
             done=receiver.done,
             severity=notification.severity,
             host=notification.fields.get("node") or "",
+            is_confined=receiver.is_confined,
         )
         if connected is not None:
             await _by_apprise(msgspec.structs.replace(request, action="connect"))
@@ -159,7 +160,7 @@ async def _send_in_session(request: SendRequest) -> None:
 async def check_url(receiver: Receiver) -> None:
     """Raises ReceiverProblem if Apprise can't use the receiver's URL on this host. Sends nothing."""
     if not receiver.is_ping and not is_plain_json(receiver.url):
-        await _by_apprise(SendRequest(receiver.url, action="check"))
+        await _by_apprise(SendRequest(receiver.url, action="check", is_confined=receiver.is_confined))
 
 
 def _build_post(parser: h11.Connection, url: str, notification: Notification) -> tuple[str, int, bytes]:

@@ -37,4 +37,9 @@ async def send_rule_test(
     notification = make_test_notification(rule.name, context.name, context.mesh)
     notification = replace(notification, severity=severity_of(rule))
     failed = await dispatch_to_all(contacts, replace(rule, to=due), notification)
-    return {"node": context.name, "failed": failed, "sent": [*due, *rule.run[:1]], "skipped": skipped}
+    response = AlertTestResponse(
+        node=context.name, failed=failed, sent=[*due, *rule.run[:1]], skipped=skipped
+    )
+    if rule.run and context.settings.restriction:
+        response["code"] = context.settings.restriction
+    return response

@@ -39,6 +39,8 @@ class SendRequest(msgspec.Struct, frozen=True):
     """The name of the host that the alert is about, if any."""
     store: str | None = None
     """The store that the previous process returned for this URL, or empty. None if the agent keeps no stores."""
+    is_confined: bool = False
+    """True if sending must not change this host (`send_sandbox`)."""
 
 
 class SendFailure(msgspec.Struct, frozen=True):

@@ -62,6 +62,8 @@ class Receiver(NamedTuple):
     """True for a heartbeat URL, which is requested regularly and gets no notifications."""
     done: tuple[str, ...] = ()
     """Hashes of the URL's recipients that a retry skips (`SendFailure.done`)."""
+    is_confined: bool = False
+    """True on a read-only host, which the URL's service must not change."""
 
     @property
     def target(self) -> object:
@@ -115,7 +117,10 @@ class Receivers:
         store: SecretStore | None = None,
         results: ContactResults | None = None,
         program_ban: str = "",
+        *,
+        is_confined: bool = False,
     ) -> None:
+        self._is_confined = is_confined
         self._ban = ban
         self._program_ban = program_ban
         self._store = store
@@ -200,7 +205,7 @@ class Receivers:
     def _listed(self, alert: AlertRule) -> Iterator[Receiver]:
         for to in alert.to:
             if is_url(to):
-                yield Receiver(to, to)
+                yield Receiver(to, to, is_confined=self._is_confined)
             else:
                 yield from (each for each in self.receivers_of(to) if not each.is_ping)
         if alert.run:
@@ -219,7 +224,7 @@ class Receivers:
             return [receiver._replace(problem=self._ban or str(error))]
         names = [name] if len(urls) == 1 else [f"{name} {number}" for number in range(1, len(urls) + 1)]
         return [
-            receiver._replace(name=each, url=url, problem=self._ban)
+            receiver._replace(name=each, url=url, problem=self._ban, is_confined=self._is_confined)
             for each, url in zip(names, urls, strict=True)
         ]
 

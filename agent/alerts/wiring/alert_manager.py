@@ -38,7 +38,7 @@ from agent.core.api.watch import AckedAlert, ActiveSilence
 from agent.core.lists import LISTS
 from agent.core.lists.contacts import AlertGap
 from agent.core.ops.secret_args import ReportTimes
-from agent.core.restrictions import Effect, refusal_reason
+from agent.core.restrictions import READ_ONLY, Effect, refusal_reason
 from agent.core.rights import ADMIN
 from agent.process.event_log import wall_ms
 from agent.process.tasks import Tasks
@@ -115,7 +115,12 @@ class AlertManager:
         ban = "" if max_role == ADMIN else f'max_role = "{max_role}" allows no alerts to be sent'
         program_ban = refusal_reason(context.name, context.settings.restriction, Effect.RUN_PROGRAMS)
         self.contacts = Receivers(
-            context.home.config, ban, context.folder.secrets, ContactResults(context.journal), program_ban
+            context.home.config,
+            ban,
+            context.folder.secrets,
+            ContactResults(context.journal),
+            program_ban,
+            is_confined=context.settings.restriction == READ_ONLY,
         )
         self.spec: dict[str, AlertRule] = {}
         """The active rules, by name."""

@@ -6,6 +6,7 @@ from agent.alerts.route.contact_results import ContactResults
 from agent.alerts.route.receivers import Receiver, ReceiverProblem
 from agent.context.node_context import NodeContext
 from agent.core.ops.secret_args import UNREACHED, AddContact
+from agent.core.restrictions import READ_ONLY
 from agent.secrets.contact_url import login_hint, url_problem
 from discovery.errors import Refused
 
@@ -26,7 +27,9 @@ async def check_new_contact(context: NodeContext, args: AddContact, value: bytes
         problem = report_problem(args.report, args.service, is_ping=is_ping)
         if problem:
             raise Refused("malformed", f"--report: {problem}")
-    receiver = Receiver(args.name, url, is_ping=is_ping)
+    receiver = Receiver(
+        args.name, url, is_ping=is_ping, is_confined=context.settings.restriction == READ_ONLY
+    )
     try:
         if args.test:
             await notifiers.notify(receiver, notifiers.contact_test(args.name, context.name, context.mesh))

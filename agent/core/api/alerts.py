@@ -30,6 +30,8 @@ class AlertTestResponse(TypedDict):
     """The contacts, URLs and program that the test was sent to, successfully or not."""
     skipped: NotRequired[dict[str, str]]
     """The reason why the routes leave a contact out, by contact."""
+    code: NotRequired[str]
+    """The sender's restriction, if that forbids the rule's `run`."""
 
 
 TEST_ALERT = Method("test_alert", AlertTestRequest, AlertTestResponse)

@@ -2,6 +2,8 @@
 
 from typing import NotRequired, TypedDict
 
+import msgspec
+
 from discovery.rpc import Empty, Method, StreamMethod
 
 
@@ -31,6 +33,26 @@ class JobOutput(TypedDict, total=False):
     err: bytes
 
 
+class JobObstaclesRequest(TypedDict):
+    hosts: list[str]
+    """Node ids."""
+    patches: bool
+    reboots: bool
+
+
+class JobObstacle(msgspec.Struct, frozen=True):
+    """The reason why an agent can never do a job. `code` is `no_patch` or `no_reboot`."""
+
+    code: str
+    reason: str
+
+
+class JobObstaclesResponse(msgspec.Struct, frozen=True):
+    by_host: dict[str, JobObstacle]
+
+
+JOB_OBSTACLES = Method("job_obstacles", JobObstaclesRequest, JobObstaclesResponse)
+"""Returns the hosts that can never patch or reboot. Hosts that are older or don't respond are omitted."""
 JOB_BEGIN = Method("job_begin", JobBeginRequest, Empty)
 """Starts the called host's part of a job."""
 JOB_LACKS = Method("job_lacks", JobRequest, JobLacksResponse)

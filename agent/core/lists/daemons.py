@@ -83,7 +83,7 @@ class ListedDaemon(Listed, frozen=True, kw_only=True):
     held_for: Annotated[
         str | None,
         Doc(
-            "if that is not a failure: a `drain`, its `start`, another `daemon`, or its work is `done`",
+            "if that is not a failure: a `drain`, its `start`, another `daemon`, `read_only` hosts, or its work is `done`",
             kind="word",
         ),
     ] = None

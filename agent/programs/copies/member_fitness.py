@@ -30,7 +30,7 @@ def peer_state(member: Member) -> PeerState:
     """Converts a member's gossip record to the engine's `PeerState`."""
     record = member.record
     maintenance = _MAINTENANCE.get(record.maintenance, MaintenanceState.ACTIVE)
-    return PeerState(member.id, record.takes_no_work, member.state is State.DRAINING, maintenance)
+    return PeerState(member.id, record.takes_no_replicas, member.state is State.DRAINING, maintenance)
 
 
 def is_draining(member: Member) -> bool:
@@ -104,7 +104,7 @@ def placement_candidate(
         member.id,
         record.name,
         live=member.present,
-        cordoned=record.takes_no_work or record.kind == CONSOLE,
+        cordoned=record.takes_no_replicas or record.kind == CONSOLE,
         workstation=record.workstation,
         draining=draining or is_draining(member),
         avoided=avoided,

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
+from msgspec.structs import replace
 
 from agent.core.daemon_health import DaemonHealth
 from agent.daemons.daemon_controls import DaemonControl
@@ -32,7 +33,7 @@ from agent.programs.supervisor.exit_status import with_full_disk
 from agent.programs.supervisor.lost_runs import find_lost_runs
 from agent.programs.supervisor.run_files import RunFile, SupervisorLock, fingerprint_of, new_run, read_run
 from agent.programs.supervisor.supervisor_context import SupervisorContext
-from agent.spec.spec_file import DaemonSpec, Resources
+from agent.spec.spec_file import ControlHooks, DaemonSpec, Resources
 from discovery.error_log import log_and_ignore
 from discovery.topic import Topic
 
@@ -135,11 +136,13 @@ class Supervisor:
         self._stop_all_deadline = math.inf
         """Deadline that `stop_all` set for all daemons to exit. Later calls of `stop` don't extend it."""
 
-    async def adopt_processes(self, specs: Mapping[str, DaemonSpec]) -> list[str]:
+    async def adopt_processes(
+        self, specs: Mapping[str, DaemonSpec], *, may_run_commands: bool = True
+    ) -> list[str]:
         """Adopts the processes that an earlier agent left running, and returns the names of their daemons.
 
         Daemons that are in no spec any more are adopted too, so that the engine can stop them. Raises LocalError while
-        another agent supervises this folder.
+        another agent supervises this folder. Without `may_run_commands`, no health check or hook of these daemons runs.
         """
         self.set_specs(specs)
         folder = self._context.folder
@@ -155,6 +158,8 @@ class Supervisor:
         for run in (*runs, *lost):
             from agent.programs.supervisor.daemon_process import DaemonProcess
 
+            if not may_run_commands:
+                run.spec = replace(run.spec, health=None, control=ControlHooks())
             self._starting[run.daemon] = run.spec
             process = DaemonProcess.adopt(self._context, run, self._open_log(run.daemon))
             del self._starting[run.daemon]

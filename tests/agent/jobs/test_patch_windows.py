@@ -423,3 +423,21 @@ def test_hosts_that_an_older_window_or_another_entry_did_not_reach_do_not_go_fir
     apply_spec(mesh)
     run_until(mesh, OPENS_S + 1)
     assert [row["node"] for row in mesh.row["hosts"]] == ["c", "a", "b"]
+
+
+def test_read_only_host_starts_a_window_that_leaves_it_out(mesh, host):
+    host.set_record(restriction="read_only")
+    host.context.settings.restriction = "read_only"
+    apply_spec(mesh)
+    run_until(mesh, MISSED_S)
+    assert (mesh.window_writers, mesh.order_of("upgrade")) == (["a"], "bc")
+    assert (mesh.row["state"], mesh.row["left_out"]) == ("done", {"a": "read-only"})
+
+
+def test_window_of_only_read_only_hosts_is_not_missed(mesh, host):
+    host.set_record(restriction="read_only")
+    apply_spec(mesh, on='"node=a"')
+    run_until(mesh, MISSED_S)
+    host.set_record(restriction="")
+    run_until(mesh, OPENS_AGAIN_S - 1)
+    assert mesh.jobs == {}

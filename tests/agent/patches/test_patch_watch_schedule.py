@@ -57,7 +57,7 @@ class Host:
         self.results = {PACKAGES: state, UNITS: StaleUnits({}), FORECAST: PLANNED}
         self.command = Mock(wait=AsyncMock(return_value=Mock(timed_out=False)))
         self.settings = SimpleNamespace(
-            kind="compute", workstation=False, refresh_patches=True, never_restart=["vault"]
+            kind="compute", workstation=False, refresh_patches=True, read_only=False, never_restart=["vault"]
         )
 
     def start_agent(self):

@@ -46,6 +46,7 @@ class Machine:
     next_s: float = 0.0
     heard_s: dict[str, float] = field(default_factory=dict)
     seen: tuple[tuple[bool, int], ...] = ()
+    is_read_only: bool = False
 
     @property
     def key(self) -> str:
@@ -174,6 +175,7 @@ class World:
                     name=each.name,
                     addresses=(each.address,),
                     present=present,
+                    is_read_only=each.is_read_only,
                     incarnation=incarnation,
                 )
                 for each, (present, incarnation) in zip(self.machines.values(), seen, strict=True)

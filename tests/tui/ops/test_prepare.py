@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from agent.core.api.jobs import JobObstaclesResponse
 from agent.core.lists.listing import Listing, UnreadSource
 from agent.core.ops.job_args import SETTLE_MS
 from agent.core.unanswered import Unanswered
@@ -56,7 +57,12 @@ def forecast_with(operation, response):
         return response.of_type(spec.row)
 
     view = view_of({})
-    details = asyncio.run(read_details(operation, view, lambda _: SimpleNamespace(fetch=fetch)))
+
+    async def call(method, request, timeout_s):
+        return JobObstaclesResponse({})
+
+    client = SimpleNamespace(fetch=fetch, call=call, for_mesh=lambda mesh: client)
+    details = asyncio.run(read_details(operation, view, lambda _: client))
     return prepare(operation, view, details, HostChoice()).forecast
 
 

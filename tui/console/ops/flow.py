@@ -15,6 +15,7 @@ from discovery.wording import some_names
 from tui.console.context import ConsoleContext
 from tui.console.keymap import OP_VERBS
 from tui.console.ops.dispatcher import OpDispatcher, node_of_mesh
+from tui.console.ops.read_only_hosts import refuses
 from tui.console.overlays import Overlays
 from tui.console.screens.base_view import ConsoleView
 from tui.ops.permissions import Permissions
@@ -50,6 +51,7 @@ class OpFlow:
         self.overlays = overlays
         self.dispatcher = dispatcher
         self._rights = rights
+        self._skipped: set[str] = set()
 
     def with_verb(self, verb: str) -> OpFlow:
         return OpFlow(verb, self.ctx, self.view, self.overlays, self._rights, self.dispatcher)
@@ -58,6 +60,11 @@ class OpFlow:
         """Returns the table rows for `node_ids`, skipping duplicates and unknown ids."""
         rows = self.ctx.fleet.rows
         return [rows[node_id] for node_id in dict.fromkeys(node_ids) if node_id and node_id in rows]
+
+    def without_read_only(self, hosts: Sequence[NodeRow]) -> list[NodeRow]:
+        """Returns the hosts that accept the operation. The confirmation names the read-only hosts that don't."""
+        self._skipped = {host.name for host in hosts if refuses(self.verb, host)}
+        return [host for host in hosts if not refuses(self.verb, host)]
 
     def receivers(self, meshes: Iterable[str]) -> list[NodeRow]:
         """Returns, for each reachable mesh, the node to which mesh-wide operations such as silences are sent."""
@@ -86,7 +93,9 @@ class OpFlow:
         locator = self.view.locator
         host_filter = locator if locator.view in HOST_VIEWS else None
         try:
-            preview = LivePreview(self.ctx, make_operation, HostChoice(host_filter, offline))
+            preview = LivePreview(
+                self.ctx, make_operation, HostChoice(host_filter, offline, tuple(self._skipped))
+            )
         except QuarterdeckError as error:
             self.ctx.show_status(str(error), "error")
             return

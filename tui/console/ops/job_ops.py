@@ -30,6 +30,7 @@ def confirm_new_job(
     `fields` replaces the default arguments of `action`.
     """
     ctx = flow.ctx
+    hosts = flow.without_read_only(hosts)
     if not hosts:
         ctx.show_status(f"{action}: put the cursor on a host", "error")
         return

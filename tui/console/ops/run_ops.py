@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from agent.core.restrictions import READ_ONLY, Effect, refusal_reason
 from agent.views.node_row import NodeRow
 from tui.console.context import ConsoleContext
 from tui.console.messages import OpenView
@@ -57,16 +58,20 @@ class RunOps:
                 f"not sent: this command is still running; {ctx.key_of('stop_command')} stops it", "error"
             )
             return
+        accepting = flow.without_read_only(hosts)
+        if not accepting:
+            ctx.show_status(refusal_reason(hosts[0].name, READ_ONLY, Effect.RUN_PROGRAMS), "error")
+            return
         argv = ["sh", "-c", command]
         confirm_rolling = partial(confirm_new_job, flow.with_verb("job"), "run", hosts, {"argv": argv})
         if ctx.options.visiting:  # a console over ssh can send jobs, but has no `qd run`
             confirm_rolling()
             return
-        operation = CommandOperation("run", [row.id for row in hosts], shlex.join(argv))
+        operation = CommandOperation("run", [row.id for row in accepting], shlex.join(argv))
         flow.confirm_operation(
-            hosts,
+            accepting,
             lambda: operation,
-            lambda _prepared, _deadline_ms, _reason: self._start(command, hosts),
+            lambda _prepared, _deadline_ms, _reason: self._start(command, accepting),
             alternatives=[Command("r", "as a rolling job", confirm_rolling)],
         )
 

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from agent.core.api.jobs import JOB_OBSTACLES, JobObstaclesRequest
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.jobs import JOBS
 from agent.core.lists.listing import Query
@@ -85,7 +86,9 @@ class _DetailReader:
         return requests
 
     def _job_requests(self, job: JobOperation, targets: Sequence[NodeRow]) -> list[Awaitable[None]]:
-        requests = []
+        requests: list[Awaitable[None]] = []
+        if "patch" in job.fields or job.options.reboot == "always":
+            requests.append(self._read_or_warn(partial(self._read_job_obstacles, job, targets)))
         if job.options.drain:
             requests += self._daemon_requests(targets)
         if "patch" in job.fields:
@@ -131,6 +134,16 @@ class _DetailReader:
         chains = Chains()
         chains.fold(listing, self._now)
         self.details.chains += chains.recent(self._now)
+
+    async def _read_job_obstacles(self, job: JobOperation, hosts: Sequence[NodeRow]) -> None:
+        request = JobObstaclesRequest(
+            hosts=[host.id for host in hosts],
+            patches="patch" in job.fields,
+            reboots=job.options.reboot == "always",
+        )
+        client = self._client_of(hosts[0].id).for_mesh(hosts[0].mesh)
+        response = await client.call(JOB_OBSTACLES, request, TIMEOUT_S)
+        self.details.job_obstacles = response.by_host
 
     async def _read_last_patch(self, host: NodeRow) -> None:
         """Warns if the last patch job failed, because a new job may install the same packages on more hosts."""

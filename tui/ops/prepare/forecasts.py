@@ -31,6 +31,7 @@ COMMAND_TEXTS = {
     "copy": ("Copy files to", "writes them as the agent's user"),
 }
 """The preview texts of each command verb, as (title prefix, effect on a host)."""
+READ_ONLY_EFFECT = "will refuse: the host is read-only"
 
 
 def prepare_node_operation(operation: NodeOperation, view: FleetView, details: Details) -> Prepared:
@@ -85,6 +86,8 @@ def prepare_command(operation: CommandOperation, view: FleetView) -> Prepared:
 def _command_line(row: NodeRow | None, node_id: str, effect: str) -> tuple[str, str]:
     if row is None:
         return node_id, "not in this view: its state is not known"
+    if row.fields.read_only:
+        return row.name, READ_ONLY_EFFECT
     return row.name, effect if row.present else f"can't be reached ({row.word})"
 
 
@@ -102,6 +105,8 @@ def prepare_service_operation(operation: ServiceOperation, view: FleetView, deta
         host = view.rows.get(service.node_id)
         if host is not None and not host.present:
             effect = f"its host can't be reached ({host.word})"
+        elif host is not None and host.fields.read_only:
+            effect = READ_ONLY_EFFECT
         elif service.error:
             effect = f"not known: {service.error}"
         else:

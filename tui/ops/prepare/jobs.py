@@ -6,7 +6,9 @@ from collections.abc import Sequence
 
 from agent.core.ops.job_args import HOSTS_MAX, SETTLE_MS
 from agent.core.ops.job_batches import batch_size, plan_batches, plan_in_order, tag_key
+from agent.core.restrictions import Effect, require_allowed
 from agent.core.rights import ADMIN, require_max_role
+from agent.core.safe_text import clean
 from agent.views.node_row import NodeRow
 from discovery.errors import Refused
 from discovery.levels import PATCHING, SETTLING, supports, too_old
@@ -36,6 +38,7 @@ def prepare_job(job: JobOperation, view: FleetView, details: Details) -> Prepare
         warnings += details.host_warnings.get(host.id, ())
     names = {host.id: host.name for host in hosts}
     title = job.verb.capitalize() if job.verb in ("patch", "reboot") else COMMAND_TEXTS["run"][0]
+    refusal = _obstacle_refusal(hosts, details)
     effects = Forecast(
         title=hosts_title(title, list(names.values())),
         lines=_host_lines(job, hosts, view, details),
@@ -43,9 +46,23 @@ def prepare_job(job: JobOperation, view: FleetView, details: Details) -> Prepare
         danger=False,
         data_age_ms=data_age_ms(hosts, view.now),
         count=len(hosts),
+        refusal=refusal.sentence if refusal else "",
         order_text=plan_text(job.fields, job.options, batches, names),
     )
-    return Prepared(effects, batches, {**job.fields, **settle_fields})
+    return Prepared(effects, batches, {**job.fields, **settle_fields}, refusal)
+
+
+def _obstacle_refusal(hosts: Sequence[NodeRow], details: Details) -> Refused | None:
+    """Returns the error that names the hosts which can never do the job, or None if all hosts can."""
+    unable = [host for host in hosts if host.id in details.job_obstacles]
+    if not unable:
+        return None
+    first, *others = unable
+    obstacle = details.job_obstacles[first.id]
+    sentence = f"{first.name}: {clean(obstacle.reason)}"
+    if others:
+        sentence += f"; {some_names([host.name for host in others])} can't do this job either"
+    return Refused(obstacle.code, sentence)
 
 
 def _eligible_hosts(job: JobOperation, view: FleetView, warnings: list[str]) -> list[NodeRow]:
@@ -54,6 +71,8 @@ def _eligible_hosts(job: JobOperation, view: FleetView, warnings: list[str]) -> 
     Raises Fail if any of them is offline, if they are in several meshes, or if there are too many.
     """
     hosts = _without_role_limited(job, view.find_rows(job.node_ids), warnings)
+    for host in hosts:
+        require_allowed(host.name, host.fields.restriction, Effect.RUN_PROGRAMS)
     if len({host.mesh for host in hosts}) > 1:
         raise Fail(USAGE, f"{job.verb}: {ONE_MESH}")
     offline = [host.name for host in hosts if not host.present]

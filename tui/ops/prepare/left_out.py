@@ -16,7 +16,7 @@ NAMED_MAX = 20
 
 def describe_left_out(choice: HostChoice, target_ids: Sequence[str], view: FleetView) -> tuple[str, ...]:
     """Returns one sentence for each reason why hosts are left out."""
-    sentences = [describe_offline(choice.offline)]
+    sentences = [describe_offline(choice.offline), describe_read_only(choice.read_only)]
     if choice.host_filter is not None:
         sentences.append(_describe_other_kinds(choice.host_filter, target_ids, view))
     return tuple(filter(None, sentences))
@@ -26,6 +26,12 @@ def describe_offline(names: Iterable[str]) -> str:
     """Returns a sentence about skipped offline hosts, or an empty string if there are none."""
     listed = some_names(sorted(names), NAMED_MAX)
     return f"the selection skips offline hosts: {listed}" if listed else ""
+
+
+def describe_read_only(names: Iterable[str]) -> str:
+    """Returns a sentence about skipped read-only hosts, or an empty string if there are none."""
+    listed = some_names(sorted(names), NAMED_MAX)
+    return f"the selection skips read-only hosts: {listed}" if listed else ""
 
 
 def _describe_other_kinds(locator: Locator, target_ids: Sequence[str], view: FleetView) -> str:

@@ -6,12 +6,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from agent.core.api.jobs import JobObstacle
 from agent.views.alerts import AlertRow
 from agent.views.chains import ChainRow
 from agent.views.jobs import JobRow
 from agent.views.locator import Locator
 from agent.views.meshes import MeshRow
 from agent.views.node_row import NodeRow
+from discovery.errors import Refused
 from tui.model.ops.blast_radius import Forecast
 from tui.model.ops.job_plan import JobOptions
 
@@ -142,6 +144,8 @@ class HostChoice:
     """The filter that selected the hosts, or None if the user named each host."""
     offline: Sequence[str] = ()
     """Names of the selected hosts that are skipped because they are offline."""
+    read_only: Sequence[str] = ()
+    """Names of the selected hosts that are skipped because they are read-only."""
 
 
 @dataclass(frozen=True)
@@ -183,6 +187,8 @@ class Details:
     """For each daemon that manages a container, the containers that depend on it, by (node id, daemon name)."""
     host_warnings: dict[str, list[str]] = field(default_factory=dict)
     """Warnings by node id."""
+    job_obstacles: dict[str, JobObstacle] = field(default_factory=dict)
+    """The reason why a host can never do a job, by node id."""
     warnings: list[str] = field(default_factory=list)
 
 
@@ -194,3 +200,5 @@ class Prepared:
     """For a job: the ids of the participating hosts, grouped into batches in execution order."""
     fields: Mapping[str, object] = field(default_factory=dict)
     """For a job: the arguments to send, limited to those that the hosts' versions support."""
+    refusal: Refused | None = None
+    """Set if a host can never do the job. A dry run still shows the plan."""

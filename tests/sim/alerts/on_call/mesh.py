@@ -46,6 +46,8 @@ VIEW_OF_KIND = {
 }
 INCIDENT_SERVICE = "pager"
 """The contact that takes no digests."""
+READ_ONLY_SENDER = 1
+"""The host that can't run an alert's program, so that rules with `run` may have another sender than the rest."""
 SPEC_LAG_S = 8.0
 """Longest time until a host's rows reflect a new spec."""
 STANDBY_POLL_S = 30.0
@@ -78,6 +80,8 @@ class OnCallWorld(World):
             return None
         stored = self.scene.contacts.keys()
         able = {key for key, needs in self.capabilities.needs.items() if stored >= set(needs.contacts)}
+        if host.id == READ_ONLY_SENDER:
+            able = {key for key in able if not self.capabilities.needs[key].program}
         start_ms = self.scene.start_ms + round(host.started_s * 1000)
         return self.capabilities.parse(host.id, "compute", self.capabilities.pack(start_ms, able))
 

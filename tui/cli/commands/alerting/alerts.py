@@ -200,6 +200,11 @@ async def _send_test(scope: Scope, name: str) -> int:
         print_notice(f"{contact}: not tested, because {reason}")
     for receiver, reason in errors.items():
         print_notice(f"{receiver}: {sender} could not send the test: {reason}")
+    if "code" in response:
+        raise Refused(
+            response["code"],
+            f"alert {name}: its `run` was refused; it needs a running host that may run programs",
+        )
     return FAILED if errors else OK
 
 

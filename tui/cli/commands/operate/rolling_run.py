@@ -153,6 +153,10 @@ async def run_rolling(
         selected_ids = [target.id for target in selection.targets]
         operation = replace(operation, node_ids=selected_ids, is_named=selection.host_filter is None)
         prepared = await prepare_for(resolver, operation, targets, selection.host_filter)
+        if prepared.refusal is not None:
+            if preview is None:
+                raise prepared.refusal
+            print_notice(f"this job would be refused: {prepared.refusal}")
         by_id = {target.id: target for target in targets}
         batches = [[by_id[host] for host in batch] for batch in prepared.batches]
         targets = [target for batch in batches for target in batch]

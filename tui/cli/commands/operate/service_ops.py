@@ -15,6 +15,7 @@ from agent.core.lists.daemons import ListedDaemon
 from agent.core.lists.decode_row import decode_row
 from agent.core.lists.listing import Query
 from agent.core.lists.services import SERVICES
+from agent.core.restrictions import Effect
 from agent.spec.selector import ALL_HOSTS
 from discovery.error_log import log_and_ignore
 from discovery.errors import QuarterdeckError, Refused
@@ -110,6 +111,9 @@ class _ServiceResolver:
 
         reference = parse_service_ref(text)
         node = await self._resolver.resolve(reference.node)
+        if node.row is not None and node.row.read_only:
+            # The host refuses any name, and an error about the name would hide that refusal.
+            return self._target(node, reference.name, reference.name.removeprefix(PROJECT_PREFIX))
         is_project = reference.name.startswith(PROJECT_PREFIX)
         if node.state in ("dead", "leaving") and not is_project:
             return self._target(node, reference.name, reference.name)
@@ -152,7 +156,9 @@ async def _expand_all_hosts(
     for text in names:
         node, _, service = text.partition("/")
         if node == ALL_HOSTS and service:
-            selection = await select_targets(resolver, verb, [node], scope.mesh)
+            selection = await select_targets(
+                resolver, verb, [node], scope.mesh, effect=Effect.CONTROL_SERVICES
+            )
             expanded += [f"{host.id}/{service}" for host in selection.targets]
         else:
             expanded.append(text)
