@@ -17,6 +17,7 @@ PAGE = TEXTS[DOCS / "reference/security.md"]
 KEYS = "fleet/test_key_limits.py::"
 OPERATOR_KEYS = "fleet/test_operator_keys.py::"
 CONSOLE = "fleet/test_console_node.py::"
+READ_ONLY = "fleet/test_read_only.py::"
 LIAR = "sim/test_liar.py::"
 RELAY = "agent/mesh/network/test_relay.py::"
 TRUST = "fleet/test_meshes_trust.py::"
@@ -43,6 +44,20 @@ STOLEN_KEY = "fleet/test_stolen_key.py::test_stolen_signer_is_replaced_while_the
 FIRST_KEY_LIMITS = OPERATOR_KEYS + "test_first_key_has_the_listed_role_on_every_host"
 
 CANNOT: dict[str, dict[str, list[str]]] = {
+    "The `admin` role on a read-only host": {
+        "Run a command, copy a file, start or stop a service, connect to its sshd": [
+            READ_ONLY + "test_command_that_changes_the_host_is_refused",
+            READ_ONLY + "test_every_op_is_refused_or_is_classified_as_harmless",
+        ],
+        "run a job such as a patch, reboot or image update": [
+            READ_ONLY + "test_every_kind_of_job_is_refused"
+        ],
+        "place a daemon or command check": [READ_ONLY + "test_spec_skips_the_host_and_names_it"],
+        "run an alert's program": [
+            "fleet/test_read_only_mesh.py::test_three_read_only_hosts_notify_once_of_each_fault_and_run_no_program"
+        ],
+        "turn the mode off": [READ_ONLY + "test_host_accepts_changes_to_its_agent_and_stays_read_only"],
+    },
     "No key": {
         "Log in": [KEYS + "test_unknown_key_cannot_log_in"],
         "read traffic": [

@@ -413,6 +413,7 @@ def _sample_of(value: object) -> int | None:
     return None if number is None else int(number)
 
 
+READ_ONLY_MARK = "read-only"
 _MARK_KEYS = frozenset({"incompatible", "suspect", "cordoned", "workstation", "read_only"})
 
 
@@ -454,7 +455,7 @@ def _status_marks(row: NodeRow) -> list[tuple[str, str, str]]:
     if node.workstation:
         marks.append(("workstation", "text", "an operator's own machine: only its name selects it"))
     if node.read_only:
-        marks.append(("read-only", "text", "is only monitored: refuses commands that change the host"))
+        marks.append((READ_ONLY_MARK, "text", "is only monitored: refuses commands that change the host"))
     if node.max_role not in (None, "admin"):
         marks.append(
             (f"max_role {node.max_role}", "text", "refuses commands above this role; excluded from the spec")

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import pwd
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -24,7 +26,8 @@ from tests.fleet.test_ssh_console import ssh_command
 from tests.needs import needs
 from tests.waiting import wait_until
 from tui.keys.signers import find_signer
-from tui.ops.sender import OpSender
+from tui.ops.exec_many import METHODS, exec_on
+from tui.ops.sender import OpSender, Target
 
 pytestmark = pytest.mark.fleet
 
@@ -100,6 +103,8 @@ def refusal_code(agent: Agent, verb: str, fields: dict) -> str | None:
 
     async def send(client):
         signer = await find_signer(Home.open(agent.fleet.home), None)
+        if verb in METHODS:
+            return await exec_on(verb, Target.agent(client), signer, fields, AsyncMock(), asyncio.Semaphore())
         return await OpSender(client, signer).attempt(verb, client.id, fields, 30)
 
     result = agent.fleet.ask(agent, send)

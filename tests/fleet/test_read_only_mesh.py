@@ -9,6 +9,7 @@ import pytest
 from tests.fleet.alert_receiver import AlertReceiver
 from tests.fleet.harness import Fleet, closed_port
 from tests.fleet.test_read_only import qd, succeed
+from tests.fleet.test_secrets import set_secret
 from tests.fleet.test_upgrade import released_agent
 from tests.stored.releases import code_of
 
@@ -49,10 +50,9 @@ run = ["touch", "{home}/written"]
 def test_three_read_only_hosts_notify_once_of_each_fault_and_run_no_program(fleet: Fleet) -> None:
     _, _, pi = fleet.boot("nas", "vps", "pi", flags=("--read-only",))
     (fleet.home / "spec.toml").write_text(SPEC.format(port=closed_port(), home=fleet.home))
-    (fleet.home / "token").write_text("a-long-token")
     with AlertReceiver() as phone:
         succeed(fleet, f"contacts add phone {phone.url}?method=post")  # the option makes Apprise send
-        succeed(fleet, "secrets set token --file HOME/token")
+        assert set_secret(fleet, "token", b"a-long-token").returncode == 0
         succeed(fleet, "apply HOME/spec.toml --yes")
         succeed(fleet, "put HOME/spec.toml")
         tested = qd(fleet, "alerts --test program")

@@ -9,6 +9,7 @@ import pytest
 from agent.core.lists.patches import Package
 from agent.patches import dnf, package_state, reading
 from agent.patches.package_state import REFRESH_FILE, STATE_FILE, PackageState, Plan, load, stamp_files
+from agent.patches.reading import find_patch_obstacle
 
 
 @pytest.fixture
@@ -150,3 +151,12 @@ def test_stamp_changes_with_the_boot_and_the_search_path(tmp_path):
     boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     assert boot_id in stamp_files(tmp_path)
     assert os.environ["PATH"] in stamp_files(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("uid", "obstacle"), [(0, ""), (1000, "its agent does not run as root; use `qd deploy root@web`")]
+)
+def test_only_root_can_patch(monkeypatch, uid, obstacle):
+    monkeypatch.setattr("agent.patches.reading.find_manager", lambda node: None)
+    monkeypatch.setattr("os.geteuid", lambda: uid)
+    assert find_patch_obstacle("web") == obstacle

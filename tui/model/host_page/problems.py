@@ -17,7 +17,7 @@ from agent.host.changes.hint import likely_cause
 from agent.views.daemons import capacity_text
 from agent.views.node_causes import DAEMON_CODES
 from agent.views.node_detail import node_detail
-from agent.views.node_row import node_marks
+from agent.views.node_row import READ_ONLY_MARK, node_marks
 from agent.views.spans import Line, fit_pieces, justify, line_width
 from discovery.lifecycle import CauseCode
 from tui.model.fleet.problem_items import ProblemItem, count_label, problem_lines, state_title
@@ -66,12 +66,14 @@ def _data_age(host: HostState) -> Line:
 
 def _facts(host: HostState) -> Iterator[str | None]:
     row = host.row
+    if row.fields.read_only:
+        yield READ_ONLY_MARK  # first, because a narrow page drops the last facts
     yield row.fields.os
     yield from capacity_text(row.fields.capacity).split(", ")
     yield uptime_text(row, host.now)
     yield (row.fields.addr or "").rpartition(":")[0]
     for word, role, _ in node_marks(row, host.fleet.my_id, host.fleet.publishers, host.glyphs.lease):
-        if role != "hot":
+        if role != "hot" and word != READ_ONLY_MARK:
             yield word
 
 
