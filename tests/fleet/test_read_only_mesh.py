@@ -25,7 +25,7 @@ secrets = {{ Authorization = "token" }}
 
 [[check]]
 name = "backup"
-heartbeat = "2s"
+heartbeat = "5s"
 grace = "1s"
 
 [[daemon]]
