@@ -28,7 +28,7 @@ CLOCK_TICK_NS = 10_000_000
 
 
 class EntryPointMissing(Exception):
-    """Raised when no installed package has an entry point of that name."""
+    """Raised when no installed package has a usable entry point of that name."""
 
 
 class CodeFiles:
@@ -67,6 +67,14 @@ def load_class(entry_point: str) -> tuple[Callable[[], Any], CodeFiles]:
     target = next(_entry_point_targets(entry_point), None)
     if target is None:
         raise EntryPointMissing(f"not found in {ENTRY_POINT_GROUP}; install its package")
+    module = target.partition(":")[0].strip()
+    if module in (
+        "agent",
+        "discovery",
+    ):  # This program has already imported Quarterdeck's packages of these names.
+        raise EntryPointMissing(
+            f"its module {module} has the name of a package of Quarterdeck; rename the module"
+        )
 
     loaded = set(sys.modules)
     began_ns = time.time_ns()

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from agent.daemons.class_main import EntryPointMissing, load_class
 from agent.daemons.daemon_controls import BackpressureOn, DrainStart
 from agent.spec.spec_file import DaemonSpec
 from tests.agent.programs.supervisor.supervisor_fixture import environment_of, spec, supervised
@@ -167,6 +168,42 @@ def test_both_import_paths_offer_the_same_objects() -> None:
     assert quarterdeck.sdk.__all__ == agent.daemons.sdk.__all__
     for name in quarterdeck.sdk.__all__:
         assert getattr(quarterdeck.sdk, name) is getattr(agent.daemons.sdk, name)
+
+
+SHORT_DAEMON = """
+from quarterdeck.sdk import MeshDaemon, daemon_main
+
+class Short(MeshDaemon):
+    name = "short"
+
+    async def process(self):
+        import discovery, tui
+        print(discovery.OWNER, tui.OWNER)
+
+OWNER = "daemon"
+if __name__ == "__main__":
+    raise SystemExit(daemon_main(Short()))
+"""
+
+
+@pytest.mark.parametrize(
+    ("script", "first_line"), [("agent", ""), ("discovery", ""), ("tui", "import agent")]
+)
+def test_daemon_with_files_named_like_our_packages_runs_and_imports_its_own(tmp_path, script, first_line):
+    for name in ("agent", "discovery", "tui"):
+        text = first_line + SHORT_DAEMON if name == script else 'OWNER = "daemon"'
+        (tmp_path / f"{name}.py").write_text(text)
+    argv = [sys.executable, tmp_path / f"{script}.py"]
+    done = subprocess.run(argv, env={"PYTHONPATH": str(ROOT)}, capture_output=True, text=True)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "daemon daemon\n", "")
+
+
+def test_entry_point_in_module_named_agent_names_the_clash(tmp_path, monkeypatch):
+    (tmp_path / "mine-1.dist-info").mkdir()
+    (tmp_path / "mine-1.dist-info/entry_points.txt").write_text("[quarterdeck.daemons]\nmine = agent:Mine\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(EntryPointMissing, match="its module agent has the name of a package"):
+        load_class("mine")
 
 
 BROKEN_HEALTH = """
