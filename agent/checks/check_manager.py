@@ -128,6 +128,11 @@ class CheckManager:
             self.pings = PingInbox(self._require().loop, self._context.folder.secrets, self._tasks)
         self.pings.set_checks(with_token, is_host=self._swim.local.record.is_host)
 
+    @property
+    def has_ping_checks(self) -> bool:
+        urls = (check.url or "" for check in self._checks.values() if check.enabled)
+        return any(url.lower().startswith("ping:") for url in urls)
+
     def unread(self) -> list[UnreadSource]:
         """Returns the errors that keep this host from receiving heartbeats: an unreadable spool folder, or bad tokens."""
         of_spool = [] if self._inbox is None else self._inbox.spool.unread()

@@ -29,6 +29,7 @@ from agent.core.lists.checks import (
     StateChange,
 )
 from agent.core.lists.listing import Query
+from agent.core.ops.probe_result import PING_NEEDS_GRANT
 
 RECENT_RECOVERY_S = 30.0
 """Time for which a recovered check stays in the brief listing, which otherwise omits healthy checks."""
@@ -229,6 +230,8 @@ def _is_monitoring_lost(status: CheckStatus, away: list[Host]) -> bool:
     """Returns True if a check's state was known before, and is now unexpectedly unknown."""
     if status.verdict.state != UNKNOWN or not status.history.state or status.verdict.reason == WAITING:
         return False
+    if {timed.result.detail for timed in status.results} == {PING_NEEDS_GRANT}:
+        return False  # Each of these hosts has the monitoring gap `ping`, and knows whether it could ping before.
     # Workstations, and servers in planned maintenance, are expected to be offline.
     is_expected = bool(away) and all(host.planned or not host.is_server for host in away)
     return not is_expected

@@ -42,6 +42,7 @@ class Reading(Generic[T]):
     failed_at: float = NEVER
     """Time of the first in the current series of failed reads."""
     is_absent: bool = False
+    is_denied: bool = False
     late_at: float = NEVER
     """If a caller timed out waiting for the read in progress: the time at which it began to wait."""
     _attempt: asyncio.Task[None] | None = None
@@ -52,13 +53,14 @@ class Reading(Generic[T]):
         self.value = value
         self.reason = ""
         self.is_absent = False
+        self.is_denied = False
         self.read_at = self.tried_at = self.clock()
 
-    def fail(self, reason: str, *, is_absent: bool = False) -> None:
+    def fail(self, reason: str, *, is_absent: bool = False, is_denied: bool = False) -> None:
         """Records that reading the data source failed. The last good value is retained.
 
         `is_absent` means that the source isn't installed, was stopped or denies access, which doesn't count as a
-        failure of the host.
+        failure of the host. `is_denied` means that the agent lacks the privileges; see `UnreadSource`.
         """
         self.tried_at = self.clock()
         if not self.reason:
@@ -66,6 +68,7 @@ class Reading(Generic[T]):
             self.failed_at = self.tried_at
         self.reason = reason
         self.is_absent = is_absent
+        self.is_denied = is_denied
 
     @contextlib.contextmanager
     def attempt(self) -> Iterator[None]:
@@ -79,7 +82,9 @@ class Reading(Generic[T]):
         except (Refused, Unreachable, OSError) as error:
             is_refused = isinstance(error, Refused) or isinstance(error.__cause__, ConnectionRefusedError)
             reason = str(error) or f"{self.source}: no answer in time"
-            self.fail(reason, is_absent=is_refused and self.read_at == NEVER)
+            is_denied = _is_permission_error(error)
+            is_absent = (is_refused or is_denied) and self.read_at == NEVER
+            self.fail(reason, is_absent=is_absent, is_denied=is_denied)
 
     async def refresh(self, read: Callable[[], Awaitable[None]], wait_s: float) -> None:
         """Runs `read` in the background, and waits up to `wait_s` for it.
@@ -126,7 +131,15 @@ class Reading(Generic[T]):
         problem_at = self.failed_at if self.reason else self.late_at
         since_ms = round((self.clock() - problem_at) * 1000)
         reason = self.reason or f"{self.source}: no answer in time"
-        return [UnreadSource(self.source, reason, since_ms, self.age_ms, self.is_absent)]
+        return [
+            UnreadSource(self.source, reason, since_ms, self.age_ms, self.is_absent, is_denied=self.is_denied)
+        ]
+
+
+def _is_permission_error(error: Exception) -> bool:
+    if isinstance(error, Refused):
+        return error.code == "not_permitted"
+    return isinstance(error, PermissionError) or isinstance(error.__cause__, PermissionError)
 
 
 def unread_if_stuck(source: str, ended_at: float, timeout_s: float) -> list[UnreadSource]:

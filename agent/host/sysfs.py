@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 
@@ -19,3 +20,15 @@ def sorted_glob(folder: Path, pattern: str) -> list[Path]:
         return sorted(folder.glob(pattern), key=lambda path: (len(path.name), path.name))
     except OSError:
         return []
+
+
+def are_devices_hidden(root: Path) -> bool:
+    """Returns True if a sandbox has replaced /dev, as `PrivateDevices=` does: udev runs, but its links are missing."""
+    if os.access(root / "dev/block", os.F_OK) or os.access(root / "run/systemd/container", os.F_OK):
+        return False
+    return os.access(root / "run/udev/control", os.F_OK)
+
+
+def is_own_device(root: Path, name: str) -> bool:
+    """Returns True if a device that the kernel lists belongs to this host. A container also sees its host's devices."""
+    return (root / "dev" / name).exists() or are_devices_hidden(root)

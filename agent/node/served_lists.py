@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 from agent.core.api.specs import UnconfirmedChange
 from agent.core.lists.alerts import ALERTS
 from agent.core.lists.chains import CHAINS
@@ -11,7 +13,7 @@ from agent.core.lists.config import CONFIG, ListedSetting
 from agent.core.lists.contacts import CONTACTS
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.defects import DEFECTS
-from agent.core.lists.disks import DISKS, DU, ListedDisk, ListedEntry
+from agent.core.lists.disks import DISKS, DU, MISSING, ListedDisk, ListedEntry
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.hardware import HARDWARE
 from agent.core.lists.jobs import JOBS
@@ -27,6 +29,8 @@ from agent.core.lists.specs import SPECS
 from agent.core.lists.suggestions import SUGGESTIONS
 from agent.core.lists.unconfirmed import UNCONFIRMED
 from agent.core.lists.unwatched import UNWATCHED
+from agent.host.access_history import AccessHistory
+from agent.host.access_watch import AccessWatch
 from agent.host.disks.folder_walks import with_containers
 from agent.node.handlers import NodeHandlers, lazy
 from agent.rpc.unwatched import Sources, Unwatched
@@ -37,11 +41,16 @@ def serve_lists(handlers: NodeHandlers) -> None:
     serve = handlers.lists.serve
     fleet = handlers.fleet_methods
     workload = handlers.workload
+    history = AccessHistory(handlers.context.journal, os.geteuid(), handlers.context.settings.restriction)
 
     async def unconfirmed(query: Query) -> Report[UnconfirmedChange]:
         return Report([*handlers.exec_sessions.unconfirmed_rows(), *workload.chains.trial.rows()])
 
     async def services(query: Query) -> Report[Row]:
+        report = await read_services(query)
+        return report._replace(unread=history.classify(report.unread))
+
+    async def read_services(query: Query) -> Report[Row]:
         if query.brief and query.all:
             return await workload.host_services.states()
         if query.brief:
@@ -51,7 +60,7 @@ def serve_lists(handlers: NodeHandlers) -> None:
     async def disks(query: Query) -> Report[ListedDisk]:
         report = await workload.disks.report(query)
         workload.folders.prepare_alerts()
-        return report
+        return report._replace(unread=history.classify(report.unread))
 
     async def folder_entries(query: Query) -> Report[ListedEntry]:
         return await with_containers(
@@ -71,7 +80,7 @@ def serve_lists(handlers: NodeHandlers) -> None:
     serve(USAGE, lazy(lambda: handlers.past_usage.own), lazy(lambda: handlers.past_usage.gather))
     serve(HARDWARE, workload.hardware.rows)
     unwatched = Unwatched(
-        handlers.context, handlers.gossip.swim, handlers.fanout, handlers.lists, _sources(handlers)
+        handlers.context, handlers.gossip.swim, handlers.fanout, handlers.lists, _sources(handlers, history)
     )
     serve(UNWATCHED, unwatched.own, unwatched.gather)
     serve(
@@ -107,10 +116,12 @@ def serve_lists(handlers: NodeHandlers) -> None:
     serve(SUGGESTIONS, lazy(lambda: handlers.suggester.report))
 
 
-def _sources(handlers: NodeHandlers) -> Sources:
+def _sources(handlers: NodeHandlers, history: AccessHistory) -> Sources:
     """Returns the callbacks from which the list `unwatched` reads the state of this agent's monitoring."""
     workload = handlers.workload
+    access = AccessWatch(is_read_only=handlers.context.settings.read_only)
     readers = (
+        access,
         workload.disks,
         workload.hardware,
         workload.patches,
@@ -124,11 +135,28 @@ def _sources(handlers: NodeHandlers) -> Sources:
         for reader in readers:
             unread += reader.unread()
         unread += _skipped_checks(handlers)
-        return unread
+        return history.classify(unread)
+
+    def record_access() -> None:
+        mounts = [disk.row.mount for disk in workload.disks.disks if disk.row.state != MISSING]
+        devices = workload.hardware.read_names()
+        history.record([*workload.host_services.sources(), *access.readable, *mounts, *devices])
+
+    async def refresh(query: Query) -> None:
+        services = workload.host_services
+        if not query.brief:
+            await services.states()
+        if not query.brief or access.is_due:
+            known = {*services.sources(), *(gap.source for gap in services.unread(None))}
+            # Notes of several origins share this subject, so its presence proves nothing.
+            known.discard("containers")
+            await access.refresh(known, has_ping_checks=workload.checks.has_ping_checks)
+        record_access()
 
     def source_names() -> list[str]:
         return [
             *workload.host_services.sources(),
+            *access.readable,
             *workload.hardware.names(),
             *workload.patches.names(),
             *(disk.row.mount for disk in workload.disks.disks),
@@ -137,10 +165,11 @@ def _sources(handlers: NodeHandlers) -> Sources:
     def duplicate_keys() -> dict[str, str]:
         return {text.partition(" at ")[0]: text for text in workload.chains.duplicates.problems()}
 
+    workload.failed_services.polled.subscribe(lambda _failures: record_access())
     return Sources(
         unread_sources,
         source_names,
-        workload.host_services.states,
+        refresh,
         duplicate_keys,
         handlers.alerts.waiting_contacts,
     )

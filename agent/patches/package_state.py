@@ -12,6 +12,7 @@ import msgspec
 from agent.core.lists.patches import Package
 from agent.patches.kernels import is_kernel
 from agent.process.masking import Source, mask
+from agent.process.privileges import is_confined
 from agent.process.system.small_files import write_file
 from discovery.wording import some_names, span_text
 
@@ -214,6 +215,8 @@ def stamp_files(folder: Path) -> str:
     It changes with the installed packages, the package lists, the package manager's configuration, PATH, and each boot.
     """
     parts = [os.environ.get("PATH", ""), str(Path("/proc/sys/kernel/random/boot_id").read_bytes())]
+    if is_confined():  # A state that was read with other privileges has the wrong `can_refresh`.
+        parts.append("confined")
     for path in (*WATCHED, *map(str, (*dnf_lists(), folder / REFRESH_FILE))):
         with contextlib.suppress(OSError):
             parts.append(str(os.stat(path).st_ctime_ns))  # noqa: PTH116 - runs on every poll

@@ -66,6 +66,11 @@ REFRESH_AGAIN_S = 3 * 3600.0
 UNITS_MAX_AGE_S = 10.0
 """Time for which requests reuse the last scan for units that need a restart."""
 COUNT_MAX = 65535
+DAILY_REFRESH = {
+    "apt": 'to fetch them daily, set `APT::Periodic::Update-Package-Lists "1";` in /etc/apt/apt.conf.d',
+    "dnf": "to fetch them, run `dnf makecache` daily as root",
+}
+"""Advice on keeping the package lists current without the agent, by package manager."""
 SUGGESTED_COMMAND = r"[;,] [^;,`]*`qd [^;]*"
 """Matches a clause such as "; `qd patches --refresh` fetches them"."""
 
@@ -261,6 +266,9 @@ class PatchWatch:
             gaps.append(
                 UnreadSource("packages", self._reason_of(last) or "no known package manager", is_absent=True)
             )
+        if self._context.settings.read_only:
+            # This agent fetches nothing, so the failures that a root agent has recorded would never end.
+            return gaps or self._unknown_upgrades()
         if not self._context.settings.refresh_patches:
             return gaps
         for source in last.failed_sources:
@@ -270,6 +278,17 @@ class PatchWatch:
             since_ms = failing_ms - SOURCE_LOST_MS if is_lost else failing_ms
             gaps.append(UnreadSource(source.name, source.error, since_ms, is_absent=not is_lost))
         return gaps
+
+    def _unknown_upgrades(self) -> list[UnreadSource]:
+        """Returns a monitoring gap if a read-only agent can't count the upgrades, as with old or missing lists."""
+        last = self._reading.value
+        state = last.as_of(wall_ms())
+        if not state.stamp or state.packages is not None:
+            return []
+        needs_lists = last.packages is not None or last.fetched_ms is None or last.is_partial
+        advice = DAILY_REFRESH.get(state.manager or "") if needs_lists else None
+        reason = join_messages(self._reason_of(state), advice) or "its pending upgrades are unknown"
+        return [UnreadSource("packages", reason, is_absent=True)]
 
     def names(self) -> list[str]:
         """Returns the names of the package sources whose last fetch didn't fail."""

@@ -6,7 +6,6 @@ The gaps are unreadable data sources, checks without results, failing contacts a
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
@@ -68,10 +67,6 @@ FIRST_READINGS_S = 90.0
 """Time after the agent's start by which every data source has either been read or failed."""
 UNDELIVERED_MS = 60_000
 """Time after which a pending notification marks its contact as failing, even if no attempt has failed."""
-NOT_ROOT_REASON = (
-    "it doesn't run as root, so it can't query drives, fetch package lists, "
-    "or see other users' units and containers"
-)
 OF_MESH: Final = "of_mesh"
 """Response key for rows that concern the whole mesh instead of the responding host."""
 
@@ -83,8 +78,8 @@ class Sources(NamedTuple):
     """Returns the sources that can't be read."""
     names: Callable[[], Iterable[str]]
     """Returns the names of the sources that were read successfully, apart from COMMON_SOURCES."""
-    read: Callable[[], Awaitable[object]]
-    """Queries systemd and the container engines now, to refresh their state."""
+    refresh: Callable[[Query], Awaitable[None]]
+    """Updates the state of the sources. A brief query accepts recent results."""
     twins: Callable[[], Mapping[str, str]]
     """Returns a problem description for each node whose key is in use on two hosts, by node name."""
     waiting: Callable[[], Mapping[str, tuple[int, str]]]
@@ -116,8 +111,7 @@ class Unwatched:
             unread = [UnreadSource(AGENT, "it is out of service")] if query.all else []
             return Report([], more=more, unread=unread)
 
-        if not query.brief:
-            await self._sources.read()
+        await self._sources.refresh(query)
         rows = source_rows(self._unread_sources(), self._context.host_settings.current.ignore_unwatched)
         if not query.all:
             return Report([row for row in rows if row.state != IGNORED], more=more)
@@ -143,8 +137,6 @@ class Unwatched:
     def _unread_sources(self) -> list[UnreadSource]:
         """Returns the data sources, such as systemd, that this host can't read, each with how long that has lasted."""
         gaps = list(self._sources.unread())
-        if os.geteuid() != 0:
-            gaps.append(UnreadSource("root", NOT_ROOT_REASON, is_absent=True))
         now = time.monotonic()
         self._unread_since = {gap.source: self._unread_since.get(gap.source, now) for gap in gaps}
         return [

@@ -21,9 +21,11 @@ from agent.alerts.records.alert_record import Alert, AlertKey, KnownAlerts
 from agent.alerts.records.moment import Now
 from agent.core.lists import LISTS
 from agent.core.lists.problem import CUT_OFF, DEAD, Problem, Rank
+from agent.views.node_row import NodeRow
 
 REMOVED_AFTER_S = 4.0
 """Time for which an object must be missing to count as removed. A recreated container is missing briefly."""
+HIDDEN_OR_REMOVED = "the read-only agent can't see it (`qd unwatched`), or it was removed or is now ignored"
 
 
 class Resolver:
@@ -179,6 +181,8 @@ class Resolver:
                 return replace(alert, lapsed=True, removed=problem.is_ignored, end=problem.lapse[:1024])
             is_removed = problem.is_ignored
         alert = replace(alert, removed=is_removed and alert.cause != CUT_OFF)
+        if alert.removed and row is None and _may_be_hidden(alert, matcher.view, views):
+            return replace(alert, end=removal_text(alert, HIDDEN_OR_REMOVED)[:1024])
         return replace(alert, end=matcher.end_text(alert, row, now.s)[:1024])
 
     def _is_ended_by_rule_change(
@@ -195,6 +199,14 @@ class Resolver:
     def _row_of(self, alert: Alert, view: ViewRows[ViewRow]) -> ViewRow | None:
         grouped = (row for row in view.rows.values() if problems_of(row, row.received)[0].group == alert.row)
         return view.rows.get(alert.row) or self._evidence.get(alert.key) or next(grouped, None)
+
+
+def _may_be_hidden(alert: Alert, view: str, views: Mapping[str, ViewRows[ViewRow]]) -> bool:
+    """Returns True if the alert's object may still exist, on a read-only host whose agent has no access to it."""
+    if view not in ("daemons", "disks", "hardware") or "fleet" not in views:
+        return False
+    host = views["fleet"].rows.get(alert.node_id or "")
+    return isinstance(host, NodeRow) and host.fields.read_only
 
 
 def _ends_unlisted(view: str, alert: Alert) -> bool:

@@ -59,6 +59,13 @@ class UnreadSource(msgspec.Struct, frozen=True):
     is_absent: bool = False
     """True if the source isn't installed, was stopped, or denies access to the agent. This doesn't count as a failure."""
     node: str = ""
+    is_denied: bool = False
+    """True if the agent lacks the privileges for the source. `AccessHistory` decides whether that is a failure."""
+
+    @classmethod
+    def denied(cls, source: str, reason: str) -> UnreadSource:
+        """Returns the entry for a source that exists, but that the agent may not read."""
+        return cls(source, reason, is_absent=True, is_denied=True)
 
     @classmethod
     def parse(cls, value: object) -> list[UnreadSource]:

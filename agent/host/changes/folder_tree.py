@@ -71,6 +71,8 @@ class Listing(NamedTuple):
     """Targets of this folder's symlinks. A change to a target is reported as a change to its symlink."""
     is_too_large: bool = False
     """True if the folder has more than ENTRIES_MAX entries, so its files were skipped."""
+    is_private: bool = False
+    """True if the agent may not list the folder."""
 
     def estimate_files_at(self, since_ms: int) -> dict[str, FileState]:
         """Reconstructs a folder's file states at `since_ms` from timestamps, as a baseline for its first scan.
@@ -99,6 +101,8 @@ class FolderTree:
         """Roots that don't exist yet."""
         self._skip_reasons: dict[str, str] = {}
         """The reason why a folder is only partly tracked, by folder."""
+        self.private_folders = frozenset[str]()
+        """The folders that the agent may not list."""
 
     def limit_warnings(self) -> list[str]:
         """Returns a warning for each exceeded limit on folder size, depth or count, with one affected folder as an
@@ -124,7 +128,7 @@ class FolderTree:
             return None
         if changed is None:
             return None
-        new_roots = {root for root in self._missing if os.path.isdir(_announce(root))}  # noqa: PTH112
+        new_roots = {root for root in self._missing if os.access(f"{_announce(root)}/.", os.R_OK)}
         return changed | new_roots
 
     def update(
@@ -149,6 +153,7 @@ class FolderTree:
             self._is_watched = True
 
         seen = set[str]()
+        private = set[str]()
         shares = self._shares()
         links = LinkResolver(self._roots, shares)
         while queue:
@@ -178,6 +183,10 @@ class FolderTree:
             if changed is not None:
                 # Visit subfolders that have disappeared, to report their files as removed.
                 queue += sorted(stored_subfolders.get(folder, set()).difference(listing.folders))
+            if listing.is_private:  # Its files are unknown, not removed.
+                snapshots.pop(key, None)
+                private.add(folder)
+                continue
             if not listing.exists:
                 yield from _compare(folder, snapshots.pop(key, b""), listing)
                 continue
@@ -191,6 +200,15 @@ class FolderTree:
             yield from self._update_snapshot(snapshots, folder, listing, baseline_ms)
 
         self._finish_scan(snapshots)
+        self._update_private_folders(seen, private)
+
+    def _update_private_folders(self, scanned: set[str], private: set[str]) -> None:
+        """Replaces the private folders in the `scanned` part of the trees. Scanning a parent retries its private folders."""
+        unchanged = {
+            each for each in self.private_folders if scanned.isdisjoint((each, each.rpartition("/")[0]))
+        }
+        # A folder inside another private folder may not even exist.
+        self.private_folders = frozenset(unchanged.union(filter(os.path.lexists, private)))
 
     def _finish_scan(self, snapshots: Folders) -> None:
         """Drops the warnings about folders that are no longer tracked, and records which roots don't exist."""
@@ -314,19 +332,20 @@ def _list_folder(
 ) -> Listing:
     """Lists one folder's files with their metadata, and the subfolders to scan next.
 
-    An unreadable folder is reported as nonexistent. `real_path` is the folder with symlinks resolved. `shares` has the
-    network mount points to skip. `link_depth` is the folder's depth below a symlink, or None if its path has no
-    symlink.
+    `real_path` is the folder with symlinks resolved. `shares` has the network mount points to skip. `link_depth` is the
+    folder's depth below a symlink, or None if its path has no symlink.
     """
     files: dict[str, FileState] = {}
     file_times_ms: dict[str, int] = {}
     folders = []
     link_targets = []
     try:
-        changed_ms = _folder_changed_ms(os.stat(folder))  # noqa: PTH116
+        # The dot also tests the permission to enter the folder.
+        changed_ms = _folder_changed_ms(os.stat(f"{folder}/."))  # noqa: PTH116
         names, is_too_large = _entry_names(folder)
-    except OSError:
-        return Listing({}, {}, [], time.time_ns() // 1_000_000, exists=False)
+    except OSError as error:
+        is_private = isinstance(error, PermissionError)
+        return Listing({}, {}, [], time.time_ns() // 1_000_000, exists=False, is_private=is_private)
 
     for name in sorted(names):
         path = os.path.join(folder, name)  # noqa: PTH118

@@ -13,7 +13,7 @@ from agent.process.host_text import host_text
 from agent.process.process_id import boot_id, stat_of
 from agent.process.system.addresses import CONTAINER_BRIDGES, TEMPORARY, flagged_addresses
 from agent.process.system.interfaces import AddressWatch, interface_addresses
-from agent.process.system.mounts import MOUNTS, NETWORK_KINDS, read_mounts
+from agent.process.system.mounts import MOUNTS, MOUNTS_OF_INIT, NETWORK_KINDS, host_mounts, read_mounts
 from agent.process.system.os_info import uptime_ms
 from discovery.error_log import log_and_ignore
 
@@ -41,7 +41,7 @@ def addresses() -> dict[str, str]:
     return interfaces
 
 
-def disks(table: Path = MOUNTS) -> dict[str, str]:
+def disks(table: Path = MOUNTS_OF_INIT) -> dict[str, str]:
     """Returns one dict that maps each disk's device path to its size, and each mount point to its device."""
     descriptions = {}
     for name in _block_devices():
@@ -49,7 +49,7 @@ def disks(table: Path = MOUNTS) -> dict[str, str]:
             sectors = int(Path(BLOCK, name, "size").read_text())
             if sectors:
                 descriptions[f"/dev/{host_text(name)}"] = f"{sectors * 512 / 1e9:.0f} GB"
-    for mount_point, kind, device, *_ in read_mounts(table):
+    for mount_point, kind, device, *_ in read_mounts(table) or host_mounts(read_mounts()):
         is_disk = device.startswith("/dev/") and not device.startswith("/dev/loop")
         if (is_disk or kind in NETWORK_KINDS) and CONTAINER_MOUNTS.fullmatch(mount_point) is None:
             descriptions[host_text(mount_point)] = host_text(device)
@@ -66,6 +66,13 @@ def boot() -> tuple[str, int]:
     """Returns (an id that changes with each boot of the host or container, uptime in milliseconds)."""
     init = stat_of(1)
     return f"{boot_id()} {init.start if init else ''}", uptime_ms()
+
+
+def is_same_boot(one: str, other: str) -> bool:
+    """Compares two ids from `boot`. An id lacks its second part if /proc hides process 1 from the agent."""
+    if one.endswith(" ") or other.endswith(" "):
+        return one.split()[:1] == other.split()[:1]
+    return one == other
 
 
 class InventoryWatch:

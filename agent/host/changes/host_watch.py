@@ -22,7 +22,7 @@ import msgspec
 
 from agent.host.changes.change import Change
 from agent.host.changes.folder_tree import Folders, FolderTree
-from agent.host.changes.host_parts import InventoryWatch, addresses, boot, disks
+from agent.host.changes.host_parts import InventoryWatch, addresses, boot, disks, is_same_boot
 from agent.host.changes.package_lists import RPM_FORMAT, apk_packages, compare_packages, rpm_packages
 from agent.host.changes.package_logs import Parser, dpkg_changes, pacman_changes, without_last_package
 from agent.process.event_log import wall_ms
@@ -156,6 +156,10 @@ class LastState(msgspec.Struct):
     """Time of the last scan that found a change."""
     open_lines: list[str] = msgspec.field(default_factory=list)
     """Lines of dpkg.log that are deferred to the next scan, because dpkg was still working on their package."""
+    uid: int = 0
+    """The user who scanned the folders."""
+    private_folders: list[str] = msgspec.field(default_factory=list)
+    """The folders that this user couldn't list."""
 
 
 class _Delta(msgspec.Struct):
@@ -265,6 +269,10 @@ class HostWatch:
         """Returns a warning for each exceeded limit that leaves files untracked."""
         return self._tree.limit_warnings()
 
+    def private_folders(self) -> list[str]:
+        """Returns the folders whose changes go unnoticed, because the agent may not list them."""
+        return sorted(map(host_text, self._tree.private_folders))
+
     def poll(self) -> ScanScope:
         """Returns the scope of the next scan: what may have changed since the previous call. Blocks briefly."""
         self._renew_watches()
@@ -297,7 +305,7 @@ class HostWatch:
         had_event = self._package_watcher.has_changed()
         if had_event or not self._can_trust_watcher:
             existing_parents = (
-                next(filter(Path.is_dir, Path(root).parents)) for root in self._tree.missing_roots
+                next(filter(_is_listable, Path(root).parents)) for root in self._tree.missing_roots
             )
             folders = [*filter(os.path.isdir, PACKAGE_FOLDERS), *map(str, existing_parents)]
             self._can_trust_watcher = self._package_watcher.watch(folders) and not had_event
@@ -338,8 +346,7 @@ class HostWatch:
         if scope.packages:
             changes += self._package_changes(last, now_ms)
         if scope.folders != set():
-            since_ms = self._started_ms if is_first else None
-            changes += self._tree.update(last.folders, scope.folders, since_ms, last.seen_ms)
+            changes += self._file_changes(last, scope.folders)
         if scope.inventory:
             changes += self._inventory_changes(last, now_ms, is_first)
         for name, image in images.items():
@@ -360,6 +367,17 @@ class HostWatch:
         with log_and_ignore(logger, "saving the host state", OSError):
             if unsaved is not None:
                 self._file.save(unsaved)
+
+    def _file_changes(self, last: LastState, folders: set[str] | None) -> list[Change]:
+        since_ms = None if last.seen_ms else self._started_ms
+        changes = list(self._tree.update(last.folders, folders, since_ms, last.seen_ms))
+        private_folders = self.private_folders()
+        if last.uid != os.geteuid() or not set(last.private_folders).issubset(private_folders):
+            logger.debug("the agent's access has changed, skipping files that are older than the last scan")
+            changes = [change for change in changes if change.at_ms >= last.seen_ms]
+        last.uid = os.geteuid()
+        last.private_folders = private_folders
+        return changes
 
     def _package_changes(self, last: LastState, now_ms: int) -> Iterator[Change]:
         since_ms = last.seen_ms or now_ms - HISTORY_MS
@@ -383,7 +401,7 @@ class HostWatch:
     def _inventory_changes(self, last: LastState, now_ms: int, is_first: bool) -> Iterator[Change]:
         this_boot, up_ms = boot()
         kernel = host_text(os.uname().release)
-        if last.boot != this_boot:
+        if not is_same_boot(last.boot, this_boot):
             yield Change(now_ms - up_ms, "boot", host_name(), None, kernel)
         if last.kernel not in ("", kernel):
             yield Change(now_ms - up_ms, "kernel", "linux", last.kernel, kernel)
@@ -420,6 +438,10 @@ def _compare_items(
     for subject in sorted(before.keys() | after.keys()):
         if before.get(subject) != after.get(subject):
             yield Change(now_ms, kind, subject, before.get(subject), after.get(subject))
+
+
+def _is_listable(folder: Path) -> bool:
+    return folder == folder.parent or os.access(f"{folder}/.", os.R_OK)
 
 
 def _is_dpkg_running() -> bool:

@@ -20,9 +20,11 @@ from agent.host.changes.change import CHANGES_KIND, record_bodies
 from agent.host.changes.damper import Damper
 from agent.process.event_log import wall_ms
 from agent.process.machine import machine
+from agent.process.privileges import acl_grant
 from agent.process.system.disk_threads import run_on_disk
 from agent.process.system.path_calls import PathHangs, call_on_path
 from agent.process.ticker import is_node_idle, next_tick_at
+from discovery.wording import some_names
 
 logger = logging.getLogger(__name__)
 
@@ -128,8 +130,15 @@ class ChangeTracker:
                 await run_on_disk(self._watch.save)
 
     def unread(self) -> list[UnreadSource]:
-        """Reports change tracking as an unreadable data source if no scan has finished for STUCK_S seconds."""
-        return unread_if_stuck("changes", self._checked_at, STUCK_S)
+        """Returns the monitoring gaps: folders that the agent may not list, and a scan that is stuck."""
+        gaps = unread_if_stuck("changes", self._checked_at, STUCK_S)
+        folders = [] if self._watch is None else self._watch.private_folders()
+        if folders:
+            reason = (
+                f"changes in {some_names(folders)} aren't tracked; {acl_grant('rx', 'FOLDER')} opens a folder"
+            )
+            gaps.append(UnreadSource.denied("private folders", reason))
+        return gaps
 
     def limit_warnings(self) -> list[str]:
         """Returns a warning for each exceeded limit that leaves files untracked."""

@@ -25,16 +25,18 @@ from agent.host.disks.disk_states import (
     problem_text,
     shorten_path,
 )
-from agent.host.disks.file_systems import FileSystem, file_systems, is_ignored, is_mounted_read_only
+from agent.host.disks.file_systems import FileSystem, is_ignored
 from agent.host.disks.fstab import FSTAB, FstabMounts, read_fstab
 from agent.host.disks.missing_watch import MissingWatch
+from agent.host.disks.mount_view import MountView, compare_tables
 from agent.host.disks.space import Space, round_up
 from agent.host.disks.space_probes import ProbeResult, SpaceProbes, Unknown
 from agent.host.disks.thin_pools import active_thin_pools
+from agent.host.sysfs import is_own_device
 from agent.process.event_log import wall_ms
 from agent.process.host_text import host_text
 from agent.process.process_id import boot_id
-from agent.process.system.mounts import Mount, parse_mounts, read_table, visible_mounts
+from agent.process.system.mounts import read_table
 from agent.process.system.path_calls import call_on_path
 from agent.process.tasks import Tasks
 from agent.process.ticker import tick
@@ -55,6 +57,10 @@ STORE_EVERY_S = 3600.0
 HISTORY_FACT = "disks"
 MOUNTS = "proc/self/mountinfo"
 MOUNTS_OF_INIT = "proc/1/mountinfo"
+HIDDEN = Unknown(
+    "the agent's sandbox or container hides it; mount it elsewhere, or check ProtectHome= and PrivateTmp=",
+    is_denied=True,
+)
 
 
 class DiskWatch:
@@ -87,10 +93,8 @@ class DiskWatch:
         self._poll_task: asyncio.Task[None] | None = None
         self._polled_at = self._stored_at = float("-inf")
         self._stored: object = None
-        self._table: tuple[bytes, list[str]] | None = None
-        self._mount_points = set[str]()
-        """All current mount points."""
-        self._mounts = Reading[list[FileSystem]]("mounts", [])
+        self._table: tuple[bytes, bytes, list[str]] | None = None
+        self._mounts = Reading("mounts", MountView())
         self._readings: dict[str, Reading[Disk | None]] = {}
         self._fstab = Reading[FstabMounts | None]("fstab", None)
         self._missing = MissingWatch(journal, root, lambda *names: is_ignored(self._ignored, *names))
@@ -179,15 +183,16 @@ class DiskWatch:
     async def _poll(self) -> None:
         """Measures and evaluates all file systems once, detects missing ones, and publishes the results."""
         # A container sees its host's pools in /proc, but can't query them without /dev/zfs.
-        pools = zfs_states(self._root) if (self._root / "dev/zfs").exists() else {}
+        pools = zfs_states(self._root) if is_own_device(self._root, "zfs") else {}
         self._read_mounts(sorted(pools))
-        unplugged = [each for each in self._mounts.value if is_disk_unplugged(self._root, each.mounts[0])]
+        view = self._mounts.value
+        unplugged = [each for each in view.visible if is_disk_unplugged(self._root, each.mounts[0])]
         results = await self._measure(unplugged)
 
-        read_only = _find_read_only([each for each, _ in results], self._root)
+        read_only = {each.path for each, _ in results if view.is_read_only(each)}
         # An unplugged disk stays in the mount table, but counts as absent.
         unplugged_paths = {mount.path for each in unplugged for mount in each.mounts}
-        present = set(map(host_text, self._mount_points - unplugged_paths))
+        present = set(map(host_text, view.mount_points - unplugged_paths))
         await self._refresh_fstab(read_only, present)
 
         histories, evaluated = self._evaluate(results, read_only)
@@ -199,9 +204,10 @@ class DiskWatch:
 
     async def _measure(self, unplugged: Sequence[FileSystem]) -> list[tuple[FileSystem, ProbeResult]]:
         """Queries the space of the monitored file systems and LVM thin pools, except the `unplugged` ones."""
-        mounted = [each for each in self._mounts.value if each not in unplugged]
+        mounted = [each for each in self._mounts.value.visible if each not in unplugged]
         thin = [each for each in active_thin_pools(self._root) if self._is_watched(each)]
         probed = await self._probes.probe([*mounted, *thin])
+        probed += [(each, HIDDEN) for each in self._mounts.value.hidden]
         return [(each, result) for each, result in probed if self._is_watched(each)]
 
     async def _refresh_fstab(self, read_only: set[str], present: set[str]) -> None:
@@ -212,7 +218,7 @@ class DiskWatch:
         # fstab only matters for file systems that are read-only or gone. A failed read is retried.
         if read_only or self._missing.has_absent_mount(present) or self._fstab.reason:
             with self._fstab.attempt():  # After a failure, the previous contents apply.
-                read = partial(read_fstab, self._root, self._mount_points)
+                read = partial(read_fstab, self._root, self._mounts.value.mount_points)
                 self._fstab.succeed(await call_on_path(self._root / FSTAB, read))
 
     def _publish(
@@ -243,14 +249,13 @@ class DiskWatch:
 
     def _read_mounts(self, pools: list[str]) -> None:
         table = read_table(self._root / MOUNTS)
+        init_table = read_table(self._root / MOUNTS_OF_INIT)
         if not table:
             self._mounts.fail(f"/{MOUNTS} can't be read, so new mounts are not shown")
-        elif (table, pools) != self._table:
-            mounts = parse_mounts(table)
-            logger.debug("the mount table has changed: %s mounts", len(mounts))
-            self._table = (table, pools)
-            self._mount_points = {each.path for each in visible_mounts(mounts)}
-            self._mounts.succeed(file_systems(mounts, self._ignored, pools))
+        elif (table, init_table, pools) != self._table:
+            logger.debug("the mount table has changed")
+            self._table = (table, init_table, pools)
+            self._mounts.succeed(compare_tables(table, init_table, self._ignored, pools))
         else:
             self._mounts.succeed(self._mounts.value)
 
@@ -282,10 +287,8 @@ class DiskWatch:
                     file_system, space, problem, file_system.path in read_only, is_wanted, block
                 )
                 reading.succeed(evaluate_disk(sample, history, boot_id(), now_ms, self._full_percent))
-            elif result.reason:
-                reading.fail(f"{reading.source} was not read: {result.reason}", is_absent=result.is_absent)
-            else:  # The mount has just disappeared, or the agent lacks permission.
-                reading.succeed(None)
+            else:
+                _record_unknown(reading, file_system, result)
             evaluated.append((file_system, reading.value))
         return histories, evaluated
 
@@ -315,24 +318,14 @@ class DiskWatch:
             self._journal.set(HISTORY_FACT, self._histories or None)
 
 
-def _find_read_only(mounted: Sequence[FileSystem], root: Path) -> set[str]:
-    """Returns the mount points of the file systems that are read-only for the host, not just in the agent's sandbox."""
-    suspects = [each for each in mounted if is_mounted_read_only(each, ())]
-    paths = {each.path for each in suspects if all(mount.is_all_read_only for mount in each.mounts)}
-    if len(paths) == len(suspects):
-        return paths
-
-    # The other suspects have a writable superblock, so the mounts of process 1 decide.
-    table = read_table(root / MOUNTS_OF_INIT)
-    if not table:
-        return paths
-    init_mounts: dict[str, list[Mount]] = {}
-    for mount in parse_mounts(table):
-        init_mounts.setdefault(mount.number, []).append(mount)
-    for file_system in suspects:
-        seen_by_init: list[Mount] = []
-        for mount in file_system.mounts:
-            seen_by_init += init_mounts.pop(mount.number, ())
-        if is_mounted_read_only(file_system, seen_by_init):
-            paths.add(file_system.path)
-    return paths
+def _record_unknown(reading: Reading[Disk | None], file_system: FileSystem, result: Unknown) -> None:
+    """Records a file system that couldn't be measured as a monitoring gap, unless there is nothing to monitor."""
+    is_never_read = reading.value is None
+    may_be_image = file_system.is_image_if_read_only or not (file_system.is_local or file_system.is_share)
+    is_image = may_be_image and file_system.mounts[0].is_all_read_only and is_never_read
+    if not result.reason or is_image:  # Without a reason, the mount has just disappeared.
+        reading.succeed(None)
+        return
+    is_absent = result.is_absent or (result.is_denied and is_never_read)
+    reason = f"{reading.source} was not read: {result.reason}"
+    reading.fail(reason, is_absent=is_absent, is_denied=result.is_denied)

@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from agent.process.host_text import host_text
-from agent.process.system.mounts import NETWORK_KINDS, Mount, visible_mounts
+from agent.process.system.mounts import NETWORK_KINDS, Mount, host_mounts
 
 ZFS = "zfs"
 THIN_POOL = "lvm-thin"
@@ -99,7 +99,7 @@ def file_systems(
 
     A pool in `zfs_pools` without a mount point, such as one with only volumes, is listed under its name.
     """
-    mounts = visible_mounts(table)
+    mounts = host_mounts(table)
     groups = _group_by_storage(mounts)
     for name in zfs_pools:
         groups.setdefault((ZFS, name), [Mount(name, ZFS, name)])

@@ -14,6 +14,7 @@ import logging
 import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 from agent.host.disks.datasets import ZFS_LIST, names_to_list, parse_limits, split_pool
@@ -21,6 +22,7 @@ from agent.host.disks.file_systems import THIN_POOL, ZFS, FileSystem
 from agent.host.disks.space import Space
 from agent.host.disks.thin_pools import DM_STATUS, parse_thin_pools
 from agent.process.machine import machine
+from agent.process.privileges import acl_grant, needs_root
 from agent.process.program import Program
 from agent.process.run_program import START_ERRORS, run_to_end
 from agent.process.system.path_calls import PATH_TIMEOUT_S, PathHangs, announce_path, call_on_path
@@ -43,8 +45,8 @@ POOL_CHANGE = 0.002
 ZFS_LATE_S = 60.0
 DMSETUP_TIMEOUT_S = 10.0
 NO_RESPONSE = "does not answer"
-_INACCESSIBLE = (errno.EACCES, errno.EPERM, errno.ENOENT, errno.ENOTDIR)
-"""Error numbers for a mount that the agent may not read, or that has just been unmounted."""
+_DENIED = (errno.EACCES, errno.EPERM)
+_UNMOUNTED = (errno.ENOENT, errno.ENOTDIR)
 
 
 class Unknown(NamedTuple):
@@ -53,6 +55,8 @@ class Unknown(NamedTuple):
     reason: str
     is_absent: bool = False
     """True if this agent can never query the mount. That is shown as a note, not as a failure."""
+    is_denied: bool = False
+    """True if the agent lacks the privileges. That is a failure only if the agent could query the mount before."""
 
 
 ProbeResult = Space | Unknown | str
@@ -234,7 +238,9 @@ async def _probe_thin_pools(pools: Sequence[FileSystem]) -> dict[str, ProbeResul
         logger.debug("querying the thin pools failed: %s", type(error).__name__)
         output = str(error) or "no answer"
     spaces = parse_thin_pools(output, pools)
-    unknown = Unknown(f"`dmsetup status`: {output.strip()[:80] or 'not listed'}", is_absent=os.geteuid() != 0)
+    unknown = Unknown(f"`dmsetup status`: {output.strip()[:80] or 'not listed'}")
+    if os.geteuid() != 0:
+        unknown = Unknown(f"it is an LVM thin pool; {needs_root()}", is_denied=True)
     return {pool.path: spaces.get(pool.path, unknown) for pool in pools}
 
 
@@ -251,6 +257,9 @@ def _space_at(path: str) -> ProbeResult:
             is_stopped = _has_io_error(folder)
         finally:
             os.close(folder)
+    except PermissionError:
+        private = (parent for parent in reversed(Path(path).parents) if not os.access(parent, os.X_OK))
+        return _denied_result(next(private, None))
     except OSError as error:
         return _result_from_error(str(error.strerror))
     space = Space.of(disk.f_frsize, disk.f_blocks, disk.f_bfree, disk.f_bavail, disk.f_files, disk.f_ffree)
@@ -291,7 +300,8 @@ async def _stat_one(path: str, semaphore: asyncio.Semaphore) -> ProbeResult:
 
 async def _output(argv: Sequence[str], timeout_s: float) -> str:
     path = f"{os.environ.get('PATH', '')}:{os.defpath}:/usr/sbin:/sbin".lstrip(":")
-    program = Program(argv, {"PATH": path, "LC_ALL": "C"}, "/")
+    # By default, `zfs` waits ten seconds for a missing /dev/zfs.
+    program = Program(argv, {"PATH": path, "LC_ALL": "C", "ZFS_MODULE_TIMEOUT": "0"}, "/")
     return (await run_to_end(program, timeout_s, keep_bytes=1 << 20))[1]
 
 
@@ -304,7 +314,18 @@ def _parse_stat(output: str) -> list[Space]:
     return spaces
 
 
+def _denied_result(private_folder: Path | None) -> Unknown:
+    """Returns the result for a mount below a folder that the agent may not enter. The folder may be unknown."""
+    if private_folder is None:
+        grant = f"{acl_grant('x', 'FOLDER')} for each private folder above it"
+    else:
+        grant = acl_grant("x", str(private_folder))
+    return Unknown(f"permission denied; run {grant}", is_denied=True)
+
+
 def _result_from_error(text: str) -> ProbeResult:
-    if text in map(os.strerror, _INACCESSIBLE):
+    if text in map(os.strerror, _DENIED):
+        return _denied_result(None)
+    if text in map(os.strerror, _UNMOUNTED):
         return Unknown("")
     return f"{NO_RESPONSE}: {text[:80].lower()}" if text else Unknown("`stat` gave no answer")

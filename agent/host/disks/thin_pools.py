@@ -9,6 +9,7 @@ from pathlib import Path
 
 from agent.host.disks.file_systems import THIN_POOL, FileSystem
 from agent.host.disks.space import Space
+from agent.host.sysfs import are_devices_hidden, read_sysfs, sorted_glob
 from agent.process.system.mounts import Mount
 
 DM_STATUS = ("dmsetup", "status", "--noflush")
@@ -29,12 +30,17 @@ def group_and_volume(mapped: str) -> tuple[str, str]:
 
 def active_thin_pools(root: Path) -> list[FileSystem]:
     """Returns the active LVM thin pools. The list is empty in a container, which has no mapped devices."""
-    names = []
-    with contextlib.suppress(OSError):
-        data = (each.name for each in (root / "dev/mapper").iterdir() if each.name.endswith(_DATA))
-        names = sorted(name.removesuffix(_DATA) for name in data)
+    names = sorted(name.removesuffix(_DATA) for name in _mapped_names(root) if name.endswith(_DATA))
     mounts = (Mount("/".join(group_and_volume(name)), THIN_POOL, f"/dev/mapper/{name}") for name in names)
     return [FileSystem((mount,), may_hang=False) for mount in mounts]
+
+
+def _mapped_names(root: Path) -> list[str]:
+    with contextlib.suppress(OSError):
+        return [node.name for node in (root / "dev/mapper").iterdir()]
+    if are_devices_hidden(root):
+        return [read_sysfs(file) for file in sorted_glob(root / "sys/block", "dm-*/dm/name")]
+    return []
 
 
 def parse_thin_pools(output: str, pools: Collection[FileSystem]) -> dict[str, Space]:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from agent.host.disks.block_devices import zfs_states
 from agent.host.hardware.drive_reports import VIRTUAL
 from agent.host.hardware.indicators import BTRFS, DISK
-from agent.host.sysfs import read_sysfs, sorted_glob
+from agent.host.sysfs import is_own_device, read_sysfs, sorted_glob
 from agent.process.system.mounts import Mount, read_mounts
 
 
@@ -46,9 +46,9 @@ def block_disk(root: Path, node: str) -> BlockDisk:
 
 
 def block_disks(root: Path) -> Iterator[BlockDisk]:
-    """Yields the disks that have a node in /dev. This excludes the host's disks that a container sees in /sys."""
+    """Yields this host's disks. A container has none, although it sees those of its host in /sys."""
     for folder in sorted_glob(root / "sys/block", "*"):
-        if disk_name(folder.name) and (root / "dev" / folder.name).exists():
+        if disk_name(folder.name) and is_own_device(root, folder.name):
             yield block_disk(root, folder.name)
 
 

@@ -23,7 +23,8 @@ from agent.host.hardware.drive_reports import VIRTUAL, ScannedDrive, Unreadable
 from agent.host.hardware.indicators import traffic_of
 from agent.host.hardware.programs import run_tool
 from agent.host.hardware.readings import DAY_MS, Device, Drive, Hardware, HardwareRequest
-from agent.host.sysfs import read_sysfs
+from agent.host.sysfs import are_devices_hidden, read_sysfs
+from agent.process.privileges import is_confined, needs_root
 
 PARALLEL_QUERIES = 16
 IDLE_QUERY_INTERVAL_MS = 6 * 3_600_000
@@ -58,6 +59,11 @@ class _DriveResult(NamedTuple):
 def read_drives(request: HardwareRequest, now_ms: int, deadline: float) -> Hardware:
     """Returns the health of all drives. A drive that hasn't responded by the monotonic `deadline` is `unknown`."""
     physical = {disk.name: disk for disk in block_disks(Path(request.root)) if disk.is_real}
+    if are_devices_hidden(Path(request.root)) or (physical and is_confined()):
+        # A scan would take hidden drives for gone, and idle drives would keep the health that root has last read.
+        return Hardware(
+            [_denied_drive(disk, request.known, now_ms) for disk in physical.values()], request.known
+        )
     try:
         scanned = _apply_drive_types(_scan(), physical.values(), request.drive_types)
     except Unreadable as error:
@@ -82,6 +88,14 @@ def read_drives(request: HardwareRequest, now_ms: int, deadline: float) -> Hardw
         known=sorted([*fresh, *retained], key=lambda drive: drive.name),
         waiting=[result.waits_for for result in results if result.waits_for],
     )
+
+
+def _denied_drive(disk: BlockDisk, known: Sequence[Drive], now_ms: int) -> Device:
+    """Returns a drive that the agent can't query as `unknown`. A failing drive stays failing until it is replaced."""
+    reason = f"its SMART data can't be read; {needs_root()}"
+    device = Device("drive", disk.name, "unknown", reason, model=disk.model or None, at_ms=now_ms)
+    failing = _still_failing(replace(device, serial=disk.serial or None), known)
+    return replace(failing or device, is_denied=True)
 
 
 def _present_devices(results: Iterable[_DriveResult], renamed: set[str], now_ms: int) -> list[Device]:
@@ -282,10 +296,12 @@ def _evaluate_report(
     drive = replace(reports.drive_from_report(name, report, now_ms), traffic=traffic)
     # An error message matters only if the report has no usable data.
     if drive.passed is None and not drive.counts and report.error:
-        reason = NO_RIGHTS if _DENIED.search(report.error) else report.error
-        return _DriveResult(
-            Device("drive", name, "unknown", reason, model=drive.model or model or None, at_ms=now_ms)
+        device = Device(
+            "drive", name, "unknown", report.error, model=drive.model or model or None, at_ms=now_ms
         )
+        if _DENIED.search(report.error):
+            device = replace(device, reason=NO_RIGHTS, is_denied=True)
+        return _DriveResult(device)
     drive = reports.with_history(drive, reports.find_previous(drive, known))
     return _DriveResult(reports.evaluate_drive(drive, now_ms), drive)
 

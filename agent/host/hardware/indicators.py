@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from agent.host.disks.block_devices import ZFS_POOLS
-from agent.host.sysfs import read_sysfs, sorted_glob
+from agent.host.sysfs import is_own_device, read_sysfs, sorted_glob
 
 MDSTAT = "proc/mdstat"
 BTRFS = "sys/fs/btrfs"
@@ -18,7 +18,7 @@ def has_disks(root: Path) -> bool:
     """Returns True if this host has LVM volumes, or a type of disk that may report its health."""
     prefixes = ("sd", "hd", "nvme", "mmcblk", "dm-")
     disks = [each for each in sorted_glob(root / "sys/block", "*") if each.name.startswith(prefixes)]
-    return any((root / "dev" / disk.name).exists() for disk in disks)
+    return any(is_own_device(root, disk.name) for disk in disks)
 
 
 def disk_nodes(root: Path) -> list[str]:

@@ -30,7 +30,7 @@ from agent.host.hardware.indicators import (
     read_state_files,
     traffic_of,
 )
-from agent.host.hardware.readings import Device, Hardware, HardwareRequest, is_sleep_reason
+from agent.host.hardware.readings import DAY_MS, Device, Hardware, HardwareRequest, is_sleep_reason
 from agent.process.event_log import wall_ms
 from agent.process.process_id import boot_id
 from agent.process.reader import Reader, ReaderFailed
@@ -116,6 +116,7 @@ class HardwareMonitor:
         self._lock = asyncio.Lock()
         self._requested_reading: asyncio.Task[None] | None = None
         self._drives_read_at = NEVER
+        self._started_ms = wall_ms()
         self._summary = ""
         self._is_enabled = asyncio.Event()
         if "*" not in self._ignored:
@@ -274,7 +275,9 @@ class HardwareMonitor:
             if (drive.is_needed if drive.missed_until_ms else drive.passed is not None)
         }
         for device in self._latest.devices:
-            if device.state == "unknown" and device.reason and not is_sleep_reason(device.reason):
+            if device.is_denied:
+                gaps.append(UnreadSource.denied(device.name, device.reason or ""))
+            elif device.state == "unknown" and device.reason and not is_sleep_reason(device.reason):
                 is_lost = device.kind != "drive" or device.name in expected_drives
                 since_ms = max(0, now_ms - device.since_ms)
                 gaps.append(UnreadSource(device.name, device.reason, since_ms, is_absent=not is_lost))
@@ -282,6 +285,12 @@ class HardwareMonitor:
 
     def names(self) -> list[str]:
         return [device.name for device in self._latest.devices]
+
+    def read_names(self) -> list[str]:
+        """Returns the drives and pools whose health this process has read, rather than loaded from the state file."""
+        fresh = (device for device in self._latest.devices if device.at_ms >= self._started_ms)
+        readable = (device for device in fresh if device.state != "unknown" and not device.is_denied)
+        return [device.name for device in readable if device.kind in ("drive", "pool")]
 
     def _is_old(self) -> bool:
         return time.monotonic() - self._hardware.tried_at >= FRESH_S
@@ -346,7 +355,8 @@ class HardwareMonitor:
             ]
             # Store the position in the kernel log, so that no I/O error is counted twice.
             log_read = (boot_id(), max(each.number for each in errors)) if errors else last.log_read
-            devices = with_since([*hardware.devices, *timed_out], last.devices, wall_ms())
+            devices = with_repairs([*hardware.devices, *timed_out], last.devices, wall_ms())
+            devices = with_since(devices, last.devices, wall_ms())
             hardware = self._without_ignored(replace(hardware, devices=devices, late=[], log_read=log_read))
 
             self._hardware.succeed(hardware)
@@ -368,6 +378,23 @@ class HardwareMonitor:
             logger.debug("%s devices are failing", len(names))
             self._summary = summary
             self._on_change(summary)
+
+
+def with_repairs(devices: Sequence[Device], before: Sequence[Device], now_ms: int) -> list[Device]:
+    """Returns the devices, with each partly readable pool shown as `ok` for a day after its visible fault has ended.
+
+    Such a pool is normally `unknown`, which would never resolve the fault's alert.
+    """
+    had_fault = set[tuple[str, str]]()
+    for device in before:
+        is_just_repaired = device.state == "ok" and now_ms - device.since_ms < DAY_MS
+        if device.kind == "pool" and device.is_denied and (device.state == "failing" or is_just_repaired):
+            had_fault.add((device.kind, device.name))
+
+    def is_repaired(device: Device) -> bool:
+        return device.is_denied and device.state == "unknown" and (device.kind, device.name) in had_fault
+
+    return [replace(device, state="ok") if is_repaired(device) else device for device in devices]
 
 
 def with_since(devices: Sequence[Device], before: Sequence[Device], now_ms: int) -> list[Device]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 from collections.abc import Iterator
@@ -16,12 +17,16 @@ from agent.host.hardware.indicators import BTRFS
 from agent.host.hardware.members import Member, MemberCounts
 from agent.host.hardware.programs import run_tool
 from agent.host.hardware.readings import STOPPED, Device, HealthState, lost_members
-from agent.host.sysfs import read_sysfs, sorted_glob
+from agent.host.sysfs import are_devices_hidden, is_own_device, read_sysfs, sorted_glob
 from agent.process.host_text import host_text
+from agent.process.privileges import GRANTS_PAGE
 from discovery.wording import some_names
 
 BAD_STATES = ("DEGRADED", "FAULTED", "OFFLINE", "UNAVAIL", "REMOVED", "SUSPENDED")
 UNPLUGGED = "is unplugged"
+NO_ZFS_DEVICE = (
+    f"the agent can't open /dev/zfs, so it misses data errors and the pool's usage; see {GRANTS_PAGE}"
+)
 _MEMBER = re.compile(r"^\s+(\S+) +([A-Z]{5,})\b(?: +(\d\S*) +(\d\S*) +(\d\S*))?", re.MULTILINE)
 _GROUP = re.compile(r"(mirror|raidz\d?|draid\S*|replacing|spare)(-\d+)?")
 _NO_ZFS = re.compile("no pools available|modules (are not|cannot be)|/dev/zfs and")
@@ -30,16 +35,21 @@ _NO_ZFS = re.compile("no pools available|modules (are not|cannot be)|/dev/zfs an
 def read_zfs_pools(root: Path, counts: MemberCounts) -> list[Device]:
     """Returns the health of each ZFS pool. Falls back to the pool states in /proc if `zpool status` fails."""
     in_kernel = {host_text(name): state for name, state in zfs_states(root).items()}
+    if is_own_device(root, "zfs") and not os.access(root / "dev/zfs", os.R_OK | os.W_OK):
+        return [replace(pool, is_denied=True) for pool in _from_kernel_states(in_kernel, NO_ZFS_DEVICE)]
     try:
         return _run_zpool_status(root, counts, has_pools=bool(in_kernel))
     except Unreadable as error:
-        pools = []
-        for name, state in (in_kernel or {"zfs": ""}).items():
-            if state in BAD_STATES:
-                pools.append(Device("pool", name, "failing", f"{state.lower()}; {error}", model="zfs"))
-            else:
-                pools.append(Device("pool", name, "unknown", str(error), model="zfs"))
-        return pools
+        return list(_from_kernel_states(in_kernel or {"zfs": ""}, str(error)))
+
+
+def _from_kernel_states(states: dict[str, str], reason: str) -> Iterator[Device]:
+    """Yields each pool as failing or unknown, because a pool that the kernel calls online may still have errors."""
+    for name, state in states.items():
+        if state in BAD_STATES:
+            yield Device("pool", name, "failing", f"{state.lower()}; {reason}", model="zfs")
+        else:
+            yield Device("pool", name, "unknown", reason, model="zfs")
 
 
 def _run_zpool_status(root: Path, counts: MemberCounts, *, has_pools: bool) -> list[Device]:
@@ -65,6 +75,7 @@ def _run_zpool_status(root: Path, counts: MemberCounts, *, has_pools: bool) -> l
 
 def parse_zpool_status(text: str, counts: MemberCounts, root: Path) -> Iterator[Device]:
     """Yields the health of each pool. A scrub counts as healthy, and an online pool may still have a failed member."""
+    sees_devices = not are_devices_hidden(root)
     for block in re.split(r"^ *pool: *", text, flags=re.MULTILINE)[1:]:
         name = block.partition("\n")[0].strip()
         lines = _MEMBER.findall(block.partition("config:")[2])
@@ -74,7 +85,7 @@ def parse_zpool_status(text: str, counts: MemberCounts, root: Path) -> Iterator[
             # The table also has rows for the pool itself, and for groups of disks such as `mirror-0`.
             if member == name or _GROUP.fullmatch(member):
                 continue
-            is_unplugged = counts.is_unplugged(name, member, _has_device(root, member))
+            is_unplugged = sees_devices and counts.is_unplugged(name, member, _has_device(root, member))
             if member_state in BAD_STATES:
                 failed.append(f"{member} is {member_state.lower()}")
             elif member_state == "ONLINE" and is_unplugged:  # An idle pool still lists such a disk as online.

@@ -62,6 +62,8 @@ class Device(msgspec.Struct, frozen=True, omit_defaults=True):
     """The original name of an array that was renamed by a reboot."""
     read_only_at: str | None = None
     """The mount point of a btrfs file system that has become read-only."""
+    is_denied: bool = False
+    """True if the agent lacks the privileges to read the device's health completely."""
 
     def is_among(self, patterns: Sequence[str]) -> bool:
         """Returns True if a pattern matches the device's name or equals its serial number, which survives a renaming."""

@@ -8,12 +8,15 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from agent.host.disks.thin_pools import DM_STATUS, group_and_volume
 from agent.host.hardware.drive_reports import Unreadable
 from agent.host.hardware.programs import run_tool
 from agent.host.hardware.readings import Device, lost_members
-from agent.host.sysfs import read_sysfs, sorted_glob
+from agent.host.sysfs import is_own_device, read_sysfs, sorted_glob
 from agent.process.host_text import host_text
+from agent.process.privileges import needs_root
 from discovery.wording import counted, some_names
 
 _MIRRORED = re.compile(r"_[rm]image_\d+$")
@@ -31,6 +34,9 @@ def read_volume_groups(root: Path) -> Iterator[Device]:
 
     # `dmsetup` is needed only for the health of mirrors, and to recognise volumes that have no disk by design.
     needs_dmsetup = bool(diskless) or any(map(_MIRRORED.search, all_volumes))
+    if needs_dmsetup and os.geteuid() != 0:
+        yield from (_evaluate_without_dmsetup(group, volumes) for group, volumes in groups.items())
+        return
     status = _status() if needs_dmsetup else ""
     has_dmsetup_failed = status is None
     diskless -= set(_VIRTUAL.findall(status or ""))
@@ -44,6 +50,18 @@ def read_volume_groups(root: Path) -> Iterator[Device]:
         else:
             degraded = {name: dead_members[name] for name in volumes if dead_members.get(name)}
             yield _evaluate_group(group, unplugged, degraded, lacks_disk=lacks_disk)
+
+
+def _evaluate_without_dmsetup(group: str, volumes: dict[str, Path]) -> Device:
+    """Returns the health of a volume group as far as sysfs shows it, for an agent that isn't root."""
+    unplugged = _unplugged_disks(volumes)
+    has_placeholder = any("-missing_" in name for name in volumes)
+    device = _evaluate_group(group, unplugged, {}, lacks_disk=bool(unplugged) or has_placeholder)
+    if not any(_MIRRORED.search(name) or _is_diskless(name, path) for name, path in volumes.items()):
+        return device
+    if device.state == "ok":
+        device = replace(device, state="unknown", reason=f"its volumes can't be queried; {needs_root()}")
+    return replace(device, is_denied=True)
 
 
 def _count_dead_members(status: str) -> dict[str, int]:
@@ -64,7 +82,7 @@ def _active_volumes(root: Path) -> dict[str, dict[str, Path]]:
     """Returns the sysfs folder of each active LVM volume, by volume group and device mapper name."""
     groups: dict[str, dict[str, Path]] = {}
     for folder in sorted_glob(root / "sys/block", "dm-*"):
-        if read_sysfs(folder / "dm/uuid").startswith("LVM-") and (root / "dev" / folder.name).exists():
+        if read_sysfs(folder / "dm/uuid").startswith("LVM-") and is_own_device(root, folder.name):
             name = read_sysfs(folder / "dm/name")
             groups.setdefault(group_and_volume(name)[0], {})[name] = folder
     return groups
@@ -97,12 +115,7 @@ def _slaves(volume: Path) -> list[Path]:
 
 
 def _status() -> str | None:
-    """Returns the output of `dmsetup status`, or None if the command fails.
-
-    Returns an empty string if the agent isn't running as root, which the command requires.
-    """
-    if os.geteuid() != 0:
-        return ""
+    """Returns the output of `dmsetup status`, or None if the command fails."""
     try:
         output = run_tool(*DM_STATUS)
     except Unreadable:

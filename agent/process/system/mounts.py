@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 MOUNTS = Path("/proc/self/mountinfo")
+MOUNTS_OF_INIT = Path("/proc/1/mountinfo")
+"""The mount table outside of any sandbox. Every user may read it, unless /proc has the option `hidepid`."""
 NETWORK_KINDS = frozenset(
     ("nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs", "fuse.glusterfs", "fuse.sshfs")
 )
@@ -96,6 +98,23 @@ def visible_mounts(mounts: Sequence[Mount]) -> list[Mount]:
         return current
 
     return [each for each in mounts if mount_at(each.path) is each]
+
+
+def host_mounts(table: Sequence[Mount]) -> list[Mount]:
+    """Returns the visible mounts, except those with which a sandbox makes a folder read-only, writable or private.
+
+    Otherwise a protected /home would look mounted while its disk is missing.
+    """
+    by_id = {mount.id: mount for mount in table}
+    return [mount for mount in visible_mounts(table) if not _is_sandbox_mount(mount, by_id.get(mount.parent))]
+
+
+def _is_sandbox_mount(mount: Mount, parent: Mount | None) -> bool:
+    """Returns True if a mount shows the very folder that it covers, or that folder's `PrivateTmp=` replacement."""
+    if parent is None or parent.number != mount.number or parent.path == mount.path:
+        return False
+    covered_folder = parent.root.rstrip("/") + mount.path.removeprefix(parent.path.rstrip("/"))
+    return mount.root == covered_folder or mount.root.startswith(f"{covered_folder}/systemd-private-")
 
 
 def on_local_disks(paths: list[Path]) -> list[Path]:

@@ -53,7 +53,7 @@ from agent.host.services.containers.container_units import (
     was_stopped_cleanly,
 )
 from agent.host.services.containers.docker_api import DockerApi
-from agent.host.services.containers.engine_sockets import status_hint
+from agent.host.services.containers.engine_sockets import gap_of_note, status_hint
 from agent.host.services.expectations import Expectations
 from agent.host.services.service import (
     ABRUPT_KILL_REASONS,
@@ -297,15 +297,14 @@ class Containers:
         engines = (each for reading in self._readings() for each in reading.unread())
         by_source = {each.source: each for each in (*self._discovery.unread(), *engines)}
         for note in self._discovery.value:
-            source = next(
-                (name for name in ("docker", "podman") if note.startswith(name)), self._discovery.source
-            )
-            # Discovery explains a stopped engine better, but must not hide a real failure.
-            if source in by_source and not by_source[source].is_absent:
-                continue
-            # Several notes can name no engine, so each of those gets its own key.
-            key = note if source == self._discovery.source else source
-            by_source[key] = UnreadSource(source, note, is_absent=True)
+            gap = gap_of_note(note)
+            known = by_source.get(gap.source)
+            if known is None or known.is_absent:
+                # Several notes can name no engine, so each of those gets its own key.
+                by_source[note if gap.source == self._discovery.source else gap.source] = gap
+            elif gap.is_denied:
+                # Discovery explains the failure better: a socket in a private folder looks like a stopped engine.
+                by_source[gap.source] = msgspec.structs.replace(known, reason=note)
         return list(by_source.values())
 
     def sources(self) -> list[str]:

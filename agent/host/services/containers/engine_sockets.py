@@ -11,11 +11,13 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from agent.core.lists.listing import UnreadSource
 from agent.host.services.process_table import user_of
 from agent.host.services.systemd.systemd_dbus import USER_FOLDERS, runtime_folder
 from agent.process.host_text import host_text
 from agent.process.machine import machine
 from agent.process.masking import Source, mask
+from agent.process.privileges import GRANTS_PAGE, group_grant, is_container_agent
 from agent.process.system.os_info import user_home
 from discovery.error_log import log_and_ignore
 from discovery.wording import some_names
@@ -29,6 +31,7 @@ PODMAN = Path("/run/podman/podman.sock")
 SERVER_PATH = "/usr/sbin:/usr/bin:/usr/local/bin:/snap/docker/current/bin"
 PODMAN_DATA = Path("/var/lib/containers/storage/libpod")
 """Directory that exists once root has created a Podman container."""
+_DENIED = "can't be opened by the agent's user"
 
 
 class EngineSockets(NamedTuple):
@@ -72,7 +75,8 @@ def find_engines(*, explain_missing: bool = True) -> EngineSockets:
 def _default_sockets(uid: int) -> EngineSockets:
     """Finds the engine sockets at their default paths, the user's rootless engines first."""
     runtime = runtime_folder()
-    rootless = [] if uid == 0 else [runtime / "docker.sock", runtime / "podman/podman.sock"]
+    may_be_rootless = uid != 0 and os.access(runtime, os.X_OK)
+    rootless = [runtime / "docker.sock", runtime / "podman/podman.sock"] if may_be_rootless else []
     sockets: list[Path] = []
     notes: list[str] = []
     for path in (*rootless, *DOCKER, PODMAN):
@@ -84,10 +88,21 @@ def _default_sockets(uid: int) -> EngineSockets:
             if real not in sockets:
                 sockets.append(real)
         except PermissionError:
-            notes.append(access_denied_message(path))
+            notes.append(f"{engine_name(path)}: {access_denied_message(path)}")
         except OSError:
             continue
     return EngineSockets(sockets, notes)
+
+
+def engine_name(socket: Path | str) -> str:
+    """Returns `podman` or `docker`, going by the path of the engine's socket."""
+    return "podman" if "podman" in str(socket) else "docker"
+
+
+def gap_of_note(note: str) -> UnreadSource:
+    """Converts a note of `find_engines` to a monitoring gap of the engine that the note begins with, if any."""
+    source = next((name for name in ("docker", "podman") if note.startswith(name)), "containers")
+    return UnreadSource(source, note, is_absent=True, is_denied=_DENIED in note)
 
 
 def is_installed(engine: str) -> bool:
@@ -119,17 +134,19 @@ def other_users_note(uids: Iterable[int]) -> str:
 
 def access_denied_message(socket: Path) -> str:
     """Returns the error message, with a fix, for an engine socket that the agent's user may not open."""
-    problem = f"{host_text(socket)} can't be opened by the agent's user, so its containers are not shown"
+    problem = f"{host_text(socket)} {_DENIED}, so its containers are not shown"
     try:
         status = socket.stat()
         group = host_text(grp.getgrgid(status.st_gid).gr_name)
         group_grants_access = status.st_gid != 0 and status.st_mode & 0o060 == 0o060
     except (OSError, KeyError):
         group_grants_access = False
+    proxy = f"set DOCKER_HOST to a read-only proxy ({GRANTS_PAGE})"
+    if is_container_agent():
+        return f"{problem}; {proxy}, or mount the socket as in compose.yaml (equivalent to root access)"
     if not group_grants_access:
-        return f"{problem}; an agent that runs as root shows them"
-    user = user_of(os.geteuid())
-    return f"{problem}; run `usermod -aG {group} {user}` (equivalent to root access) and restart the agent"
+        return f"{problem}; an agent that runs as root shows them, or {proxy}"
+    return f"{problem}; {proxy}, or {group_grant(group)} (equivalent to root access)"
 
 
 def status_hint(socket: Path) -> str:
@@ -174,7 +191,7 @@ def _podman_note(uid: int, has_other_engine: bool) -> str | None:
     if shutil.which("podman") is None:
         return None
     # Beside another engine, or for a non-root agent, Podman matters only if it has ever had a container.
-    if (has_other_engine or uid != 0) and not data.exists():
+    if (has_other_engine or uid != 0) and not os.access(data, os.F_OK):
         return None
     command = "systemctl" if uid == 0 else "systemctl --user"
     return (

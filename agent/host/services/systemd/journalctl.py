@@ -14,11 +14,12 @@ from typing import NamedTuple
 
 from agent.core.api.logs import Position, SentLine
 from agent.host.log_query import LogQuery, escape_controls, next_position, split_position
-from agent.host.services.process_table import user_of
 from agent.host.services.service import ABRUPT_KILL_REASONS, START_FAILED
+from agent.host.sysfs import sorted_glob
 from agent.process.host_text import host_json, host_text
 from agent.process.host_time import host_time_ms
 from agent.process.masking import Masked, Source, mask
+from agent.process.privileges import agent_user, group_grant
 from agent.process.run_program import open_output
 from agent.process.system.cause_line import LINES_READ, cause_line, looks_like_error
 from agent.process.system.path_calls import call_on_path
@@ -233,28 +234,33 @@ async def may_read_journal(*, own: bool) -> bool:
 
     journalctl itself silently shows an empty log, as long as the user may read some other journal.
     """
-
-    def is_readable() -> bool:
-        user_files = _journal_files(f"user-{os.getuid()}") if own else []
-        files = user_files or _journal_files("system")
-        return not files or any(os.access(file, os.R_OK) for file in files)
-
     with log_and_ignore(logger, "checking the journal's permissions", OSError):
-        return await call_on_path(JOURNAL_FOLDERS[0], is_readable)
+        return await call_on_path(JOURNAL_FOLDERS[0], lambda: is_journal_readable(own=own))
     return True
 
 
+def is_journal_readable(*, own: bool) -> bool:
+    """Tests the permissions of the journal's files; see `may_read_journal`. Does blocking I/O."""
+    user_files = _journal_files(f"user-{os.getuid()}") if own else []
+    files = user_files or _journal_files("system")
+    if files:
+        return any(os.access(file, os.R_OK) for file in files)
+    # Either the host keeps no journal, or a private folder hides the files.
+    folders = [*JOURNAL_FOLDERS, *_machine_folders()]
+    return all(os.access(folder, os.R_OK) for folder in folders if os.access(folder, os.F_OK))
+
+
+def _machine_folders() -> list[Path]:
+    return [folder for parent in JOURNAL_FOLDERS for folder in sorted_glob(parent, "*")]
+
+
 def _journal_files(name: str) -> list[Path]:
-    return [file for folder in JOURNAL_FOLDERS for file in folder.glob(f"*/{name}.journal")]
+    return [file for folder in _machine_folders() for file in sorted_glob(folder, f"{name}.journal")]
 
 
 def journal_permission_message() -> str:
     """Returns the error message, with a fix, for an agent whose user may not read the journal."""
-    user = user_of(os.geteuid())
-    return (
-        f"user {user}, which runs the agent, may not read the journal; `usermod -aG systemd-journal {user}` as root "
-        f"allows it, once `systemctl restart user@{os.geteuid()}` has started the agent again"
-    )
+    return f"user {agent_user()}, which runs the agent, may not read the journal; {group_grant('systemd-journal')}"
 
 
 def parse_entry(raw: bytes) -> list[JournalLine]:

@@ -9,6 +9,7 @@ import logging
 import os
 
 from agent.host.services.own_cgroup import own_unit
+from agent.process.privileges import is_confined
 from agent.process.system.path_calls import find_program
 from discovery.error_log import log_and_ignore
 
@@ -17,6 +18,8 @@ logger = logging.getLogger(__name__)
 
 async def scope_argv(name: str) -> list[str]:
     """Returns the argv prefix that runs a command in the scope `quarterdeck-NAME`; empty if the agent isn't a service."""
+    if is_confined():  # The system's manager would refuse, and the agent's user has no manager of its own.
+        return []
     program = None
     with log_and_ignore(logger, "finding systemd-run", OSError):
         if (own_unit() or "").endswith(".service"):

@@ -94,7 +94,8 @@ def _existing_buses() -> list[Bus]:
         buses.append(Bus(f"unix:path={quote(str(runtime_folder()))}/bus", own=True))
     system = os.environ.get("DBUS_SYSTEM_BUS_ADDRESS") or "unix:path=/run/dbus/system_bus_socket"
     buses.append(Bus(system, own=False))
-    return [bus for bus in buses if bus.path is None or bus.path.exists()]
+    # `Path.exists` would raise an error below a private folder, such as /run/user in a sandbox.
+    return [bus for bus in buses if bus.path is None or os.access(bus.path, os.F_OK)]
 
 
 async def is_user_bus_missing() -> bool:
@@ -104,7 +105,7 @@ async def is_user_bus_missing() -> bool:
         return False
 
     def is_missing() -> bool:
-        return (runtime_folder() / "systemd").exists() and not (runtime_folder() / "bus").exists()
+        return os.access(runtime_folder() / "systemd", os.F_OK) and not (runtime_folder() / "bus").exists()
 
     with log_and_ignore(logger, "checking for the user's D-Bus", OSError):
         return os.geteuid() != 0 and await call_on_path(SOCKETS, is_missing)

@@ -77,8 +77,9 @@ def _units_folder(*, own: bool) -> Path:
 
 def units_changed_ns() -> int | None:
     """Returns when any unit last started or stopped, from a directory's mtime; None if unreadable. Does blocking I/O."""
+    has_user_manager = os.geteuid() != 0 and os.access(runtime_folder(), os.X_OK)
     with contextlib.suppress(OSError):
-        return max(_units_folder(own=own).stat().st_mtime_ns for own in {False, os.geteuid() != 0})
+        return max(_units_folder(own=own).stat().st_mtime_ns for own in {False, has_user_manager})
     return None
 
 

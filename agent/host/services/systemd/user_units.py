@@ -124,7 +124,7 @@ async def find_user_buses() -> dict[str, Bus]:
     # With another system bus, the users of this file system don't belong to the watched systemd.
     if os.geteuid() != 0 or machine().is_isolated or os.environ.get("DBUS_SYSTEM_BUS_ADDRESS"):
         return {}
-    return await call_on_path(LINGER, _lingering_users)
+    return await call_on_path(LINGER, lingering_users)
 
 
 async def find_named_buses() -> list[tuple[str, Bus]]:
@@ -139,7 +139,8 @@ async def find_named_buses() -> list[tuple[str, Bus]]:
         return buses
 
 
-def _lingering_users() -> dict[str, Bus]:
+def lingering_users() -> dict[str, Bus]:
+    """Returns the address of each lingering user's manager, by user name. Does blocking I/O."""
     if not LINGER.is_dir():
         return {}
     buses = {}

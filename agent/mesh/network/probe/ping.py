@@ -10,9 +10,11 @@ import socket
 import struct
 from functools import partial
 
+from agent.core.ops.probe_result import PING_NEEDS_GRANT
 from agent.mesh.network.probe.connection import Connection, try_addresses
 from agent.mesh.network.probe.failure import ProbeFailed, socket_failure
 from agent.mesh.network.probe.prober import Probe
+from agent.process.privileges import is_confined
 from agent.process.run_program import START_ERRORS, run_program
 
 logger = logging.getLogger(__name__)
@@ -52,6 +54,8 @@ async def ping(address: str, timeout_s: float) -> None:
                 return await _ping_with_socket(connection)
     except OSError as error:
         raise socket_failure(error) from error
+    if is_confined():  # The ping program would get no privileges either.
+        raise ProbeFailed("unable", PING_NEEDS_GRANT)
     logger.debug("ICMP sockets aren't permitted; falling back to the ping program")
     await _ping_with_program(address, timeout_s)
 

@@ -16,7 +16,7 @@ import pytest
 
 from agent.core.lists.disks import ListedDisk
 from agent.core.lists.listing import Query
-from agent.host.disks import disk_watch, space_probes
+from agent.host.disks import disk_watch, mount_view, space_probes
 from agent.host.disks.disk_watch import DiskWatch
 from agent.host.disks.file_systems import FileSystem, file_systems
 from agent.host.disks.folder_sizes import read_sizes
@@ -48,8 +48,8 @@ def watch(
     def ours(*given: Any) -> list[FileSystem]:
         return [each for each in file_systems(*given) if each.path.startswith(f"{tmp_path}/")]
 
+    monkeypatch.setattr(mount_view, "file_systems", ours)
     for name, value in {
-        "file_systems": ours,
         "FRESH_S": -1,
         "RESPONSE_WAIT_S": 60,
         "FIRST_WAIT_S": 60,

@@ -143,7 +143,7 @@ def test_page_of_a_journal_is_read_from_its_place_and_no_further(
 
 def test_log_that_may_not_be_read_is_refused_with_what_helps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journalctl, "may_read_journal", lambda own: asyncio.sleep(0, False))
-    with pytest.raises(Refused, match="may not read the journal; `usermod -aG systemd-journal ") as why:
+    with pytest.raises(Refused, match="may not read the journal; run `usermod -aG systemd-journal ") as why:
         asyncio.run(read("web.service"))
     assert why.value.code == "not_permitted"
 

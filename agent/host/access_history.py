@@ -1,0 +1,62 @@
+"""Decides whether a data source that denies access is lost, or was never readable with the agent's privileges."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+import msgspec
+
+from agent.chain.journal.journal import Journal
+from agent.core.lists.listing import UnreadSource
+
+logger = logging.getLogger(__name__)
+
+FACT = "read sources"
+FORMER_SOURCES_MAX = 256
+"""Number of remembered sources that no longer exist or can't be read. Temporary mounts would otherwise pile up."""
+
+
+class _ReadSources(msgspec.Struct, frozen=True):
+    """The names of the sources that an agent with this user and restriction has read, oldest first."""
+
+    uid: int
+    restriction: str
+    names: tuple[str, ...] = ()
+
+
+class AccessHistory:
+    """Remembers across restarts which data sources the agent has read.
+
+    The history starts again when the agent's user or restriction changes. So converting a host to read-only raises no
+    alert, but revoking a grant does.
+    """
+
+    def __init__(self, journal: Journal, uid: int, restriction: str) -> None:
+        self._journal = journal
+        self._read = _ReadSources(uid, restriction)
+        stored = journal.get(FACT, self._read)
+        if (stored.uid, stored.restriction) == (uid, restriction):
+            self._read = stored
+        else:
+            logger.debug("the agent's privileges have changed, forgetting which sources it has read")
+        self._is_stored = False
+
+    def record(self, names: Iterable[str]) -> None:
+        """Adds the sources that this agent process has read successfully."""
+        current = set(names)
+        if self._is_stored and current.issubset(self._read.names):
+            return
+        former = [name for name in self._read.names if name not in current][-FORMER_SOURCES_MAX:]
+        self._read = msgspec.structs.replace(self._read, names=(*former, *sorted(current)))
+        self._journal.set(FACT, self._read)
+        self._is_stored = True
+
+    def classify(self, unread: Iterable[UnreadSource]) -> list[UnreadSource]:
+        """Returns `unread`, with each denied source turned into a failure if the agent has read that source before."""
+        return [self._classify_one(source) for source in unread]
+
+    def _classify_one(self, unread: UnreadSource) -> UnreadSource:
+        if unread.is_denied and unread.source in self._read.names:
+            return msgspec.structs.replace(unread, is_absent=False)
+        return unread

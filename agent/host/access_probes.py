@@ -1,0 +1,125 @@
+"""Finds the data sources that exist on this host but are hidden from the agent. All functions block.
+
+These sources look empty instead of raising an error, so their readers can't report the monitoring gap themselves.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from agent.core.lists.listing import UnreadSource
+from agent.core.ops.probe_result import PING_NEEDS_GRANT
+from agent.host.kernel_log import KMSG
+from agent.host.memory_kills import CONTAINER_MARKS
+from agent.host.services.containers.engine_sockets import engine_name, find_engines, other_users_note
+from agent.host.services.systemd.journalctl import is_journal_readable, journal_permission_message
+from agent.host.services.systemd.user_units import USER_SOURCE, lingering_users
+from agent.host.sysfs import read_sysfs
+from agent.process.privileges import GRANTS_PAGE, is_confined, needs_root
+
+PROC = Path("/proc")
+ENGINE_PROGRAMS = {"dockerd": "docker", "conmon": "podman"}
+"""The container engine that each of these programs belongs to."""
+_UID = re.compile(r"^Uid:\s+(\d+)", re.MULTILINE)
+_NESTED_PID = re.compile(r"^NSpid:\t\d+\t\d", re.MULTILINE)
+"""Matches the status of a process that runs inside a guest or container."""
+
+
+class Access(NamedTuple):
+    """The names of the probed sources that are readable, and a monitoring gap for each of the others."""
+
+    readable: list[str]
+    denied: list[UnreadSource]
+
+
+def probe_access(known_sources: Collection[str], *, has_ping_checks: bool) -> Access:
+    """Tests the agent's access to the host. Skips `known_sources`, whose own readers report on them."""
+    # Each source maps to the reason why it is hidden, or to "" if it is readable.
+    problems = dict(_configured_engine())
+    if os.geteuid() != 0:
+        problems = dict(_running_engines()) | problems | dict(_user_managers())
+        problems["journal"] = "" if is_journal_readable(own=False) else journal_permission_message()
+        problems["processes"] = _process_problem()
+        # In a system container, the kernel and its log belong to another host.
+        if not any(map(os.path.exists, CONTAINER_MARKS)):
+            problems["kernel log"] = _kernel_log_problem()
+    if has_ping_checks and is_confined():
+        problems["ping"] = _ping_problem()
+
+    access = Access([], [])
+    for source, problem in problems.items():
+        if not problem:
+            access.readable.append(source)
+        elif source not in known_sources:
+            access.denied.append(UnreadSource.denied(source, problem))
+    return access
+
+
+def _configured_engine() -> Iterator[tuple[str, str]]:
+    """Yields (engine, problem) if `DOCKER_HOST` names an unusable socket, as when a proxy isn't running."""
+    docker_host = os.environ.get("DOCKER_HOST")
+    if docker_host:
+        for note in find_engines(explain_missing=False).notes:
+            yield engine_name(docker_host), note
+
+
+def _running_engines() -> Iterator[tuple[str, str]]:
+    """Yields (source, problem) for the container engines of other users, whose sockets may be in private folders."""
+    rootless_uids = set[int]()
+    for pid in filter(str.isdecimal, os.listdir(PROC)):  # noqa: PTH208
+        engine = ENGINE_PROGRAMS.get(read_sysfs(PROC / pid / "comm"))
+        if engine is None:
+            continue
+        status = read_sysfs(PROC / pid / "status")
+        owner = _UID.search(status)
+        if owner is None or _NESTED_PID.search(status):
+            continue
+        uid = int(owner[1])
+        if uid == 0:
+            yield engine, f"{engine} is running, but the agent doesn't read its socket; see {GRANTS_PAGE}"
+        elif uid != os.geteuid():
+            rootless_uids.add(uid)
+    if rootless_uids:
+        yield "containers", other_users_note(rootless_uids)
+
+
+def _user_managers() -> Iterator[tuple[str, str]]:
+    """Yields (source, problem) for each other user whose units a root agent would monitor."""
+    try:
+        buses = lingering_users()
+    except PermissionError:
+        yield "lingering users", f"the agent can't list the users who run services; {needs_root()}"
+        return
+    for user, bus in buses.items():
+        if bus.uid != os.geteuid():
+            yield USER_SOURCE + user, f"the units of user {user} are not shown; {needs_root()}"
+
+
+def _process_problem() -> str:
+    if read_sysfs(PROC / "1/stat"):
+        return ""
+    return (
+        "/proc hides the processes of other users (hidepid); "
+        "add the agent to the group in the mount option `gid=` of /proc"
+    )
+
+
+def _kernel_log_problem() -> str:
+    try:
+        os.close(os.open(KMSG, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+    except OSError:
+        return f"disk I/O errors go unnoticed, and out-of-memory kills name no process; {needs_root()}"
+    return ""
+
+
+def _ping_problem() -> str:
+    try:
+        socket.socket(socket.AF_INET, socket.SOCK_DGRAM, socket.IPPROTO_ICMP).close()
+    except PermissionError:
+        return PING_NEEDS_GRANT
+    return ""

@@ -1,0 +1,75 @@
+"""Caches the monitoring gaps that follow from the agent's privileges, or from a missing system bus."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Collection
+from functools import partial
+
+from agent.core.lists.listing import UnreadSource
+from agent.core.reading import Reading
+from agent.host.services.systemd.systemd_dbus import find_bus
+from agent.process.machine import machine
+from agent.process.process_id import name_of
+from agent.process.system.path_calls import call_on_path
+
+MAX_AGE_S = 30.0
+"""Age up to which the polls of alert rules reuse the last result."""
+SYSTEMD_MARK = "/run/systemd/system"
+"""A folder that exists if systemd has booted the host; see sd_booted(3)."""
+NO_SYSTEM_BUS = (
+    "the system bus is missing or can't be opened, so no units are shown; "
+    "install dbus and run `systemctl start dbus`"
+)
+NOT_ROOT_REASON = (
+    "it doesn't run as root, so it can't tell which services need a restart or listen on a port, "
+    "fetch package lists, or measure private folders"
+)
+
+
+class AccessWatch:
+    """Probes the agent's access to the host whenever the monitoring gaps are requested."""
+
+    def __init__(self, *, is_read_only: bool) -> None:
+        self._is_limited = is_read_only or os.geteuid() != 0
+        self._gaps = Reading[list[UnreadSource]]("permissions", [])
+        self.readable: list[str] = []
+        """Names of the probed sources that the agent can read."""
+
+    @property
+    def is_due(self) -> bool:
+        return time.monotonic() - self._gaps.tried_at >= MAX_AGE_S
+
+    async def refresh(self, known_sources: Collection[str], *, has_ping_checks: bool) -> None:
+        """Repeats the probes. `known_sources` are skipped, because their own readers report on them."""
+        if machine().is_isolated:
+            return
+        with self._gaps.attempt():
+            gaps = []
+            if await self._expects_system_bus() and await find_bus(own=False) is None:
+                gaps.append(UnreadSource.denied("systemd", NO_SYSTEM_BUS))
+            if self._is_limited:
+                from agent.host.access_probes import probe_access  # late: a root agent doesn't need it
+
+                probe = partial(probe_access, known_sources, has_ping_checks=has_ping_checks)
+                access = await call_on_path("a system folder", probe)
+                self.readable = access.readable
+                gaps += access.denied
+            self._gaps.succeed(gaps)
+
+    async def _expects_system_bus(self) -> bool:
+        if os.environ.get("DBUS_SYSTEM_BUS_ADDRESS"):
+            # A limited agent gets this variable as a grant. For root, an unusable address turns systemd off.
+            return self._is_limited
+        return await call_on_path(SYSTEMD_MARK, _has_systemd)
+
+    def unread(self) -> list[UnreadSource]:
+        gaps = [*self._gaps.unread(), *self._gaps.value]
+        if os.geteuid() != 0:
+            gaps.append(UnreadSource("root", NOT_ROOT_REASON, is_absent=True))
+        return gaps
+
+
+def _has_systemd() -> bool:
+    return os.access(SYSTEMD_MARK, os.F_OK) or name_of(1) == "systemd"
