@@ -54,6 +54,8 @@ HOST_JOURNAL = 6
 """A node serves the log `journal`."""
 SPEC_0_7 = 7
 """A node reads the parts of a spec that are new in 0.7.0, such as a long URL in `[[route]]`."""
+GUESTS = 7
+"""A node lists virtual machines and system containers as services."""
 SERVICE_USAGE = 7
 """A node records the CPU and memory use of each service by the hour."""
 CHECK_HISTORY = 7

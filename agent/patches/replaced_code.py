@@ -144,7 +144,11 @@ def _serves_others(processes: Sequence[Process]) -> bool:
     for process in processes:
         with contextlib.suppress(OSError), os.scandir(f"{PROC}/{process.pid}/fd") as entries:
             name = read_text(f"{PROC}/{process.pid}/comm").strip()
-            if process.container or serves_others(name, (_read_link(entry.path) for entry in entries)):
+            if (
+                process.container
+                or process.guest
+                or serves_others(name, (_read_link(entry.path) for entry in entries))
+            ):
                 return True
     return False
 

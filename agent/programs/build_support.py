@@ -24,6 +24,7 @@ from discovery.identity import id_text
 from discovery.levels import (
     BOUND_CERTIFICATES,
     COMPOSE_PROJECTS,
+    GUESTS,
     NEWER_CONDITIONS,
     ORDERS,
     REPORTS,
@@ -112,6 +113,12 @@ class BuildSupport:
 
             for column in newer_columns(spec):
                 _require_feature(old, COMPOSE_PROJECTS, f"read the column {column} in `when`")
+        old = [record for record in self._live_hosts() if not supports(record, GUESTS)]
+        if old and spec.alert:
+            from agent.spec.compat_0_5 import has_guest_rule
+
+            if has_guest_rule(spec):
+                _require_feature(old, GUESTS, "read kind:guest in `when`")
 
     def hosts(self) -> dict[str, str]:
         """Returns the names of the other live hosts, by node id."""

@@ -481,7 +481,9 @@ class Engine:
                 wanted += 1
             elif view.intent == "run" and view.pinned in (None, own_id):
                 wanted += 1
-        return running, wanted, len(snapshot.recent_failures) + len(self._failed_services)
+        # Rules such as `fleet failures>0` don't match guests.
+        failed_count = sum(kind != "guest" for kind, _name in self._failed_services)
+        return running, wanted, len(snapshot.recent_failures) + failed_count
 
     def with_counts(self, vitals: Vitals) -> Vitals:
         """Returns the vitals with the current counts of daemons and failures."""

@@ -16,7 +16,7 @@ from agent.host.past_failures import PastFailures
 from agent.host.services.failed_services import FailedServices
 from agent.host.services.host_services import HostServices
 from agent.host.services.own_cgroup import own_unit
-from agent.host.services.service import ABRUPT_KILL_REASONS, FoundService, parse_cgroup
+from agent.host.services.service import ABRUPT_KILL_REASONS, FoundService, guest_cgroup, parse_cgroup
 from agent.process.event_log import wall_ms
 from agent.process.shutdown import Shutdown
 from agent.process.system.path_calls import call_on_path
@@ -73,12 +73,15 @@ class HostFailures:
     async def rows(self, *, brief: bool = False, recovered: bool = False) -> list[Mapping[str, object]]:
         """Returns this host's rows for `qd failures`, or none if another node reports for this host.
 
-        `recovered` includes past failures of services that have since recovered.
+        `recovered` includes past failures of services that have since recovered, and the failures of guests. Alert
+        rules and older nodes get neither.
         """
         is_reporter = self._failed_services.is_reporter()
         events = self._events.rows() if is_reporter else []
         current = await self._failed_services.rows(brief=brief)
         earlier = self._past.recovered(current) if recovered and is_reporter else []
+        if not recovered:
+            current = [row for row in current if row["source"] != "guest"]
         return [*events, *earlier, *current]
 
     def unread(self) -> list[UnreadSource]:
@@ -107,6 +110,10 @@ class HostFailures:
         The cgroup usually identifies the service. Daemons share the agent's cgroup, so they are matched by time
         instead.
         """
+        cgroup = guest_cgroup(kill.cgroup)
+        guest = self._host_services.guest_in(cgroup) if cgroup else None
+        if guest is not None:
+            return [guest]
         unit, container_id = parse_cgroup(kill.cgroup)
         unit = unit and unit.rpartition("/")[2]
         service = None
@@ -122,7 +129,7 @@ class HostFailures:
     async def _services_failed_near(self, kill: MemoryKill) -> list[str]:
         """Returns the services that failed closest in time to an OOM kill, at most one per killed process."""
         failed = list(self._crashes())
-        if not kill.cgroup:
+        if not kill.cgroup or guest_cgroup(kill.cgroup):
             await self._failed_services.check(force=True)
             rows = await self._failed_services.rows(brief=True)
             failed += [(row["at_ms"], row["target"], row["reason"]) for row in rows]

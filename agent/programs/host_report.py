@@ -66,6 +66,7 @@ class ReportedService(msgspec.Struct, frozen=True, array_like=True):
     kind: str
     name: str
     state: str
+    guest_id: str | None = None
 
 
 class ReportedFailure(msgspec.Struct, frozen=True, array_like=True):
@@ -244,9 +245,9 @@ class HostReporter:
             logger.debug("the report lacks the services: systemd didn't respond")
             return None
         # The failed rows win: systemd calls an expected service that has exited only "stopped".
-        by_name = {(row.kind, row.name): row for row in (*active, *failed.rows)}
+        by_name = {(row.kind, row.id): row for row in (*active, *failed.rows)}
         services = sort_services(by_name.values())[:LISTED_SERVICES_MAX]
-        return [ReportedService(row.kind, row.name, row.state) for row in services]
+        return [ReportedService(row.kind, row.name, row.state, row.guest_id) for row in services]
 
     async def _failures(self) -> list[ReportedFailure]:
         rows = await self._host_failures.rows(brief=True, recovered=True)
@@ -273,7 +274,8 @@ class HostReporter:
     async def _read_service_logs(self, names: Sequence[tuple[str, str]]) -> list[ReportedLine]:
         """Returns the last log lines of these services, skipping logs that the agent can't read."""
         log_lines: list[ReportedLine] = []
-        for kind, name in names[:SERVICES_MAX]:
+        with_logs = [(kind, name) for kind, name in names if kind != "guest"]
+        for kind, name in with_logs[:SERVICES_MAX]:
             service = FoundService("unit" if kind == "unit" else "container", name)
             lines = self._host_services.read_log(service, LogQuery(LINES_PER_SERVICE))
             with log_and_ignore(logger, "reading a failed service's log", QuarterdeckError, TimeoutError):

@@ -120,7 +120,7 @@ async def read_history(
     recorded = {hour: period for hour, period in by_hour.items() if service.key in period.services}
     return ServiceHistory(
         kind=service.kind,
-        name=service.name,
+        name=service.title,
         from_ms=hours.start * HOUR_MS - shift_ms,
         hours=[_service_hour(recorded[hour], service) if hour in recorded else None for hour in hours],
         first_ms=min((period.from_ms - shift_ms for period in recorded.values()), default=None),
@@ -170,7 +170,8 @@ def _recorded_service(
             f"{text}: no service of that name was recorded in this period; "
             "check the name with `qd services --all`, or look further back",
         )
-    # As in `qd restart`, a daemon wins over other services of its name.
+    # As in `qd restart`, a daemon wins over other services of its name, and a guest loses.
+    matches = [match for match in matches if match.kind != "guest"] or matches
     if len(matches) > 1 and matches[0].kind != "daemon":
         choices = " or ".join(match.key for match in matches)
         raise Refused("ambiguous", f"{text}: several services had that name; use {choices}")

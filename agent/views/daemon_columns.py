@@ -128,7 +128,7 @@ VIEW: PolledView[DaemonRow] = list_view(
         service_field.hidden("name", "daemon"),
         service_field.hidden("project"),
         service_field.hidden("image"),
-        hidden_column("kind", "word", "daemon, unit (a systemd service) or container", lambda row, now: row.kind),
+        hidden_column("kind", "word", "daemon, unit (a systemd service), container or guest", lambda row, now: row.kind),
         hidden_column("trouble", "flag", "whether it has a problem", lambda row, now: row.has_problem),
         hidden_column("failing", "flag", "whether the alert `service failed` applies to it", is_failing),
     ),

@@ -40,8 +40,10 @@ NO_INTENT_TEXTS = {
     "daemon": "not in a spec",
     "unit": "a systemd service",
     "container": "a container",
+    "guest": "a guest",
 }
 """Text for a service that no spec mentions, by kind."""
+GUEST_TYPE_TEXTS = {"vm": "a virtual machine", "container": "a system container"}
 RESOURCE_MAX = 2**62
 """Upper bound for a valid number of cores or bytes."""
 SERVICES_STALE_S = 60.0
@@ -88,7 +90,13 @@ class DaemonRow(ReportedRow):
     @property
     def op_name(self) -> str:
         """The name that operations and log requests use: `web` for a daemon, `unit:nginx.service` for a unit."""
-        return self.name if self.kind == "daemon" else f"{self.kind}:{self.name}"
+        return self.name if self.kind == "daemon" else f"{self.kind}:{self.fields.guest_id or self.name}"
+
+    @property
+    def kind_text(self) -> str:
+        """A description such as `a systemd service` or `a virtual machine (guest:100)`."""
+        guest_type = GUEST_TYPE_TEXTS.get(self.fields.guest_type or "")
+        return f"{guest_type} ({self.op_name})" if guest_type else NO_INTENT_TEXTS.get(self.kind, "")
 
     @property
     def container(self) -> str | None:
@@ -230,7 +238,7 @@ class DaemonRow(ReportedRow):
     def _setup_phrases(self) -> Iterator[str]:
         if self.resources and not self.held_back:
             yield f"needs {self.resources}"
-        yield f"should {self.intent}" if self.intent else NO_INTENT_TEXTS.get(self.kind, "")
+        yield f"should {self.intent}" if self.intent else self.kind_text
         if self.fields.image:
             yield f"image {self.fields.image}"
         if self.container and self.fields.ports:

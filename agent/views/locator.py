@@ -428,3 +428,11 @@ def _column_sort_key(column: Field, now: float, descending: bool) -> Callable[[A
         return float(value) if isinstance(value, (int, float)) else unknown
 
     return numeric_key
+
+
+def selects_guests(locator: Locator) -> bool:
+    """Returns True if a locator asks for guests explicitly, as `services kind:guest` does."""
+    terms = [
+        term for term in locator.terms if (term.kind, term.column) == ("match", "kind") and not term.negated
+    ]
+    return locator.view == "daemons" and any("guest" in split_values(term.value.lower()) for term in terms)

@@ -57,7 +57,7 @@ def _parse_legacy_cause(phrase: str) -> Cause:
             return Cause(CauseCode.STOPPING)
         case ["cpu" | "loop" | "disk" | "memory" as code, *_]:
             return Cause(code)
-        case [_, "failed"] | ["container", _, "failed"] | [*_, "more", "failed"]:
+        case [_, "failed"] | ["container" | "guest", _, "failed"] | [*_, "more", "failed"]:
             return Cause(CauseCode.SERVICE)
     return Cause(CauseCode.OTHER)
 

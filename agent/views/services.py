@@ -65,7 +65,8 @@ def _state(row: ServiceRow) -> str:
 
 def _reason_text(row: ServiceRow) -> str:
     wanted = row.fields.wanted_as
-    return "; ".join(filter(None, (row.reason, f"wanted as {wanted}" if wanted else "")))
+    guest = f"guest:{row.fields.guest_id}" if row.fields.shares_name else ""
+    return "; ".join(filter(None, (guest, row.reason, f"wanted as {wanted}" if wanted else "")))
 
 
 field: Fields[ServiceRow] = Fields(SERVICES)

@@ -376,7 +376,7 @@ class Client:
         if not query.get("follow"):
             query = {**query, "grouped": True}  # many lines per message
         # A name without a prefix may be a Quarterdeck daemon or a service of the host. The daemon takes precedence.
-        may_be_daemon = daemon.partition(":")[0] not in ("unit", "container", "run")
+        may_be_daemon = daemon.partition(":")[0] not in ("unit", "container", "guest", "run")
         unknown_daemon: Refused | None = None
         if may_be_daemon:
             try:

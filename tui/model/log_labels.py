@@ -17,7 +17,7 @@ SOURCE_ROLES = ("cpu", "mem", "info", "ok")
 
 
 def _without_kind(service: str) -> str:
-    return service.removeprefix("unit:").removeprefix("container:")
+    return service.removeprefix("unit:").removeprefix("container:").removeprefix("guest:")
 
 
 def describe_logs(names: Sequence[str]) -> str:

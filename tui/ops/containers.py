@@ -28,8 +28,8 @@ async def _list_services(client: Client, node_id: str, *units: str) -> Listing[L
 async def find_project(client: Client, node_id: str, name: str) -> list[ListedService]:
     """Returns the containers of the Compose project `name` in start order, or an empty list if `name` is not a project.
 
-    A service of the same name takes precedence, unless `name` has the prefix `project:`. With that prefix, a missing
-    project raises Refused.
+    A service of the same name, except a guest, takes precedence, unless `name` has the prefix `project:`. With that
+    prefix, a missing project raises Refused.
     """
     if name.startswith(PROJECT_PREFIX):
         return _require_project(await _list_services(client, node_id), name.removeprefix(PROJECT_PREFIX))
@@ -42,7 +42,7 @@ async def find_project(client: Client, node_id: str, name: str) -> list[ListedSe
     except QuarterdeckError as error:  # the request that uses the name reports its own error
         logger.debug("can't look for a project %s: %s", name, error)
         return []
-    services = listing.typed_rows()
+    services = [service for service in listing.typed_rows() if service.kind != "guest"]
     members = project_containers(services, name)
     if not members or any(service.name in (name, f"{name}.service") for service in services):
         return []

@@ -18,11 +18,22 @@ from agent.alerts.records.moment import Now
 from agent.core import formatting
 from agent.core.host_metrics import HOST_METRICS, Unit
 from agent.core.lists import LISTS
+from agent.core.lists.daemons import SERVICE_FAILED
 from agent.core.lists.disks import DISKS, FULL
 from agent.core.lists.problem import CAUSES_MAX, CUT_OFF, DAEMON, DEAD, Problem, Rank, same_row_key
 from agent.host.disks.space import FULL_FROM
 from agent.spec.alert_rules import AlertRule, with_view
-from agent.views.locator import Field, FindHost, Locator, Predicate, Schema, Term, split_values
+from agent.views.daemons import DaemonRow
+from agent.views.locator import (
+    Field,
+    FindHost,
+    Locator,
+    Predicate,
+    Schema,
+    Term,
+    selects_guests,
+    split_values,
+)
 from agent.views.meshes import MeshRow
 from agent.views.node_row import NodeRow
 from agent.views.registry import VIEWS, LocatorError, check_first_word, check_values, parse_locator
@@ -155,6 +166,8 @@ class RuleMatcher:
             None if relaxed == locator else compile_filter(relaxed, table.schema, table.search, table.tags)
         )
         self.when = alert.when
+        self._matches_guests = alert.name == SERVICE_FAILED or selects_guests(locator)
+        """False for other rules, which would otherwise start to fire when an upgrade adds guests to the services."""
         self._is_user_rule_on_meshes = self.view == "meshes" and not alert.builtin
         """True for a user's rule on meshes, which fires for every matching mesh, without grouping or inhibition."""
         self._since_s = _effective_since_s(alert, now)
@@ -206,6 +219,8 @@ class RuleMatcher:
     def matches(self, row: ViewRow, now: float) -> bool:
         """Returns True if the alert's condition matches this row."""
         if not isinstance(row, MeshRow) and row.mesh != self._mesh and row.mesh:
+            return False
+        if isinstance(row, DaemonRow) and row.kind == "guest" and not self._matches_guests:
             return False
         if self._test is not None and not self._test(row, now):
             return False

@@ -27,6 +27,9 @@ from agent.core.noisy_units import NOISY_UNITS, matches_any
 from discovery.wording import counted, some_names
 
 STATES = ("starting", "running", "stopping", "stopped", "backing_off", "crash_looping")
+HOST_KINDS = ("unit", "container", "guest")
+"""Kinds of service that the host runs, as opposed to the daemons of the spec."""
+SERVICE_FAILED = "service failed"
 HEALTHS = ("healthy", "degraded", "unhealthy")
 UNHEALTHY = ("degraded", "unhealthy")
 PAUSED_REASON = "paused on its host"
@@ -119,7 +122,7 @@ class OwnDaemon(TypedDict):
 
 
 class AnyService(ListedDaemon, frozen=True, kw_only=True):
-    """A daemon, unit or container, as `with_services` lists it."""
+    """A daemon, unit, container or guest, as `with_services` lists it."""
 
     kind: str = "daemon"
     failing: bool | None = None
@@ -145,6 +148,13 @@ class AnyService(ListedDaemon, frozen=True, kw_only=True):
     needed_by: list[str] | None = None
     indirect_ports: list[int] | None = None
     recovering: bool = False
+    guest_id: str | None = None
+    guest_type: str | None = None
+    shares_name: bool = False
+
+    @property
+    def label(self) -> str:
+        return service_label(self.name, self.guest_id, shares_name=self.shares_name)
 
     @property
     def is_waiting(self) -> bool:
@@ -166,6 +176,15 @@ class AnyService(ListedDaemon, frozen=True, kw_only=True):
             return self.failing
         # Hosts up to 0.3.0 don't evaluate their own units and containers.
         return has_failed and not matches_any(self.name, NOISY_UNITS)
+
+
+def service_label(name: str, guest_id: str | None, *, shares_name: bool) -> str:
+    """Returns a service's name, with the id for a guest whose name is ambiguous: `web (guest:101)`."""
+    return f"{name} (guest:{guest_id})" if shares_name else name
+
+
+def guests_command(node: str | None) -> str:
+    return f"qd services {shlex.quote(node or '')} kind:guest"
 
 
 def logs_command(node: str | None, name: str | None) -> str:
@@ -204,7 +223,7 @@ def service_problems(row: AnyService) -> Iterator[Problem]:
 
 def _base_problem(row: AnyService, is_unhealthy: bool, last_error: str | None) -> Problem:
     """Builds a service's `Problem`, except for the details that exist only for a service on a live node."""
-    title = subject_on_node(row.name, row.node)
+    title = subject_on_node(row.label, row.node)
     status, predicate = _status_texts(row, is_unhealthy)
     reason = _reason(row, is_unhealthy, last_error)
     ports = (*(row.ports or ()), *(row.indirect_ports or ()))
@@ -216,6 +235,7 @@ def _base_problem(row: AnyService, is_unhealthy: bool, last_error: str | None) -
         status=status,
         reason=row.obstacle or reason,
         since_ms=_duration_ms(row, status),
+        title=title if row.shares_name else "",
         text=with_reason(f"{title} {predicate}", reason),
         more="qd daemons",
         plural="do not run" if row.wanted is not None else "",
@@ -274,16 +294,17 @@ def _with_host_details(row: AnyService, problem: Problem, is_unhealthy: bool) ->
 
     is_serving = row.state == "running" and not is_unhealthy and not row.is_failing
     is_unhealthy_daemon = is_unhealthy and row.kind == "daemon"
+    more = guests_command(row.node) if row.kind == "guest" else logs_command(row.node, row.name)
     return problem._replace(
         # The command that shows details: the log, unless the service is still waiting to start.
-        more=problem.more if row.is_waiting else logs_command(row.node, row.name),
+        more=problem.more if row.is_waiting else more,
         details=tuple(details),
         # The deduplication key is the same on all nodes, so it applies only if no node runs the daemon.
         causes=problem.causes if row.runs_nowhere else (),
         # The kind of root cause. `daemons` names the culprit, such as `api down`.
         cause=DAEMON,
         serving_ms=row.age_ms if is_serving else None,
-        daemons=() if is_serving else (failing_daemon_text(row.name, is_unhealthy_daemon),),
+        daemons=() if is_serving else (failing_daemon_text(row.label, is_unhealthy_daemon),),
     )
 
 
@@ -391,7 +412,7 @@ DAEMONS = ListSpec(
     for_alerts=True,
     watch=Watch(
         service_problems,
-        (BuiltinAlert("service failed", "daemons failing:yes", "1m"),),
+        (BuiltinAlert(SERVICE_FAILED, "daemons failing:yes", "1m"),),
         "services",
         row=AnyService,
     ),

@@ -10,7 +10,7 @@ import msgspec
 
 from agent.core.exception_summary import without_message
 from agent.core.failure_record import AGENT_SOURCE
-from agent.core.lists.daemons import logs_command
+from agent.core.lists.daemons import guests_command, logs_command
 from agent.core.lists.list_spec import Doc, Listed, ListSpec, Mesh, NodeId, Row
 from agent.core.lists.problem import (
     CAUSES_MAX,
@@ -57,7 +57,7 @@ class ListedFailure(Listed, frozen=True, kw_only=True):
     source: Annotated[
         str | None,
         Doc(
-            "what failed: `action`, `daemon`, `probe`, `unit`, `container`, `check`, `boot`, `oom` …",
+            "what failed: `action`, `daemon`, `probe`, `unit`, `container`, `guest`, `check`, `boot`, `oom` …",
             kind="word",
         ),
     ] = None
@@ -126,10 +126,12 @@ def failure_problems(row: AnyFailure) -> Iterator[Problem]:
                 details=(f"The change: {row.target}",) if row.target else (),
                 causes=(same_row_key("failures", node_and_time),),
             )
-        case "unit" | "container":
+        case "unit" | "container" | "guest":
             yield base._replace(
                 text=with_reason(f"{title} failed", row.reason),
-                more=logs_command(row.node, row.target),
+                more=guests_command(row.node)
+                if row.source == "guest"
+                else logs_command(row.node, row.target),
                 state=FAILED,
                 causes=(failing_daemon_key(row.node_id, daemon_down),),
             )

@@ -1,4 +1,4 @@
-"""The list of daemons, systemd units and containers on hosts."""
+"""The list of daemons, systemd units, containers and guests on hosts."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Annotated
 
-from agent.core.lists.daemons import HEALTHS, AnyService, service_problems
+from agent.core.lists.daemons import HEALTHS, HOST_KINDS, AnyService, service_problems
 from agent.core.lists.list_spec import Ago, Doc, Listed, ListSpec, Mesh, Node, NodeId, R, Row
 from agent.core.lists.listing import UNPLACED, Listing, Note
 from agent.core.lists.problem import Watch
@@ -15,7 +15,7 @@ from agent.core.unanswered import Unanswered
 
 STATES = ("failed", "restarting", "stopping", "starting", "running", "stopped")
 """States of a service, worst first."""
-KINDS = ("daemon", "unit", "container", "guest")
+KINDS = ("daemon", *HOST_KINDS)
 
 Host = Annotated[str | None, Doc("hostname of the machine that it runs on")]
 Boot = Annotated[str | None, Doc("id of that machine's last boot, the same for all agents there")]
@@ -84,12 +84,15 @@ class ListedService(Listed, frozen=True, kw_only=True):
     ] = None
     guest_id: Annotated[str | None, Doc("a guest's id, as in `HOST/guest:ID`")] = None
     guest_type: Annotated[str | None, Doc("the type of a guest", choices=("vm", "container"))] = None
+    shares_name: Annotated[bool, Doc("true for a guest with the name of another guest or a container")] = (
+        False
+    )
 
 
 SERVICES = ListSpec(
     "services",
     ListedService,
-    "daemons, systemd units and containers on each host",
+    "daemons, systemd units, containers and guests on each host",
     rest="without --all, services with problems are listed first",
     watch=Watch(service_problems, row=AnyService, is_shown=False),
 )
@@ -128,7 +131,7 @@ def with_services(daemons: Listing[R], services: Sequence[Row]) -> Listing[R]:
 
     for row in distinct:
         # `wanted_as` names the daemon that manages this unit or container, and so already represents it.
-        if row.get("kind") in ("unit", "container") and not row.get("wanted_as"):
+        if row.get("kind") in HOST_KINDS and not row.get("wanted_as"):
             rows.append({**row, "age_ms": row.get("since_ms")})
     return replace(daemons, rows=rows)
 

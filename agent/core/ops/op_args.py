@@ -133,7 +133,7 @@ class ForgetMesh(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 class Service(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: Annotated[
-        str, Meta(pattern=r"^((daemon|unit|container):)?[^\s:/\x00-\x1f\x7f\ud800-\udfff]{1,255}\Z")
+        str, Meta(pattern=r"^((daemon|unit|container|guest):)?[^\s:/\x00-\x1f\x7f\ud800-\udfff]{1,255}\Z")
     ]
     """The service on the target: `web`, or `KIND:NAME` for anything but a daemon."""
 

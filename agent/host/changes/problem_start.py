@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.daemons import DAEMONS, HOST_KINDS
 from agent.core.lists.failures import FAILURES
 
 PROBLEM_STATES = frozenset(("backing_off", "crash_looping"))
 PROBLEM_HEALTH = frozenset(("degraded", "unhealthy"))
-SERVICE_SOURCES = frozenset(("unit", "container"))
 RECENT_MS = 120_000
 """A failure this recent counts as a current problem, even if the daemon is running again."""
 PAUSE_MS = 1_800_000
@@ -26,7 +25,7 @@ def problem_began_ms(
     crashes_by_daemon: dict[str, list[int]] = {}
     starts_ms: list[int] = []
     for failure in FAILURES.typed_rows(failures):
-        if failure.source in SERVICE_SOURCES:
+        if failure.source in HOST_KINDS:
             starts_ms.append(failure.at_ms)
         elif failure.source == "daemon" or failure.action == "start_daemon":
             crashes_by_daemon.setdefault(str(failure.target), []).append(failure.at_ms)
@@ -48,7 +47,7 @@ def service_failed_ms(name: str, failures: Iterable[Mapping[str, object]], notic
     for failure in FAILURES.typed_rows(failures):
         if failure.target != name:
             continue
-        if failure.source in SERVICE_SOURCES:
+        if failure.source in HOST_KINDS:
             return failure.at_ms
         if failure.source == "daemon" or failure.action == "start_daemon":
             crashes.append(failure.at_ms)

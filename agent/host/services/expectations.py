@@ -1,6 +1,6 @@
 """Remembers which services are expected to run, across agent restarts and reboots. Does no I/O of its own.
 
-The code that polls a systemd instance or a container engine (a source) passes in each service's observed state. It gets
+The code that polls systemd, a container engine or a hypervisor (a source) passes in each service's observed state. It gets
 back a verdict for the services that are down: raise an alert, or only show a note. Only durations and boot ids are
 compared, so changing the system clock has no effect.
 """
@@ -43,7 +43,7 @@ Status = Literal["running", "pending", "ended", "stranded", "stopped", "noted", 
 
 
 class Observation(NamedTuple):
-    """State of one service at one poll, as classified by the code for systemd or for containers."""
+    """State of one service at one poll, as classified by the code for units, containers or guests."""
 
     status: Status
     run_ms: int = 0
@@ -148,6 +148,10 @@ class Expectations:
             for name, state in self.remembered(source).items()
             if state.missing or state.note
         }
+
+    def expect(self, source: str, name: str, boot: Boot) -> None:
+        """Records that a service was started during this boot, although no poll has seen it running."""
+        self._replace(source, {**self.remembered(source), name: TrackedService(boot.id, is_expected=True)})
 
     def record_stop(self, source: str, name: str, stopped_us: int = 0) -> None:
         """Records that an operator has stopped a service, which is then no longer expected to run.

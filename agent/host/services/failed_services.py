@@ -1,4 +1,4 @@
-"""Polls for failed units and containers that the spec doesn't manage. They appear in `qd failures` and the node's status.
+"""Polls for failed units, containers and guests outside the spec. They appear in `qd failures` and the node's status.
 
 Polling runs periodically in the background, and again when a client requests the list.
 """
@@ -178,7 +178,9 @@ class FailedServices:
         await asyncio.gather(
             self._poll_containers(containers_ns, now, force), self._poll_units(units_ns, now, force)
         )
-        failed = [*self._units, *self._containers]
+        # Guests are read last, so that a guest is known to be down when its unit is seen as failed.
+        guests = await self._host_services.failed_guests()
+        failed = self._host_services.without_duplicate_alerts([*self._units, *self._containers, *guests])
         return [
             row for row in failed if self._host_services.daemon_of(FoundService(row.kind, row.name)) is None
         ]
@@ -228,7 +230,7 @@ class FailedServices:
         for service in services:
             if is_only_noted(service):
                 continue
-            key = (service.kind, service.name)
+            key = (service.kind, service.label)
             # Rounded to seconds, so that alerts recognise the same failure after an agent restart.
             began_ms = round(now_ms - (service.since_ms or 0) - (service.ago_ms or 0), -3)
             self._failed[key] = {
@@ -236,7 +238,7 @@ class FailedServices:
                 "age_ms": None,
                 "source": service.kind,
                 "action": None,
-                "target": service.name,
+                "target": service.label,
                 "reason": service.reason or service.state,
                 "retry_after_ms": None,
                 "until_ms": None,

@@ -121,6 +121,8 @@ class FailingServices:
         user, _, unit = row.name.rpartition(USER_SEPARATOR)
         if user and matches_any(unit, (*NOISY_UNITS, *NOISY_USER_UNITS, *self.ignored)):
             return True
+        if row.kind == "guest" and matches_any(f"guest:{row.id}", self.ignored):
+            return True
         noisy = NOISY_UNITS if row.kind == "unit" else ()
         return matches_any(row.name, (*noisy, *self.ignored))
 

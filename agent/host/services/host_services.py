@@ -1,4 +1,4 @@
-"""Services of one host in one list: the node's daemons, systemd services and containers; and the host's processes."""
+"""Services of one host in one list: the node's daemons, units, containers and guests; and the host's processes."""
 
 from __future__ import annotations
 
@@ -24,10 +24,11 @@ from agent.core.ops.op_args import Service as ServiceArgs
 from agent.host.log_query import LogQuery, select_lines
 from agent.host.services.containers.container_ends import ExitTracker
 from agent.host.services.containers.container_inspection import Container
-from agent.host.services.containers.container_services import Containers, LookupResult
+from agent.host.services.containers.container_services import Containers
 from agent.host.services.containers.engine_sockets import other_users_note
 from agent.host.services.expectations import Expectations
 from agent.host.services.failing import FailingServices
+from agent.host.services.guests.guest_services import Guests
 from agent.host.services.listening_ports import PortOwners
 from agent.host.services.own_cgroup import own_unit
 from agent.host.services.process_owners import ProcessOwners
@@ -46,19 +47,17 @@ from agent.host.services.service import (
     FoundService,
     Outcome,
     Service,
-    find_service,
-    lookup_error,
     short_list,
     sort_services,
 )
+from agent.host.services.service_lookup import ServiceLookup
 from agent.host.services.systemd.run_history import RunHistory
-from agent.host.services.systemd.systemd_services import SystemdServices, user_bus_notes
-from agent.host.services.systemd.unit_control import check_controllable, find_unit
+from agent.host.services.systemd.systemd_services import SystemdServices
+from agent.host.services.systemd.unit_control import check_controllable
 from agent.host.services.systemd.user_units import UserUnits
 from agent.process.machine import machine
 from agent.process.process_id import boot_id
 from agent.process.system.os_info import host_name
-from agent.spec.unit_names import possible_names
 from discovery.errors import Refused
 
 if TYPE_CHECKING:
@@ -70,14 +69,6 @@ HIDEPID_NOTE = (
     "/proc hides the processes of other users (hidepid), so they are not shown; "
     "an agent that runs as root shows them"
 )
-
-
-class UnknownService(Refused):
-    """Raised when no service has the requested name. `notes` lists the service managers that could not be searched."""
-
-    def __init__(self, sentence: str, notes: Sequence[str]) -> None:
-        super().__init__("unknown", "; ".join([sentence, *notes]))
-        self.notes = notes
 
 
 class HostServices:
@@ -116,6 +107,8 @@ class HostServices:
             ends,
             self._expectations,
         )
+        self._guests = Guests(self._expectations, lambda: self._containers.names.values())
+        self._lookup = ServiceLookup(self._node, self._users, self._containers, self._guests)
         self._processes = ProcessTable()
         self._failing = FailingServices(ignored)
         self.ports = PortOwners()
@@ -156,7 +149,7 @@ class HostServices:
         usage: bool = True,
         wait_s: float | None = None,
     ) -> Report[Service]:
-        """Lists the host's daemons, units and containers as `Service` objects, including their internal fields.
+        """Lists the host's services as `Service` objects, including their internal fields.
 
         `every` includes healthy services, as `--all` does. `names` restricts which units are read. `usage` adds CPU
         and memory use. `wait_s` overrides the timeout for systemd's list of units.
@@ -165,11 +158,13 @@ class HostServices:
             unit_request = self._users.rows(self._units.rows(every, wait_s), every)
         else:
             unit_request = self._users.named(self._units.named(names), names)
-        units, containers = await asyncio.gather(unit_request, self._containers.rows())
+        units, containers, guests = await asyncio.gather(
+            unit_request, self._containers.rows(), self._guests.rows()
+        )
         daemons = [_daemon_service(row, self._stopped_by) for row in self._daemons()]
 
         reasons = {daemon.name: daemon.reason for daemon in daemons}
-        services = list(daemons)
+        services = [*daemons, *guests.rows]
         for row in (*units.rows, *containers.rows):
             if row.state != "running" and not row.reason:
                 # The daemon that adopts a service (named by `wanted_as`) may know why the service is down.
@@ -181,14 +176,26 @@ class HostServices:
         if usage:
             is_any_running = any(row.state not in ("stopped", "failed") for row in shown)
             scan = await self._processes.sample(cpu=is_any_running)
-            owners = ProcessOwners(scan, self._containers.names, daemons)
+            owners = ProcessOwners(scan, self._containers.names, daemons, guests=guests.rows)
             shown = [owners.with_usage(row) for row in shown]
             notes += visibility_notes(scan, self._containers.names)
         return Report(
-            self._failing.evaluate(shown, time.monotonic()),
+            self.without_duplicate_alerts(self._failing.evaluate(shown, time.monotonic())),
             notes,
-            unread=[*units.unread, *containers.unread],
+            unread=[*units.unread, *containers.unread, *guests.unread],
         )
+
+    def without_duplicate_alerts(self, services: Sequence[Service]) -> list[Service]:
+        """Clears `failing` on the unit of a guest that is down, or on the guest if the spec adopts that unit."""
+        if not any(row.failing for row in services):
+            return list(services)
+        adopted = self._adopted_names("unit")
+        explained = self._guests.explained_units() - adopted.keys()
+        rows = []
+        for row in services:
+            is_duplicate = row.name in explained if row.kind == "unit" else row.guest_unit in adopted
+            rows.append(msgspec.structs.replace(row, failing=False) if is_duplicate else row)
+        return rows
 
     def brief(self, failed: Report[Service]) -> Report[Row]:
         """Lists this node's daemons plus the services in `failed`, without measuring CPU or memory use."""
@@ -199,15 +206,15 @@ class HostServices:
         )
 
     async def states(self) -> Report[Row]:
-        """Lists the loaded units and the containers for counting. Only the name and state of each unit are read."""
-        units, containers = await asyncio.gather(
-            self._users.states(self._units.states()), self._containers.rows()
+        """Lists the loaded units, containers and guests for counting. Only the name and state of each unit are read."""
+        units, containers, guests = await asyncio.gather(
+            self._users.states(self._units.states()), self._containers.rows(), self._guests.rows()
         )
-        rows = self._client_rows([*units.rows, *containers.rows])
-        return Report(rows, unread=[*units.unread, *containers.unread])
+        rows = self._client_rows([*units.rows, *containers.rows, *guests.rows])
+        return Report(rows, unread=[*units.unread, *containers.unread, *guests.unread])
 
     async def active(self) -> list[Service] | None:
-        """Returns the units and containers that aren't stopped, except for those that the spec manages.
+        """Returns the units, containers and guests that aren't stopped, except for those that the spec manages.
 
         Returns None if systemd doesn't respond. Containers come from the last poll, because querying Podman would start
         its API service.
@@ -217,7 +224,7 @@ class HostServices:
             return None
         return [
             row
-            for row in (*units.rows, *self._containers.last_rows())
+            for row in (*units.rows, *self._containers.last_rows(), *self._guests.last_rows())
             if row.state != "stopped" and self.daemon_of(FoundService(row.kind, row.name)) is None
         ]
 
@@ -250,6 +257,7 @@ class HostServices:
 
         largest = sorted(scan.processes.values(), key=weight, reverse=True)[:limit]
         unread = await self._containers.refresh_names({each.container for each in largest if each.container})
+        await self._guests.rows()
         owners = self.owners(scan)
         rows = [
             ListedProcess(
@@ -271,7 +279,7 @@ class HostServices:
     def owners(self, scan: ProcessScan) -> ProcessOwners:
         """Maps each process in `scan` to its service. Uses cached container names, so no engine is queried."""
         daemons = [_daemon_service(row, self._stopped_by) for row in self._daemons()]
-        return ProcessOwners(scan, self._containers.names, daemons, self._adopted())
+        return ProcessOwners(scan, self._containers.names, daemons, self._adopted(), self._guests.last_rows())
 
     async def failed_units(self, *, is_unchanged: bool = False) -> list[Service]:
         """Returns the units that have failed or crashed recently.
@@ -287,17 +295,39 @@ class HostServices:
         """Returns the containers that crashed, or whose health check fails."""
         return self._failing.evaluate(await self._containers.failed(), time.monotonic(), ("container",))
 
+    async def failed_guests(self) -> list[Service]:
+        """Returns the guests that should be running but aren't, or that have a note."""
+        return self._failing.evaluate(await self._guests.failed(), time.monotonic(), ("guest",))
+
+    def moved_guests(self) -> set[str]:
+        """Returns the ids of the guests that have migrated to another host, as of the last reading."""
+        return self._guests.moved()
+
+    def guest_in(self, cgroup: str) -> str | None:
+        """Returns the label of the guest that has this cgroup, or None."""
+        return next((row.label for row in self._guests.last_rows() if row.cgroup == cgroup), None)
+
     def unread(self, request: str | None = "failed") -> list[UnreadSource]:
-        """Returns the systemd instances and container engines that couldn't be read at the last attempt.
+        """Returns the service managers that couldn't be read at the last attempt.
 
         `request` names the systemd query to consider, such as "failed" for the list of failed units. None considers all
         queries.
         """
-        return [*self._units.unread(request), *self._users.unread(request), *self._containers.unread()]
+        return [
+            *self._units.unread(request),
+            *self._users.unread(request),
+            *self._containers.unread(),
+            *self._guests.unread(),
+        ]
 
     def sources(self) -> list[str]:
-        """Returns the names of the systemd instances and container engines that have responded at least once."""
-        return [*self._units.sources(), *self._users.sources(), *self._containers.sources()]
+        """Returns the names of the service managers that have responded at least once."""
+        return [
+            *self._units.sources(),
+            *self._users.sources(),
+            *self._containers.sources(),
+            *self._guests.sources(),
+        ]
 
     async def has_unresponsive_engine(self) -> bool:
         return await self._containers.has_unresponsive_engine()
@@ -354,44 +384,8 @@ class HostServices:
         return bool(self._containers.unsettled)
 
     async def find(self, args: ServiceArgs) -> FoundService:
-        """Resolves `NAME`, `unit:NAME` or `container:NAME` to a systemd unit or container. Ignores daemons.
-
-        Raises Refused `unknown` if nothing matches, `no_answer` if systemd or a container engine couldn't be queried,
-        or `ambiguous` if both a unit and a container match.
-        """
-        kind = args.kind if ":" in args.name else ""
-        name = args.name.rpartition(":")[2]
-        may_be_unit = kind in ("", "unit")
-        may_be_container = kind in ("", "container")
-
-        # A name of the form `USER+UNIT` refers to a unit of that user's systemd instance.
-        user_manager = self._users.manager_of(name) if may_be_unit else None
-        user_unit = await user_manager.find(name) if user_manager is not None else None
-        if user_unit is not None:
-            return user_unit
-
-        units: dict[str, str] = {}  # maps the matching name to the unit's canonical name
-        systemd_error = None
-        if may_be_unit:
-            try:
-                units = await _find_first_unit(possible_names(name))
-            except Refused as error:
-                logger.debug("looking up a unit failed: %s", error.code)
-                systemd_error = error  # matters only if no container has the name either
-
-        containers = await self._containers.look_up(name) if may_be_container else None
-        container_names = {name} if containers is not None and containers.container is not None else set()
-        try:
-            service = find_service(args.name, units, container_names, self._node)
-        except Refused as error:
-            if error.code != "unknown":
-                raise
-            if systemd_error is not None:
-                raise systemd_error from None
-            raise await _not_found_error(name, error, containers) from None
-        if service.kind == "unit":
-            return FoundService("unit", units[service.name])
-        return service
+        """Resolves `NAME` or `KIND:NAME` to a unit, container or guest, as `ServiceLookup.find` does."""
+        return await self._lookup.find(args)
 
     async def find_any(self, args: ServiceArgs) -> FoundService:
         """Resolves a name to a daemon, unit or container, trying daemons first.
@@ -432,6 +426,8 @@ class HostServices:
 
     async def check(self, service: FoundService) -> None:
         """Raises Refused if a service is protected from starts and stops, or the agent's user may not control it."""
+        if service.kind == "guest":
+            return
         user = self._users.manager_of(service.name)
         if user is not None:
             raise user.control_refusal(service.name, self._node)
@@ -453,6 +449,8 @@ class HostServices:
 
     async def control(self, verb: str, service: FoundService) -> Outcome:
         """Starts, stops or restarts a service and returns (result, state, reason)."""
+        if service.kind == "guest":
+            return await self._guests.control(verb, service.name)
         if service.kind == "unit":
             result, state, reason = await self._control_unit(verb, service.name)
         else:
@@ -492,7 +490,12 @@ class HostServices:
         task = self._containers.log_container(name.removeprefix("container:"))
         if task is not None:
             return FoundService("container", task)
-        return await self.find(ServiceArgs(name))
+        service = await self.find(ServiceArgs(name))
+        if service.kind == "guest":
+            raise Refused(
+                "unknown", f"{service.title}: a guest keeps its own logs; an agent inside it can read them"
+            )
+        return service
 
     async def read_log(self, service: FoundService, query: LogQuery) -> AsyncGenerator[SentLine, None]:
         """Yields the log lines of a unit or container that match `query`, oldest first."""
@@ -507,26 +510,6 @@ class HostServices:
         async with contextlib.aclosing(lines):
             async for line in lines:
                 yield line
-
-
-async def _find_first_unit(candidates: Iterable[str]) -> dict[str, str]:
-    """Returns {candidate: canonical name} for the first candidate that is an existing unit; empty if none is."""
-    for candidate in candidates:
-        unit = await find_unit(candidate)
-        if unit is not None:
-            _bus, canonical_name = unit
-            return {candidate: canonical_name}
-    return {}
-
-
-async def _not_found_error(name: str, error: Refused, containers: LookupResult | None) -> Refused:
-    """Builds the error for a service name without a match, mentioning the places that could not be searched."""
-    if containers is not None and not containers.all_responded:
-        return lookup_error(f"container {name}", containers.notes)
-    notes = await user_bus_notes()
-    if containers is not None:
-        notes += containers.notes
-    return UnknownService(error.sentence, notes)
 
 
 def visibility_notes(scan: ProcessScan, container_names: Mapping[str, str]) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -12,7 +12,7 @@ from agent.host.services.service import USER_SEPARATOR, Service
 
 
 class ProcessOwners:
-    """Maps each process of a scan to its daemon, unit or container.
+    """Maps each process of a scan to its daemon, unit, container or guest.
 
     `container_names` is keyed by container id. `adopted` maps the (kind, name) of each unit or container that the spec
     manages to the name of its daemon.
@@ -24,14 +24,23 @@ class ProcessOwners:
         container_names: Mapping[str, str],
         daemons: Iterable[Service],
         adopted: Mapping[tuple[str, str], str] | None = None,
+        guests: Sequence[Service] = (),
     ) -> None:
         self._scan = scan
         self._adopted = adopted or {}
         self._members: dict[tuple[str, str], list[Process]] = {}
         self._names: dict[int, str] = {}
         own_manager = f"user@{os.geteuid()}.service" if os.geteuid() != 0 else ""
+        guests_by_pid = {guest.pid: guest for guest in guests}
+        guests_by_cgroup = _index_by_cgroup(guests, scan)
         for process in scan.processes.values():
-            if process.container is not None:
+            guest = guests_by_pid.get(process.pid) or guests_by_cgroup.get(process.guest or "")
+            if guest is not None:
+                self._add(("guest", guest.id), process)
+                self._names[process.pid] = guest.label
+            elif process.guest is not None:  # its hypervisor is unsupported or unreadable
+                self._names[process.pid] = process.guest.removeprefix("lxc.payload.")
+            elif process.container is not None:
                 self._add(
                     ("container", container_names.get(process.container, process.container[:12])), process
                 )
@@ -85,6 +94,19 @@ class ProcessOwners:
 
     def with_usage(self, row: Service) -> Service:
         """Returns a service's row with its CPU and memory use. Both are unknown for daemons inside the agent process."""
-        members = [] if row.state == "stopped" else self._members_of(row.kind, row.name)
+        members = [] if row.state == "stopped" else self._members_of(row.kind, row.id)
         usage: Usage = self._scan.usage_of(members)
-        return msgspec.structs.replace(row, cpu=usage.cpu, mem_bytes=usage.mem_bytes)
+        # A hypervisor's own values take precedence.
+        cpu = usage.cpu if row.cpu is None else row.cpu
+        return msgspec.structs.replace(row, cpu=cpu, mem_bytes=row.mem_bytes or usage.mem_bytes)
+
+
+def _index_by_cgroup(guests: Iterable[Service], scan: ProcessScan) -> dict[str, Service]:
+    """Returns the guests by their cgroup. If the hypervisor names none, that of the guest's main process is used."""
+    by_cgroup = {}
+    for guest in guests:
+        main = scan.processes.get(guest.pid or 0)
+        cgroup = guest.cgroup or (main.guest if main is not None else None)
+        if cgroup:
+            by_cgroup[cgroup] = guest
+    return by_cgroup

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from agent.host.services.service import parse_cgroup
+from agent.host.services.service import guest_cgroup, parse_cgroup
 from agent.process.host_text import host_text
 from agent.process.machine import machine
 from agent.process.masking import Masked, Source, mask
@@ -50,6 +50,8 @@ class Process(NamedTuple):
     unit: str | None
     container: str | None
     """Id of the container in which the process runs, if any."""
+    guest: str | None = None
+    """Cgroup of the virtual machine or system container to which the process belongs, if any."""
 
 
 class Usage(NamedTuple):
@@ -147,12 +149,16 @@ def read_process(path: str, pid: int) -> Process | None:
         memory = read_text(f"{path}/statm").split()
         resident = int(memory[1]) * _PAGE_BYTES
         shared = int(memory[2]) * _PAGE_BYTES
-        unit, container = parse_cgroup(read_text(f"{path}/cgroup"))
+        cgroup = read_text(f"{path}/cgroup")
+        unit, container = parse_cgroup(cgroup)
+        guest = guest_cgroup(cgroup)
         used_s = (int(stat[11]) + int(stat[12])) * _TICK_S
         uid = os.stat(path).st_uid  # noqa: PTH116
         session = int(stat[3])
         start = int(stat[19])
-        return Process(pid, parent, session, start, used_s, resident - shared, shared, uid, unit, container)
+        return Process(
+            pid, parent, session, start, used_s, resident - shared, shared, uid, unit, container, guest
+        )
     except (OSError, IndexError, ValueError):
         return None
 

@@ -10,6 +10,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from agent.core.lists.daemons import HOST_KINDS, service_label
 from agent.spec.unit_names import find_protected_name, possible_names
 from discovery.errors import Refused
 
@@ -30,6 +31,8 @@ DAEMON_STATES: Mapping[str, State] = {
     "crash_looping": "failed",
 }
 """Maps the state of a Quarterdeck daemon to the state shown in the service list."""
+VERB_STATES: Mapping[str, State] = {"start": "starting", "stop": "stopping", "restart": "restarting"}
+"""State of a service while an operator's command is in progress."""
 USER_SEPARATOR = "+"
 """Separates a lingering user from a unit, as in `ann+sync.service`. No unit or container name can contain it."""
 CRASH_SHOWN_MS = 60_000
@@ -127,11 +130,20 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     """Lock or operation in progress on a guest, such as `backup`."""
     guest_unit: str = ""
     """systemd unit that may run this guest alone."""
+    cgroup: str = ""
+    """Control group of a guest, as `guest_cgroup` returns it."""
+    shares_name: bool = False
+    """True for a guest that has the same name as another guest or a container of its host."""
 
     @property
     def id(self) -> str:
         """The identifier that is unique among the host's services of this kind."""
         return self.guest_id or self.name
+
+    @property
+    def label(self) -> str:
+        """The name in failures and process lists."""
+        return service_label(self.name, self.guest_id, shares_name=self.shares_name)
 
 
 INTERNAL_FIELDS = (
@@ -143,6 +155,7 @@ INTERNAL_FIELDS = (
     "start_delay_ms",
     "busy",
     "guest_unit",
+    "cgroup",
 )
 """Fields of `Service` that are not sent to other nodes or clients."""
 CRASH_PREFIX = "restarted after a crash: "
@@ -193,6 +206,13 @@ class FoundService(NamedTuple):
 
     kind: Kind
     name: str
+    """For a guest, its id."""
+    guest_name: str = ""
+
+    @property
+    def title(self) -> str:
+        """The name to show to people."""
+        return self.guest_name or self.name
 
     @property
     def key(self) -> str:
@@ -222,7 +242,7 @@ def find_service(text: str, units: Collection[str], containers: Collection[str],
             "ambiguous",
             f"{node}/{name}: both a unit and a container; use {node}/unit:{name} or {node}/container:{name}",
         )
-    expected = {"unit": "unit", "container": "container"}.get(kind, "daemon, unit or container")
+    expected = kind if kind in HOST_KINDS else "daemon, unit or container"
     raise Refused(
         "unknown", f"{node}/{name}: no such {expected}; `qd services {node} --all` shows what is there"
     )
@@ -341,6 +361,16 @@ def signal_text(number: int) -> str:
 
 _UNIT = re.compile(r"/([^/]+\.service)(?=/|$)")
 _CONTAINER = re.compile(r"(?:^|[/-])([0-9a-f]{64})(?=[./]|$)")
+_GUEST = re.compile(
+    r":/(qemu\.slice/\d+\.scope|lxc/[^/\n]+)|/(lxc\.payload[./][^/\n]+|machine-(?:qemu|lxc)\\x2d[^/\n]+\.scope)"
+)
+
+
+@functools.lru_cache(maxsize=1024)
+def guest_cgroup(text: str) -> str | None:
+    """Extracts the cgroup of a virtual machine or system container from the contents of /proc/PID/cgroup."""
+    match = _GUEST.search(f":{text}")  # the kernel's log has only the path
+    return None if match is None else match[1] or match[2]
 
 
 @functools.lru_cache(maxsize=1024)
@@ -348,7 +378,10 @@ def parse_cgroup(text: str) -> tuple[str | None, str | None]:
     """Extracts the unit name and container id from the contents of /proc/PID/cgroup.
 
     The innermost unit is returned. A user unit is prefixed with its manager: `user@1000.service/dbus.service`.
+    The units and containers inside a guest aren't the host's, and so aren't returned.
     """
+    if guest_cgroup(text) is not None:
+        return None, None
     unit = None
     container = None
     for line in text.splitlines():

@@ -8,7 +8,7 @@ import functools
 import os
 import select
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 MODIFIED = 0x02
 MOVED_FROM = 0x40
@@ -20,6 +20,9 @@ MASK = MODIFIED | MOVED_FROM | MOVED_TO | CREATED | DELETED | MOVED
 """The events that are watched by default. The kernel always reports the removal of the watched folder."""
 ATTRIBUTES = 0x04
 """The event for a change of a file's owner, mode or timestamps."""
+CLOSED_UNWRITTEN = 0x10
+OPENED = 0x20
+WATCH_REMOVED = 0x8000
 EVENTS_BYTES = 65_536
 _EVENT_HEADER = struct.Struct("iIII")
 _OVERFLOW = -1
@@ -84,16 +87,24 @@ class FileWatcher:
 
     def changed_folders(self) -> set[str] | None:
         """Returns the folders that changed since the last call, or None if events were lost."""
-        watch_ids = set[int]()
-        while events := self._read():
-            offset = 0
-            while offset < len(events):
-                watch_id, _, _, name_bytes = _EVENT_HEADER.unpack_from(events, offset)
-                watch_ids.add(watch_id)
-                offset += _EVENT_HEADER.size + name_bytes
+        watch_ids = {watch_id for watch_id, _mask in self._raw_events()}
         if _OVERFLOW in watch_ids:
             return None
         return {name for watch_id in watch_ids for name in self._folders.get(watch_id, ())}
+
+    def events(self) -> Iterator[tuple[str, int]]:
+        """Yields (watched name, event mask) for each event since the last call, in order."""
+        for watch_id, mask in self._raw_events():
+            for name in self._folders.get(watch_id, ()):
+                yield name, mask
+
+    def _raw_events(self) -> Iterator[tuple[int, int]]:
+        while events := self._read():
+            offset = 0
+            while offset < len(events):
+                watch_id, mask, _, name_bytes = _EVENT_HEADER.unpack_from(events, offset)
+                yield watch_id, mask
+                offset += _EVENT_HEADER.size + name_bytes
 
     def _read(self) -> bytes:
         with contextlib.suppress(OSError):

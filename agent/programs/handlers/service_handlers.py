@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from agent.core.ops.message import Op
 from agent.core.ops.op_args import Service
-from agent.host.services.host_services import HostServices, UnknownService
+from agent.host.services.host_services import HostServices
 from agent.host.services.service import FoundService
+from agent.host.services.service_lookup import UnknownService
 from agent.mesh.access.op_interfaces import ApplyResult
 from agent.programs.engine import Engine
 from agent.programs.handlers.daemon_handlers import DaemonHandlers
@@ -63,7 +64,7 @@ class ServiceHandlers:
 
     async def _apply_on_host(self, op: Op, target: FoundService) -> ApplyResult:
         result, state, reason = await self._services.control(op.verb, target)
-        return ApplyResult(result, state, reason or f"{target.name} is {state}")
+        return ApplyResult(result, state, reason or f"{target.title} is {state}")
 
     async def _resolve(self, target: Service) -> Service | FoundService:
         """Returns the daemon, or the unit or container, that has this name."""

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from agent.core import formatting
+from agent.core.lists.daemons import HOST_KINDS
 from agent.core.lists.listing import NO_OUTAGES, Note
 from agent.core.safe_text import clean, elide, pad, shorten_reason, width
 from agent.core.unanswered import is_mesh_source, mesh_source
@@ -54,7 +55,7 @@ class FleetFailures(Failures):
         self._service_failures = {
             key: failure
             for key, failure in (self._service_failures | self.rows).items()
-            if failure.source in ("unit", "container") and _is_in_timeline(failure, now)
+            if failure.source in HOST_KINDS and _is_in_timeline(failure, now)
         }
         self._outage_notes = [note for note in self._gaps.notes if note.code == NO_OUTAGES]
         self.version += 1

@@ -97,7 +97,7 @@ def service_of_process(row: Mapping[str, object], candidates: list[DaemonRow]) -
     if not name:
         return None
     for service in candidates:
-        if service.name == name:
+        if service.fields.label == name:
             return service
     kind = "unit" if name.endswith(".service") else "container"
     received = max((service.received for service in candidates), default=0.0)

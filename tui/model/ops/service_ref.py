@@ -6,15 +6,15 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from agent.core.formatting import mappings
+from agent.core.lists.daemons import HOST_KINDS
 from agent.core.lists.decode_row import decode_row
-from agent.core.lists.services import ListedService
+from agent.core.lists.services import KINDS, ListedService
 from agent.core.ops.message import VERBS
 from agent.core.safe_text import clean
 from discovery.errors import Refused
 from discovery.wording import counted
 from tui.model.ops.blast_radius import Forecast, effect_counts
 
-KINDS = ("daemon", "unit", "container")
 RUNNING_STATES = frozenset({"starting", "running"})
 
 
@@ -38,8 +38,8 @@ def parse_service_ref(text: str) -> ServiceRef:
 
 
 def is_daemon(name: str) -> bool:
-    """Returns True if a service name refers to a daemon, which means that it has no `unit:` or `container:` prefix."""
-    return name.partition(":")[0] not in ("unit", "container")
+    """Returns True if a service name refers to a daemon, which means that it has no prefix such as `unit:`."""
+    return name.partition(":")[0] not in HOST_KINDS
 
 
 def find_service(name: str, rows: Sequence[Mapping[str, object]] | None) -> Mapping[str, object] | None:
@@ -49,7 +49,7 @@ def find_service(name: str, rows: Sequence[Mapping[str, object]] | None) -> Mapp
     kinds = ("", "daemon") if is_daemon(name) else (kind,)
     for row in mappings(rows):
         service = decode_row(ListedService, row)
-        if service.kind in kinds and service.name == bare:
+        if service.kind in kinds and (service.guest_id or service.name) == bare:
             return row
     return None
 
@@ -71,6 +71,8 @@ def is_named(row: Mapping[str, object], word: str) -> bool:
         kind, _, name = word.partition(":")
         if kind != service.kind:
             return False
+        if name == service.guest_id:
+            return True
     name = name.removesuffix(".service")
     names = [service.name, service.wanted_as, *(service.aliases or ())]
     stems = {each.removesuffix(".service") for each in names if each}
@@ -94,7 +96,7 @@ def _direct_effect(verb: str, service: ListedService) -> str:
     state = clean(service.state)
     if not state:
         return "its current state is unknown"
-    if service.kind in ("unit", "container"):
+    if service.kind in HOST_KINDS:
         return _managed_effect(verb, service)
     if verb == "stop":
         return (
@@ -117,6 +119,8 @@ def _managed_effect(verb: str, service: ListedService) -> str:
 
 
 def _stop_effect(service: ListedService) -> str:
+    if service.kind == "guest":
+        return "shuts down; starts again when the host boots" if service.enabled else "shuts down"
     if service.enabled is False:
         return "stops"
     if service.kind == "container":

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from agent.core import formatting
 from agent.core.safe_text import pad, width
 from agent.views.daemon_columns import daemon_lead
-from agent.views.daemons import NO_INTENT_TEXTS, DaemonRow, by_state, saturation
+from agent.views.daemons import DaemonRow, by_state, saturation
 from agent.views.glyphs import Glyphs
 from agent.views.spans import Line
 from tui.model.line_layout import join, labelled_lines
@@ -40,7 +40,7 @@ def service_details(service: DaemonRow, now: float, glyphs: Glyphs, cells: int) 
     age_ms = service.age_ms(now)
     if age_ms is not None:
         state.append((f" for {formatting.age(age_ms)}", "soft"))
-    kind = f"a daemon that should {service.intent}" if service.intent else NO_INTENT_TEXTS.get(service.kind)
+    kind = f"a daemon that should {service.intent}" if service.intent else service.kind_text
     entries: list[tuple[str, str | Line]] = [
         ("State", state),
         ("Reason", service.reason),

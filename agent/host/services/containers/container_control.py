@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from agent.host.services.containers.container_inspection import Container, inspect_all, inspect_container
@@ -13,7 +13,7 @@ from agent.host.services.containers.container_services import Containers
 from agent.host.services.containers.container_state import container_state
 from agent.host.services.containers.container_units import unit_will_restart
 from agent.host.services.own_cgroup import own_containers
-from agent.host.services.service import START_CHECK_S, Outcome, State
+from agent.host.services.service import START_CHECK_S, VERB_STATES, Outcome
 from agent.process.event_log import wall_ms
 from discovery.errors import Refused, Unreachable
 
@@ -23,7 +23,6 @@ COMMAND_TIMEOUT_S = 20.0
 """Time to wait for a start, stop or restart. A slower command is reported as `accepted`, and continues."""
 INSPECT_TIMEOUT_S = 5.0
 """Timeout for inspecting an engine's other containers, so that a hung container can't block a start or stop."""
-VERB_STATES: Mapping[str, State] = {"start": "starting", "stop": "stopping", "restart": "restarting"}
 DEPENDENTS_UNKNOWN = "containers that share its network or PID namespace could not be listed"
 
 

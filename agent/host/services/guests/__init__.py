@@ -1,1 +1,1 @@
-"""Virtual machines and system containers of Proxmox VE, libvirt and LXC. A host without them imports only `hypervisors`."""
+"""Virtual machines and system containers of Proxmox VE, libvirt and LXC. A backend is imported only where it is needed."""

@@ -38,7 +38,7 @@ class Guest(msgspec.Struct, frozen=True, kw_only=True):
     type: GuestType
     state: GuestState
     reason: str = ""
-    """Explanation of the state `failed` or `paused`."""
+    """Explanation of the state `failed`, or of why a stopped guest can't start."""
     autostart: bool = False
     """True if the guest starts at boot, or if a high-availability manager wants it to run."""
     start_delay_ms: int = 0
@@ -57,7 +57,7 @@ class Guest(msgspec.Struct, frozen=True, kw_only=True):
     unit: str = ""
     """systemd unit that may run this guest alone, such as `pve-container@101.service`."""
     cgroup: str = ""
-    """Control group, as `parse_cgroup` returns it: `qemu.slice/100.scope`, `lxc/101` or `lxc.payload.web`."""
+    """Control group, as `guest_cgroup` returns it: `qemu.slice/100.scope`, `lxc/101` or `lxc.payload.web`."""
     cpu: float | None = None
     """Share of the host's processors, 0 to 1. By default, measured from the processes of `cgroup` and `pid`."""
     mem_bytes: int | None = None
@@ -68,6 +68,9 @@ class Hypervisor(Protocol):
 
     The constructor takes the root of the file system as a `Path`, and does no I/O.
     """
+
+    gap: str
+    """Message about the data that the last successful read lacked, such as stale metrics; normally empty."""
 
     def read(self) -> Sequence[Guest]:
         """Returns this host's guests, without templates. An omitted guest counts as deleted.

@@ -26,6 +26,14 @@ def file_version(path: str | Path) -> tuple[int, int, int] | None:
     return status.st_ino, status.st_ctime_ns, status.st_size
 
 
+def list_folder(path: str) -> list[str]:
+    """Returns the names in a folder; none if it doesn't exist. Raises OSError if the folder is unreadable."""
+    try:
+        return os.listdir(path)  # noqa: PTH208
+    except (FileNotFoundError, NotADirectoryError):
+        return []
+
+
 def read_tail(path: str | Path, max_bytes: int = FILE_MAX_BYTES) -> str:
     """Returns the last `max_bytes` of a text file, without a byte order mark."""
     with open(path, "rb") as file:  # noqa: PTH123
@@ -78,4 +86,4 @@ def process_started_s(pid: int) -> float | None:
 def running_lxc_folders(root: Path) -> set[str]:
     """Returns the folder of each running LXC container, such as `/var/lib/lxc/101`, from its abstract command socket."""
     sockets = (root / "proc/net/unix").read_bytes()
-    return {host_text(folder) for folder in _COMMAND_SOCKET.findall(sockets)}
+    return {os.fsdecode(folder) for folder in _COMMAND_SOCKET.findall(sockets)}

@@ -39,4 +39,14 @@ HYPERVISORS = (
 
 def installed_hypervisors(root: Path) -> list[HypervisorKind]:
     """Returns the hypervisors whose folder exists. Blocks."""
-    return [kind for kind in HYPERVISORS if os.access(f"{root}/{kind.folder}", os.F_OK)]
+    return [kind for kind in HYPERVISORS if _exists(root / kind.folder)]
+
+
+def _exists(folder: Path) -> bool:
+    """Looks for a folder in its parent's entries, because Proxmox's folder is a FUSE mount that can hang or fail."""
+    try:
+        return folder.name in os.listdir(folder.parent)  # noqa: PTH208
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    except PermissionError:  # Fedora's /etc/libvirt is private
+        return True

@@ -37,7 +37,7 @@ BOXES = {"box", "pihole"}
     ],
 )
 def test_name_finds_unit_with_or_without_suffix_or_container(text: str, kind: str, name: str) -> None:
-    assert find_service(text, UNITS, BOXES, "n1") == (kind, name)
+    assert find_service(text, UNITS, BOXES, "n1").key == f"{kind}:{name}"
 
 
 @pytest.mark.parametrize(

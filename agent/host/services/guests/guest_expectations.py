@@ -1,0 +1,202 @@
+"""Decides which guests of a hypervisor have failed, and builds their service rows. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from agent.core.lists.daemons import PAUSED_REASON
+from agent.host.services.expectations import (
+    EXPECTED_AFTER_MS,
+    Boot,
+    Expectations,
+    Observation,
+    Verdict,
+    with_verdict,
+)
+from agent.host.services.guests.guest import Guest, Stop, StopCause
+from agent.host.services.service import VERB_STATES, Service
+
+SETTLE_S = 8.0
+"""Time for which an unexplained stop may be part of a reboot or deletion, or the hypervisor may still log its cause."""
+TRANSITION_MAX_S = 1800.0
+"""Time for which a guest may be down because the host is starting or stopping all guests."""
+LASTING_LOCK_HOURS = 6
+STOP_REASONS: Mapping[StopCause, str] = {
+    "requested": "",
+    "crashed": "crashed or was killed",
+    "inside": "shut down from inside, without a stop request",
+    "unclear": "stopped without a request: a crash can't be told from a shutdown inside the guest",
+}
+
+
+class Moment(msgspec.Struct, frozen=True):
+    """One instant on each clock that describes guests."""
+
+    boot: Boot
+    wall_ms: int
+    boottime_s: float
+
+    def after_boot_us(self, at_ms: int) -> int:
+        """Converts a Unix time to the time since the boot, which is negative for an earlier boot."""
+        return (at_ms - self.wall_ms + self.boot.age_ms) * 1000
+
+
+class ExpectedGuests:
+    """Tracks which guests of one hypervisor should be running."""
+
+    def __init__(self, engine: str, expectations: Expectations) -> None:
+        self._engine = engine
+        self._source = f"guests {engine}"
+        self._expectations = expectations
+        self._verdicts: Mapping[str, Verdict] = {}
+        self._down_since_s: dict[str, float] = {}
+        self._busy_since_s: dict[str, float] = {}
+        self.commands: dict[str, str] = {}
+        """Verb of each operator's command in progress, by guest id."""
+
+    def is_undecided(self, guest: Guest) -> bool:
+        """Returns True if an expected guest is down, but counts neither as failed nor as stopped on request."""
+        if guest.state != "stopped":
+            return False
+        tracked = self._expectations.remembered(self._source).get(guest.id)
+        return tracked is not None and tracked.is_expected and not tracked.missing
+
+    def is_tracked(self, guest: Guest) -> bool:
+        return guest.id in self._expectations.remembered(self._source)
+
+    def may_have_problem(self, guest: Guest) -> bool:
+        """Returns False if a guest's row has neither a failure nor a note. Cheaper than building the row."""
+        return guest.state in ("paused", "failed") or bool(guest.busy) or guest.id in self._verdicts
+
+    def update(self, guests: Sequence[Guest], now: Moment, *, in_transition: bool = False) -> None:
+        """Evaluates a reading of all guests. An omitted guest counts as deleted.
+
+        `in_transition` means that the host is shutting down, or is starting or stopping all guests.
+        """
+        down = (guest.id for guest in guests if guest.state in ("stopped", "failed") and not guest.busy)
+        self._down_since_s = {id_: self._down_since_s.get(id_, now.boottime_s) for id_ in down}
+        busy = (guest.id for guest in guests if guest.busy)
+        self._busy_since_s = {id_: self._busy_since_s.get(id_, now.boottime_s) for id_ in busy}
+
+        autostarted = [guest for guest in guests if guest.autostart]
+        for guest in autostarted:
+            if self._has_unnoticed_crash(guest, now):
+                self._expectations.expect(self._source, guest.id, now.boot)
+        observations = {guest.id: self._observe(guest, now, in_transition) for guest in autostarted}
+        delays_ms = sum(guest.start_delay_ms for guest in autostarted)
+        delayed_boot = Boot(now.boot.id, now.boot.age_ms - delays_ms)
+        self._verdicts = self._expectations.update(self._source, delayed_boot, observations)
+
+    def release(self, guest: Guest, now: Moment) -> None:
+        """Stops expecting a guest that is already down, because an operator has stopped it."""
+        self._expectations.expect(self._source, guest.id, now.boot)
+        self._expectations.record_stop(self._source, guest.id, now.boot.age_ms * 1000)
+
+    def forget(self) -> None:
+        self._expectations.forget(self._source)
+
+    def _has_unnoticed_crash(self, guest: Guest, now: Moment) -> bool:
+        """Returns True if a guest has started and crashed during this boot, without being seen running."""
+        stop = guest.stop
+        if guest.state != "stopped" or stop is None or stop.cause != "crashed" or stop.at_ms is None:
+            return False
+        tracked = self._expectations.remembered(self._source).get(guest.id)
+        if tracked is not None and tracked.is_expected:
+            return False
+        released_us = tracked.stopped_us if tracked is not None and tracked.boot == now.boot.id else 0
+        return now.after_boot_us(stop.at_ms) > released_us
+
+    def _observe(self, guest: Guest, now: Moment, in_transition: bool) -> Observation:
+        """Classifies a guest that starts at boot."""
+        if guest.state == "stopped":
+            return self._observe_stopped(guest, now, in_transition)
+        if guest.busy or guest.state == "failed":  # a backup briefly starts a stopped VM
+            return Observation("unknown")
+        # A crash alerts after any uptime, and often looks like a clean exit. A guest is therefore expected at once.
+        return Observation("running", EXPECTED_AFTER_MS)
+
+    def _observe_stopped(self, guest: Guest, now: Moment, in_transition: bool) -> Observation:
+        tracked = self._expectations.remembered(self._source).get(guest.id)
+        if tracked is None or not tracked.is_expected:
+            return Observation("unknown")
+        requested = Observation("stopped", stopped_us=now.boot.age_ms * 1000)
+        command = self.commands.get(guest.id)
+        if command == "stop":
+            return requested
+        down_s = now.boottime_s - self._down_since_s.get(guest.id, now.boottime_s)
+        if guest.busy or command is not None or (in_transition and down_s < TRANSITION_MAX_S):
+            return Observation("unknown")
+
+        stop = guest.stop or Stop("unclear")
+        stopped_in_this_boot = stop.at_ms is not None and now.after_boot_us(stop.at_ms) > 0
+        if tracked.boot != now.boot.id and not stopped_in_this_boot:
+            return Observation("pending", reason=guest.reason)
+        if stop.cause == "requested":
+            return requested
+        if stop.cause == "unclear" and (tracked.missing or down_s < SETTLE_S):
+            return Observation("unknown")
+        return Observation("ended", reason=_stop_reason(stop))
+
+    def row(self, guest: Guest, now: Moment) -> Service:
+        """Returns the service row of a guest of the last update."""
+        is_up = guest.state in ("running", "paused")
+        row = Service(
+            name=guest.name,
+            kind="guest",
+            state="running" if is_up else "stopped",
+            reason=guest.reason or None,
+            since_ms=self._since_ms(guest, now),
+            pid=guest.pid,
+            cpu=guest.cpu,
+            mem_bytes=guest.mem_bytes,
+            enabled=guest.autostart,
+            by_hand=is_up and not guest.autostart,
+            engine=self._engine,
+            guest_id=guest.id,
+            guest_type=guest.type,
+            start_delay_ms=guest.start_delay_ms,
+            busy=guest.busy,
+            guest_unit=guest.unit,
+            cgroup=guest.cgroup,
+        )
+        return with_verdict(self._with_condition(row, guest, now), self._verdicts.get(guest.id))
+
+    def _with_condition(self, row: Service, guest: Guest, now: Moment) -> Service:
+        """Returns the row with the guest's error, command in progress, lock, pause or last stop."""
+        replace = msgspec.structs.replace
+        if guest.state == "failed":
+            return replace(row, state="failed", bad=True, one_off=not guest.autostart)
+        if guest.id in self.commands:
+            return replace(row, state=VERB_STATES[self.commands[guest.id]])
+        if guest.busy:
+            if self._busy_s(guest, now) < LASTING_LOCK_HOURS * 3600:
+                return replace(row, reason=f"busy: {guest.busy}")
+            note = (
+                f"locked for over {LASTING_LOCK_HOURS} hours ({guest.busy}), so a crash would raise no alert"
+            )
+            return replace(row, reason=note, note=note)
+        if guest.state == "paused":
+            return replace(row, health="degraded", reason=PAUSED_REASON, note=PAUSED_REASON)
+        if guest.state == "stopped" and guest.stop is not None and guest.stop.cause != "unclear":
+            return replace(row, reason=_stop_reason(guest.stop) or row.reason)
+        return row
+
+    def _busy_s(self, guest: Guest, now: Moment) -> float:
+        if guest.busy_since_ms is not None:
+            return (now.wall_ms - guest.busy_since_ms) / 1000
+        return now.boottime_s - self._busy_since_s.get(guest.id, now.boottime_s)
+
+    def _since_ms(self, guest: Guest, now: Moment) -> int | None:
+        if guest.state in ("running", "paused"):
+            since_s = guest.started_s
+        elif guest.stop is not None and guest.stop.at_ms is not None:
+            return max(0, now.wall_ms - guest.stop.at_ms)
+        else:
+            since_s = self._down_since_s.get(guest.id) if self.may_have_problem(guest) else None
+        return None if since_s is None else max(0, round((now.boottime_s - since_s) * 1000))
+
+
+def _stop_reason(stop: Stop) -> str:
+    return stop.reason or STOP_REASONS[stop.cause]

@@ -1,0 +1,53 @@
+"""Tests reading LXC's containers, and telling a requested stop from a crash."""
+
+import time
+
+import pytest
+
+from agent.host.services.guests.lxc import Lxc
+from agent.host.services.guests.lxc_stop_requests import REQUEST_VALID_S
+
+
+@pytest.mark.parametrize(
+    ("config", "autostart", "delay_ms"),
+    [
+        ("lxc.start.auto = 1\nlxc.start.delay = 30", True, 30_000),
+        ("\ufefflxc.start.auto=1\r\n# caf\udce9\r\n\tlxc.start.delay = '5' \r\n", True, 5000),
+        ("#lxc.start.auto = 1\nlxc.start.delay = soon", False, 0),
+        ("lxc.start.auto = 1\nlxc.start.auto = 0\n", False, 0),
+        ("lxc.start.auto = 1\nlxc.group = test\n", False, 0),
+        ("lxc.start.auto = 1\nlxc.group = onboot\nlxc.group = test\n", True, 0),
+    ],
+)
+def test_configuration_gives_autostart_and_delay(host, config, autostart, delay_ms):
+    host.create_containers("web", config=config)
+    (guest,) = Lxc(host.root).read()
+    assert (guest.state, guest.autostart, guest.start_delay_ms) == ("running", autostart, delay_ms)
+
+
+def test_containers_of_proxmox_are_not_listed_again(host):
+    host.create_containers("101", "web")
+    assert [guest.name for guest in Lxc(host.root).read()] == ["101", "web"]
+    host.write("etc/pve/.vmlist", "")
+    assert [guest.name for guest in Lxc(host.root).read()] == ["web"]
+
+
+@pytest.mark.parametrize(
+    ("program", "delay_s", "cause"),
+    [
+        ("lxc-stop", 30, "requested"),
+        ("lxc-autostart", 30, "requested"),
+        ("lxc-stop", REQUEST_VALID_S + 1, "unclear"),
+        ("lxc-info", 0, "unclear"),
+    ],
+)
+def test_stop_request_explains_only_its_own_container(host, program, delay_s, cause):
+    host.create_containers("a", "b")
+    lxc = Lxc(host.root)
+    lxc.read()
+    host.run_lxc_command(program, "a")
+    host.run_lxc_command("lxc-info", "b")
+    lxc.read()
+    time.sleep(delay_s)
+    host.set_running_containers()
+    assert [guest.stop.cause for guest in lxc.read()] == [cause, "unclear"]
