@@ -19,6 +19,7 @@ on_request = {"agent.alerts.wiring.alert_methods", "agent.alerts.wiring.contact_
 on_request |= {"agent.host.services.adoption_rules", "agent.host.services.containers.container_control"}
 on_request |= {f"agent.rpc.{name}_methods" for name in "audit chain doctor operator reach read search watch".split()}
 on_request |= {f"agent.rpc.{name}" for name in "event_collector node_page node_table past_usage service_history".split()}
+unused |= {"agent.images.image_watch", "agent.images.running", "agent.images.logins"}
 unused |= on_request
 loaded = unused & set(sys.modules)
 assert not loaded, loaded

@@ -22,6 +22,7 @@ logger = logging.getLogger(__name__)
 LIST_KEYS = ("ignore_services", "ignore_disks", "ignore_hardware", "ignore_unwatched", "never_restart")
 SINGLE_VALUE_PARSERS: dict[str, Callable[[object], object]] = {
     "back_within": option_parsers.back_within,
+    "check_images": option_parsers.boolean,
     "disk_full": option_parsers.threshold_percent,
 }
 

@@ -134,9 +134,10 @@ async def _origin(container: Container, image: Mapping[str, object]) -> Origin:
     is_short_id = len(name) >= 12 and image_id.startswith(name)
     if reference is None or reference.digest or is_short_id:
         return "pinned"
-    if container.engine.is_libpod:
-        # Podman gives every image a digest, and names its own builds `localhost/…`.
-        return "local" if reference.registry == "localhost" else "registry"
+    if reference.registry == "localhost":  # Podman's default name for a build
+        return "local"
+    if container.engine.is_libpod:  # Podman gives every named image a digest
+        return "registry"
 
     if not repo_digests(image):
         # The containerd store drops an image, or its digests, once the tag moves on. The successor shows the origin.

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from agent.alerts.wiring.alert_methods import AlertMethods
     from agent.alerts.wiring.contact_methods import ContactMethods
     from agent.checks.suggester import Suggester
+    from agent.images.image_watch import ImageWatch
     from agent.metrics.exporter import Exporter
     from agent.rpc.audit_methods import AuditMethods
     from agent.rpc.chain_methods import ChainMethods
@@ -393,6 +394,14 @@ class NodeHandlers:
             name_conflicts=network.name_conflicts,
             alert_checks=self.contact_methods.doctor_checks,
             lists=self.lists,
+        )
+
+    @cached_property
+    def image_watch(self) -> ImageWatch:
+        from agent.images.image_watch import ImageWatch
+
+        return ImageWatch(
+            self.context, self.resources.tasks.of("images"), self.workload.failed_services.is_reporter
         )
 
     @cached_property

@@ -16,6 +16,7 @@ from agent.core.lists.defects import DEFECTS
 from agent.core.lists.disks import DISKS, DU, MISSING, ListedDisk, ListedEntry
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.hardware import HARDWARE
+from agent.core.lists.images import IMAGES, ListedImage
 from agent.core.lists.jobs import JOBS
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Query, Report, UnreadSource
@@ -32,6 +33,7 @@ from agent.core.lists.unwatched import UNWATCHED
 from agent.host.access_history import AccessHistory
 from agent.host.access_watch import AccessWatch
 from agent.host.disks.folder_walks import with_containers
+from agent.images import LAST_CHECK_KEY
 from agent.node.handlers import NodeHandlers, lazy
 from agent.rpc.unwatched import Sources, Unwatched
 
@@ -67,6 +69,13 @@ def serve_lists(handlers: NodeHandlers) -> None:
             await workload.folders.report(query), workload.host_services.container_at
         )
 
+    async def images(query: Query) -> Report[ListedImage]:
+        context = handlers.context
+        is_in_use = context.host_settings.current.check_images or context.journal.get(LAST_CHECK_KEY)
+        if query.brief and not is_in_use:  # host pages and reports don't load the code on other hosts
+            return Report([])
+        return await handlers.image_watch.images(query)
+
     async def settings(query: Query) -> Report[ListedSetting]:
         from agent.rpc.setting_rows import setting_rows  # late: only `qd config` needs it
 
@@ -98,6 +107,7 @@ def serve_lists(handlers: NodeHandlers) -> None:
     serve(CHAINS, gather=lazy(lambda: handlers.audit_methods.chains))
     serve(CHECKS, gather=workload.checks.gather)
     serve(JOBS, gather=handlers.job_methods.jobs)
+    serve(IMAGES, images)
     serve(PATCHES, workload.patches.patches)
     serve(
         OPERATORS,

@@ -179,6 +179,10 @@ def _subscribe_to_settings(components: Components) -> None:
             workload.host_services.set_ignored(settings.ignore_services)
             workload.failed_services.invalidate()
 
+    def configure_images(settings: Settings) -> None:
+        if settings.check_images and pool.swim.local.record.is_host:
+            components.api.handlers.image_watch.start_daily_checks(host_count=len(pool.swim.present) + 1)
+
     def announce_settings(settings: Settings) -> None:
         """Gossips how long this host may stay offline (`back_within`), after its settings have changed.
 
@@ -194,8 +198,11 @@ def _subscribe_to_settings(components: Components) -> None:
         tasks.of("services").retrying(configure_services),
         tasks.of("hardware").retrying(lambda new: workload.hardware.set_ignored(new.ignore_hardware)),
         tasks.of("patches").retrying(lambda new: workload.patches.rescan_units()),
+        tasks.of("images").retrying(configure_images),
         tasks.of("members").retrying(announce_settings),
     )
+    # The host's own setting is never published as a change.
+    tasks.of("images").retrying(configure_images)(context.host_settings.current)
 
 
 def _subscribe_to_storage(components: Components) -> None:

@@ -99,6 +99,8 @@ def _newer_check_kinds(tables: Mapping[str, Any]) -> Iterator[tuple[int, str]]:
 
 
 def _keys_since_0_7(tables: Mapping[str, Any]) -> Iterator[str]:
+    for _ in _values_of(tables, "host", "check_images"):
+        yield "`check_images` in [[host]]"
     for receivers in _values_of(tables, "route", "to"):
         if any(len(to) > ROUTE_URL_CHARS_0_6 for to in receivers):
             yield f"a URL of more than {ROUTE_URL_CHARS_0_6} characters in [[route]]"

@@ -352,6 +352,8 @@ class HostSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     With `"never"`, a power cut or crash of the host doesn't alert."""
     disk_full: Annotated[float, Meta(ge=1, le=100)] | None = None
     """Percent of space at which a file system is `full`. Replaces the built-in space rule."""
+    check_images: bool | None = None
+    """Ask registries once a day whether the images of running containers have an update. Default: false."""
 
 
 class RouteSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

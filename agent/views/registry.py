@@ -35,6 +35,7 @@ _DEFINITIONS = {
     "du": "du:VIEW",
     "failures": "failures:VIEW",
     "hardware": "hardware:VIEW",
+    "images": "images:VIEW",
     "jobs": "jobs:VIEW",
     "operators": "operators:VIEW",
     "orders": "orders:VIEW",

@@ -134,7 +134,7 @@ class HostPoll:
         if name == "processes":
             query = Query(nodes=(row.id,), limit=PROCESS_LIMIT)
         else:
-            query = Query(nodes=(row.id,), all=name == "services", brief=name == "patches")
+            query = Query(nodes=(row.id,), all=name == "services", brief=name in ("patches", "images"))
         listing = await (
             fetch_failure_history(client, query) if name == "failures" else client.fetch(LISTS[name], query)
         )

@@ -9,6 +9,7 @@ from agent.core.api.watch import WatchFrame
 from agent.core.lists.changes import CHANGES
 from agent.core.lists.contacts import CLOCK_KEY, CONTACTS
 from agent.core.lists.daemons import DAEMONS
+from agent.core.lists.images import IMAGES
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.patches import PATCHES
@@ -56,7 +57,7 @@ class ReportSources:
         return is_isolated or is_cut_off(fleet) or is_outvoted(wall_ms(), clocks_ms)
 
     async def lists(self, since_ms: int) -> MeshLists:
-        """Fetches a report's data: the lists of `qd status`, pending patches, and host changes since `since_ms`."""
+        """Fetches a report's data: the lists of `qd status`, pending patches and images, and changes since `since_ms`."""
         found = MeshLists({}, [])
 
         async def read(spec: ListSpec) -> None:
@@ -65,11 +66,16 @@ class ReportSources:
             except QuarterdeckError as error:
                 found.note_unknown(spec.name, self._mesh, error)
 
-        await asyncio.gather(*map(read, (*STATUS_LISTS, PATCHES, CHANGES)))
+        await asyncio.gather(*map(read, (*STATUS_LISTS, PATCHES, IMAGES, CHANGES)))
         return found
 
     async def _list(self, spec: ListSpec, since_ms: int) -> Listing:
-        query = Query(mesh=self._mesh, all=spec is DAEMONS, since_ms=since_ms if spec is CHANGES else None)
+        query = Query(
+            mesh=self._mesh,
+            all=spec is DAEMONS,
+            brief=spec is IMAGES,
+            since_ms=since_ms if spec is CHANGES else None,
+        )
         found = await self._lists.gather(spec, query)
         if spec is DAEMONS:
             services = await self._lists.gather(SERVICES, Query(mesh=self._mesh))

@@ -10,6 +10,7 @@ from agent.alerts.deliver.messages import TITLE_CHARS
 from agent.alerts.deliver.notifiers import Notification
 from agent.alerts.reports.report_record import Tally
 from agent.core.lists.changes import CHANGES
+from agent.core.lists.images import IMAGES
 from agent.core.lists.jobs import JOBS
 from agent.core.lists.listing import Listing
 from agent.core.lists.patches import PATCHES
@@ -41,9 +42,11 @@ def make_report(fleet: Fleet, found: MeshLists, tally: Tally, timezone: str) -> 
     fired = _fired(tally)
     patched = list(_patched(found, tally))
     since = _period_heading(local_text(tally.since_ms, timezone), bool(fired), bool(patched))
+    patches = _waiting(found.lists.get(PATCHES.name, Listing()))
+    images = _pending_images(found.lists.get(IMAGES.name, Listing()))
     sections = [
         Section("Problems:", problems),
-        Section("Notes:", [*_waiting(found.lists.get(PATCHES.name, Listing())), *notes, *gap_notes(fleet)]),
+        Section("Notes:", [*patches, *images, *notes, *gap_notes(fleet)]),
         Section("Alerts:", fired),
         Section("Patched:", patched),
     ]
@@ -75,6 +78,18 @@ def _waiting(patches: Listing) -> Iterator[str]:
         "security fixes are unknown on": [*unknown, *sorted(patches.missing.names)],
     }
     return (f"{what} {some_names(names, NAMES_MAX)}" for what, names in hosts.items() if names)
+
+
+def _pending_images(images: Listing) -> Iterator[str]:
+    """Yields lines that list the containers with a pending image, and the hosts whose images couldn't be checked."""
+    rows = IMAGES.parse(images.rows)
+    pending = sorted(f"{row.node}/{row.name}" for row in rows if row.state == "pending")
+    if pending:
+        yield f"{counted(len(pending), 'image')} pending: {some_names(pending, NAMES_MAX)}"
+    unknown = {str(row.node) for row in rows if row.state == "unknown"}
+    unknown.update(source.node for source in images.unread)
+    if unknown:
+        yield f"image updates are unknown on {some_names(sorted(unknown), NAMES_MAX)}"
 
 
 def _fired(tally: Tally) -> list[str]:

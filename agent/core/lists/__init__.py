@@ -16,6 +16,7 @@ from agent.core.lists.defects import DEFECTS
 from agent.core.lists.disks import DISKS, DU
 from agent.core.lists.failures import FAILURES
 from agent.core.lists.hardware import HARDWARE
+from agent.core.lists.images import IMAGES
 from agent.core.lists.jobs import JOBS
 from agent.core.lists.list_spec import ListSpec
 from agent.core.lists.operators import OPERATORS
@@ -46,6 +47,7 @@ LISTS: dict[str, ListSpec] = {
         ALERTS,
         JOBS,
         PATCHES,
+        IMAGES,
         CHANGES,
         CHECKS,
         ORDERS,

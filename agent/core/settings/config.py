@@ -64,6 +64,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     read_only: bool = False
     ignore_services: tuple[str, ...] = ()
     refresh_patches: bool = True
+    check_images: bool = False
     never_restart: tuple[str, ...] = ()
     ignore_disks: tuple[str, ...] = ()
     disk_full: float | None = None

@@ -270,6 +270,13 @@ AGENT_OPTIONS: tuple[Option, ...] = (
         metavar="true|false",
     ),
     Option(
+        "check_images",
+        parse.boolean,
+        "Ask registries once a day whether the images of running containers have an update, for `qd images`.",
+        False,
+        metavar="true|false",
+    ),
+    Option(
         "never_restart",
         parse.text,
         "Unit of this host that `qd patch` and patch windows don't restart when it runs a replaced program or "

@@ -80,6 +80,8 @@ METHODS: dict[str, set[str]] = {
     **dict.fromkeys(("own_services", "own_processes", "own_du", "own_alerts"), NODES_THAT_OPERATE),
     "own_patches": NODES_THAT_OPERATE,
     "patches": PEOPLE,
+    "own_images": NODES_THAT_OPERATE,
+    "images": PEOPLE,
     "service_history": PEOPLE,
     "own_service_history": NODES_THAT_OPERATE,
     **dict.fromkeys(("processes", "usage", "du", "reach"), OPERATING),

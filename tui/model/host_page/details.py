@@ -138,7 +138,8 @@ def hardware(host: HostState, cells: int) -> PanelContent:
 
 def patches(host: HostState, cells: int) -> PanelContent:
     lines = without_margin(host_sections.patch_lines(host.report.lists(), cells + MARGIN_CELLS))
-    content = PanelContent("Patches", text_rows(lines, host.locator("patches")), notice="Not read yet")
+    rows = [*panels.image_rows(host), *text_rows(lines, host.locator("patches"))]
+    content = PanelContent("Patches", rows, notice="Not read yet")
     return panels.with_list_state(content, host, "patches")
 
 

@@ -6,6 +6,7 @@ from agent.core import formatting
 from agent.core.api.node_page import NodePage
 from agent.core.lists.checks import CHECKS
 from agent.core.lists.disks import OK
+from agent.core.lists.images import IMAGES
 from agent.core.lists.patches import PATCHES
 from agent.core.safe_text import clean, pad, shorten, wrap
 from agent.host.changes.hint import hint_text, is_bookkeeping
@@ -119,6 +120,24 @@ def patches_of(document: PageLists) -> PatchRow | None:
     """Returns the row about the host's pending patches; None if the host hasn't checked its packages yet."""
     rows = (PatchRow(data, 0.0) for data in rows_of(document, PATCHES))
     return next((row for row in rows if row.fields.reboot_needed is not None), None)
+
+
+def image_summary(document: PageLists) -> str:
+    """Counts the host's pending images, as in `2 images pending, 1 unknown`; empty if the host checks none."""
+    states = [row.state for row in IMAGES.typed_rows(rows_of(document, IMAGES))]
+    pending = states.count("pending")
+    unknown = states.count("unknown")
+    if pending:
+        summary = f"{counted(pending, 'image')} pending"
+        return f"{summary}, {unknown} unknown" if unknown else summary
+    if unknown:
+        return f"{counted(unknown, 'image')} unknown"
+    return "image tags unchanged" if "current" in states else ""
+
+
+def image_lines(document: PageLists, cells: int) -> list[Line]:
+    summary = image_summary(document)
+    return wrapped(summary, cells) if summary else []
 
 
 def patch_lines(document: PageLists, cells: int) -> list[Line]:

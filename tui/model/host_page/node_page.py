@@ -29,7 +29,7 @@ from tui.model.host_page import (
     selection,
     service_sections,
 )
-from tui.model.host_page.host_sections import changes_before, patch_lines
+from tui.model.host_page.host_sections import changes_before, image_lines, patch_lines
 from tui.model.host_page.last_seen import last_seen, section_title
 from tui.model.host_page.page_data import PageData, blank_page, rows_of
 from tui.model.page_parts import LABEL_CELLS, titled_sections
@@ -189,6 +189,7 @@ def _host_sections(
     routine_sections = [
         *healthy_lists.items(),
         ("patches", patch_lines(document, cells)),
+        ("images", image_lines(document, cells)),
         ("busiest processes", processes if is_healthy else []),
         ("recent failures", node_sections.failures(document, passed_ms, cells, glyphs)),
         ("recent actions, newest first", facts.event_lines(selection.action_events(document), cells, glyphs)),

@@ -36,6 +36,7 @@ from tui.model.host_page.content import (
     with_load_state,
     with_report_age,
 )
+from tui.model.host_page.host_sections import image_summary
 from tui.model.host_page.last_seen import last_seen
 from tui.model.host_page.page_data import rows_of
 from tui.model.host_page.report import PAGE
@@ -256,7 +257,9 @@ def patches(host: HostState, cells: int) -> PanelContent:
     """Returns the pending upgrades, and whether the host needs a reboot."""
     listed = host.report.sources["patches"].rows
     if not listed or not host.row.present:
-        return with_list_state(PanelContent("Patches", notice="Not read yet"), host, "patches")
+        return with_list_state(
+            PanelContent("Patches", image_rows(host), notice="Not read yet"), host, "patches"
+        )
     row = PatchRow(listed[0], 0.0)
     lines = [_pending_patches(row)]
     if row.fields.reboot_needed:
@@ -266,9 +269,16 @@ def patches(host: HostState, cells: int) -> PanelContent:
     lines += [[(part, "text")] for remark in row.remarks for part in wrap(remark, cells)]
     age_ms = row.fields.lists_age_ms
     note = "" if age_ms is None else f"checked {formatting.age(age_ms)} ago"
-    return with_list_state(
-        PanelContent("Patches", text_rows(lines, host.locator("patches")), note=note), host, "patches"
-    )
+    rows = [*image_rows(host), *text_rows(lines, host.locator("patches"))]
+    return with_list_state(PanelContent("Patches", rows, note=note), host, "patches")
+
+
+def image_rows(host: HostState) -> list[PanelRow]:
+    """Returns a row that counts the pending images and opens their view; no row if the host checks none."""
+    summary = image_summary(host.report.lists())
+    if not summary:
+        return []
+    return [PanelRow("images", [[(summary.capitalize(), "text")]], link_target=host.locator("images"))]
 
 
 def _pending_patches(row: PatchRow) -> Line:

@@ -19,7 +19,7 @@ PAGE = "daemons"
 """Source name of the request for the node's page, which has the daemons, failures and events."""
 HOST_LISTS = tuple(name for name in WATCHED if LISTS[name].fan_out == "hosts")
 PROBLEM_SOURCES = (PAGE, "services", "checks", *HOST_LISTS)
-SOURCES = (*PROBLEM_SOURCES, "failures", "patches", "processes")
+SOURCES = (*PROBLEM_SOURCES, "failures", "patches", "images", "processes")
 
 
 @dataclass(frozen=True)
@@ -120,6 +120,7 @@ class HostReport:
             return None
         document = with_lists(self.page, self.lists())
         failed = {name: source for name, source in self.sources.items() if source.error}
+        failed.pop("images", None)  # an optional count, which hosts before 0.7.0 lack
         document["denied"] = [name for name, source in failed.items() if source.is_denied]
         document["unanswered"] = [name for name, source in failed.items() if not source.is_denied]
         return document

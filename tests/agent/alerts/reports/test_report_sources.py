@@ -27,6 +27,7 @@ def test_report_reads_only_its_own_mesh_and_the_changes_of_its_period(cluster):
     assert list(asyncio.run(sources.fleet()).rows) == [own["id"]]
     asyncio.run(sources.lists(5))
     assert {"patches", "services"} <= queries.keys()
+    assert queries["images"].brief and not queries["images"].refresh
     assert {query.mesh for query in queries.values()} == {"alpha"}
     assert [name for name, query in queries.items() if query.all] == ["daemons"]
     assert [name for name, query in queries.items() if query.since_ms == 5] == ["changes"]

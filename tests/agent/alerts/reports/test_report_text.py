@@ -69,6 +69,16 @@ def test_report_names_what_waits_and_what_was_patched_and_what_nobody_knows() ->
     ]
 
 
+def test_pending_images_are_notes_and_no_problems() -> None:
+    states = {"web-1": "pending", "web-2": "unknown", "web-3": "current"}
+    rows = [{"node": node, "name": "shop", "image": "shop", "state": state} for node, state in states.items()]
+    lists = MeshLists({"images": Listing(rows, Unanswered(old={"web-4"}))}, [])
+    report = make_report(fleet_of({}, {}, {}), lists, Tally(SINCE_MS, NOW_MS), "UTC")
+    assert report.text.splitlines()[:4] == [
+        "3 hosts: all healthy", "Notes:", "- 1 image pending: web-1/shop", "- image updates are unknown on web-2"
+    ]
+
+
 def test_report_of_a_bad_week_fits_and_has_every_section() -> None:
     fleet = fleet_of(*({"state": f"odd-{at}", "name": "ü" * 200} for at in range(40)))
     lists = {

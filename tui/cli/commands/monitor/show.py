@@ -13,6 +13,7 @@ import click
 from agent.core.lists import LISTS, WATCHED
 from agent.core.lists.daemons import DAEMONS
 from agent.core.lists.failures import FAILURES
+from agent.core.lists.images import IMAGES
 from agent.core.lists.list_spec import ListSpec, Row
 from agent.core.lists.listing import Listing, Query
 from agent.core.lists.nodes import decode_node, is_host_row
@@ -183,7 +184,7 @@ async def _read_page(resolver: TargetResolver, text: str) -> NodePage:
 
 async def _read_page_lists(resolver: TargetResolver, node: ListedNode) -> dict[str, list[Row]]:
     """Fetches the lists that `qd node` shows for a node, such as its services and checks, by list name."""
-    names = [name for name in WATCHED if LISTS[name].fan_out == "hosts"] + ["services", "checks"]
+    names = [name for name in WATCHED if LISTS[name].fan_out == "hosts"] + ["services", "checks", "images"]
     if is_terminal(sys.stdout):
         names.append(FAILURES.name)
     rows = await asyncio.gather(*(_read_node_list(resolver, LISTS[name], node) for name in names))
@@ -203,7 +204,7 @@ async def _read_node_list(resolver: TargetResolver, spec: ListSpec, node: Listed
     """Returns the node's rows of one list, or no rows if the request fails."""
     with optional_request():
         target = await resolver.via_own_mesh(await resolver.resolve(node.id))
-        query = Query(nodes=(target.id,))
+        query = Query(nodes=(target.id,), brief=spec is IMAGES)
         if spec is FAILURES:
             history = await fetch_failure_history(target.client, query)
             # Before 0.7.0 an agent listed the failures of all hosts.

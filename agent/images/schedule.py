@@ -1,0 +1,41 @@
+"""Decides when a host's daily check of images is due. Does no I/O."""
+
+from __future__ import annotations
+
+import hashlib
+
+import msgspec
+
+DAY_S = 86_400.0
+DRIFT_MAX_S = 3600.0
+"""Each host adds its own share of this time to a day, so that hosts which started together drift apart."""
+START_SPREAD_PER_HOST_S = 15.0
+
+
+class Moment(msgspec.Struct, frozen=True):
+    """A point in time by the wall clock, and by the time since the boot, which never jumps."""
+
+    wall_ms: int
+    boot_id: str
+    uptime_s: float
+
+    def seconds_since(self, earlier: Moment) -> float:
+        if self.boot_id == earlier.boot_id:
+            return self.uptime_s - earlier.uptime_s
+        # Only the wall clock spans a reboot. The uptime is a lower bound, in case that clock went back.
+        return max(self.uptime_s, (self.wall_ms - earlier.wall_ms) / 1000)
+
+
+def start_delay_s(node_id: int, host_count: int) -> float:
+    """Returns the delay before a host's first check, so that one `qd apply` doesn't cause a burst of requests."""
+    return _share(node_id) * host_count * START_SPREAD_PER_HOST_S
+
+
+def is_check_due(node_id: int, last: Moment | None, now: Moment) -> bool:
+    """Returns True if the last check, successful or not, began more than a day ago."""
+    return last is None or now.seconds_since(last) >= DAY_S + _share(node_id) * DRIFT_MAX_S
+
+
+def _share(node_id: int) -> float:
+    """Returns a number from 0 to 1 that is constant for a node."""
+    return int.from_bytes(hashlib.sha256(str(node_id).encode()).digest()[:2]) / 0xFFFF

@@ -1,0 +1,67 @@
+"""Defines the images view: the running containers of all hosts, those with a pending image first."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from agent.core import formatting
+from agent.core.lists.images import IMAGE_STATES, IMAGES, ListedImage
+from agent.core.safe_text import shorten_reason
+from agent.views.glyphs import UNSEEN
+from agent.views.list_view import Fields, ListRow, States, list_view, or_blank
+from agent.views.polled_rows import PolledRows
+from agent.views.view_spec import PolledView
+
+STATES = States({"pending": "joining", "unknown": UNSEEN, "current": "alive"}, ("pending", "unknown"))
+MEANINGS = {
+    "pending": "the tag has moved to another image",
+    "current": "tag unchanged",
+    "pinned": "pinned to a digest or an image id",
+    "local": "built or imported on the host",
+}
+
+
+class ImageRow(ListRow[ListedImage]):
+    """A row of the images view: one running container."""
+
+    __slots__ = ()
+
+    def __init__(self, data: Mapping[str, object], now: float) -> None:
+        super().__init__(IMAGES, data, now)
+
+    def paragraph(self, now: float) -> str:
+        row = self.fields
+        clauses = [
+            f"{self.node}/{self.name} runs {row.image}",
+            row.reason or MEANINGS.get(row.state, row.state),
+        ]
+        if row.checked_at_ms is not None:
+            clauses.append(f"checked {formatting.date(row.checked_at_ms)}")
+        return "; ".join(clauses)
+
+
+def _sort_key(row: ImageRow) -> tuple[int, str, str]:
+    state = row.fields.state
+    return (*IMAGE_STATES, state).index(state), row.node, row.name
+
+
+field: Fields[ImageRow] = Fields(IMAGES)
+VIEW: PolledView[ImageRow] = list_view(
+    IMAGES,
+    field("node", "", (6, 40), 0, role="name", grows=(1,)),
+    field.mesh(),
+    field("name", "", (12, 60), 0, grows=(1,)),
+    field("project", "", (7, 40), 4),
+    field("image", "", (16, 32, 200), 0, grows=(2, 5)),
+    field("state", "", (7,), 0, cell=STATES.cell),
+    field("checked_at_ms", priority=6, role="soft"),
+    or_blank(field("reason", "", (14, 50, 400), 1, cut=shorten_reason, grows=(3, 7))),
+    model=lambda: PolledRows(ImageRow),
+    order=_sort_key,
+    lead=STATES.lead,
+    summary=STATES.summary,
+    noun=("container", "containers"),
+    none="no running containers",
+    empty=("no running containers", "this view shows the Docker and Podman images that have an update"),
+    every_s=10,
+)
