@@ -100,7 +100,7 @@ class Host:
     def _set_specs(self, specs: dict[str, DaemonSpec]) -> None:
         self.adoption.wanted = frozenset(specs)
 
-    async def _begin(self, specs: Any) -> list[str]:
+    async def _begin(self, specs: Any, *, may_run_commands: bool) -> list[str]:
         return list(self.there)
 
     def _update_record(self) -> None:
