@@ -149,10 +149,9 @@ class Container(NamedTuple):
 
 
 async def inspect_all(engine: DockerApi) -> list[Container]:
-    listed = await engine.get("/containers/json", all="1")
     ids = [
         str(container["Id"])
-        for container in listed or ()
+        for container in await engine.get("/containers/json", all="1") or ()
         if isinstance(container, dict) and container.get("Id")
     ]
     containers = await asyncio.gather(*(inspect_container(engine, id_) for id_ in ids))

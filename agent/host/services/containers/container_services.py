@@ -68,6 +68,7 @@ from agent.process.system.path_calls import find_program
 from discovery.errors import Refused, Unreachable
 
 if TYPE_CHECKING:
+    from agent.host.services.containers.container_changes import ContainerChanges
     from agent.host.services.containers.container_expectations import ExpectedContainers
     from agent.host.services.containers.swarm import Swarm
 
@@ -143,13 +144,18 @@ class Containers:
         """Result of engine discovery: a message for each engine that is stopped or that the agent may not access."""
         self._engines: dict[Path, Reading[list[_CachedContainer]]] = {}
         self._unsettled_by_engine: dict[Path, set[str]] = {}
+        self._changes: ContainerChanges | None = None
+        self._failed: list[Service] = []
         self.transitions: dict[tuple[str, str], State] = {}
         """State to show while a command of `ContainerControl` is in flight, by container id and verb."""
 
     @property
     def needs_polling(self) -> bool:
         """True if the containers must be polled again even without a start or exit, as when a grace period ends."""
-        return self._needs_polling or any(each.due_s <= time.monotonic() for each in self._expected.values())
+        return self._needs_polling or self._has_grace_ended()
+
+    def _has_grace_ended(self) -> bool:
+        return any(each.due_s <= time.monotonic() for each in self._expected.values())
 
     def release(self, name: str) -> None:
         """Stops expecting a container to run, because an operator has stopped it."""
@@ -350,10 +356,34 @@ class Containers:
             await self.rows()
         return self.unread() if ids - self.names.keys() else []
 
-    async def failed(self) -> list[Service]:
-        """Returns the containers that crashed, are unexpectedly down or unhealthy, or have a notice like "paused"."""
+    async def failed(self, *, force: bool = True) -> list[Service]:
+        """Returns the containers that crashed, are unexpectedly down or unhealthy, or have a notice like "paused".
+
+        Without `force`, the previous result is reused if the engines' lists show no change.
+        """
+        if not (force or self._needs_inspection() or await self._may_have_changed()):
+            return self._failed
         report = await self.rows(READ_TIMEOUT_S + 1)
-        return [row for row in report.rows if (row.bad or row.note) and row.name not in self.unsettled]
+        before = {(row.name, row.reason) for row in self._failed}
+        self._failed = [
+            row for row in report.rows if (row.bad or row.note) and row.name not in self.unsettled
+        ]
+        if self._needs_inspection() or before != {(row.name, row.reason) for row in self._failed}:
+            self._changes = None  # the last list doesn't belong to this result
+        return self._failed
+
+    def _needs_inspection(self) -> bool:
+        """Returns True if a failure can begin or end although the engines' lists of containers stay the same."""
+        is_stale = any(reading.ago_ms for reading in (self._discovery, *self._engines.values()))
+        is_swarm_manager = any(swarm.manager.value is not None for swarm in self._swarms.values())
+        return is_stale or is_swarm_manager or self._has_grace_ended()
+
+    async def _may_have_changed(self) -> bool:
+        from agent.host.services.containers.container_changes import ContainerChanges  # lazy: needs an engine
+
+        self._changes = self._changes or ContainerChanges()
+        listed = (each for reading in self._engines.values() for each in reading.value)
+        return await self._changes.may_have_changed({each.id for each in listed if each.row.health_check})
 
     async def _describe_all(self, engine: DockerApi, listed: list[Container]) -> list[_CachedContainer]:
         """Builds the service row of each inspected container of one engine."""

@@ -99,16 +99,28 @@ class DockerApi:
     ) -> Any:
         """Sends a request without a timeout, and returns the decoded JSON. `document` is sent as a JSON body."""
         payload = b"" if document is None else json.dumps(document).encode()
-        async with self._request(method, path, query, headers, payload) as body:
-            content = b""
-            async for part in body:
-                content += part
-                if len(content) > BODY_MAX_BYTES:
-                    raise Unreachable(f"{self.name}: the response is too long")
+        content = await self.send_raw(method, path, query, headers, payload)
         try:
             return host_json(content) if content.strip() else None
         except ValueError as error:
             raise Unreachable(f"{self.name}: the response is not JSON") from error
+
+    async def send_raw(
+        self,
+        method: str,
+        path: str,
+        query: Mapping[str, str],
+        headers: Mapping[str, str] = {},
+        payload: bytes = b"",
+    ) -> bytes:
+        """Sends a request without a timeout, and returns the body of the response."""
+        content = bytearray()
+        async with self._request(method, path, query, headers, payload) as body:
+            async for part in body:
+                content += part
+                if len(content) > BODY_MAX_BYTES:
+                    raise Unreachable(f"{self.name}: the response is too long")
+        return bytes(content)
 
     async def events(
         self, since_s: int | None = None, **filters: list[str]

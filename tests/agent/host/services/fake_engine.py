@@ -27,6 +27,8 @@ class FakeEngine:
             "Status": "running", "Running": True, "Pid": 77, "ExitCode": 0,
             "StartedAt": "2026-01-02T03:04:05.123456789Z", "FinishedAt": "0001-01-01T00:00:00Z",
         }  # fmt: skip
+        self.status_text = ""
+        """Text in the list of containers, such as `Up 3 hours`."""
         self.policy = "no"
         self.restarts = 0
         self.labels: dict[str, str] = {}
@@ -119,7 +121,7 @@ class FakeEngine:
         if path == "/_ping":
             body, header = b"OK", "Api-Version: 1.41\r\n"
         elif path == "/containers/json":
-            box = {"Id": ID, "Names": ["/box"], "State": self.state["Status"]}
+            box = {"Id": ID, "Names": ["/box"], "State": self.state["Status"], "Status": self.status_text}
             body = json.dumps([box, *({"Id": other} for other in self.others)]).encode()
         elif method == "GET" and path.split("/")[-2] in self.others:
             body = json.dumps(self.others[path.split("/")[-2]]).encode()
