@@ -25,6 +25,7 @@ from agent.process.host_text import error_text
 from agent.process.linux import require_linux
 from agent.process.masking import mask_message
 from agent.process.startup_interrupt import GC_THRESHOLDS
+from agent.process.system.folder_owner import AGENT_USER, agent_owner_of
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError, QuarterdeckError, Refused
 
@@ -74,7 +75,7 @@ def start(flags: Mapping[str, Any], *, self_check: bool = False, on_command_line
     home = None
     try:
         require_linux("agent")
-        home = Home.open(flags.get("home"))
+        home = _open_home(flags.get("home"))
         if has_lost_keys(home):
             raise LocalError(f"{home.root}: {LOST_KEYS}")
         settings = load(flags, home.config, on_command_line=on_command_line)
@@ -87,6 +88,17 @@ def start(flags: Mapping[str, Any], *, self_check: bool = False, on_command_line
         if home is not None and may_change_host:
             _undo_overdue(home)
     return status
+
+
+def _open_home(path: str | None) -> Home:
+    """Returns the agent's home. Raises LocalError if root would run with the files of a read-only agent."""
+    home = Home.open(path)
+    if agent_owner_of(home.config) is not None:
+        raise LocalError(
+            f"{home.config}: belongs to the user {AGENT_USER}, so an agent that runs as root can't trust it; "
+            "run `qd deploy` for this host, with --read-only or --no-read-only"
+        )
+    return home
 
 
 def _undo_overdue(home: Home) -> None:

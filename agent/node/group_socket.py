@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from agent.context.node_context import NodeContext
-from agent.process.home.host_home import GROUP, SOCKETS
+from agent.process.home.host_home import GROUP, SOCKETS, has_shared_folder
 from agent.process.host_text import host_text
 from agent.process.systemd_unit import HOME
 from agent.process.tasks import Tasks
@@ -43,8 +43,8 @@ class GroupSocket:
         self._tasks = Tasks("group socket")
 
     def begin(self, methods: Mapping[str, Handler]) -> None:
-        """Opens the socket if this is the host's system-wide root agent and the Unix group exists."""
-        if os.geteuid() != 0 or str(self._context.home.root) != HOME:
+        """Opens the socket if this is the host's system-wide agent and the Unix group exists."""
+        if str(self._context.home.root) != HOME or not has_shared_folder(SOCKETS, os.geteuid()):
             return
         try:
             self.open(methods, grp.getgrnam(GROUP).gr_gid)

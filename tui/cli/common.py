@@ -19,6 +19,7 @@ import msgspec
 from agent.core.settings.config import resolve
 from agent.core.settings.options import AGENT_OPTIONS, CLIENT_OPTIONS, click_options
 from agent.process.home import Home
+from agent.process.home.host_home import enter_home, host_home
 from agent.process.host_text import with_host_text
 from discovery.error_log import log_gathered_errors
 from tui.cli.text_arguments import require_text_params
@@ -63,6 +64,7 @@ def scoped(
             home = Home.open(flags.get("home"))
             if "via" in reach:
                 home = _fall_back_to_host_home(home)
+            enter_home(home)
             values = resolve(options, flags, home.config)
             scope = Scope(
                 home,
@@ -90,8 +92,6 @@ def _fall_back_to_host_home(home: Home) -> Home:
 
     Otherwise returns `home`. A session that an agent serves over ssh never gets the agent's folder.
     """
-    from agent.process.home.host_home import host_home
-
     agent_home = host_home(home)
     if agent_home is None:
         return home
@@ -252,7 +252,7 @@ def complete_node_names(ctx: click.Context, param: click.Parameter, incomplete: 
     from tui.keys.known_hosts import KnownHosts
 
     try:
-        home = Home.open(ctx.params.get("home"))
+        home = enter_home(Home.open(ctx.params.get("home")))
         names = {entry.name for entry in home.running()}
         names |= {host.name for host in KnownHosts(home).all() if host.listed}
         return sorted(name for name in names if name.startswith(incomplete))

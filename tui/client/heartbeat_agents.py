@@ -27,7 +27,9 @@ from agent.process.home.heartbeat_spool import (
 )
 from agent.process.home.host_home import GROUP, USER_HOME
 from agent.process.home.last_options import LastOptions
-from agent.process.system.small_files import write_file
+from agent.process.system.file_access import allow_reading
+from agent.process.system.folder_owner import acting_as, agent_owner_of
+from agent.process.system.small_files import make_folder, write_file
 from agent.process.systemd_unit import CODE, HOME
 from discovery.error_log import log_and_ignore
 from tui.exit_codes import FAILED, NOT_AUTHORISED, UNREACHABLE, USAGE, Fail
@@ -68,8 +70,9 @@ def find_agents(home: str | None, mesh: str | None, node: str | None) -> list[Ag
     by_folder: dict[Path, Agent] = {}
     homes = [Home.open(home)] if home else _candidate_homes()
     for candidate in homes:
-        for agent in _agents_in(candidate):
-            by_folder[agent.folder] = agent
+        with acting_as(agent_owner_of(candidate.state)):
+            for agent in _agents_in(candidate):
+                by_folder[agent.folder] = agent
     if not home or home == HOME:
         # Only root can read the system agent's home. Other users find that agent by its heartbeat folder.
         with log_and_ignore(logger, "listing the system agents", OSError):
@@ -121,7 +124,10 @@ def deliver(report: Report, agents: list[Agent]) -> Fail | None:
     """
     if not NAME.fullmatch(report.name):
         return _unknown_name_error(report.name)
-    outcomes = [_deliver_to_agent(report, agent) for agent in agents]
+    outcomes = []
+    for agent in agents:
+        with acting_as(agent_owner_of(agent.folder)):
+            outcomes.append(_deliver_to_agent(report, agent))
     if "accepted" in outcomes:
         return None
 
@@ -172,20 +178,14 @@ def _deliver_to_agent(report: Report, agent: Agent) -> Fail | Literal["accepted"
 
 
 def _spool(path: Path, data: bytes, *, durable: bool) -> None:
-    """Writes a report file, creating missing folders.
-
-    If root writes to the folder of another user's agent, that user becomes the owner, so that the agent can read the
-    file.
-    """
-    owner = next(parent for parent in path.parents if parent.exists()).stat()
-    new_folders = [parent for parent in path.parents if not parent.exists()]
-    for folder in reversed(new_folders):
-        folder.mkdir(0o700, exist_ok=True)
+    """Writes a report file that the agent, which owns the folder, can read. Creates missing folders."""
+    make_folder(path.parent)
     write_file(path, data, durable=durable, shared=True)
-    if os.geteuid() == 0 and owner.st_uid != 0:
-        for created in (*new_folders, path):
-            with contextlib.suppress(FileNotFoundError):
-                os.chown(created, owner.st_uid, owner.st_gid, follow_symlinks=False)
+    agent_uid = path.parent.stat().st_uid
+    is_group_member = os.geteuid() not in (0, agent_uid)
+    if is_group_member and agent_uid != 0:
+        with contextlib.suppress(FileNotFoundError):  # The agent has just emptied the spool.
+            allow_reading(path, agent_uid)
 
 
 def _send(folder: Path, data: bytes, timeout_s: float) -> ReportResponse | None:

@@ -6,12 +6,14 @@ This module is sent to the host with `on_host`, so it uses only the standard lib
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import re
 import shlex
 import shutil
 import signal
+import stat
 import subprocess
 import time
 from collections.abc import Iterable, Iterator
@@ -24,6 +26,9 @@ T = TypeVar("T")
 
 UNIT = "quarterdeck.service"
 HOST_DROP_IN = f"{UNIT}.d/host.conf"
+READ_ONLY_DROP_IN = f"{UNIT}.d/50-read-only.conf"
+"""Sorts before the `override.conf` of `systemctl edit`, so that an admin can adjust the sandbox."""
+FILE_MAX_BYTES = 16 * 2**20
 GUARD = "quarterdeck-trial.service"
 """Name of the one-shot unit that restores the previous version if the host reboots during an upgrade."""
 LOOP = re.compile(r"^export (.*)\nuntil (.*); do sleep (\S+); done$", re.MULTILINE)
@@ -41,10 +46,18 @@ def run_command(argv: list[str], **options: Any) -> Any:
     return subprocess.CompletedProcess(argv, done.returncode, host_text(done.stdout), host_text(done.stderr))
 
 
+def read_bytes(path: Path) -> bytes:
+    """Returns a small file's content. Raises OSError for a pipe or a device, which could block or never end."""
+    with open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
+        if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+            raise OSError(errno.EINVAL, "not a regular file", str(path))
+        return file.read(FILE_MAX_BYTES)
+
+
 def read_json(path: Path, kind: type[T]) -> T | None:
     """Returns a file's JSON content, or None if the file is unreadable or not JSON. `kind` is only for type checking."""
     try:
-        found: T = json.loads(path.read_text(encoding="utf-8"))
+        found: T = json.loads(read_bytes(path))
         return found
     except (OSError, ValueError):
         return None
@@ -53,7 +66,8 @@ def read_json(path: Path, kind: type[T]) -> T | None:
 def write_atomically(path: Path, text: str) -> None:
     """Writes a file atomically, preserving the mode of an existing file."""
     new = path.with_name(path.name + ".new")
-    with new.open("w", encoding="utf-8") as file:
+    new.unlink(missing_ok=True)
+    with new.open("x", encoding="utf-8") as file:
         file.write(text)
         file.flush()
         os.fsync(file.fileno())
@@ -84,6 +98,20 @@ class Systemd:
         """Returns the text of the unit; empty if there is none."""
         return read_text(self.unit)
 
+    def drop_in(self) -> str:
+        """Returns the text of the drop-in that makes the agent read-only; empty if there is none."""
+        return read_text(self.unit.parent / READ_ONLY_DROP_IN)
+
+    def set_drop_in(self, text: str) -> None:
+        """Writes the drop-in that makes the agent read-only at its next start. An empty text deletes the drop-in."""
+        file = self.unit.parent / READ_ONLY_DROP_IN
+        if not text:
+            _remove_drop_in(file)
+        elif text != self.drop_in():
+            file.parent.mkdir(parents=True, exist_ok=True)
+            write_atomically(file, text)
+        self._control("daemon-reload")
+
     def restrict_to_host(self, names: Iterable[str]) -> None:
         """Restricts the agent's unit to a host with one of the given hostnames or machine ids.
 
@@ -112,13 +140,16 @@ class Systemd:
     def stop(self) -> None:
         self._control("disable", "--now", UNIT, timeout=STOP_TIMEOUT_S)
 
+    def pause(self) -> bool:
+        """Stops the agent, but leaves it enabled at boot. Returns False if the agent doesn't stop."""
+        return bool(self._control("stop", UNIT, timeout=STOP_TIMEOUT_S).returncode == 0)
+
     def remove(self) -> None:
         """Kills all processes of the agent's service and deletes its unit files."""
         self._control("kill", "--kill-who=all", "--signal=SIGKILL", UNIT)
         self.set_boot_rollback(None, Path())
-        with contextlib.suppress(OSError):  # the admin's own drop-ins stay
-            (self.unit.parent / HOST_DROP_IN).unlink()
-            (self.unit.parent / HOST_DROP_IN).parent.rmdir()
+        for name in (HOST_DROP_IN, READ_ONLY_DROP_IN):
+            _remove_drop_in(self.unit.parent / name)
         if self.unit.exists():
             self.unit.unlink()
             self._control("daemon-reload")
@@ -153,6 +184,12 @@ class Systemd:
         return list(result.stdout.splitlines())
 
 
+def _remove_drop_in(file: Path) -> None:
+    file.unlink(missing_ok=True)
+    with contextlib.suppress(OSError):  # the admin's own drop-ins stay
+        file.parent.rmdir()
+
+
 class Loop:
     """Runs the agent in a shell loop that restarts it on failure, for users without systemd. Doesn't start at boot."""
 
@@ -178,6 +215,13 @@ class Loop:
         program, *arguments = shlex.split(found[2])
         command = shlex.join([program, *(word.replace("$", "$$") for word in arguments)])
         return f"Environment={found[1]}\nExecStart={command}\nRestartSec={found[3]}\n"
+
+    def drop_in(self) -> str:
+        """Returns an empty string, because only a system service can be read-only."""
+        return ""
+
+    def set_drop_in(self, text: str) -> None:
+        """Does nothing, because only a system service can be read-only."""
 
     def restrict_to_host(self, names: Iterable[str]) -> None:
         """Does nothing, because the shell loop never starts automatically on another host.
@@ -247,7 +291,7 @@ def unit_setting(text: str, key: str) -> list[str]:
 def read_text(path: Path) -> str:
     """Returns a file's text; an empty string if the file is missing or unreadable."""
     try:
-        return host_text(path.read_bytes())
+        return host_text(read_bytes(path))
     except OSError:
         return ""
 

@@ -120,5 +120,10 @@ def remove_group(code: Path) -> None:
     """Deletes the Unix group `quarterdeck` if `qd deploy` created it, and the socket and heartbeat folders."""
     if (code / MADE_GROUP).exists() and run_command(["groupdel", GROUP]).returncode:
         run_command(["delgroup", GROUP])
+    remove_shared_folders()
+
+
+def remove_shared_folders() -> None:
+    """Deletes the folders through which the host's users reach the agent. Follows no link in them."""
     for folder in (SOCKETS, HEARTBEATS):
         shutil.rmtree(folder, ignore_errors=True)

@@ -9,7 +9,9 @@ import re
 import socket
 from pathlib import Path
 
+from agent.process.system.folder_owner import acting_as, agent_owner_of
 from agent.process.system.textfiles import decode_text
+from tui.deploy.agent_service import read_bytes, write_atomically
 from tui.deploy.host_order import InstallError, Order
 
 SSH_PORT = 22
@@ -18,7 +20,7 @@ PORT_SET = re.compile(r"^\s*[\"']?ssh_port\b", re.MULTILINE)
 
 
 class ConfigFile:
-    """Reads the agent's config.toml, and computes its new content from the settings of a deployment."""
+    """Reads and writes the agent's config.toml, and computes its new content from the settings of a deployment."""
 
     def __init__(self, file: Path, order: Order) -> None:
         self.file = file
@@ -27,11 +29,18 @@ class ConfigFile:
     def read(self) -> str:
         """Returns the agent's config.toml."""
         try:
-            return decode_text(self.file.read_bytes())
+            with acting_as(agent_owner_of(self.file)):
+                return decode_text(read_bytes(self.file))
         except FileNotFoundError:
             return ""
         except ValueError as error:
             raise InstallError(f"{self.file}: {error}") from error
+
+    def write(self, text: str) -> None:
+        """Replaces the file, unless it already has this text."""
+        if text != self.read():
+            with acting_as(agent_owner_of(self.file)):
+                write_atomically(self.file, text)
 
     def wanted(self) -> str:
         """Returns the text of config.toml with the requested `max_role`, `bind`, `metrics` and `ssh_port` applied.

@@ -57,6 +57,7 @@ class NodeRow(TypedDict):
     """False if the code on disk differs from the code that the agent runs."""
     tags: dict[str, str]
     max_role: str | None
+    read_only: bool | None
     others: int
     pub: str | None
     local: str | None
@@ -137,6 +138,13 @@ class Installed(TypedDict):
     operators: OperatorFiles
     key_generation: int | None
     """Generation of the mesh key; None if the file is missing."""
+    read_only: bool
+    drop_in: str
+    """The text of the drop-in that makes the agent read-only."""
+    unfinished: str
+    """The job or unconfirmed change that keeps the host from becoming read-only; empty if there is none."""
+    drained: bool
+    """True if `qd deploy` has drained the node for a conversion, and hasn't ended the drain."""
 
 
 def version_number(version: str) -> str:

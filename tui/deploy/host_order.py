@@ -33,6 +33,12 @@ class Order(Record, total=False):
     max_role: str | None
     bind: str | None
     metrics: str | None
+    read_only: bool | None
+    """The mode to switch to; None keeps the host's mode."""
+    drop_in: str
+    """The text of the unit's drop-in, in case the agent is or becomes read-only."""
+    genesis: str
+    """The mesh's first operators according to the operator's machine, for a host that returns to root."""
     damaged: list[str]
     outdated: bool
     """True if the host's mesh key has to be replaced, whatever its generation."""

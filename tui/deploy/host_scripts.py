@@ -14,6 +14,7 @@ from typing import NamedTuple, NotRequired, TypedDict
 from agent.process import container_paths
 from agent.process.system.interpreter import BUNDLED_MARKER
 from agent.process.systemd_unit import HOME
+from tui.deploy.agent_service import READ_ONLY_DROP_IN
 from tui.deploy.host_facts import (
     MIN_PYTHON,
     NEWEST_MINOR,
@@ -139,6 +140,7 @@ say system "$(cat "{SYSTEM_CODE}/{RECORD}" 2>/dev/null)"
 [ "$uid" = 0 ] || say own "$(cat "$folder/{USER_CODE}/{RECORD}" 2>/dev/null)"
 say owner "$(cat "$folder/{USER_CODE}/{OWNER}" 2>/dev/null)"
 installed() {{ if [ -e "$2/{RECORD}" ] || [ -h "$2/current" ]; then say "$1" yes; fi; }}
+[ -e {SYSTEM_UNITS}/{READ_ONLY_DROP_IN} ] && say read_only yes
 installed installed_system {SYSTEM_CODE}
 [ "$uid" = 0 ] || installed installed_user "$folder/{USER_CODE}"
 ask='import os, sys, sqlite3, ctypes
@@ -245,6 +247,7 @@ class Facts(TypedDict):
     linger: bool
     kernel_machine: NotRequired[str]
     """The kernel's architecture, which differs from `machine` if a 64-bit kernel runs a 32-bit system."""
+    read_only: NotRequired[bool]
     lacks_tar: NotRequired[bool]
     container: NotRequired[bool]
     """True if an agent runs there from the container image."""
@@ -298,6 +301,7 @@ def read_facts(values: Mapping[str, str]) -> Facts:
         "manager": "manager" in values,
         "linger": "linger" in values,
         "kernel_machine": machine,
+        "read_only": "read_only" in values,
         "lacks_tar": "lacks_tar" in values,
         "container": "container" in values,
         "firewall": values.get("firewall", ""),

@@ -6,6 +6,7 @@ import logging
 import re
 from functools import partial
 
+from agent.process.system.folder_owner import AGENT_USER
 from tui.deploy.connected_host import GIVE_PASSWORD, ConnectedHost
 from tui.deploy.host_facts import Installed, OtherAgent, Record, version_number
 from tui.deploy.host_scripts import unpack_script
@@ -151,7 +152,11 @@ class InspectedHost(ConnectedHost):
         system = self.facts["deployed"]["system"]
         if self.place.user and system:
             # Use the record instead of the process list, so that a stopped system service is listed too.
-            agents = [agent for agent in agents if agent["user"] != "root" or not agent["deployed"]]
+            agents = [
+                agent
+                for agent in agents
+                if agent["user"] not in ("root", AGENT_USER) or not agent["deployed"]
+            ]
             agents.insert(
                 0, {"user": "root", "node": system.get("name"), "mesh": system.get("mesh"), "deployed": True}
             )
@@ -206,6 +211,10 @@ class InspectedHost(ConnectedHost):
         """Sets whether the next drain leaves the host's own (adopted) services running."""
         await self.order("leave", leaves=leaves)
 
+    async def mark_drained(self, is_drained: bool) -> None:
+        """Records the start or the end of a conversion's drain, which leaves the host's own services running."""
+        await self.order("mark_drained", leaves=is_drained)
+
     async def remove(self) -> bool:
         """Uninstalls the agent with its code, state and keys. Returns False if nothing was installed."""
         return bool((await self.order("remove"))["there"])
@@ -233,4 +242,8 @@ def _installed_from_facts(host: ConnectedHost) -> Installed:
         "others": [],
         "operators": {"authorized": "", "own_key": "", "genesis": ""},
         "key_generation": None,
+        "read_only": not host.place.user and host.facts.get("read_only", False),
+        "drop_in": "",
+        "unfinished": "",
+        "drained": False,
     }

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, TypedDict, cast
 
+from agent.process.system.folder_owner import Account, acting_as, agent_owner_of
 from tui.deploy.agent_service import (
     Loop,
     Systemd,
@@ -68,6 +69,48 @@ class Installation:
         self.commands = Path(order["folder"], ".local/bin") if user else Path("/usr/local/bin")
         self.trial_file = self.code / "trial.json"
         self.config = ConfigFile(self.home / "config" / "config.toml", order)
+        self.root_config = self.code / "root-config"
+        """Root's copy of the configuration of a read-only agent, which can rewrite its own."""
+        self.drained_file = self.code / "drained"
+
+    def owner(self) -> Account | None:
+        """Returns the user of read-only agents if that user owns the home; otherwise None."""
+        return agent_owner_of(self.home)
+
+    def as_owner(self) -> contextlib.AbstractContextManager[None]:
+        """Drops root's rights during a block if the agent's user owns the home. All access to the home needs this."""
+        return acting_as(self.owner())
+
+    def find(self, pattern: str) -> list[Path]:
+        """Returns the paths in the home that match a glob pattern."""
+        with self.as_owner():
+            return list(self.home.glob(pattern))
+
+    def is_read_only(self) -> bool:
+        """Returns True if the agent was deployed as read-only, even if somebody has deleted the drop-in since."""
+        return bool(self.service.drop_in()) or (self.root_config.exists() and self.owner() is not None)
+
+    def unfinished_work(self) -> str:
+        """Describes work of a root agent that a read-only agent couldn't finish; else returns an empty string."""
+        if self.is_read_only():
+            return ""
+        if self.find("state/*/*/unconfirmed/*/change.json"):
+            return "a change there awaits `qd confirm`; confirm it, or wait for its rollback"
+        with self.as_owner():
+            turns = [read_json(path, dict) for path in self.find("state/*/*/jobs/*/round.json")]
+        if any(isinstance(turn, dict) and turn.get("result") is None for turn in turns):
+            return "a job is running there; wait for its end, see `qd jobs`"
+        return ""
+
+    def wanted_drop_in(self) -> str:
+        """Returns the drop-in that the deployed version needs in the host's current mode; empty for none."""
+        return self.order["drop_in"] if self.is_read_only() else ""
+
+    def install_unit(self, unit: str, drop_in: str) -> None:
+        """Writes the unit, and the drop-in unless that is empty. Never ends read-only mode."""
+        if drop_in:
+            self.service.set_drop_in(drop_in)
+        self.service.install(unit)
 
     def record(self) -> Record | None:
         """Returns the record of the last deployment, rebuilt from the installed unit if the file is lost or damaged."""
@@ -124,7 +167,7 @@ class Installation:
 
     def is_blank(self) -> bool:
         """Returns True if the agent has neither keys nor data of any mesh, as after its data folder was deleted."""
-        return not any(self.home.glob("config/meshes/*")) and not any(self.home.glob("state/*/*/chains.db"))
+        return not self.find("config/meshes/*") and not self.find("state/*/*/chains.db")
 
     def version(self) -> str | None:
         """Returns the version that the link `current` points to."""
@@ -143,22 +186,24 @@ class Installation:
         new.replace(self.current)
 
     def meshes(self) -> list[str]:
-        return sorted(path.parent.name for path in self.home.glob("config/meshes/*/mesh.key"))
+        return sorted(path.parent.name for path in self.find("config/meshes/*/mesh.key"))
 
     def operator_files(self, mesh: str) -> OperatorFiles:
         config = self.home / "config"
-        return {
-            "authorized": read_text(config / "authorized_operators"),
-            "own_key": read_text(config / "operator_ed25519.pub"),
-            "genesis": read_text(config / "meshes" / mesh / "genesis_operators"),
-        }
+        with self.as_owner():
+            return {
+                "authorized": read_text(config / "authorized_operators"),
+                "own_key": read_text(config / "operator_ed25519.pub"),
+                "genesis": read_text(config / "meshes" / mesh / "genesis_operators"),
+            }
 
     def mesh_key_file(self, mesh: str) -> Path:
         return self.home / "config" / "meshes" / mesh / "mesh.key"
 
     def key_generation(self, mesh: str) -> int | None:
         """Returns the generation (rotation counter) of the mesh key on this host; None if there is no key."""
-        text = read_text(self.mesh_key_file(mesh))
+        with self.as_owner():
+            text = read_text(self.mesh_key_file(mesh))
         if not text:
             return None
         found = re.search(r"^generation (\d+)$", text, re.MULTILINE)
@@ -166,7 +211,7 @@ class Installation:
 
     def copy_marks(self) -> list[Path]:
         """Returns the marker files that keep an agent from rejoining after the mesh refused it for a duplicate key."""
-        return list(self.home.glob("state/*/*/refused-copy"))
+        return self.find("state/*/*/refused-copy")
 
     def has_foreign_unit(self) -> bool:
         """Returns True if the agent's unit file exists, but wasn't written by `qd deploy`."""
@@ -208,9 +253,10 @@ class Installation:
 
     def run_file(self) -> RunFile:
         """Returns the pid, public key and address that the running agent has published; empty if no agent runs."""
-        for path in (self.home / "run").glob("*.json"):
-            found = read_json(path, RunFile) or {}
-            if Path(f"/proc/{found.get('pid')}").exists():
+        for path in self.find("run/*.json"):
+            with self.as_owner():
+                found = read_json(path, RunFile)
+            if isinstance(found, dict) and Path(f"/proc/{found.get('pid')}").exists():
                 return found
         return {}
 
@@ -234,7 +280,8 @@ class Installation:
         except (ValueError, StopIteration, TypeError, KeyError):
             return None
         others = sum(other["id"] != row["id"] and other["state"] in UP for other in rows)
-        summary = {key: row.get(key) for key in ("id", "state", "addr", "build", "fresh", "tags", "max_role")}
+        keys = ("id", "state", "addr", "build", "fresh", "tags", "max_role", "read_only")
+        summary = {key: row.get(key) for key in keys}
         entry = self.run_file()
         return cast(
             NodeRow, {**summary, "others": others, "pub": entry.get("pub"), "local": entry.get("addr")}
@@ -245,10 +292,24 @@ class Installation:
         return self.python(version, "tui.cli", *argv, "--home", str(self.home), flags=flags, **options)
 
     def python(
-        self, version: str | None, module: str, *argv: str, flags: Sequence[str] = ("-B",), **options: Any
+        self,
+        version: str | None,
+        module: str,
+        *argv: str,
+        flags: Sequence[str] = ("-B",),
+        as_root: bool = False,
+        **options: Any,
     ) -> Any:
-        """Runs `python -m module` in an installed version. The default `flags` prevent writing bytecode files."""
+        """Runs `python -m module` in an installed version. The default `flags` prevent writing bytecode files.
+
+        The module runs as the owner of the home, unless `as_root` is set.
+        """
         env = {key: value for key, value in os.environ.items() if not key.startswith(("QD_", "PYTHON"))}
+        owner = None if as_root else self.owner()
+        if owner is not None:
+            # The process gets neither root's variables nor root's terminal.
+            env = {"HOME": str(self.home), "PATH": os.defpath}
+            options.update(user=owner.uid, group=owner.gid, extra_groups=[], cwd="/", start_new_session=True)
         interpreter = self._interpreter(version)
         return run_command([interpreter, *flags, "-P", "-m", module, *argv], env=env, **options)
 

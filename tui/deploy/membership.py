@@ -388,6 +388,11 @@ class MeshMembership:
             return ""
         return await self._wait_for_drain(node, leaving, deadline_ms, [str(result["reason"])])
 
+    async def resume(self, node: str) -> str:
+        """Ends a node's drain. Returns the error, or an empty string on success."""
+        result = await self._act(await self.client(), "resume", node, {})
+        return "" if result["result"] in SUCCESS_RESULTS else _failure_reason(result)
+
     async def _wait_for_drain(
         self, node: str, leaving: Collection[str], timeout_ms: int, remaining: list[str]
     ) -> str:
@@ -537,6 +542,7 @@ class MeshMembership:
             kind=kind,
             tags=tuple(sorted((row.get("tags") or {}).items())),
             max_role=row.get("max_role") or "admin",
+            read_only=bool(row.get("read_only")),
         )
         self._running[name] = known
         self._is_unreachable = False

@@ -28,6 +28,7 @@ class KnownNode:
     max_role: str | None
     is_remembered: bool = False
     """True if the entry comes from the operator's local host list, because no reachable agent lists the node."""
+    read_only: bool = False
 
 
 def known_nodes(rows: Iterable[ListedNode]) -> list[KnownNode]:
@@ -42,6 +43,7 @@ def known_nodes(rows: Iterable[ListedNode]) -> list[KnownNode]:
             row.kind,
             row.tags,
             row.max_role,
+            read_only=row.read_only,
         )
         for row in rows
     ]
@@ -61,7 +63,18 @@ def remembered_nodes(
             hostname, address = connected.get(host.login.host if host.login else "", (None, ""))
             tags = dict(host.tags)
             found.append(
-                KnownNode(host.id, host.name, True, hostname, address, host.kind, tags, host.max_role, True)
+                KnownNode(
+                    host.id,
+                    host.name,
+                    True,
+                    hostname,
+                    address,
+                    host.kind,
+                    tags,
+                    host.max_role,
+                    is_remembered=True,
+                    read_only=host.read_only,
+                )
             )
     return found
 

@@ -32,6 +32,8 @@ class Settings:
     """Address, network or interface that the agent listens on, for config.toml. None keeps the current value."""
     metrics: str | None = None
     """Listen address for metrics, for config.toml. None keeps the current value; an empty string removes the setting."""
+    read_only: bool | None = None
+    """True for a read-only agent, False for one that runs as root, and None to keep the host's mode."""
 
     def arguments(self) -> list[str]:
         tags = [word for key, value in self.tags.items() for word in ("--tag", f"{key}={value}")]
@@ -179,7 +181,10 @@ def _build_named_host(
     kind = options["kind"] or record.get("kind") or inherited_kind or KIND
     inherited_role = predecessor.max_role if predecessor and predecessor.max_role != "admin" else None
     max_role = options["max_role"] or inherited_role
-    settings = Settings(mesh, name, kind, tags, max_role, options["bind"], options["metrics"])
+    read_only = options.get("read_only")
+    if read_only is None and predecessor and predecessor.read_only:
+        read_only = True
+    settings = Settings(mesh, name, kind, tags, max_role, options["bind"], options["metrics"], read_only)
     host.task.row["node"] = name
     return NamedHost(host, settings, change, replaced)
 

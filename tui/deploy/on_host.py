@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import IO, Any, TypedDict
 
 from tui.deploy.agent_service import read_json, write_atomically
+from tui.deploy.agent_user import remove_user
 from tui.deploy.host_command import (
     CRON_FOLDER,
     jobs_with_heartbeat,
@@ -36,6 +37,7 @@ from tui.deploy.host_config import setting
 from tui.deploy.host_facts import Installed, NodeRow, other_agents
 from tui.deploy.host_order import NOEXEC, InstallError, Order, last_message, respond
 from tui.deploy.installation import Installation
+from tui.deploy.mode_switch import ModeSwitch
 from tui.deploy.needrestart import exempt_agent, remove_exemption
 from tui.deploy.version_files import add_version, make_room
 from tui.deploy.version_trial import UPGRADE_TIMEOUT_S, VersionTrial
@@ -94,13 +96,15 @@ class Orders:
         self.order = order
         self.install = Installation(order)
         self.trial = VersionTrial(self.install)
+        self.mode = ModeSwitch(self.install)
 
     def stand(self, _: Any) -> Installed:
-        """Returns the state of the installation, after waiting for any concurrent deployment. Changes nothing."""
+        """Returns the state of the installation, after waiting for any concurrent deployment."""
         install = self.install
         with DeployLock(install):
             record = install.record()
             mesh = record["mesh"] if record else ""
+            config, is_configured = self._read_config()
             return {
                 "there": install.code.is_dir() or record is not None,
                 "record": record,
@@ -111,15 +115,30 @@ class Orders:
                 "blank": install.is_blank(),
                 "foreign": install.has_foreign_unit(),
                 "copy": bool(install.copy_marks()),
-                "bind": setting(install.config.read(), "bind"),
-                "metrics": setting(install.config.read(), "metrics"),
-                "configured": install.config.read() == install.config.wanted(),
+                "bind": setting(config, "bind"),
+                "metrics": setting(config, "metrics"),
+                "configured": is_configured,
                 "damaged": install.damaged(),
                 "libraries": install.libraries()[0],
                 "others": other_agents(install.code),
                 "operators": install.operator_files(mesh),
                 "key_generation": install.key_generation(mesh),
+                "read_only": install.is_read_only(),
+                "drop_in": install.service.drop_in(),
+                "unfinished": install.unfinished_work(),
+                "drained": install.drained_file.exists(),
             }
+
+    def _read_config(self) -> tuple[str, bool]:
+        """Returns the text of config.toml, and True if the file needs no change."""
+        config = self.install.config
+        try:
+            return config.read(), config.read() == config.wanted()
+        except (OSError, InstallError):
+            if not self.install.is_read_only():
+                raise
+            # A file of the agent's user must not prevent the agent's removal or its return to root.
+            return "", False
 
     def put(self, payload: IO[bytes]) -> None:
         """Unpacks the uploaded version next to the installed versions, without starting it."""
@@ -191,11 +210,13 @@ class Orders:
         if replaced:
             arguments.append("repair")
         # These files are moved aside, and restored below unless the join writes new ones.
-        backups = {path: path.rename(f"{path}.former") for path in replaced if path.exists()}
+        with install.as_owner():
+            backups = {path: path.rename(f"{path}.former") for path in replaced if path.exists()}
         result = install.python(
             self.order["version"], "tui.deploy.join_host", *arguments, input=bundle, timeout=60
         )
-        _restore_unless_replaced(backups)
+        with install.as_owner():
+            _restore_unless_replaced(backups)
         if result.returncode:
             raise InstallError(last_message(result.stderr) or f"storing the keys: exit {result.returncode}")
 
@@ -254,13 +275,36 @@ class Orders:
         return outcome
 
     def _configure_and_start(self) -> NodeRow:
-        previous_config = self.install.config.read()
+        """Starts the requested version in the requested mode.
+
+        A host that also changes its mode is upgraded while its agent runs as root, which every version supports.
+        """
+        install = self.install
+        has_run = install.has_run()
+        wants_read_only = self.order.get("read_only")
+        if wants_read_only is False and install.is_read_only():
+            if has_run:
+                self.mode.to_root()
+            else:
+                self.mode.release()
+
+        previous_config = install.config.read()
         self.configure()
-        for mark in self.install.copy_marks():
-            mark.unlink()  # The agent checks again whether another node has its key.
-        if self.install.has_run():
-            return self.trial.upgrade_or_roll_back(previous_config)
-        return self.trial.start_first_version()
+        with install.as_owner():
+            for mark in install.copy_marks():
+                mark.unlink()  # The agent checks again whether another node has its key.
+        becomes_read_only = wants_read_only and not install.is_read_only()
+        if has_run:
+            row = self.trial.upgrade_or_roll_back(previous_config)
+            if becomes_read_only:
+                row = self.mode.to_read_only()
+        else:
+            if becomes_read_only:
+                self.mode.confine()
+            row = self.trial.start_first_version()
+        if install.is_read_only():
+            self.mode.save_settings()
+        return row
 
     def self_test(self, _: Any) -> None:
         """Verifies that the running agent can start a program. Raises InstallError otherwise."""
@@ -276,10 +320,18 @@ class Orders:
         """
         record = self.install.record() or {}
         folder = self.install.home / "state" / str(record.get("mesh")) / str(record.get("name"))
-        if not self.order["leaves"]:
+        with self.install.as_owner():
             (folder / "leaving").unlink(missing_ok=True)
-        elif folder.is_dir():
-            (folder / "leaving").touch()
+            if self.order["leaves"] and folder.is_dir():
+                (folder / "leaving").touch()
+
+    def mark_drained(self, payload: IO[bytes]) -> None:
+        """Like `leave`, and also records whether the node is drained for a conversion."""
+        self.leave(payload)
+        if self.order["leaves"]:
+            self.install.drained_file.touch()
+        else:
+            self.install.drained_file.unlink(missing_ok=True)
 
     def remove(self, _: Any) -> dict[str, bool]:
         """Stops the service and removes unit, code, state and keys."""
@@ -293,13 +345,16 @@ class Orders:
             install.service.stop()
             install.service.remove()
             self._remove_command()
+            respond(step="deleting code, state and keys")
+            # The home goes before its user, whose id the next new user may get. `rmtree` follows no links.
+            if install.home.is_dir():
+                shutil.rmtree(install.home)
             if not self.order["user"]:
+                remove_user(install.code)
                 remove_group(install.code)
                 remove_exemption()
-            respond(step="deleting code, state and keys")
-            for folder in (install.home, install.code):
-                if folder.is_dir():
-                    shutil.rmtree(folder)
+            if install.code.is_dir():
+                shutil.rmtree(install.code)
             for folder in (
                 install.service.unit.parent / "default.target.wants",
                 install.service.unit.parent,
@@ -330,8 +385,7 @@ class Orders:
 
     def configure(self) -> None:
         """Writes config.toml, installs the `qd` command, and exempts a system service from needrestart."""
-        if self.install.config.read() != self.install.config.wanted():
-            write_atomically(self.install.config.file, self.install.config.wanted())
+        self.install.config.write(self.install.config.wanted())
         self.install_command()
         if not self.order["user"]:
             try:
@@ -382,6 +436,9 @@ class DeployLock:
                 reported = True
                 time.sleep(0.2)
         self._install.check_home_owner()
+        if self._install.is_read_only() and (self._recover or self._install.owner() is None):
+            # An interrupted conversion can leave the files of the agent's user in a home that belongs to root.
+            ModeSwitch(self._install).give_folders()
         if self._recover and self._install.trial_file.exists():
             respond(step="rolling back to the previous version, because the last upgrade was interrupted")
             VersionTrial(self._install).roll_back()

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from agent.process.systemd_unit import unit_text
+from agent.process.systemd_unit import read_only_drop_in, unit_text
 from tui.deploy.host_facts import NodeRow
 from tui.deploy.node_settings import NamedHost
 from tui.deploy.packages import Bundle
@@ -34,14 +34,29 @@ class PlannedHost(NamedHost):
     bundle: Bundle
     key_source: str = ""
     """Name of the node whose mesh key replaces the host's outdated key; empty if the key isn't outdated."""
+    unwatched: Sequence[str] = ()
+    """Descriptions of what the agent no longer sees once the host is read-only."""
+    genesis: str = ""
+    """The mesh's first operators according to this machine, for a host that returns to root."""
 
     # --- the plan
+
+    @property
+    def is_read_only(self) -> bool:
+        """True if the agent is read-only after the deployment."""
+        wanted = self.settings.read_only
+        return self.host.installed["read_only"] if wanted is None else wanted
+
+    @property
+    def changes_mode(self) -> bool:
+        """True if the host becomes read-only, even as a new host, or stops being read-only."""
+        return self.is_read_only != self.host.installed["read_only"]
 
     def unchanged_row(self) -> NodeRow | None:
         """Returns the node's status if the host already runs the planned version and settings, undamaged; else None."""
         installed = self.host.installed
         row = installed["row"]
-        if self._missing() or installed["trial"] or self.key_source:
+        if self._missing() or installed["trial"] or installed["drained"] or self.key_source:
             return None
         if row is None or row["state"] not in ("alive", "degraded", "draining"):
             return None
@@ -57,11 +72,31 @@ class PlannedHost(NamedHost):
             and settings.bind in (None, installed["bind"] or "::")
             and settings.metrics in (None, installed["metrics"] or "")
             and (self.host.record or {}).get("unit") == self._unit()
+            and not self.changes_mode
+            and installed["drop_in"] == (self._drop_in() if self.is_read_only else "")
         )
 
     def plan_text(self) -> str:
         """Describes the planned change and uploads for the operator."""
-        return "; ".join(filter(None, (self._change_text(), self._key_text(), self.copy_text())))
+        parts = (self._change_text(), self._key_text(), self.copy_text(), self._mode_text())
+        return "; ".join(filter(None, parts))
+
+    def _mode_text(self) -> str:
+        """Describes the mode of a new or read-only system service, or the effects of a conversion."""
+        if self.host.place.user:
+            return ""
+        if self.host.is_new and self.is_read_only:
+            return "the agent is read-only (--no-read-only runs it as root, for commands and patches)"
+        if self.host.is_new:
+            return "the agent runs as root (--read-only only monitors, without root)"
+        if not self.changes_mode:
+            return "stays read-only" if self.is_read_only else ""
+        if self.is_read_only:
+            return (
+                "becomes read-only, so its daemons are drained, and command checks and patch windows skip it; "
+                f"unwatched from then on: {', '.join(self.unwatched)}"
+            )
+        return "stops being read-only and runs as root; manual changes to its configuration are set aside"
 
     def _key_text(self) -> str:
         """Describes the replacement of an outdated mesh key. Returns an empty string if there is none."""
@@ -75,6 +110,8 @@ class PlannedHost(NamedHost):
         is_same_version = host.installed["version"] == self.bundle.version
         is_broken = bool(self._missing()) or not host.installed["row"] or bool(self.key_source)
         verb = "repaired" if is_same_version and is_broken else "upgraded"
+        if is_same_version and self.changes_mode:
+            verb = "converted"
         return f"{system}: node {self.settings.name} has version {host.number} and will be {verb}"
 
     def _new_node_text(self, system: str) -> str:
@@ -166,12 +203,15 @@ class PlannedHost(NamedHost):
         Raises HostError if the node isn't alive in time, or an upgrade fails its self-test. A failed upgrade is
         rolled back.
         """
-        settings = vars(self.settings)
+        settings = {**vars(self.settings), "drop_in": self._drop_in(), "genesis": self.genesis}
         row: NodeRow = await self._order("run", attempt=secrets.token_hex(8), unit=self._unit(), **settings)
         return row
 
     def _unit(self) -> str:
         return unit_text(self.settings.arguments(), self.host.place)
+
+    def _drop_in(self) -> str:
+        return read_only_drop_in(self.settings.arguments(), self.host.place)
 
     async def _order(self, do: str, payload: bytes | Path = b"", **more: Any) -> Any:
         return await self.host.order(

@@ -23,6 +23,7 @@ from tui.deploy.host_task import HostTask, gather_successful
 from tui.deploy.inspected_host import InspectedHost
 from tui.deploy.membership import UP, MeshMembership, running_daemons
 from tui.deploy.mesh_survey import MeshSurvey
+from tui.deploy.mode_change import drained_for_conversion
 from tui.deploy.node_settings import forget_former, obstacle
 from tui.deploy.planned_host import PlannedHost
 from tui.deploy.ssh_login import HostError
@@ -230,22 +231,24 @@ async def _run(plan: PlannedHost, membership: MeshMembership) -> RunningHost:
     if host.node is not None and not host.is_new:
         before = await membership.row(host.node)
     await _refuse_clone(plan, membership)
-    row = await plan.run()
-    task.row |= {"version": number, "build": row["build"]}
-    if plan.key_source:
-        # The upgrade comes first: an older agent, as after a rollback, would give the new key to anybody who
-        # still has one of its invitations.
-        await _join_again(plan, membership, "its mesh key is outdated")
-    is_limited = row.get("max_role") not in (None, "admin")
-    # A node with a restricted max_role runs no daemons, so none are expected back.
-    daemons = 0 if is_limited or before is None else running_daemons(before)
-    running = await _wait_until_in_mesh(plan, membership, row, daemons)
+    async with drained_for_conversion(plan, membership):
+        row = await plan.run()
+        task.row |= {"version": number, "build": row["build"]}
+        if plan.key_source:
+            # The upgrade comes first: an older agent, as after a rollback, would give the new key to anybody who
+            # still has one of its invitations.
+            await _join_again(plan, membership, "its mesh key is outdated")
+        is_limited = row.get("max_role") not in (None, "admin")
+        # A read-only node, or one with a restricted max_role, runs no daemons, so none are expected back.
+        daemons = 0 if is_limited or plan.is_read_only or before is None else running_daemons(before)
+        running = await _wait_until_in_mesh(plan, membership, row, daemons)
     if host.is_new:  # For an upgrade, the installer has already run the self-test, to be able to roll back.
         task.step = "self-test"
         await host.self_test()
     task.end("done")
     limit = f", with max_role {row['max_role']}" if is_limited else ""
-    task.report(f"alive in {membership.mesh} as {name}, version {number}{limit}")
+    mode = ", read-only" if plan.is_read_only else ""
+    task.report(f"alive in {membership.mesh} as {name}, version {number}{mode}{limit}")
     return running
 
 

@@ -12,7 +12,7 @@ import logging
 import shutil
 import time
 from pathlib import Path
-from typing import TypedDict, cast
+from typing import NotRequired, TypedDict, cast
 
 from tui.deploy.agent_service import read_json, write_atomically
 from tui.deploy.host_facts import NodeRow, Record, release_of, version_number
@@ -45,6 +45,7 @@ class Trial(TypedDict):
     version: str
     record: Record
     config: str
+    drop_in: NotRequired[str]
 
 
 class VersionTrial:
@@ -82,6 +83,7 @@ class VersionTrial:
             "version": str(install.version()),
             "record": install.record() or {},
             "config": config,
+            "drop_in": install.service.drop_in(),
         }
         try:
             row = self._upgrade(previous)
@@ -168,10 +170,14 @@ class VersionTrial:
 
     def _can_update_in_place(self, previous: Trial, row: NodeRow | None) -> bool:
         """Returns True if the agent runs with the requested unit, and its `max_role` lets it accept `qd update`."""
-        if row is None or previous["record"]["unit"] != self.order["unit"]:
+        if row is None or self._changes_unit(previous):
             return False
         max_role = row.get("max_role") or "admin"
         return max_role != "observe" and self.order.get("max_role") in (None, max_role)
+
+    def _changes_unit(self, previous: Trial) -> bool:
+        changes_drop_in = previous.get("drop_in", "") != self.install.wanted_drop_in()
+        return changes_drop_in or previous["record"]["unit"] != self.order["unit"]
 
     def _update_in_place(self, previous: Trial) -> str:
         """Has the agent replace its code while its daemons keep running. Returns the error, or an empty string.
@@ -212,10 +218,7 @@ class VersionTrial:
             return f"version {number}"
         if previous["version"] != self.order["version"]:
             return "the previous build"
-        if (
-            previous["record"]["unit"] != self.order["unit"]
-            or previous["config"] != self.install.config.read()
-        ):
+        if self._changes_unit(previous) or previous["config"] != self.install.config.read():
             return "the previous settings"
         return ""
 
@@ -237,15 +240,25 @@ class VersionTrial:
         flags = []
         if release_of(record["version"]) >= (0, 5):
             flags = [*SMALL_CODE, f"-Xpycache_prefix={compiled}"]
-        self.install.qd(
-            None, "agent", "--mesh", record["mesh"], "--self-check", flags=flags, timeout=COMPILE_TIMEOUT_S
-        )
+        if self.install.owner() is not None:
+            module = "tui.deploy.compile_code"
+            self.install.python(None, module, flags=flags, as_root=True, timeout=COMPILE_TIMEOUT_S)
+        else:
+            self.install.qd(
+                None,
+                "agent",
+                "--mesh",
+                record["mesh"],
+                "--self-check",
+                flags=flags,
+                timeout=COMPILE_TIMEOUT_S,
+            )
         shutil.rmtree(compiled, ignore_errors=True)
 
     def start(self, record: Record) -> None:
         """Precompiles a new version, installs its unit, and restarts the service."""
         self.compile(record)
-        self.install.service.install(record["unit"])
+        self.install.install_unit(record["unit"], self.install.wanted_drop_in())
         self.restart()
 
     def restart(self) -> None:
@@ -279,6 +292,9 @@ class VersionTrial:
     def self_test_failure(self, record: Record) -> str:
         """Runs the agent's self-test and returns the error; an empty string on success or if the version has no
         self-test."""
+        row = self.install.row(record) if self.install.is_read_only() else None
+        if row is not None and not row["read_only"]:
+            return "the agent runs without --read-only; add that flag to `ExecStart` in your own drop-in"
         argv = ("doctor", "--self-test", "--json", "--mesh", record["mesh"], "--via", record["name"])
         for _ in range(SELF_TEST_TRIES):
             result = self.install.qd(str(self.install.version()), *argv)
@@ -310,13 +326,13 @@ class VersionTrial:
         if trial is None:
             return False
         record = trial["record"]
-        tried_settings = (install.config.read(), install.service.installed())
+        tried_settings = self._settings()
         self._restore_config(trial.get("config"))  # first: the previous version may not know a new setting
         if install.version() != trial["version"]:
             install.switch_to(trial["version"])
-        install.service.install(record["unit"])
+        install.install_unit(record["unit"], trial.get("drop_in", ""))
         if restart is None:
-            restart = tried_settings != (install.config.read(), install.service.installed())
+            restart = tried_settings != self._settings()
 
         row = install.row(record)
         recorded_row = record["row"]
@@ -332,9 +348,12 @@ class VersionTrial:
         self.finish()
         return row is not None
 
+    def _settings(self) -> tuple[str, str, str]:
+        return self.install.config.read(), self.install.service.installed(), self.install.service.drop_in()
+
     def _restore_config(self, config: str | None) -> None:
-        if config is not None and config != self.install.config.read():
-            write_atomically(self.install.config.file, config)
+        if config is not None:
+            self.install.config.write(config)
 
     def finish(self) -> None:
         """Ends an upgrade or a rollback by deleting the stored rollback target and the boot-time rollback unit."""

@@ -54,7 +54,7 @@ class SshLogin(msgspec.Struct, frozen=True, kw_only=True):
 class KnownHost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The connection details of one host.
 
-    `kind`, `tags` and `max_role` are stored so that a reinstall can restore them even if no other host responds.
+    `kind`, `tags`, `max_role` and `read_only` let a reinstall restore the settings even if no other host responds.
     """
 
     mesh: str
@@ -73,6 +73,7 @@ class KnownHost(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     tags: tuple[tuple[str, str], ...] = ()
     max_role: str = "admin"
     """The highest role that the host grants. Hosts with a role below `admin` are contacted last."""
+    read_only: bool = False
     behind_nat: bool = False
     through_ssh: bool = False
     """True if the last successful connection went through the host's ssh login."""
@@ -251,6 +252,8 @@ def update_from_row(host: KnownHost, row: ListedNode) -> KnownHost:
 
 
 def with_settings(host: KnownHost, row: ListedNode) -> KnownHost:
-    """Returns a copy of the host with the kind, tags and `max_role` from its row in the node list."""
+    """Returns a copy of the host with the kind, tags, `max_role` and mode from its row in the node list."""
     tags = tuple(sorted(row.tags.items()))
-    return replace(host, kind=row.kind or host.kind, tags=tags, max_role=row.max_role or "admin")
+    return replace(
+        host, kind=row.kind or host.kind, tags=tags, max_role=row.max_role or "admin", read_only=row.read_only
+    )

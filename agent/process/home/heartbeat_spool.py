@@ -18,12 +18,13 @@ import msgspec
 from msgspec import Meta
 
 from agent.process.home.home import Home
+from agent.process.home.host_home import has_shared_folder
 from agent.process.host_text import host_text
 from agent.process.host_time import LATEST_MS
 from agent.process.systemd_unit import HOME
 
 SYSTEM_FOLDER = Path("/var/spool/quarterdeck")
-"""Base of the system-wide agent's heartbeat folder. It is outside the agent's home, which only root can access."""
+"""Base of the system-wide agent's heartbeat folder. It is outside the agent's home, which is private."""
 SOCKET = "socket"
 SPOOL = "reports"
 IN_USE = "in-use"
@@ -84,7 +85,7 @@ def last_lines(output: bytes) -> tuple[str, ...]:
 
 def heartbeat_folder(home: Home, node_folder: Path) -> Path:
     """Returns the folder with the heartbeat socket and spool of the node whose state is in `node_folder`."""
-    if str(home.root) == HOME and node_folder.stat().st_uid == 0:
+    if str(home.root) == HOME and has_shared_folder(SYSTEM_FOLDER, node_folder.stat().st_uid):
         return SYSTEM_FOLDER / node_folder.parent.name / node_folder.name
     return node_folder / "heartbeats"
 

@@ -28,7 +28,7 @@ import msgspec
 
 from agent.process.process_id import TICKS_PER_S, boot_id, stat_of
 from agent.process.system.file_access import move_into_place, resolve_guarded
-from agent.process.system.small_files import sync_folder, write_file
+from agent.process.system.small_files import make_folder, sync_folder, write_file
 from discovery.error_log import log_and_ignore
 from discovery.errors import LocalError
 from discovery.identity import Identity, openssh_line
@@ -253,7 +253,7 @@ def write_editable_file(path: Path, data: bytes) -> None:
 
     A trusted symlink is followed, and the mode, owner and ACL are preserved. A new file gets mode 0600.
     """
-    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    make_folder(path.parent)
     target, _ = resolve_guarded(path)
     new_file = target.with_name(f"{target.name}.new")
     write_private(new_file, data)
@@ -262,8 +262,8 @@ def write_editable_file(path: Path, data: bytes) -> None:
 
 
 def write_private(path: Path, data: bytes) -> None:
-    """Writes a file with mode 0600, atomically and durably. When root replaces a file, its owner is preserved."""
-    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    """Writes a file with mode 0600, atomically and durably. Root leaves the files in a user's folder to that user."""
+    make_folder(path.parent)
     write_file(path, data, durable=True, shared=True)
 
 
@@ -305,7 +305,7 @@ def make_identity(path: Path, comment: str) -> Identity:
         return read_identity(path, "key")
     identity = Identity.generate()
     try:
-        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        make_folder(path.parent)
         path.with_name(path.name + ".pub").write_text(identity.pub_openssh(comment) + "\n")
         write_private(path, identity.to_openssh())
     except OSError as error:

@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 
 from agent.process.home.home import Home
+from agent.process.system.folder_owner import agent_owner_of, become, is_agent_user
 from agent.process.systemd_unit import CODE, HOME
 
 logger = logging.getLogger(__name__)
@@ -20,6 +21,34 @@ LOST_KEYS = (
 )
 SOCKETS = Path("/run/quarterdeck")
 """Folder with one socket for each agent of the host, which only root and the group can open."""
+
+
+def is_system_user() -> bool:
+    """Returns True if this process runs as a user of the system-wide agent: root, or the user of a read-only agent."""
+    return os.geteuid() == 0 or is_agent_user(os.geteuid())
+
+
+def has_shared_folder(folder: Path, agent_uid: int) -> bool:
+    """Returns True if the system-wide agent can use a folder outside its home.
+
+    Root can create the folder. A read-only agent gets it from `qd deploy`, but not in a container.
+    """
+    try:
+        return agent_uid == 0 or folder.stat().st_uid == agent_uid
+    except OSError:
+        return False
+
+
+def enter_home(home: Home) -> Home:
+    """Returns `home`, after switching from root to the agent's user if the home belongs to a read-only agent.
+
+    A command calls this before it reads anything in the home.
+    """
+    owner = agent_owner_of(home.config)
+    if owner is not None:
+        logger.debug("continuing as the user of the read-only agent")
+        become(owner)
+    return home
 
 
 def host_home(user_home: Home) -> Home | None:
@@ -36,9 +65,9 @@ def host_home(user_home: Home) -> Home | None:
 def deployed_home() -> Home | None:
     """Returns the home of this user's deployed agent, even if its keys are lost, or None.
 
-    For root, that is the system-wide agent.
+    For root and for the user of a read-only agent, that is the system-wide agent.
     """
-    home = Home.open(HOME if os.geteuid() == 0 else Path("~", USER_HOME))
+    home = Home.open(HOME if is_system_user() else Path("~", USER_HOME))
     try:
         return home if any(home.config.glob("meshes/*")) or has_lost_keys(home) else None
     except OSError as error:
@@ -57,4 +86,4 @@ def has_lost_keys(home: Home) -> bool:
 
 def service_command(program: str, verb: str) -> str:
     """Returns a `systemctl` or `journalctl` command line for the service of this user's deployed agent."""
-    return f"{program} {'--user ' if os.geteuid() else ''}{verb} quarterdeck"
+    return f"{program} {'' if is_system_user() else '--user '}{verb} quarterdeck"

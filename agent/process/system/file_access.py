@@ -25,10 +25,13 @@ SELINUX = Path("/sys/fs/selinux/enforce")
 """A file that exists only if SELinux is enabled. Without SELinux, leftover labels have no effect."""
 USER_PREFIX = "user."
 _NO_ATTRIBUTE = frozenset({errno.ENODATA, errno.ENOTSUP, errno.EOPNOTSUPP})
+_ACL_VERSION = 2
+_NO_ID = 0xFFFFFFFF
 _ACL_HEAD = struct.Struct("<I")
 _ACL_ENTRY = struct.Struct("<HHI")
 """An ACL attribute consists of a version, followed by entries of (kind, permissions, user or group id)."""
 _OWNER = 0x01
+_USER = 0x02
 _GROUP = 0x04
 _MASK = 0x10
 _OTHERS = 0x20
@@ -128,6 +131,19 @@ def resolve_guarded(path: Path) -> tuple[Path, str | None]:
             return path, link_to
         current = folder / destination
     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
+
+
+def allow_reading(path: Path, uid: int) -> None:
+    """Lets one other user read a private file, through an ACL. Follows no symlink. Raises OSError."""
+    entries = [
+        (_OWNER, os.R_OK | os.W_OK, _NO_ID),
+        (_USER, os.R_OK, uid),
+        (_GROUP, 0, _NO_ID),
+        (_MASK, os.R_OK, _NO_ID),
+        (_OTHERS, 0, _NO_ID),
+    ]
+    acl = _ACL_HEAD.pack(_ACL_VERSION) + b"".join(_ACL_ENTRY.pack(*entry) for entry in entries)
+    os.setxattr(path, ACL, acl, follow_symlinks=False)
 
 
 def move_into_place(new: Path, target: Path) -> None:

@@ -17,7 +17,7 @@ def write_file(path: Path, data: bytes, *, durable: bool, shared: bool = False) 
     """Atomically replaces a file with a new one of mode 0600, without following a symlink. Raises OSError.
 
     With `durable`, the file and its folder are synced to disk. With `shared`, several processes can write the file
-    concurrently, and a write by root preserves the owner.
+    concurrently, and a write by root preserves the owner. A new file then belongs to the folder's owner.
     """
     pid_suffix = f".{os.getpid()}" if shared else ""
     temporary = f".{path.name}{pid_suffix}{TEMPORARY_SUFFIX}"
@@ -47,10 +47,31 @@ def write_file(path: Path, data: bytes, *, durable: bool, shared: bool = False) 
 
 
 def _keep_owner(fd: int, name: str, folder: int) -> None:
+    """Gives an open file the owner of the file `name` that it replaces, or else the owner of the folder."""
+    model = os.fstat(folder)
     with contextlib.suppress(FileNotFoundError):
         old = os.stat(name, dir_fd=folder, follow_symlinks=False)
         if stat.S_ISREG(old.st_mode):
             os.fchown(fd, old.st_uid, old.st_gid)
+            return
+    if model.st_uid != 0:
+        os.fchown(fd, model.st_uid, model.st_gid)
+
+
+def make_folder(path: Path) -> None:
+    """Creates a private folder and its missing parents. Those that root creates belong to the owner of their parent."""
+    if path.is_dir():
+        return
+    make_folder(path.parent)
+    parent = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(path.name, 0o700, dir_fd=parent)
+            owner = os.fstat(parent)
+            if os.geteuid() == 0 and owner.st_uid != 0:
+                os.chown(path.name, owner.st_uid, owner.st_gid, dir_fd=parent, follow_symlinks=False)
+    finally:
+        os.close(parent)
 
 
 def sync_folder(folder: Path) -> None:

@@ -34,13 +34,13 @@ def rekey(scope: Scope, node: str) -> None:
       qd rekey gateway
     """
     from agent.mesh.admission.rekey import replace_node_key, replace_shared_keys
-    from agent.process.home.host_home import deployed_home, service_command
+    from agent.process.home.host_home import deployed_home, enter_home, service_command
 
     home = scope.home
     deployed = deployed_home()
     if deployed and home.root is None and all(name != node for _, name in _local_nodes(home)):
         logger.debug("node %s is not in the default home; using the home of the deployed agent", node)
-        home = deployed
+        home = enter_home(deployed)
     mesh = _find_mesh(home, node, scope.mesh)
 
     node_ids = replace_node_key(home, mesh, node)

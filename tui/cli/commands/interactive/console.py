@@ -19,6 +19,7 @@ import click
 
 from agent.process.home import write_private
 from agent.process.log_setup import enable_verbose_log, is_verbose
+from agent.process.system.folder_owner import is_agent_user
 from tui.cli.commands.interactive.console_loop import run_console
 from tui.cli.commands.interactive.first_start import first_start, meshes_to_join
 from tui.cli.common import is_terminal, scoped
@@ -72,7 +73,9 @@ def console(scope: Scope, view: tuple[str, ...]) -> int:
         )
         raise Fail(USAGE, f"console: needs a terminal; without one use {alternative}")
     os.environ.setdefault("ESCDELAY", "25")
-    if scope.options["attach"] is None and scope.via is None:
+    # On a read-only host, root's `qd` has become the agent's user, and can't start a node.
+    can_start_node = not is_agent_user(os.geteuid())
+    if scope.options["attach"] is None and scope.via is None and can_start_node:
         return _run_on_local_meshes(scope, " ".join(view))
     return run_console(_run_attached(scope, " ".join(view)))
 

@@ -48,6 +48,12 @@ if TYPE_CHECKING:
     "--untag", metavar="KEY", multiple=True, help="Remove the tag with this key. Can be given several times."
 )
 @click.option(
+    "--read-only/--no-read-only",
+    default=None,
+    help="Run the agents without root, in a sandbox. They monitor and alert, but run no commands and change nothing. "
+    "--no-read-only runs them as root. Default: unchanged, or root for a new host.",
+)
+@click.option(
     "--max-role",
     metavar="ROLE",
     help="Highest role that any key has on these hosts: observe, operate or admin. Default: unchanged, or admin "
@@ -87,6 +93,7 @@ def deploy(
     name: str | None,
     tags: tuple[str, ...],
     untag: tuple[str, ...],
+    read_only: bool | None,
     max_role: str | None,
     bind: str | None,
     metrics: str | None,
@@ -112,6 +119,7 @@ def deploy(
         "metrics": _parse_metrics(metrics),
         "tag": parse_tag_arguments(tags, untag),
         "untag": untag,
+        "read_only": read_only,
     }
     return run_async(_deploy(scope, hosts, settings, python))
 
@@ -160,6 +168,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
     from tui.deploy.access_warnings import check_access, warn_of_former_keys
     from tui.deploy.console_keys import ConsoleKeys
     from tui.deploy.membership import MeshMembership
+    from tui.deploy.mode_change import plan_modes
     from tui.deploy.procedure import install, preview, target_mesh, without_stolen
     from tui.deploy.python_choice import Planner
 
@@ -179,6 +188,7 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
         planner = Planner(python, scope.options["wheels"], scope.home, print_notice)
         plans = await gather_successful(each.host.task.guarded(planner.plan(each)) for each in configured)
         plans = [replace(plan, key_source=survey.key_source(plan.host)) for plan in plans]
+        plans = await plan_modes(scope.home, plans, membership)
         await check_access(scope, membership.mesh, plans, survey)
         if scope.options["dry_run"]:
             for plan in plans:
@@ -206,9 +216,10 @@ async def _deploy(scope: Scope, hosts: Sequence[str], settings: dict[str, Any], 
 
 
 def _review_plans(plans: Sequence[PlannedHost], console_keys: ConsoleKeys, *, is_interactive: bool) -> None:
-    """Prints the plans and asks for confirmation. Without a prompt, prints only the unusual plans for new hosts."""
+    """Prints the plans and asks for confirmation. Without a prompt, prints only conversions and unusual installs."""
     for plan in plans:
-        if is_interactive or _is_unusual_install(plan):
+        is_conversion = plan.changes_mode and not plan.host.is_new
+        if is_interactive or is_conversion or _is_unusual_install(plan):
             plan.host.task.report(plan.plan_text())
     if is_interactive:
         if not ask_yes("continue?"):

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from agent.process.system.folder_owner import AGENT_USER
 from tui.cli.commands.setup.host_logins import hosts_argument, inspect_hosts, print_results
 from tui.cli.common import must_confirm, run_async, scoped
 from tui.cli.help_layout import QdCommand
@@ -232,9 +233,8 @@ def _report_not_installed(
             continue
         advice = f"as {agent['user']}, started manually; stop it there"
         if agent["deployed"]:
-            advice = (
-                f"as {agent['user']}, not as {user}; `qd undeploy {agent['user']}@{host.name}` removes it"
-            )
+            login = "root" if agent["user"] == AGENT_USER else agent["user"]
+            advice = f"as {agent['user']}, not as {user}; `qd undeploy {login}@{host.name}` removes it"
         host.task.step = "look"
         host.task.fail(f"{agent_text(agent)} runs there {advice}")
         return

@@ -1,0 +1,131 @@
+"""The mesh side of `qd deploy --read-only` and `--no-read-only`: checks, the forecast, and the drain."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import replace
+
+from agent.mesh.admission.genesis_file import load_genesis
+from agent.process.home import Home
+from discovery.error_log import log_and_ignore
+from discovery.errors import QuarterdeckError, Refused
+from discovery.levels import READ_ONLY_HOSTS, supports, too_old
+from tui.deploy.host_facts import release_of
+from tui.deploy.membership import MeshMembership, running_daemons
+from tui.deploy.planned_host import PlannedHost
+from tui.deploy.ssh_login import HostError
+from tui.ops.unwatched_forecast import ALWAYS_UNWATCHED, forecast_gaps
+
+logger = logging.getLogger(__name__)
+
+FIRST_RELEASE = (0, 7)
+"""The first release with read-only hosts."""
+DRAIN_TIMEOUT_MS = 300_000
+
+
+async def plan_modes(
+    home: Home, plans: Sequence[PlannedHost], membership: MeshMembership
+) -> list[PlannedHost]:
+    """Completes the plans of hosts that change their mode, and omits the hosts that can't have the planned mode.
+
+    Raises Refused `old_build` if a host would become read-only while another live host runs an older version.
+    """
+    completed = []
+    for plan in plans:
+        obstacle = _mode_obstacle(plan)
+        if obstacle:
+            plan.host.task.fail(obstacle)
+        elif plan.changes_mode and plan.is_read_only:
+            await _require_current_hosts(plan, membership)
+            completed.append(replace(plan, unwatched=await _unwatched(plan, membership)))
+        elif plan.changes_mode:
+            completed.append(replace(plan, genesis=load_genesis(home, membership.mesh)))
+        else:
+            completed.append(plan)
+    return completed
+
+
+def _mode_obstacle(plan: PlannedHost) -> str:
+    """Returns why the host can't have the planned mode; else an empty string."""
+    host = plan.host
+    if plan.is_read_only and host.place.user:
+        fix = host.sudo_obstacle or "undeploy any per-user agent, and deploy without --user-service"
+        return f"a read-only agent has to be a system service; {fix}"
+    needs_support = plan.is_read_only or plan.changes_mode
+    if needs_support and release_of(plan.bundle.version) < FIRST_RELEASE:
+        return (
+            f"version {plan.bundle.number} has no read-only mode; to go back to that version, first deploy the "
+            "current one with --no-read-only"
+        )
+    return host.installed["unfinished"] if plan.changes_mode else ""
+
+
+async def _require_current_hosts(plan: PlannedHost, membership: MeshMembership) -> None:
+    # The host itself is upgraded before its mode changes.
+    others = [row for row in await membership.rows() if row.is_host and row.id != plan.host.node]
+    older = [row.name for row in others if row.is_up and not supports(row.data, READ_ONLY_HOSTS)]
+    if older:
+        raise Refused("old_build", f"deploy: {too_old(*older, to='work with read-only hosts')}")
+
+
+async def _unwatched(plan: PlannedHost, membership: MeshMembership) -> Sequence[str]:
+    client = await membership.find()
+    if client is None or plan.host.node is None or plan.host.is_new:
+        return ALWAYS_UNWATCHED
+    return await forecast_gaps(client, plan.host.node, membership.mesh)
+
+
+@contextlib.asynccontextmanager
+async def drained_for_conversion(plan: PlannedHost, membership: MeshMembership) -> AsyncIterator[None]:
+    """Moves the daemons off a host that becomes read-only, and ends the drain after the block, even if that fails.
+
+    The host records the drain, so that the next deployment ends it if this one is interrupted.
+    """
+    host = plan.host
+    node = host.node or ""
+    needs_drain = await _needs_drain(plan, membership)
+    logger.debug("%s: drain before the deployment=%s", host.name, needs_drain)
+    if not needs_drain and not host.installed["drained"]:
+        yield
+        return
+    try:
+        if needs_drain:
+            await _drain(plan, node, membership)
+        yield
+    except (HostError, QuarterdeckError):
+        with log_and_ignore(logger, "ending the drain of a failed host", HostError, QuarterdeckError):
+            await _resume(plan, node, membership)
+        raise
+    await _resume(plan, node, membership)
+
+
+async def _needs_drain(plan: PlannedHost, membership: MeshMembership) -> bool:
+    host = plan.host
+    if not (plan.changes_mode and plan.is_read_only) or host.node is None:
+        return False
+    row = await membership.row(host.node)
+    if row is None or not row.is_up:
+        return False
+    # An operator's own drain has to outlast the conversion.
+    is_operators_drain = row.state == "draining" and not host.installed["drained"]
+    return running_daemons(row) > 0 and not is_operators_drain
+
+
+async def _drain(plan: PlannedHost, node: str, membership: MeshMembership) -> None:
+    plan.host.task.report("draining its daemons")
+    await plan.host.mark_drained(True)
+    remaining = await membership.drain(node, {node}, DRAIN_TIMEOUT_MS)
+    if remaining:
+        plan.host.task.step = "drain"
+        raise HostError(
+            f"not drained: {remaining}; its mode is unchanged; see `qd node {plan.settings.name}`"
+        )
+
+
+async def _resume(plan: PlannedHost, node: str, membership: MeshMembership) -> None:
+    reason = await membership.resume(node)
+    if reason:
+        plan.host.task.report(f"is still drained: {reason}; run `qd resume {plan.settings.name}`")
+    await plan.host.mark_drained(False)

@@ -1,0 +1,221 @@
+"""Makes the home of a stopped read-only agent safe for an agent that runs as root.
+
+The agent's user could write anything there. The node's identity, the mesh's keys and the history are kept. Whatever
+grants access or names a program comes from root's own copy, or is verified again.
+
+`qd deploy` runs `python -m tui.deploy.reclaim_home HOME COPY MESH NODE` on the host, with the operator's
+`genesis_operators` on stdin. The output is a JSON list of notices. An interrupted run can be repeated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import shutil
+import sqlite3
+import stat
+import sys
+from collections.abc import Callable, Container
+from pathlib import Path
+
+from agent.chain.journal import journal_tables
+from agent.chain.replication import feed_tables
+from agent.mesh.admission.genesis_file import GENESIS_FACT
+from agent.mesh.admission.invitations import INVITATIONS_FACT
+from agent.mesh.admission.key_replacement import CLIENT_KEY_COMMENT
+from agent.mesh.admission.rekey import replace_shared_keys
+from agent.process.home import Home, make_identity, write_private
+from agent.programs.restore import SPEC
+from discovery.errors import LocalError, QuarterdeckError
+from discovery.wording import some_names
+
+logger = logging.getLogger(__name__)
+
+UNTRUSTED = "untrusted"
+"""Folder in the home that keeps the rejected configuration files, for the admin to review."""
+KEPT_STATE = frozenset(
+    {
+        *("identity_ed25519", "identity_ed25519.pub", "lock"),
+        *("journal.db", "journal.db-wal", "chains.db", "chains.db-wal"),
+        *("artifacts", "checks", "hardware.json", "last_copies", "secrets"),
+    }
+)
+"""The entries of a node's folder that are kept. Others, such as `unconfirmed` and `jobs`, can hold commands."""
+MESH_FILES = ("mesh.key", "identity_ed25519", "identity_ed25519.pub", "seeds")
+"""The files of a mesh that are kept. They give only membership, which the agent's user already had."""
+KEY_LISTS = ("authorized_operators", "authorized_meshes")
+CLIENT_CACHES = ("hosts.json", "known_agents")
+"""Files that `qd` writes by itself, so that a change isn't worth a notice."""
+UNSIGNED_FACTS = (SPEC, GENESIS_FACT, INVITATIONS_FACT)
+"""Values in the journal that an agent acts on without checking a signature."""
+
+
+def reclaim_home(root: Path, copy: Path, mesh: str, node: str, operators_genesis: bytes) -> list[str]:
+    """Takes over the home `root`, and returns notices for the operator. `copy` holds root's copy of `config`."""
+    home = Home.open(root)
+    saved = Home.open(copy)
+    _take_folder(root.resolve())
+    genesis = _trusted_genesis(home, saved, mesh, operators_genesis)
+
+    node_folder = home.node_dir(mesh, node)
+    _keep_only(root, ("config", "state", UNTRUSTED, "lost+found"))
+    _keep_only(home.state, (mesh,))
+    _keep_only(node_folder.parent, (node,))
+    _keep_only(node_folder, KEPT_STATE)
+    _filter_table(
+        node_folder / "journal.db", journal_tables.TABLES, "facts", lambda key: key not in UNSIGNED_FACTS
+    )
+    # The other keys hold checkpoints of the admin chain, and say which signatures need no second check.
+    _filter_table(
+        node_folder / "chains.db", feed_tables.TABLES, "meta", lambda key: key in ("schema", "mesh")
+    )
+
+    write_private(saved.mesh_genesis_file(mesh), genesis)
+    rejected = _restore_config(home, saved, mesh, root / UNTRUSTED)
+    notices = _replace_own_keys(home)
+    if rejected:
+        notices.append(
+            f"ignored the changes to {some_names(rejected)}, because the read-only agent could have made them; "
+            f"review them in {root / UNTRUSTED}"
+        )
+    return notices
+
+
+def _take_folder(folder: Path) -> None:
+    """Makes a folder and its content private to this process's user. Deletes links and special files.
+
+    Each folder is taken before it is listed, so its former owner can't swap an entry after the check.
+    """
+    os.chown(folder, os.geteuid(), os.getegid())
+    folder.chmod(0o700)
+    for path in list(folder.iterdir()):
+        info = path.lstat()
+        if stat.S_ISDIR(info.st_mode):
+            _take_folder(path)
+        elif stat.S_ISREG(info.st_mode) and info.st_nlink == 1:
+            path.chmod(0o600)
+            os.chown(path, os.geteuid(), os.getegid())
+        else:
+            logger.debug("deleting a link or a special file")
+            path.unlink()
+
+
+def _keep_only(folder: Path, names: Container[str]) -> None:
+    for path in list(folder.glob("*")):
+        if path.name not in names:
+            _delete(path)
+
+
+def _delete(path: Path) -> None:
+    if path.is_dir():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
+
+
+def _filter_table(file: Path, schema: str, table: str, keeps: Callable[[str], bool]) -> None:
+    """Recreates a key-value table with only the keys that `keeps` accepts. Drops triggers, which could add rows back."""
+    if not file.exists():
+        return
+    with contextlib.closing(sqlite3.connect(file)) as db, db:
+        db.execute("BEGIN")
+        triggers = db.execute("SELECT name FROM sqlite_master WHERE lower(type) NOT IN ('table', 'index')")
+        for (name,) in triggers.fetchall():
+            quoted = str(name).replace('"', '""')
+            db.execute(f'DROP TRIGGER "{quoted}"')
+        rows = db.execute(f"SELECT key, value FROM {table} WHERE typeof(key) = 'text'").fetchall()
+        db.execute(f"DROP TABLE {table}")
+        for statement in schema.split(";"):
+            db.execute(statement)
+        db.executemany(f"INSERT INTO {table} VALUES (?, ?)", [row for row in rows if keeps(row[0])])
+
+
+def _trusted_genesis(home: Home, saved: Home, mesh: str, operators_genesis: bytes) -> bytes:
+    """Returns the mesh's first operators: from the host's file if the operator has the same, else from root's copy."""
+    if operators_genesis and operators_genesis == _content(home.mesh_genesis_file(mesh)):
+        return operators_genesis
+    genesis = _content(saved.mesh_genesis_file(mesh)) or operators_genesis
+    if not genesis:
+        raise LocalError(
+            f"the first operators of {mesh} can't be verified; deploy from the machine that created the mesh"
+        )
+    return genesis
+
+
+def _restore_config(home: Home, saved: Home, mesh: str, untrusted: Path) -> list[str]:
+    """Replaces the configuration with root's copy. Saves the files that differ in `untrusted`, and returns their names."""
+    kept = {home.backbone_key_file, *(home.mesh_dir(mesh) / name for name in MESH_FILES)}
+    for name in KEY_LISTS:
+        _drop_removed_lines(saved.config / name, home.config / name)
+    names = {*_file_names(home.config), *_file_names(saved.config)}
+    rejected = []
+    # Reversed, so that a folder's files are handled before a file takes the folder's place.
+    for name in sorted(names, reverse=True):
+        path = home.config / name
+        if path in kept:
+            continue
+        is_changed = path.is_file() and _content(path) != _content(saved.config / name)
+        if is_changed and name not in CLIENT_CACHES:
+            write_private(untrusted / name, _content(path))
+            rejected.append(name)
+        _restore_file(saved.config / name, path)
+    return sorted(rejected)
+
+
+def _file_names(folder: Path) -> list[str]:
+    files = (path for path in folder.rglob("*") if path.is_symlink() or path.is_file())
+    return [str(path.relative_to(folder)) for path in files]
+
+
+def _restore_file(saved: Path, path: Path) -> None:
+    if saved.is_symlink():  # The admin made this link, before the host became read-only.
+        _delete(path)
+        path.symlink_to(saved.readlink())
+    elif saved.is_file():
+        write_private(path, saved.read_bytes())
+    else:
+        _delete(path)
+
+
+def _drop_removed_lines(saved: Path, current: Path) -> None:
+    """Removes the lines that are no longer in `current` from a saved list of keys, so that no key regains access."""
+    if saved.is_symlink() or not saved.is_file():
+        return
+    remaining = set(_content(current).splitlines())
+    lines = saved.read_bytes().splitlines(keepends=True)
+    write_private(saved, b"".join(line for line in lines if line.rstrip(b"\r\n") in remaining))
+
+
+def _content(path: Path) -> bytes:
+    return path.read_bytes() if path.is_file() else b""
+
+
+def _replace_own_keys(home: Home) -> list[str]:
+    """Replaces the host's own keys, which the agent's user could read. Returns a notice if a key has to stay."""
+    replaced = asyncio.run(replace_shared_keys(home))
+    for backup in replaced.backups:
+        backup.unlink()
+    make_identity(home.client_key_file, CLIENT_KEY_COMMENT)
+    if replaced.kept is None:
+        return []
+    return [
+        "the read-only agent could read this host's operator key, which has a role in the mesh; to end that, run "
+        f"`qd operators revoke {replaced.kept}`"
+    ]
+
+
+def main(root: str, copy: str, mesh: str, node: str) -> None:
+    try:
+        notices = reclaim_home(Path(root), Path(copy), mesh, node, sys.stdin.buffer.read())
+    except QuarterdeckError as error:
+        sys.exit(str(error))
+    except (OSError, sqlite3.Error) as error:
+        sys.exit(f"{root}: {error}; repair that, or run `qd undeploy` and deploy the host again")
+    sys.stdout.write(json.dumps(notices))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
