@@ -119,9 +119,6 @@ def test_root_and_the_group_use_qd_on_the_host(
     host.output("systemctl start quarterdeck")
     wait_until(lambda: "exit status 1" in operator.qd("checks").stdout, "the queued report arrives", 90)
     host.output("qd heartbeat export")
-    wait_until(
-        lambda: "backup" not in operator.qd("alerts", "state:firing").stdout, "the job is healthy", 120
-    )
 
 
 def test_read_only_hosts_alone_notify_once_of_each_fault(

@@ -31,6 +31,7 @@ import pytest
 from agent.core.api.admission import JoinBundle
 from agent.mesh.admission import bootstrap
 from agent.process.home import Home
+from agent.process.system.folder_owner import Account
 from agent.process.systemd_unit import UnitPaths, unit_text
 from tui.deploy import (
     agent_service,
@@ -38,6 +39,7 @@ from tui.deploy import (
     host_facts,
     installation,
     key_check,
+    mode_switch,
     needrestart,
     on_host,
     version_files,
@@ -238,6 +240,7 @@ class FakeHost:
             "fresh": self.agent.version == self.current,
             "tags": self.tags,
             "max_role": self.agent.config.get("max_role"),
+            "read_only": "--read-only" in self.agent.arguments,
             **self.row_changes.get(self.agent.version, {}),
         }
 
@@ -325,19 +328,25 @@ class FakeHost:
             return "no address there" if argv[-1] == "missing0" else ""
         if "-V" in argv:
             return "Python 3.13.1\n"
+        if "tui.deploy.reclaim_home" in argv:
+            return "[]"
+        self._apply(argv, stdin)
+        return ""
+
+    def _apply(self, argv: list[str], stdin: bytes) -> None:
         if "tui.deploy.join_host" in argv:
             self._store_keys(stdin, is_repair="repair" in argv)
         elif "daemon-reload" in argv:
             self._loaded_unit = self.unit.read_text() if self.unit.exists() else ""
+            self._loaded_unit += agent_service.read_text(self.units / agent_service.READ_ONLY_DROP_IN)
         elif "restart" in argv:
             self._start_agent(agent_service.unit_setting(self._loaded_unit, "ExecStart"))
         elif "update" in argv:
             self._start_agent(self.agent.arguments, self.agent.pid)
-        elif "kill" in argv or "--now" in argv:
+        elif {"kill", "stop", "--now"} & set(argv):
             self.stop_agent()
         elif argv[0] in ("groupadd", "addgroup"):
             self.groups.add(argv[-1])
-        return ""
 
     def _store_keys(self, keys: bytes, is_repair: bool) -> None:
         """Joins with a real bundle. Tests of the installer alone send a placeholder, which becomes the key file."""
@@ -372,6 +381,7 @@ class FakeHost:
             patch.setattr(os, "uname", lambda: SimpleNamespace(nodename=self.name))
             patch.setattr(os, "umask", lambda mask: self.process_calls.append(f"umask {mask:03o}"))
             patch.setattr(host_command.grp, "getgrnam", lambda name: dict.fromkeys(self.groups)[name])
+            patch.setattr(mode_switch, "make_user", lambda *_: Account(os.geteuid(), os.getegid()))
             clock = SimpleNamespace(monotonic=lambda: self.now_s, sleep=self._sleep)
             for module in (agent_service, on_host, version_trial):
                 patch.setattr(module, "time", clock)
@@ -386,6 +396,7 @@ class FakeHost:
             (on_host, "CRON_FOLDER"),
             (host_command, "SOCKETS"),
             (host_command, "HEARTBEATS"),
+            (mode_switch, "HEARTBEATS"),
         ):
             patch.setattr(module, name, self.path(getattr(module, name)))
         for name in ("exempt_agent", "remove_exemption"):

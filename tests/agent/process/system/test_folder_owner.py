@@ -1,0 +1,63 @@
+"""Tests of root's work in another user's folder. The user `nobody` stands in for the user of a read-only agent."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from agent.node.command import start
+from agent.process.home import write_private
+from agent.process.system import folder_owner
+from agent.process.system.folder_owner import acting_as, agent_owner_of
+from tests.needs import need
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    need(root=True)
+    monkeypatch.setattr(folder_owner, "AGENT_USER", "nobody")
+    folder = tmp_path / "home"
+    folder.mkdir()
+    shutil.chown(folder, "nobody")
+    return folder
+
+
+def test_link_to_roots_folder_gives_no_access(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (folder / "config").symlink_to(tmp_path)
+    monkeypatch.chdir(folder)
+
+    with acting_as(agent_owner_of(folder / "config/file")):
+        Path("own").touch()
+        with pytest.raises(PermissionError):
+            Path("config/file").touch()
+
+    assert (folder / "own").owner() == "nobody"
+    assert os.geteuid() == 0
+    assert agent_owner_of(tmp_path) is None
+
+
+def test_new_files_and_folders_belong_to_the_folders_owner(folder: Path) -> None:
+    write_private(folder / "config/known_agents", b"")
+    assert [path.owner() for path in folder.rglob("*")] == ["nobody", "nobody"]
+
+
+def test_root_agent_refuses_the_folder(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert start({"home": str(folder)}) == 2
+    assert "can't trust it" in capsys.readouterr().err
+
+
+def test_process_that_became_the_owner_starts_no_program(folder: Path) -> None:
+    script = (
+        "import os; from agent.process.system.folder_owner import Account, become; "
+        f"become({agent_owner_of(folder)}); print(0 in os.getresuid()); os.system('true')"
+    )
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert done.stdout == "False\n"
+    assert "starts no programs" in done.stderr

@@ -1,0 +1,111 @@
+"""Tests of what a root agent adopts from the home of a read-only agent."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import sqlite3
+from pathlib import Path
+
+import pytest
+
+from agent.chain.journal.journal import Journal, read_facts
+from agent.chain.replication import feed_tables
+from agent.mesh.admission.bootstrap import add_operator, create_mesh
+from agent.process.home import Home
+from discovery.errors import LocalError
+from discovery.identity import Identity
+from tests.tui.deploy.fake_host import write
+from tui.deploy.reclaim_home import reclaim_home
+
+
+def new_key() -> str:
+    return Identity.generate().pub_openssh("somebody")
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Home:
+    """Returns the home of a host that has just become read-only. Root's copy is in the folder `copy`."""
+    home = Home.open(tmp_path / "home")
+    create_mesh(home, "lab")
+    home.mesh_genesis_file("lab").write_text(f'environment="QD_ROLE=admin" {new_key()}\n')
+    add_operator(home, new_key(), "admin", "former colleague")
+    write(home.config / "config.toml", 'max_role = "operate"\n')
+    write(home.node_dir("lab", "nas") / "lock")
+    shutil.copytree(home.config, tmp_path / "copy/config")
+    return home
+
+
+def reclaim(tmp_path: Path, genesis: bytes = b"") -> list[str]:
+    return reclaim_home(tmp_path / "home", tmp_path / "copy", "lab", "nas", genesis)
+
+
+def test_untouched_home_only_gets_new_own_keys(home: Home, tmp_path: Path) -> None:
+    public_file = home.config / "operator_ed25519.pub"
+    old_key = public_file.read_text().split()[1]
+
+    assert reclaim(tmp_path) == []
+
+    assert old_key not in home.operators_file.read_text()
+    assert public_file.read_text().split()[1] in home.operators_file.read_text()
+    assert "former colleague" in home.operators_file.read_text()
+
+
+def test_changed_configuration_is_named_and_set_aside(home: Home, tmp_path: Path) -> None:
+    genesis = home.mesh_genesis_file("lab").read_text()
+    write(home.config / "config.toml", 'update_command = "id"\n')
+    write(home.operators_file, new_key())
+    write(home.mesh_genesis_file("lab"), new_key())
+
+    (notice,) = reclaim(tmp_path)
+
+    assert "authorized_operators, config.toml, meshes/lab/genesis_operators" in notice
+    assert (home.config / "config.toml").read_text() == 'max_role = "operate"\n'
+    assert home.operators_file.read_text() == "", "neither the added key nor the removed ones"
+    assert home.mesh_genesis_file("lab").read_text() == genesis
+    assert "update_command" in (tmp_path / "home/untrusted/config.toml").read_text()
+
+
+def test_first_operators_need_a_trusted_source(home: Home, tmp_path: Path) -> None:
+    shutil.rmtree(tmp_path / "copy/config")
+    with pytest.raises(LocalError, match="can't be verified"):
+        reclaim(tmp_path)
+    genesis = new_key().encode()
+    reclaim(tmp_path, genesis)
+    assert home.mesh_genesis_file("lab").read_bytes() == genesis
+
+
+def test_links_and_stored_commands_are_deleted(home: Home, tmp_path: Path) -> None:
+    outside = write(tmp_path / "outside/file", "text")
+    outside.chmod(0o644)
+    node = home.node_dir("lab", "nas")
+    (node / "checks").symlink_to(outside.parent)
+    (node / "journal.db").symlink_to(outside)
+    (node / "chains.db").hardlink_to(outside)
+    os.mkfifo(node / "hardware.json")
+    write(node / "jobs/1/round.json")
+    write(home.state / "lab/.other/unconfirmed/1/change.json")
+
+    reclaim(tmp_path)
+
+    assert sorted(path.name for path in home.state.rglob("*")) == ["lab", "lock", "nas"]
+    assert (outside.read_text(), outside.stat().st_mode & 0o777) == ("text", 0o644)
+
+
+def test_unsigned_state_is_dropped_from_the_databases(home: Home, tmp_path: Path) -> None:
+    node = home.node_dir("lab", "nas")
+    with Journal(node / "journal.db", Identity.generate()) as journal:
+        journal.set("spec", {"text": "[[daemon]]", "alone": True})
+        journal.set("last_port", 7420)
+    with contextlib.closing(sqlite3.connect(node / "chains.db")) as db, db:
+        db.executescript(feed_tables.TABLES)
+        db.execute("CREATE TRIGGER again AFTER INSERT ON records BEGIN SELECT 1; END")
+        feed_tables.put_note(db, "admin checked", b"everything")
+
+    reclaim(tmp_path)
+
+    assert read_facts(node / "journal.db") == {"last_port": 7420}
+    with contextlib.closing(sqlite3.connect(node / "chains.db")) as db:
+        assert feed_tables.read_note(db, "admin checked") is None
+        assert db.execute("SELECT * FROM sqlite_master WHERE type = 'trigger'").fetchall() == []
