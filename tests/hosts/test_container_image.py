@@ -44,8 +44,14 @@ for folder in proc sys dev; do mount --rbind /$folder $folder; done
 @pytest.fixture(scope="module", autouse=True)
 def mesh(operator: Operator) -> None:
     operator.output("qd init --mesh lab")
+    start_laptop(operator)
+
+
+def start_laptop(operator: Operator, *options: str) -> None:
+    """Starts or restarts the laptop's node."""
+    operator.kill_begun()
     log = operator.write("begun.log", "")
-    operator.begin("agent", "--mesh", "lab", "--name", "laptop", "--workstation", "--no-mdns")
+    operator.begin("agent", "--mesh", "lab", "--name", "laptop", "--no-mdns", *options)
     wait_until(lambda: "node.ready" in log.read_text(), log.read_text, WAIT_S, 1)
 
 
@@ -66,12 +72,16 @@ def invite(operator: Operator) -> str:
 
 
 def node(operator: Operator, nas: ImageHost) -> dict[str, Any]:
-    """Waits until the container's agent responds through the mesh, and returns its only row."""
+    """Waits until the container's agent responds through the mesh, and returns its only row.
+
+    Checks that no service is failing, which includes the agent's own container.
+    """
     wait_until(lambda: "node.ready" in nas.log(), nas.log, WAIT_S, 1)
     wait_until(
         lambda: operator.qd("top", nas.name).returncode == 0 and operator.sees(nas.name), nas.log, WAIT_S, 2
     )
     (row,) = (row for row in operator.ask("nodes", "--all") if row["name"] == nas.name)
+    assert [each for each in operator.ask("services", nas.name, "--all") if each["failing"]] == []
     return row
 
 
@@ -93,11 +103,14 @@ def test_wrong_setup_gets_one_line_with_the_fix(nas: ImageHost) -> None:
     assert "already has an agent" in error
 
 
-def test_container_joins_under_the_hosts_name_and_hides_the_invitation(
+def test_container_joins_under_the_hosts_name_once_the_inviter_responds(
     operator: Operator, nas: ImageHost
 ) -> None:
     invitation = invite(operator)
+    operator.kill_begun()
     nas.start(invitation)
+    wait_until(lambda: nas.log().count("qd: token: ") >= 5, nas.log, WAIT_S, 1)
+    start_laptop(operator)
     row = node(operator, nas)
     assert (row["read_only"], row["host"]) == (True, nas.name)
     assert operator.qd("run", nas.name, "--yes", "--", "true").returncode == 4
@@ -175,7 +188,6 @@ def test_identity_survives_update_kill_newer_image_and_reboot(operator: Operator
     nas.host.begin()
     nas.host.wait()
     assert node(operator, nas)["id"] == before["id"]
-    assert [row for row in operator.ask("services", nas.name, "--all") if row["failing"]] == []
     assert [row for row in operator.ask("unwatched", nas.name) if row["lost"]] == []
     assert "service failed" not in operator.qd("alerts", "--all").stdout
 
@@ -198,6 +210,7 @@ def test_host_with_only_busybox_is_monitored_and_notifies(
     Receivers(operator.machine, [nas.host]).install_certificate()
     nas.host.output(f"echo {operator.machine.addr} smtp.example.org >>/etc/hosts\n{BUSYBOX_ROOT}")
 
+    start_laptop(operator, "--workstation")  # leaves the sending to the container
     nas.start(invite(operator), root="/srv/tiny")
     assert node(operator, nas)["os"] == "Tiny"
     assert [(row["mount"], row["state"]) for row in operator.ask("disks", nas.name)] == [("/", "ok")]
@@ -211,6 +224,7 @@ def test_host_with_only_busybox_is_monitored_and_notifies(
     wait_until(lambda: "broken" in str(receivers.on_phone(nas.engine)), nas.log, 300, 2)
     nas.output("rm -f broken")
     nas.remove()
+    start_laptop(operator)
     operator.output(f"qd forget {nas.name} --yes")
 
 

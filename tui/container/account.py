@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.process.container_paths import MOUNTS
+from agent.process.privileges import SERVICE_USER
 from tui.container.setup_checks import below
 
 PRIVATE_ID = 60742
@@ -16,7 +17,7 @@ PRIVATE_ID = 60742
 
 Other programs may run as `nobody`, too. Without this group, they can neither enter the volume nor inspect the agent.
 """
-USERS = ("quarterdeck", "nobody")
+USERS = (SERVICE_USER, "nobody")
 JOURNAL_GROUP = "systemd-journal"
 DOCKER_SOCKET = "/run/docker.sock"
 

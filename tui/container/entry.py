@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from agent.process.container_paths import HOME, PYTHON, VOLUME
+from agent.process.privileges import CONTAINER_VARIABLE
 from discovery.errors import LocalError
 from tui.container.account import PRIVATE_ID, EngineAccess, choose_groups, choose_user, engine_access
 from tui.container.setup_checks import below, check_setup, has_private_cgroups
@@ -41,7 +42,7 @@ def _prepare_volume(*, for_agent: bool) -> int:
 
 def _environment(engine: EngineAccess | None) -> dict[str, str]:
     env = dict(os.environ)
-    env |= {"QD_CONTAINER": "1", "QD_HOME": str(HOME), "HOME": str(HOME), "PATH": HOST_PATH}
+    env |= {CONTAINER_VARIABLE: "1", "QD_HOME": str(HOME), "HOME": str(HOME), "PATH": HOST_PATH}
     env["PYTHONNOUSERSITE"] = "1"  # no code may come from the folder that the agent can write to
     if engine is not None and engine.address:
         env.setdefault("DOCKER_HOST", engine.address)

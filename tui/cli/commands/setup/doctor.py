@@ -61,10 +61,10 @@ MARKS = {True: ("ok", "green"), None: ("warn", "yellow"), False: ("WRONG", "red"
 OTHER_VARIABLES = frozenset(
     {
         *("QD_FLEET", "QD_SHOWCASE", "QD_DEMO_HOME", "QD_HEADLESS", "QD_CHECK", "QD_FOR", "QD_DEBUG"),
-        *("QD_PARALLEL", "QD_MODE", "QD_OWNER", "QD_REPLICAS", "QD_BY", "QD_DEPLOY_PYTHON"),
+        *("QD_PARALLEL", "QD_MODE", "QD_OWNER", "QD_REPLICAS", "QD_BY", "QD_DEPLOY_PYTHON", "QD_CONTAINER"),
     }
 )
-"""Variables that only the demo or a single command reads."""
+"""Variables that only the demo, the container image or a single command reads."""
 RUN_VARIABLES = frozenset({"QD_NODE", "QD_NODE_ID", "QD_NODE_NAME"})
 """Variables that `qd run` sets for the programs that it starts, which can include `qd doctor`."""
 
@@ -499,7 +499,8 @@ async def _check_hosts(
         if is_target:
             with log_and_ignore(logger, "decoding a host's Python details", msgspec.ValidationError):
                 pythons[str(row.host)] = msgspec.convert(host.get("python"), AgentPython)
-        if name not in old and (is_target or host.get("self_test")):
+        needs_self_test = is_target and not row.read_only  # the test shows that `qd run` works
+        if name not in old and (needs_self_test or host.get("self_test")):
             checks.append(_result(SELF_TEST, *self_test_verdict(host.get("self_test"), row.build), name))
 
     # The bundled builds matter only if `qd deploy` would install them. That command also reports an unreadable list.
