@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from agent.alerts.wiring.contact_methods import ContactMethods
     from agent.checks.suggester import Suggester
     from agent.images.image_watch import ImageWatch
+    from agent.jobs.job_obstacles import JobObstacles
     from agent.metrics.exporter import Exporter
     from agent.rpc.audit_methods import AuditMethods
     from agent.rpc.chain_methods import ChainMethods
@@ -410,6 +411,12 @@ class NodeHandlers:
 
         workload = self.workload
         return Suggester(self.gossip.swim, workload.chains, workload.host_services, workload.checks.of_mesh)
+
+    @cached_property
+    def job_obstacles(self) -> JobObstacles:
+        from agent.jobs.job_obstacles import JobObstacles
+
+        return JobObstacles(self.resources.context, self.fanout)
 
     def _remote_rows(self) -> RemoteRows:
         """Creates the reader through which alert rules get the lists of all nodes, such as their daemons and disks."""

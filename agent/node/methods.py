@@ -149,6 +149,6 @@ def lazy_methods(handlers: NodeHandlers) -> dict[str, Handler]:
         **TEST_ALERT.serve(lazy(lambda: handlers.alert_methods.test)),
         **TEST_CONTACT.serve(lazy(lambda: handlers.contact_methods.test)),
         **OWN_TEST_CONTACT.serve(lazy(lambda: handlers.contact_methods.own_test)),
-        **JOB_OBSTACLES.serve(lazy(lambda: __import__("agent.jobs.job_obstacles", fromlist=["_"]).JobObstacles(handlers.resources.context, handlers.fanout).find)),
+        **JOB_OBSTACLES.serve(lazy(lambda: handlers.job_obstacles.find)),
         **DOCTOR.serve(lazy(lambda: handlers.doctor_methods.doctor)),
     }

@@ -305,6 +305,22 @@ def test_failed_refresh_is_reported_only_to_who_requested_it(host, monkeypatch):
     assert host.ask(refresh=True).notes == ["package lists were not fetched: no memory"]
 
 
+@pytest.mark.parametrize(
+    "advice",
+    [
+        "; `qd patches --refresh` fetches them",
+        "; use `qd run HOST -- apk upgrade`",
+        ", which `qd patch` completes",
+    ],
+)
+def test_read_only_host_refreshes_no_lists_and_suggests_no_command(host, advice):
+    host.settings.read_only = True
+    host.set_state(reason=f"one, two{advice}; three", fetched_ms=None)
+    host.run_until(2 * patch_watch.FIRST_REFRESH_S)
+    assert host.row(refresh=True).reason == "one, two; three"
+    assert "refresh" not in host.requests
+
+
 def test_agent_without_root_only_reads_packages(host, monkeypatch):
     monkeypatch.setattr("os.geteuid", lambda: 1000)
     report = host.ask(refresh=True, all=True)

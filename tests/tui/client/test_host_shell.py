@@ -62,10 +62,10 @@ def home(tmp_path: Path) -> Home:
     return Home.open(tmp_path / "home")
 
 
-def route_to_host(home: Home, reported: Any) -> SshRoute:
+def route_to_host(home: Home, reported: Any, **row: object) -> SshRoute:
     client: Any = FakeAgent(reported)
     return asyncio.run(
-        find_route(client, decode_node({"id": NODE, "name": "web", "addr": "127.0.0.1:7420"}), home)
+        find_route(client, decode_node({"id": NODE, "name": "web", "addr": "127.0.0.1:7420", **row}), home)
     )
 
 
@@ -73,6 +73,12 @@ def test_host_with_its_own_sshd_at_its_address_is_reached_directly(home: Home, s
     found = route_to_host(home, (sshd.host_key, sshd.port))
     assert found.route == "direct" and {"HostName=127.0.0.1", f"Port={sshd.port}"} <= set(found.options)
     assert HostKeyFile(home, NODE).path.read_text() == f"{NODE} {sshd.host_key} {sshd.port}\n"
+
+
+def test_read_only_host_is_reached_only_directly(home: Home, sshd: Sshd) -> None:
+    assert route_to_host(home, (sshd.host_key, sshd.port), restriction="read_only").route == "direct"
+    with pytest.raises(Refused, match="web is read-only"):
+        route_to_host(home, (OTHER_KEY, sshd.port), restriction="read_only")
 
 
 def test_sshd_is_asked_for_its_key_once_a_minute(home: Home, sshd: Sshd) -> None:
