@@ -62,6 +62,8 @@ CHECK_HISTORY = 7
 """An aggregator keeps 400 days of uptime, and reports the outages of checks as failures and events."""
 READ_ONLY_HOSTS = 7
 """A node knows that read-only hosts probe checks and send alerts, but run no programs."""
+IMAGE_UPDATES = 7
+"""A node reads and runs jobs that update or roll back the images of containers."""
 LOCK_OUTS = 7
 """A node enforces lock-outs, lists the keys that it accepts, and has disabled the keys that earlier versions copied."""
 

@@ -69,6 +69,7 @@ VERB_EFFECTS: dict[str, Effect] = {
 """The effect of each op on its target. tests/agent/core/test_restrictions.py lists the ops that have none."""
 
 METHOD_EFFECTS: dict[str, Effect] = {
+    "image_plan": Effect.RUN_PROGRAMS,
     "job_begin": Effect.RUN_PROGRAMS,
     "connect": Effect.FORWARD_SSH,
     "sshd": Effect.OPEN_SSH,

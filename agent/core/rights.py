@@ -132,6 +132,7 @@ RIGHTS: dict[str, Right] = {
     **_each(Right(ANYBODY, OPERATE, OPERATE, "node"), "daemon_log", "service_named"),
     "service_log": Right(ANYBODY, OPERATE, OPERATE, "node", needs_admin=_is_command_output),
     **_each(Right(ANYBODY, OPERATE, OPERATE, "target", audited_as="connect"), "connect", "sshd"),
+    "image_plan": Right(OWN_MESH, ADMIN, ADMIN, "node"),
     "job_output": Right(OWN_MESH, ADMIN, ADMIN, "node"),
     "job_obstacles": Right(OWN_MESH, OPERATE),
     "test_alert": Right(OWN_MESH, OPERATE),

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from agent.chain.admin.admin_state import Job
+from agent.core.ops.job_args import JobArgs, selects_service
 from agent.jobs.gate_conditions import SeenService
 from agent.jobs.turn_state import TurnState
 
@@ -22,18 +23,26 @@ logger = logging.getLogger(__name__)
 def find_failed_turn(job_id: str, jobs: Mapping[str, Job], turns: Sequence[TurnState]) -> TurnState | None:
     """Returns this host's state in the latest earlier job with the same command, if the host didn't succeed.
 
-    Otherwise returns None. All patch jobs count as the same command. `turns` holds this host's stored state for each
-    job, oldest first.
+    Otherwise returns None. All patch jobs count as the same command, and so do image updates of the same service.
+    `turns` holds this host's stored state for each job, oldest first.
     """
     args = jobs[job_id].args
     for turn in reversed(turns):
         # A turn without a baseline was skipped or refused before it could change or test the host.
         if turn.job == job_id or turn.job not in jobs or turn.services is None:
             continue
-        earlier = jobs[turn.job].args
-        if (earlier.verb, earlier.argv) == (args.verb, args.argv):
+        if _repeats_work(args, jobs[turn.job].args, turn):
             return None if turn.stage == "done" else replace(turn, failed_turn=None)
     return None
+
+
+def _repeats_work(args: JobArgs, earlier: JobArgs, earlier_turn: TurnState) -> bool:
+    if args.images is not None and args.patch is None:
+        # A rollback answers only for its own services, so that several can be rolled back one after another.
+        if args.images.rollback:
+            return False
+        return selects_service(args.images.all_patterns, earlier_turn.switched_names)
+    return (earlier.verb, earlier.argv) == (args.verb, args.argv)
 
 
 def add_failed_baseline(state: TurnState, failed: TurnState, seen: Sequence[SeenService]) -> None:

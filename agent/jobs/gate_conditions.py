@@ -160,6 +160,20 @@ def _compare_health(container: SeenService, probed_after_ms: int | None) -> Unme
     return None
 
 
+def find_broken(keys: Iterable[str], now: Iterable[SeenService]) -> list[UnmetCondition]:
+    """Returns a condition for each of the services `keys` that is down, unhealthy or has just crashed."""
+    services = {service.key: service for service in now}
+    broken = []
+    for service in filter(None, map(services.get, keys)):
+        if service.state in ("failed", "stopped"):
+            broken.append(_unmet_with_reason(service, "not running"))
+        elif service.state == "restarting" or service.is_unsteady:
+            broken.append(_unmet_with_reason(service, "crashing"))
+        elif service.health == "unhealthy":
+            broken.append(_unmet_with_reason(service, "unhealthy"))
+    return broken
+
+
 def find_stranded(owners: Mapping[str, str], now: Iterable[SeenService]) -> list[UnmetCondition]:
     """Returns an unmet condition for each container that was cut off by the restart of another container.
 

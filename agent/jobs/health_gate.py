@@ -29,12 +29,13 @@ from agent.jobs.gate_conditions import (
     GateTiming,
     SeenService,
     UnmetCondition,
+    find_broken,
     find_stranded,
     find_unmet,
     has_settled,
     unsettled_text,
 )
-from agent.jobs.service_scan import find_idle_units, read_lifetimes, scan_services
+from agent.jobs.service_scan import find_idle_units, read_lifetimes, read_recent_log, scan_services
 from agent.jobs.support_units import active_support_units, broken_support_units
 from agent.jobs.turn_state import TurnState
 from agent.mesh.federation.fanout import Fanout, Responses
@@ -165,6 +166,37 @@ class HealthGate:
             elif settled[name] < copies_before:
                 unmet.append(UnmetCondition(name, unsettled_text(settle_ms), settling=True))
         return unmet
+
+    def require(self, state: TurnState, key: str, *, must_be_healthy: bool) -> None:
+        """Adds a unit or container to the baseline, whatever its state before the job."""
+        kind, _, name = key.partition(":")
+        daemon = self._services.adopting_daemon(name)
+        if daemon is not None:
+            state.daemons.setdefault(daemon, 0)
+            return
+        state.services = sorted({*(state.services or ()), key})
+        state.may_exit = [each for each in state.may_exit if each != key]
+        state.not_at_boot = [each for each in state.not_at_boot if each != key]
+        if must_be_healthy and kind == "container":
+            state.healthy = sorted({*state.healthy, key})
+
+    def alert_names(self, names: Sequence[str]) -> list[str]:
+        """Returns the names under which units and containers alert. An adopted service alerts as its daemon."""
+        return [self._services.adopting_daemon(name) or name for name in names]
+
+    async def broken(self, keys: Sequence[str]) -> list[UnmetCondition]:
+        """Returns those of the services `keys` that are down, unhealthy or crashing."""
+        seen, unread = await scan_services(self._services, keys)
+        return [] if unread else find_broken(keys, seen)
+
+    async def log_of_broken(self, keys: Sequence[str]) -> list[str]:
+        """Returns the last log lines of one of the services `keys`, preferably of a broken service."""
+        broken = {condition.name for condition in await self.broken(keys)}
+        for key in sorted(keys, key=lambda key: key.partition(":")[2] not in broken)[:NAMES_MAX]:
+            lines = await read_recent_log(self._services, key)
+            if lines:
+                return lines
+        return []
 
     def adopted_units(self) -> list[str]:
         return self._services.adopted_units()
@@ -360,9 +392,10 @@ def _has_rebooted(state: TurnState) -> bool:
 def _turn_ms(state: TurnState) -> int | None:
     """Returns how long this host has been running the job. A service with a longer uptime wasn't restarted by the job.
 
-    Returns None after a reboot or in a retry, where that conclusion doesn't hold.
+    Returns None after a reboot, in a retry and after a change of images, which may repeat an earlier job. There,
+    that conclusion doesn't hold.
     """
-    return None if state.rebooted or state.attempt else wall_ms() - state.began_ms
+    return None if state.rebooted or state.attempt or state.switched else wall_ms() - state.began_ms
 
 
 def _names_of_kind(services: list[SeenService], kind: str) -> list[str]:

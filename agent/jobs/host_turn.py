@@ -27,6 +27,8 @@ from agent.host.log_query import escape_controls
 from agent.jobs.gate_conditions import NAMES_MAX, UnmetCondition, unmet_text
 from agent.jobs.health_gate import HealthGate
 from agent.jobs.host_reboot import find_reboot_command, reboot_reason, run_quietly, with_cause
+from agent.jobs.image_jobs import Jobs
+from agent.jobs.image_turn import ImageTurn
 from agent.jobs.job_state import (
     OUTPUT_CHARS,
     REASON_CHARS,
@@ -84,8 +86,7 @@ LINE_CHARS = 300
 class HostTurn:
     """Runs this host's part of a job, stage by stage.
 
-    `report(step)` publishes progress to the other nodes. `latest()` returns the current job and its progress, or
-    None if the job has been dropped from the job list.
+    `report(step)` publishes progress to the other nodes. `jobs()` returns the listed jobs with their progress.
     """
 
     def __init__(
@@ -96,7 +97,7 @@ class HostTurn:
         folder: Path,
         state: TurnState,
         report: Callable[[HostStep], Awaitable[None]],
-        latest: Callable[[], tuple[Job, Progress] | None],
+        jobs: Callable[[], Jobs],
     ) -> None:
         self._context = context
         self._engine = engine
@@ -104,7 +105,12 @@ class HostTurn:
         self._folder = folder
         self.state = state
         self._report = report
-        self._latest = latest
+        self._jobs = jobs
+        self._images = ImageTurn(context, health, folder, state, self._run_command)
+
+    def _latest(self) -> tuple[Job, Progress] | None:
+        """Returns this job with its progress; None if the job has been dropped from the job list."""
+        return self._jobs().get(self.state.job)
 
     @property
     def ended(self) -> bool:
@@ -132,6 +138,7 @@ class HostTurn:
             packages=packages_text(state.packages) if self.ended and state.packages else None,
             restarted=len(state.restarted),
             unread=[name[:SHORT_CHARS] for name in state.unread[:SOURCES_MAX] if self.ended],
+            images=state.images,
             left_out=state.left_out,
             attempt=state.attempt,
             drained=state.drained,
@@ -177,11 +184,13 @@ class HostTurn:
             try:
                 self.state.stage = await stages[self.state.stage](job)
             except TurnFailed as error:
-                self._fail(error.result, str(error))
+                self._fail(error.result, str(error), self._images.failure_advice(job, str(error)))
             except Refused as error:
                 self._fail("refused", error.sentence)
             except OSError as error:
                 self._fail("refused", str(error))
+            if self.ended and job.args.images is not None:
+                self.state.output = last_lines((await self._images.final_output()).encode())
             self.state.turn_from_ms = self.state.turn_from_ms or wall_ms()
             try:
                 await self.save()
@@ -195,7 +204,7 @@ class HostTurn:
         """Marks this host as failed in the job. For use when the task that ran the stages has died."""
         self._fail("refused", reason)
 
-    def _fail(self, result: Result, reason: str) -> None:
+    def _fail(self, result: Result, reason: str, advice: str | None = None) -> None:
         """Marks this host as failed, and appends to `reason` what the job has changed on the host."""
         # The reason isn't logged, because it can quote a program's output.
         logger.debug("job %s: stage %s failed (result code %s)", self.state.job, self.state.stage, result)
@@ -206,6 +215,8 @@ class HostTurn:
             end = f"; restarted: {some_names(self.state.restarted, 3)[: REASON_CHARS // 5]}{end}"
         if self.state.packages:
             end = f"; its upgrade: {packages_text(self.state.packages, reason, REASON_CHARS // 3)}{end}"
+        if advice:
+            end = f"; {advice}{end}"[: REASON_CHARS * 4 // 5]
         self.state.stage = "failed"
         self.state.result = result
         self.state.reason = reason[: REASON_CHARS - len(end)] + end
@@ -245,20 +256,23 @@ class HostTurn:
             # Fails before the drain if this agent may not reboot.
             await find_reboot_command(self._context.settings.reboot_command)
         skip_reason = None
-        if args.patch is not None:
-            skip_reason = await self._prepare_patch(job, args.patch)
+        if args.patch is not None or args.images is not None:
+            skip_reason = await self._prepare_upgrades(job)
         elif not args.argv and args.reboot == "needed" and await reboot_reason() is None:
             skip_reason = "no reboot is needed"
         if skip_reason is not None:
             return await self._skip(job, skip_reason)
-        stops_daemons = args.drain and bool(self._engine.daemons.names())
-        if args.patch is not None or stops_daemons:
+        drains = args.drain and not self.state.skips_packages
+        stops_daemons = drains and bool(self._engine.daemons.names())
+        updates_images = args.images is not None and not args.images.rollback
+        if args.patch is not None or updates_images or stops_daemons:
             # An upgrade or a drain can stop the database that a backup is reading.
             await self._wait_for_blockers(RunningTasks(self._context).blockers, "not started")
         await self._wait_for_earlier_hosts(job)
         await self._record_baseline(job)
         self._stop_if_cancelled()
-        return "drain" if args.drain else self._stage_after_drain(job)
+        self._images.require_services(job)
+        return "drain" if drains else self._stage_after_drain(job)
 
     async def _record_baseline(self, job: Job) -> None:
         # A retry keeps the first attempt's baseline, so that damage from that attempt still counts.
@@ -277,14 +291,32 @@ class HostTurn:
                 "refused", f"not started, because an earlier host has a new problem: {error}"
             ) from None
 
-    async def _prepare_patch(self, job: Job, args: PatchArgs) -> str | None:
-        """Downloads the package upgrades. Returns the reason to skip this host, or None if it has work to do."""
-        is_out_of_service = self._is_out_of_service()
-        patch = self._patch_turn(job, args)
+    async def _prepare_upgrades(self, job: Job) -> str | None:
+        """Downloads packages and images. Returns the reason to skip this host, or None if it has work to do."""
+        state = self.state
         # A scheduled window skips hosts that it can't patch. A retry is an operator's request, so it doesn't.
         in_window = job.window is not None and not self.state.attempt
-        if in_window and is_out_of_service:
+        if in_window and self._is_out_of_service():
             return self._leave_out("drained or in maintenance")
+        skip_reason: str | None = NOTHING_PENDING
+        if job.args.patch is not None:
+            skip_reason = await self._prepare_patch(job, job.args.patch, in_window)
+        if job.args.images is None:
+            return skip_reason
+
+        await self._report_activity("downloading")
+        await self._images.prepare(job, self._jobs())
+        state.reason = None
+        if state.image_work is not None:
+            state.skips_packages = skip_reason is not None
+            state.left_out = None
+            return None
+        may_be_pending = skip_reason == NOTHING_PENDING and bool(state.image_notes)
+        return "nothing was updated" if may_be_pending else skip_reason
+
+    async def _prepare_patch(self, job: Job, args: PatchArgs, in_window: bool) -> str | None:
+        """Downloads the package upgrades. Returns the reason to install none, or None if there is work to do."""
+        patch = self._patch_turn(job, args)
         plan = await patch.prepare(in_window=in_window)
         tolerated_error = plan.cause
         if tolerated_error == "unsupported":
@@ -319,7 +351,7 @@ class HostTurn:
             if RemoteCommand.find(self._command_folder) is None:
                 await self._wait_for_blockers(working_managers, "not upgraded")
             await self._report_activity("downloading" if self.state.stage == "begin" else "upgrading")
-            await self._run_command(job, argv)
+            await self._run_command(job, argv, self._command_folder)
             self.state.reason = None
 
         return PatchTurn(
@@ -384,14 +416,19 @@ class HostTurn:
         return [UnmetCondition(name, "still running") for name in sorted(self._engine.daemons.names())]
 
     async def _run(self, job: Job) -> Stage:
-        """Runs the job's command or package upgrade, and returns the next stage: `reboot` or `check`.
+        """Runs the job's command, image changes or package upgrade, and returns the next stage: `reboot` or `check`.
 
         If no reboot follows an upgrade, the services that run outdated code are restarted, unless the job's reboot
         policy is `never`.
         """
+        if self.state.image_work == "planned":
+            await self._images.switch(job)
+            await self.save()
+        if self.state.skips_packages:
+            return "check"
         patch = None
         if job.args.patch is None:
-            await self._run_command(job, job.args.argv)
+            await self._run_command(job, job.args.argv, self._command_folder)
         else:
             patch = self._patch_turn(job, job.args.patch)
             await patch.upgrade()
@@ -404,12 +441,12 @@ class HostTurn:
             await patch.restart_units(self.save)
         return "check"
 
-    async def _run_command(self, job: Job, argv: Sequence[str]) -> None:
+    async def _run_command(self, job: Job, argv: Sequence[str], folder: Path) -> None:
         """Starts a command, or reattaches to it after an agent restart, and waits for its exit.
 
         Raises TurnFailed if the command fails.
         """
-        command = RemoteCommand.find(self._command_folder) or await self._start_command(job, argv)
+        command = RemoteCommand.find(folder) or await self._start_command(job, argv, folder)
         # In the stage `begin` the command only downloads, so a cancel can safely interrupt it.
         while self.state.stage == "begin" and command.ending is None:
             if self._is_cancelled:
@@ -441,7 +478,7 @@ class HostTurn:
         if ending.status != 0:
             raise TurnFailed("done", f"exit {ending.status}")
 
-    async def _start_command(self, job: Job, argv: Sequence[str]) -> RemoteCommand:
+    async def _start_command(self, job: Job, argv: Sequence[str], folder: Path) -> RemoteCommand:
         variables = node_variables(self._context)
         record = CommandRecord(self.state.job, job.by, "", "", wall_ms())
         timeout_s = None
@@ -451,7 +488,7 @@ class HostTurn:
             timeout_s = job.args.timeout_ms / 1000
         self._record(job, "run", None)
         try:
-            return await RemoteCommand.start(self._command_folder, record, argv, variables, timeout_s)
+            return await RemoteCommand.start(folder, record, argv, variables, timeout_s)
         except Refused as error:
             self._record(job, "run", "refused", error.sentence)
             raise
@@ -460,8 +497,8 @@ class HostTurn:
         self, job: Job, op: str, result: str | None, reason: str | None = None, **ending: object
     ) -> None:
         """Writes a change that the job makes to this host into the audit journal."""
-        if self.state.stage == "begin":
-            return  # a download changes nothing
+        if op == "run" and self.state.stage != "run":
+            return  # a download or a cleanup changes no service
         command = str(job.args) if op == "run" else ""
         record_effect(self._context.journal, op, self.state.job, job.by, result, reason, command, **ending)
 
@@ -556,7 +593,8 @@ class HostTurn:
         if state.daemons:
             await asyncio.sleep(PLACEMENT_S)
         await self._wait(lambda: self._unmet(job), timeout_s)
-        if job.args.patch is not None:
+        await self._images.confirm(job)
+        if job.args.patch is not None and not state.skips_packages:
             await self._patch_turn(job, job.args.patch).finish()
         gone = await health.stopped_manual_services(state) if state.rebooted else []
         return self._end(
@@ -565,7 +603,9 @@ class HostTurn:
 
     def _end(self, reason: str | None) -> Stage:
         self.state.result = "done"
-        self.state.reason = join_messages(reason, units_text(self.state), self.state.remark)
+        self.state.reason = join_messages(
+            reason, self._images.result_text(), units_text(self.state), self.state.remark
+        )
         return "done"
 
     # --- health gate
@@ -586,6 +626,7 @@ class HostTurn:
         """Returns the local services that are worse than before the job. Raises TurnFailed if a unit has failed
         after an upgrade: systemd won't start that unit again, so waiting would only delay the alert."""
         unmet = await self._health.unmet_locally(self.state, job.args.settling_ms)
+        await self._images.raise_if_broken(unmet)
         # During a boot, a later unit may still start one that has failed.
         if job.args.patch is None or self.state.rebooted:
             return unmet

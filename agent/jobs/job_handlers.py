@@ -39,6 +39,8 @@ class JobHandlers:
             raise Refused("malformed", "a job can't have the same host twice")
         if args.patch is not None and args.argv:
             raise Refused("malformed", "a job can't both patch and run a command")
+        if args.images is not None:
+            self._check_image_job(args)
         if args.until_ms > wall_ms() + DURATION_MAX_MS:
             raise Refused(
                 "too_long_lived", f"a job may last for {DURATION_MAX_MS // 86_400_000} days at most"
@@ -49,6 +51,13 @@ class JobHandlers:
             raise Refused("unknown", f"{some_names(unknown)}: not a node of this mesh")
         self._refuse_old(hosts, args.level, "do this" if args.settle_ms is None else "take --settle")
         self._check_idle(op.op_id)
+
+    def _check_image_job(self, args: JobArgs) -> None:
+        if args.argv or any(len(batch) > 1 for batch in args.batches):
+            raise Refused("malformed", "an image job takes one host at a time, and runs no command")
+        # An older host wouldn't see the job, and could start a patch window beside it.
+        live = [host for host, member in self._members().items() if member.present and member.record.is_host]
+        self._refuse_old(live, args.level, "update images")
 
     def _members(self) -> dict[str, Member]:
         return {id_text(member.id): member for member in (*self._swim.members.values(), self._swim.local)}

@@ -13,7 +13,6 @@ import math
 import shutil
 import time
 from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -27,6 +26,7 @@ from agent.core.lists.list_spec import Row
 from agent.core.ops.message import role_suffices
 from agent.core.restrictions import Effect, allows, require_allowed
 from agent.core.rights import ADMIN, require_max_role
+from agent.jobs.image_jobs import muted_services
 from agent.jobs.job_rows import MeshView, job_rows
 from agent.jobs.job_state import (
     REASON_CHARS,
@@ -130,6 +130,8 @@ class JobManager:
         """The (job id, host id) pairs with a pending request to begin."""
         self._absent_since: dict[str, float] = {}
         self._abandoned_since: dict[str, float] = {}
+        self._may_mute_services = True
+        """False while it is known that no image job mutes a service, which spares an idle agent from reading jobs."""
         self._changed = asyncio.Event()
         self._windows_task: asyncio.Task[None] | None = None
         self._spec_changed = asyncio.Event()
@@ -181,10 +183,12 @@ class JobManager:
 
     def steps_changed(self) -> None:
         """Wakes the job loop, because a host has reported progress."""
+        self._may_mute_services = True
         self._changed.set()
 
     def admin_changed(self, state: AdminState) -> None:
         """Wakes the job loop after an operator's change, and starts the loop if a job is unfinished."""
+        self._may_mute_services = True
         self._changed.set()
         if not self.is_at_work and state.jobs and self._unfinished():
             self._follow_task = self._tasks.keep_running(self._follow)
@@ -527,8 +531,9 @@ class JobManager:
         from agent.jobs.host_turn import HostTurn
 
         folder = self.folder / state.job
-        latest = partial(self.latest, state.job)
-        return HostTurn(self._context, self._engine, self._health(), folder, state, self._report_step, latest)
+        return HostTurn(
+            self._context, self._engine, self._health(), folder, state, self._report_step, self._with_progress
+        )
 
     def _start_turn(self, job: Job, turn: HostTurn) -> None:
         self._turn = turn
@@ -560,16 +565,19 @@ class JobManager:
         """
         members = (self._swim.local, *self._swim.members.values())
         drained = {id_text(member.id) for member in members if member.record.state is State.DRAINING}
-        if not drained and not self.is_at_work:
+        if not drained and not self.is_at_work and not self._may_mute_services:
             self._abandoned_since.clear()
             return Turns()
-        jobs = self._with_progress().values()
-        muted, unmuted = turns_of(jobs, wall_ms())
+        by_id = self._with_progress()
+        jobs = by_id.values()
+        services = frozenset(muted_services(by_id, wall_ms()))
+        self._may_mute_services = bool(services)
+        muted, unmuted, _ = turns_of(jobs, wall_ms())
         unmuted |= self._past_grace(abandoned_hosts(jobs) - muted)
         # An operator's own drain or maintenance still mutes the host.
         state = self._chains.admin.state()
         by_jobs = (host for host in unmuted & drained if not state.desired(host).planned.keys() - {"cordon"})
-        return Turns(muted, frozenset(by_jobs))
+        return Turns(muted | {host for host, _ in services}, frozenset(by_jobs), services)
 
     def _past_grace(self, abandoned: set[str]) -> set[str]:
         """Returns the hosts that have been in `abandoned` for ABANDONED_GRACE_S, and so should alert again.

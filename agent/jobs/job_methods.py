@@ -6,9 +6,13 @@ import asyncio
 from collections.abc import AsyncGenerator
 
 from agent.core.api.jobs import (
+    IMAGE_PLAN,
+    IMAGE_PLAN_TIMEOUT_S,
     JOB_BEGIN,
     JOB_LACKS,
     JOB_OUTPUT,
+    ImagePlan,
+    ImagePlanRequest,
     JobBeginRequest,
     JobLacksResponse,
     JobOutput,
@@ -17,7 +21,7 @@ from agent.core.api.jobs import (
 )
 from agent.core.lists.listing import Listing, Query
 from agent.core.ops.message import is_op_id
-from agent.jobs.job_manager import JobManager
+from agent.jobs.job_manager import CALL_S, JobManager
 from agent.rpc.forward import Forwarder
 from discovery.errors import Refused
 from discovery.links import Handler, Link
@@ -78,8 +82,19 @@ class JobMethods:
         finally:
             waiting.cancel()
 
+    async def image_plan(self, link: Link, request: ImagePlanRequest) -> ImagePlan:
+        """Returns what an update or rollback of images would do on the host `node`."""
+        target = await self._forwarder.requested_node(link, request.get("node"))
+        if target is not None:
+            plan, _ = await self._forwarder.call(target, IMAGE_PLAN, request, IMAGE_PLAN_TIMEOUT_S + CALL_S)
+            return plan
+        from agent.jobs.image_preview import preview_images  # late: few nodes ever need it
+
+        return await preview_images(self._jobs.folder.parent, request)
+
     def methods(self) -> dict[str, Handler]:
         return {
+            **IMAGE_PLAN.serve(self.image_plan),
             **JOB_BEGIN.serve(self.begin),
             **JOB_LACKS.serve(self.unmet),
             **JOB_OUTPUT.serve(self.output),

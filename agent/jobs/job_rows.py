@@ -12,6 +12,7 @@ from agent.chain.admin.admin_state import Job
 from agent.core.lists.jobs import WINDOW_CLOSED, JobHost, ListedJob, busy_hosts_text, left_out_text
 from agent.core.lists.list_spec import Row
 from agent.core.lists.listing import Listing
+from agent.jobs.image_jobs import recovered_by
 from agent.jobs.job_state import (
     HostStep,
     Progress,
@@ -48,6 +49,11 @@ def job_rows(jobs: Mapping[str, tuple[Job, Progress]], view: MeshView) -> list[R
         row = _job_row(job_id, job, progress, view)
         if job.window is not None and row.state == "done" and not progress.failed:
             row = replace(row, newly_unread=tuple(_update_failed_sources(failed_sources, progress)))
+        repair_id = recovered_by(jobs, job_id) if row.state == "failed" else None
+        if repair_id is not None:
+            row = replace(
+                row, recovered_by=repair_id, reason=_join(f"recovered by job {repair_id}", row.reason)
+            )
         # Only the oldest unfinished job advances.
         if active_job_id is None:
             if progress.busy() or next_hosts(job, progress, view.now_ms):
@@ -195,6 +201,7 @@ def _host_row(host: str, batch: int, job: Job, progress: Progress, view: MeshVie
         "packages": step.packages if step else None,
         "restarted": step.restarted if step else 0,
         "retries": job.retries.get(host, 0),
+        "images": step.images.services if step and step.images else [],
     }
 
 

@@ -30,11 +30,28 @@ REASON_CHARS = 500
 OUTPUT_CHARS = 2_000
 PACKAGES_CHARS = 300
 SOURCES_MAX = 16
+IMAGES_MAX = 500
 TURN_MS = 3_600_000
 """Longest time for which a job mutes the alerts of a host that is running the job."""
 CLOCKS_APART_MS = 120_000
 RETRY_MS = 24 * 3_600_000
 """Time after an operator's retry in which the host may still begin, even past the job's deadline."""
+
+
+Digest = Annotated[str, Meta(pattern=r"^[a-z0-9]+(:[0-9a-f]+)?\Z", max_length=140)]
+
+
+class ImageReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The part of a host's progress that concerns the images of containers."""
+
+    services: Annotated[list[ShortText], Meta(max_length=IMAGES_MAX)] = []
+    """The services whose images the host has begun to change."""
+    affected: Annotated[list[ShortText], Meta(max_length=IMAGES_MAX)] = []
+    """Names of the units, containers and daemons that those changes may disturb."""
+    digests: Annotated[dict[str, Digest], Meta(max_length=IMAGES_MAX)] = {}
+    """The digest of each selected tag. Once the host has passed, the job's later hosts install the same digests."""
+    rolled_back: Annotated[list[Digest], Meta(max_length=IMAGES_MAX)] = []
+    """Digests and image ids that patch windows must skip on all hosts."""
 
 
 class HostStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -59,6 +76,7 @@ class HostStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Number of systemd units that the host restarted because an upgrade had replaced their code."""
     unread: Annotated[list[ShortText], Meta(max_length=SOURCES_MAX)] = []
     """Package sources that the host could not fetch."""
+    images: ImageReport | None = None
     left_out: ShortText | None = None
     """Reason why a scheduled patch job skipped the host."""
     away: bool = False
@@ -288,6 +306,8 @@ class Turns(NamedTuple):
 
     muted: frozenset[str] = frozenset()
     unmuted: frozenset[str] = frozenset()
+    services: frozenset[tuple[str, str]] = frozenset()
+    """The (host id, name) of each service that an image job mutes."""
 
 
 def turns_of(jobs: Iterable[tuple[Job, Progress]], now_ms: int) -> Turns:

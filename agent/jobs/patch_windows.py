@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -21,6 +21,7 @@ from agent.context.node_context import NodeContext
 from agent.core.ops.job_args import JobArgs, Window
 from agent.core.ops.message import role_suffices
 from agent.core.rights import ADMIN
+from agent.jobs.image_jobs import Jobs, recovered_by
 from agent.jobs.job_state import Progress, quorum_of, state_of
 from agent.jobs.window_plan import (
     KnownHost,
@@ -56,8 +57,6 @@ MISSED_S = 10.0
 """Time for the job of a window to arrive from other hosts, before the window counts as missed."""
 GATHER_S = 30.0
 """Time after agent start in which patch windows wait for other hosts that may be booting too."""
-
-Jobs = Mapping[str, tuple[Job, Progress]]
 
 
 class PatchWindows:
@@ -231,6 +230,7 @@ class PatchWindows:
                 return f"job {job_id} is running"
             if (
                 state == "failed"
+                and recovered_by(jobs, job_id) is None
                 and blocks_windows(job, progress, nodes)
                 and not self._failed_only_for_old_signer(job, progress, spec)
             ):

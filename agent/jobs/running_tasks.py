@@ -47,7 +47,9 @@ CRON_START_MS = 3_000
 """A job that cron starts within this time of cron's own start counts as an `@reboot` entry."""
 BOOT_MS = 300_000
 """Time after boot within which cron is assumed to have started."""
-ROLLOUT_COMMAND = re.compile(r"^(\S*python\S* (-\S+ )*)?(\S*/)?qd (\S+ )*?(patch|reboot|--rolling)( |$)")
+ROLLOUT_COMMAND = re.compile(
+    r"^(\S*python\S* (-\S+ )*)?(\S*/)?qd (\S+ )*?(patch|reboot|images update|--rolling)( |$)"
+)
 
 Processes = Mapping[int, Process]
 

@@ -8,17 +8,23 @@ import os
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
+from agent.core.api.logs import SentLine
 from agent.core.lists.listing import Report
+from agent.core.lists.problem import OUTPUT_LINES
 from agent.core.reading import READ_TIMEOUT_S
+from agent.host.log_query import LogQuery
 from agent.host.services.failing import STABLE_RUN_MS
 from agent.host.services.host_services import HostServices
 from agent.host.services.listening_ports import ListeningPorts, Ports
 from agent.host.services.process_table import Process, process_tree, scan_processes
-from agent.host.services.service import EXITED, USER_SEPARATOR, Service
+from agent.host.services.service import EXITED, USER_SEPARATOR, FoundService, Service
 from agent.host.services.systemd.systemd_dbus import open_systemd
 from agent.host.services.systemd.unit_lifetime import Lifetime, is_idle, read_lifetime
 from agent.host.services.systemd.user_units import USER_SOURCE, find_named_buses
 from agent.jobs.gate_conditions import SeenService, UnmetCondition, has_settled
+from agent.process.masking import Source, mask
+from agent.process.system.cause_line import LINES_READ, cause_line
+from discovery.error_log import log_and_ignore
 from discovery.errors import Refused, Unreachable
 
 logger = logging.getLogger(__name__)
@@ -116,6 +122,24 @@ async def find_idle_units(stopped_units: Collection[str]) -> set[str]:
         except (Refused, Unreachable) as error:
             logger.debug("triggers are unknown, so stopped units count as down: %s", error)
     return idle
+
+
+async def read_recent_log(host: HostServices, key: str) -> list[str]:
+    """Returns the last log lines of the unit or container `key`, masked for a notification. Empty on errors.
+
+    A notification quotes only a few lines, so the line that best explains a failure is repeated at the end.
+    """
+    kind, _, name = key.partition(":")
+    service = FoundService("unit" if kind == "unit" else "container", name)
+    lines: list[SentLine] = []
+    with log_and_ignore(logger, "reading a service's log", Refused, Unreachable, OSError):
+        async with asyncio.timeout(READ_TIMEOUT_S):
+            lines = [line async for line in host.read_log(service, LogQuery(limit=LINES_READ))]
+    texts: list[str] = [mask(Source.QUOTED_LOG, line["line"]) for line in lines]
+    cause = cause_line((line["at_ms"], line["line"]) for line in lines)
+    if cause and not any(cause in text for text in texts[-OUTPUT_LINES:]):
+        texts.append(f"likely cause: {cause}")
+    return texts
 
 
 def _key(row: Service) -> str:

@@ -9,7 +9,7 @@ from typing import Literal
 
 import msgspec
 
-from agent.jobs.job_state import Stage
+from agent.jobs.job_state import ImageReport, Stage
 from discovery.error_log import log_and_ignore
 
 logger = logging.getLogger(__name__)
@@ -78,6 +78,18 @@ class TurnState(msgspec.Struct, kw_only=True):
     """Units that still run code which an upgrade has replaced."""
     kernel: str = ""
     """Release of the kernel that ran when the first attempt began."""
+    skips_packages: bool = False
+    """True if a patch window has only images to update on this host, which needs no drain or reboot."""
+    images: ImageReport | None = None
+    image_work: Literal["planned", "switched"] | None = None
+    """Progress of this attempt's image changes; None if there are none."""
+    image_summary: str | None = None
+    image_notes: list[str] = []
+    """Messages for the operator, such as why a service is held back."""
+    switched: list[str] = []
+    """The units and containers whose image the job changes, as `KIND:NAME`."""
+    switched_names: list[str] = []
+    """All names by which a later image job can select the same services."""
     left_out: str | None = None
     """Reason why a scheduled patch job skipped this host."""
     rebooted: bool = False
@@ -116,6 +128,9 @@ class TurnState(msgspec.Struct, kw_only=True):
             drained=self.drained,
             packages=self.packages,
             kernel=self.kernel,
+            images=self.images,
+            switched=self.switched,
+            switched_names=self.switched_names,
         )
 
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from agent.chain.admin.admin_rules import JOBS_MAX
 from agent.chain.admin.admin_state import Job
 from agent.core.lists.jobs import WINDOW_CLOSED
-from agent.core.ops.job_args import HOSTS_MAX, SHORT_CHARS, JobArgs, PatchArgs, Window
+from agent.core.ops.job_args import HOSTS_MAX, SHORT_CHARS, ImageArgs, JobArgs, PatchArgs, Window
 from agent.core.ops.job_batches import batch_size, plan_batches, tag_key
 from agent.jobs.job_state import Progress, stopped_by
 from agent.spec.patch_entries import selects, settle_ms, window_ms
@@ -84,17 +84,20 @@ def has_quorum(nodes: Iterable[KnownHost]) -> bool:
 def blocks_windows(job: Job, progress: Progress, nodes: Iterable[KnownHost]) -> bool:
     """Returns True if a failed job must block later patch windows, which could repeat the damage on more hosts.
 
-    A scheduled job always blocks. A manual `qd patch` blocks if it installed anything, or while one of its failed
-    hosts is out of service.
+    A scheduled job always blocks. A manual job blocks if it installed packages or images, and `qd patch` also while
+    one of its failed hosts is out of service.
     """
-    if job.window is not None or any(step.packages for step in progress.steps.values()):
+    has_installed = any(
+        step.packages or (step.images and step.images.services) for step in progress.steps.values()
+    )
+    if job.window is not None or has_installed:
         return True
     out = {id_text(node.record.id) for node in nodes if why_left_out(node) in OUT_OF_SERVICE}
     return job.args.patch is not None and not out.isdisjoint(stopped_by(job, progress))
 
 
-def why_left_out(host: KnownHost) -> str | None:
-    """Returns why a patch window must skip a host, or None."""
+def why_left_out(host: KnownHost, level: int = levels.PATCHING) -> str | None:
+    """Returns why a patch window must skip a host, or None. `level` is the feature level that the window needs."""
     record = host.record
     if record.is_read_only:
         return "read-only"
@@ -106,7 +109,7 @@ def why_left_out(host: KnownHost) -> str | None:
         return "drained"
     if record.max_role != "admin":
         return f"max_role {record.max_role}"
-    return None if levels.supports(record, levels.PATCHING) else "older version"
+    return None if levels.supports(record, level) else "older version"
 
 
 def selects_only_read_only(entry: PatchSpec, nodes: Iterable[KnownHost]) -> bool:
@@ -121,10 +124,10 @@ def plan_window(
     """Plans the job of a patch window; None if no host can be patched. The host ids in `first` are patched first."""
     wanted = [node for node in nodes if selects(entry, node.record)]
     wanted.sort(key=lambda node: (id_text(node.record.id) not in first, node.record.name, node.record.id))
-    taken, reasons = _choose_hosts(wanted)
+    taken, reasons = _choose_hosts(wanted, levels.IMAGE_UPDATES if entry.images else levels.PATCHING)
     if not taken:
         return None
-    size = batch_size(str(entry.batch), len(taken))
+    size = _batch_size(entry, len(taken))
     group_of = (lambda host: _group(entry, taken[host])) if entry.apart else None
     batches = plan_batches(list(taken), size, group_of)
     present = (id_text(node.record.id) for node in nodes if node.is_present and node.record.is_host)
@@ -134,12 +137,12 @@ def plan_window(
     return window, _job_args(entry, start_ms, batches, others)
 
 
-def _choose_hosts(nodes: Sequence[KnownHost]) -> tuple[dict[str, Record], dict[int, str]]:
+def _choose_hosts(nodes: Sequence[KnownHost], level: int) -> tuple[dict[str, Record], dict[int, str]]:
     """Chooses one patchable node per machine. Returns the chosen nodes, and the reasons for skipped nodes, both by id."""
     reasons: dict[int, str] = {}
     out_of_service: dict[bytes, str] = {}
     for node in nodes:
-        reason = why_left_out(node)
+        reason = why_left_out(node, level)
         if reason is None:
             continue
         reasons[node.record.id] = reason
@@ -161,6 +164,11 @@ def _choose_hosts(nodes: Sequence[KnownHost]) -> tuple[dict[str, Record], dict[i
     return {id_text(record.id): record for record in machines.values()}, reasons
 
 
+def _batch_size(entry: PatchSpec, host_count: int) -> int:
+    # A host must pass with an image before the next host can get the same digest.
+    return 1 if entry.images else batch_size(str(entry.batch), host_count)
+
+
 def _group(entry: PatchSpec, record: Record) -> str:
     """Returns a host's value of the entry's `apart` tag. Hosts with the same value must not share a batch."""
     return record.tags.get(tag_key(entry.apart or ""), "")
@@ -170,9 +178,10 @@ def _job_args(entry: PatchSpec, start_ms: int, batches: list[list[str]], others:
     return JobArgs(
         batches=batches,
         others=others,
-        patch=PatchArgs(security=entry.security),
-        drain=True,
-        reboot=entry.reboot,
+        patch=PatchArgs(security=entry.security) if entry.packages else None,
+        images=ImageArgs(list(entry.images)) if entry.images else None,
+        drain=entry.packages,
+        reboot=entry.reboot if entry.packages else "never",
         settle_ms=settle_ms(entry),
         until_ms=start_ms + window_ms(entry),
     )
@@ -220,5 +229,5 @@ def _is_batch_allowed(entry: PatchSpec, args: JobArgs, me: Record, others: Mappi
     beside = [others[host] for host in batch if host != my_id and host in others]
     is_apart = entry.apart is None or all(_group(entry, other) != _group(entry, me) for other in beside)
     hosts = sum(selects(entry, record) for record in {**others, my_id: me}.values())
-    is_small = len(batch) <= batch_size(str(entry.batch), hosts)
+    is_small = len(batch) <= _batch_size(entry, hosts)
     return is_apart and is_small

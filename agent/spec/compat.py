@@ -99,6 +99,9 @@ def _newer_check_kinds(tables: Mapping[str, Any]) -> Iterator[tuple[int, str]]:
 
 
 def _keys_since_0_7(tables: Mapping[str, Any]) -> Iterator[str]:
+    for key in ("images", "packages"):
+        if list(_values_of(tables, "patch", key)):
+            yield f"`{key}` in [[patch]]"
     for _ in _values_of(tables, "host", "check_images"):
         yield "`check_images` in [[host]]"
     for receivers in _values_of(tables, "route", "to"):

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 
-from agent.core.ops.job_args import SETTLE_MAX_MS
+from agent.core.ops.job_args import SETTLE_MAX_MS, check_service_pattern
 from agent.core.ops.job_batches import batch_size, tag_key
 from agent.core.quantities import UNIT_MS, duration_ms, duration_text
 from agent.spec.schedule import check_schedule, check_timezone, local_text, next_time
@@ -43,6 +43,13 @@ def key_checks(entry: PatchSpec) -> Iterator[tuple[str, Callable[[], object]]]:
     yield "batch", lambda: batch_size(str(entry.batch), 1)
     yield "apart", lambda: entry.apart is None or tag_key(entry.apart)
     yield "settle", lambda: settle_ms(entry)
+    yield "images", lambda: list(map(check_service_pattern, entry.images))
+    yield "packages", lambda: _check_has_work(entry)
+
+
+def _check_has_work(entry: PatchSpec) -> None:
+    if not entry.packages and not entry.images:
+        raise ValueError("the window would update nothing; add `images`, or remove this key")
 
 
 def _check_hosts(on: str) -> None:
@@ -78,11 +85,20 @@ def preview(entry: PatchSpec, nodes: Iterable[SelectableNode], now_ms: int) -> P
             break
         later.append(local_text(last_ms, entry.timezone))
     when = "never" if at_ms is None else f"{local_text(at_ms, entry.timezone)} ({entry.timezone})"
-    upgrades = "security fixes" if entry.security else "all upgrades"
+    reboot = entry.reboot if entry.packages else "never"
     text = (
-        f"patch {entry.name}: {upgrades} on {some_names(hosts, 20) or 'no host yet'}; next on {when}, "
-        f"for {duration_text(window_ms(entry))}; {REBOOTS[entry.reboot]}"
+        f"patch {entry.name}: {_work_text(entry)} on {some_names(hosts, 20) or 'no host yet'}; next on {when}, "
+        f"for {duration_text(window_ms(entry))}; {REBOOTS[reboot]}"
     )
     if later:
         text += f"; then on {' and '.join(later)}"
-    return Preview(entry.name, hosts, at_ms, entry.reboot, text)
+    return Preview(entry.name, hosts, at_ms, reboot, text)
+
+
+def _work_text(entry: PatchSpec) -> str:
+    parts = []
+    if entry.packages:
+        parts.append("security fixes" if entry.security else "all upgrades")
+    if entry.images:
+        parts.append(f"the images of {some_names(entry.images, 20)} (one host at a time)")
+    return " and ".join(parts)

@@ -248,6 +248,11 @@ class PatchSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """A tag, such as `"tag.rack"`: hosts with the same value are never patched at the same time."""
     settle: str | int | float = "20s"
     """How long each started service must run before the next host begins."""
+    images: Annotated[tuple[str, ...], Meta(max_length=200)] = ()
+    """Projects or `PROJECT/SERVICE` whose [images](images.md#patch-windows) the window updates, one host at a time:
+    `["shop", "media/*"]`."""
+    packages: bool = True
+    """`false`: the window updates only images, and never drains or reboots a host."""
 
 
 class Pause(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename={"for_": "for"}):

@@ -350,7 +350,7 @@ async def _security_warnings(target: SpecTarget, current: CurrentSpec, spec: Fle
     from agent.core.lists.patches import PATCHES
     from agent.spec.patch_entries import selects
 
-    entries = [entry for entry in spec.patch if entry.security]
+    entries = [entry for entry in spec.patch if entry.security and entry.packages]
     if not entries:
         return []
     try:

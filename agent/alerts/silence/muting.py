@@ -30,6 +30,7 @@ class Muting:
         self._valid_until_ms = 0
         self._planned_until: dict[str, float] = {}
         self._turn_until: dict[str, float] = {}
+        self._updated_until: dict[tuple[str, str], float] = {}
         self._overdue: Container[str] = ()
 
     def set_silences(self, silences: Iterable[Silence]) -> None:
@@ -54,17 +55,29 @@ class Muting:
                 # The host was shut down, which wasn't part of the plan.
                 self._planned_until.pop(row.id, None)
 
-    def set_turns(self, hosts: Iterable[str], now: Now, overdue: Container[str] = ()) -> None:
+    def set_turns(
+        self,
+        hosts: Iterable[str],
+        now: Now,
+        overdue: Container[str] = (),
+        services: Iterable[tuple[str, str]] = (),
+    ) -> None:
         """Records the hosts on which a rolling job is working, which mutes their checks.
 
         Hosts in `overdue` were drained by a job too long ago, and no longer count as planned work.
+        `services` has the (host id, name) of each service that an image job mutes.
         """
         self._overdue = overdue
+        self._updated_until |= dict.fromkeys(services, now.s + PLANNED_GRACE_S)
         self._turn_until |= dict.fromkeys(hosts, now.s + PLANNED_GRACE_S)
 
     def has_turn(self, node_id: str | None) -> bool:
         """Returns True if a job that works through hosts in turn is working on this host, or was a moment ago."""
         return node_id in self._turn_until
+
+    def is_in_image_job(self, node_id: str | None, service: str) -> bool:
+        """Returns True if an image job mutes a service, or did a moment ago."""
+        return (node_id, service) in self._updated_until
 
     def expire(self, now: Now) -> None:
         """Drops expired silences and planned work that has ended, and opens and closes maintenance windows."""
@@ -73,6 +86,7 @@ class Muting:
             self.silences = active_silences(self._given, now.ms, self._find_host)
             self._valid_until_ms = min((silence.until_ms for silence in self.silences), default=2**53)
         self._planned_until = {node: until for node, until in self._planned_until.items() if until > now.s}
+        self._updated_until = {key: until for key, until in self._updated_until.items() if until > now.s}
         self._turn_until = {node: until for node, until in self._turn_until.items() if until > now.s}
 
     def is_planned(self, node_id: str | None) -> bool:

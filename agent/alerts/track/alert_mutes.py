@@ -19,7 +19,7 @@ from agent.alerts.silence.muting import Muting, RowsBehind
 from agent.alerts.silence.silence_matcher import SilenceMatcher
 from agent.alerts.silence.windows import OpenWindow
 from agent.alerts.track.timers import AlertTimers
-from agent.core.lists.problem import CUT_OFF, DEAD, Problem, host_down_key
+from agent.core.lists.problem import CUT_OFF, DAEMON, DEAD, Problem, host_down_key
 from agent.views.node_row import NodeRow
 
 EVENT_HELD_MS = 167 * 3_600_000
@@ -61,6 +61,8 @@ class AlertMutes:
     def is_planned(self, key: AlertKey, about: Alert | Problem) -> bool:
         """Returns True if planned work mutes an alert or a match. That needs such work on each of its hosts."""
         matcher = self._matchers().get(key[0])
+        if about.cause == DAEMON and self._muting.is_in_image_job(about.node_id, about.subject):
+            return True
         is_check = matcher is not None and matcher.view == "checks"
         match = self._timers.matches.get(key)
         return all(

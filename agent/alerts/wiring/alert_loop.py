@@ -226,7 +226,7 @@ class AlertLoop:
             self._polls.note_change(now.s)
         rows, gone = self._rows.changes(every_row=tracker.wants_every_row, metrics=tracker.wants_metrics(now))
         turns = self._rows.turns()
-        tracker.muting.set_turns(turns.muted, now, turns.unmuted)
+        tracker.muting.set_turns(turns.muted, now, turns.unmuted, turns.services)
         tracker.former = self._alerts.former_rules()
         tracker.has_wrong_clock = self._alerts.has_wrong_clock
         if tracker.put_fleet(rows, gone, self._rows.planned, now):

@@ -53,6 +53,29 @@ class JobObstaclesResponse(msgspec.Struct, frozen=True):
 
 JOB_OBSTACLES = Method("job_obstacles", JobObstaclesRequest, JobObstaclesResponse)
 """Returns the hosts that can never patch or reboot. Hosts that are older or don't respond are omitted."""
+
+
+class ImagePlanRequest(TypedDict):
+    node: NotRequired[str | None]
+    """Id of the host; by default the connected node."""
+    patterns: list[str]
+    rollback: bool
+    asks_registry: bool
+    """False if an update's selection only has to be validated, which costs no registry request."""
+
+
+class ImagePlan(TypedDict):
+    changes: dict[str, str]
+    """The versions of each service that would change."""
+    held: dict[str, str]
+    """The reason why each held-back service wouldn't change."""
+    unmatched: list[str]
+    notes: list[str]
+
+
+IMAGE_PLAN_TIMEOUT_S = 180.0
+IMAGE_PLAN = Method("image_plan", ImagePlanRequest, ImagePlan)
+"""Returns what an update or rollback of images would do on one host."""
 JOB_BEGIN = Method("job_begin", JobBeginRequest, Empty)
 """Starts the called host's part of a job."""
 JOB_LACKS = Method("job_lacks", JobRequest, JobLacksResponse)

@@ -44,7 +44,8 @@ HOSTS = (
     "`began_at_ms`, `took_ms`, `turn_ms` (active time so far, without downloads and waits), `overdue` (true if that is too "
     "long), `output` (the last lines of its command, as one string; null below the role `admin`), "
     "`upgraded` (the number of packages in its upgrade), `packages` (the first of them, as one string), "
-    "`restarted` (the number of units that it restarted because they ran replaced code), `retries` (number of retries)"
+    "`restarted` (the number of units that it restarted because they ran replaced code), `retries` (number of retries), "
+    "`images` (the services whose images it changed)"
 )
 
 
@@ -70,12 +71,15 @@ class JobHost(TypedDict, total=False):
     packages: str | None
     restarted: int
     retries: int
+    images: list[str]
 
 
 class ListedJob(Listed, frozen=True, kw_only=True):
     id: Annotated[str, Doc("its id", kind="word")]
     mesh: Mesh = None
-    op: Annotated[str, Doc("a job without a command only reboots", choices=("run", "reboot", "patch"))]
+    op: Annotated[
+        str, Doc("a job without a command only reboots", choices=("run", "reboot", "patch", "images"))
+    ]
     by: Annotated[str, Doc("the operator who started it")]
     state: Annotated[str, Doc("its state", choices=STATES)]
     done: Annotated[int, Doc("number of hosts that are done")]
@@ -102,6 +106,9 @@ class ListedJob(Listed, frozen=True, kw_only=True):
     newly_unread: Annotated[
         tuple[str, ...] | None,
         Doc("package sources that could be fetched in the previous window, but not in this one"),
+    ] = None
+    recovered_by: Annotated[
+        str | None, Doc("for a failed image job: the later rollback or update that made its host healthy")
     ] = None
 
 
@@ -158,7 +165,8 @@ def job_problems(job: ListedJob) -> Iterator[Problem]:
     """Yields a job's health for alerts and `qd status`, or the report of a scheduled patch job."""
     name = job_name(job.op, job.command, job.window)
     overdue = [host for host in job.hosts if host.get("overdue")]
-    is_failing = job.state == "failed" or job.no_majority or bool(overdue)
+    needs_repair = job.state == "failed" and job.recovered_by is None
+    is_failing = needs_repair or job.no_majority or bool(overdue)
     rank = Rank.FAILING if is_failing else Rank.HEALTHY
     summary = "overdue" if overdue else job.state
     problem = Problem(
@@ -173,7 +181,7 @@ def job_problems(job: ListedJob) -> Iterator[Problem]:
         causes=(same_row_key("jobs", job.id, job.state),),
     )
     changed = [
-        host for host in job.hosts if host.get("upgraded") or host.get("rebooted") or host.get("restarted")
+        host for host in job.hosts if any(map(host.get, ("upgraded", "rebooted", "restarted", "images")))
     ]
     if _needs_report(job, changed):
         yield _report(job, changed, problem)
@@ -224,6 +232,7 @@ def _with_alert_text(job: ListedJob, overdue: list[JobHost], problem: Problem) -
     progress = f"{job.done}/{job.total} hosts done"
     failed_host = next((host for host in job.hosts if host.get("failed") and output_lines(host)), JobHost())
     no_recovery = _no_recovery_text(job)
+    outcome = f"was recovered by job {job.recovered_by}" if job.recovered_by else f"is {job.state} now"
     escalations = []
     if job.state == "failed":
         escalations.append("failed")
@@ -234,7 +243,7 @@ def _with_alert_text(job: ListedJob, overdue: list[JobHost], problem: Problem) -
         text=_alert_text(job, overdue, progress),
         label=f"job {elide(name, LABEL_CELLS)}",
         details=last_lines(f"Last lines on {failed_host.get('node')}:", output_lines(failed_host)),
-        end=(f"job {job.id} is {job.state} now,", f"; {progress}"),
+        end=(f"job {job.id} {outcome},", f"; {progress}"),
         lapse=no_recovery or _retry_text(job),
         is_ignored=bool(no_recovery),
         cause=PAUSED if job.no_majority else "",
@@ -266,7 +275,7 @@ def _retry_text(job: ListedJob) -> str:
     Returns an empty string if no host is being retried.
     """
     retried = _names(host for host in job.hosts if host.get("retries") and host.get("stage") != "done")
-    if not retried:
+    if not retried or job.recovered_by:
         return ""
     return f"job {job.id} is retrying {some_names(retried, 3)}; another failure will be notified"
 

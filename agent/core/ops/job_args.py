@@ -6,7 +6,10 @@ signature covers the hosts, the command and the deadline, so that no node can re
 
 from __future__ import annotations
 
+import re
 import shlex
+from collections.abc import Iterable, Sequence
+from fnmatch import fnmatchcase
 from typing import Annotated, Literal
 
 import msgspec
@@ -25,6 +28,8 @@ Reboot = Literal["never", "needed", "always"]
 SETTLE_MS = 20_000
 """Default time for which a started service must keep running before the job continues."""
 SETTLE_MAX_MS = 3_600_000
+ALL_SERVICES = "*"
+ServicePatterns = Annotated[list[ShortText], Meta(max_length=200)]
 
 
 class PatchArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -32,6 +37,44 @@ class PatchArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     security: bool = False
     """True if only security fixes are installed."""
+
+
+class ImageArgs(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Options of a job that updates or rolls back the images of containers."""
+
+    patterns: ServicePatterns
+    """The selected services, each as `PROJECT` or `PROJECT/SERVICE`, with optional wildcards."""
+    by_host: dict[HostId, ServicePatterns] = {}
+    """The selection of each host to which `patterns` doesn't apply."""
+    rollback: bool = False
+
+    def patterns_of(self, host: str) -> list[str]:
+        return self.by_host.get(host, self.patterns)
+
+    @property
+    def all_patterns(self) -> list[str]:
+        lists = (self.patterns, *self.by_host.values())
+        return list(dict.fromkeys(pattern for patterns in lists for pattern in patterns))
+
+    @property
+    def verb(self) -> str:
+        return "images rollback" if self.rollback else "images update"
+
+    def __str__(self) -> str:
+        if ALL_SERVICES in self.all_patterns:
+            return self.verb
+        return " ".join([self.verb, *self.all_patterns])[:SHOWN_CHARS]
+
+
+def check_service_pattern(pattern: str) -> None:
+    """Raises ValueError unless a pattern has the form `PROJECT` or `PROJECT/SERVICE`."""
+    if len(pattern) > SHORT_CHARS or not re.fullmatch(r"[\w.@*?-]+(/[\w.@*?-]+)?", pattern):
+        raise ValueError(f'"{pattern}" is not a project or service; write PROJECT or PROJECT/SERVICE')
+
+
+def selects_service(patterns: Iterable[str], names: Sequence[str]) -> bool:
+    """Returns True if any pattern matches one of a service's names."""
+    return any(fnmatchcase(name, pattern) for pattern in patterns for name in names)
 
 
 class Window(msgspec.Struct, frozen=True):
@@ -45,8 +88,11 @@ class Window(msgspec.Struct, frozen=True):
     """The reason why the window closed before patching started. Version 0.4.0 sees a job that expired unstarted."""
 
 
-class JobArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The definition of a job: its batches of hosts, the work for each host, and the deadline."""
+class JobArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The definition of a job: its batches of hosts, the work for each host, and the deadline.
+
+    Defaults aren't encoded, because an older node rejects a job with a key that is newer than the node.
+    """
 
     batches: Annotated[
         list[Annotated[list[HostId], Meta(min_length=1, max_length=HOSTS_MAX)]],
@@ -69,10 +115,13 @@ class JobArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     None means SETTLE_MS, or 0 on hosts of version 0.3.0, which can't read a job that has this key.
     """
     patch: PatchArgs | None = None
+    images: ImageArgs | None = None
 
     @property
     def level(self) -> int:
         """The lowest protocol level that a node must support to decode this job. Newer options raise it."""
+        if self.images is not None:
+            return levels.IMAGE_UPDATES
         if self.patch is not None:
             return levels.PATCHING
         return levels.JOBS if self.settle_ms is None else levels.SETTLING
@@ -90,15 +139,20 @@ class JobArgs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         """Name of the command that started the job."""
         if self.patch is not None:
             return "patch"
+        if self.images is not None:
+            return "images"
         return "run" if self.argv else "reboot"
 
     @property
     def has_command(self) -> bool:
-        return bool(self.argv) or self.patch is not None
+        return bool(self.argv) or self.patch is not None or self.images is not None
 
     def __str__(self) -> str:
         if self.patch is not None:
-            return "patch --security" if self.patch.security else "patch"
+            text = "patch --security" if self.patch.security else "patch"
+            return text if self.images is None else f"{text}, {self.images}"
+        if self.images is not None:
+            return str(self.images)
         return shlex.join(self.argv)[:SHOWN_CHARS]
 
 

@@ -119,6 +119,10 @@ class HostServices:
             name: daemon for (service_kind, name), daemon in self._adopted().items() if service_kind == kind
         }
 
+    def adopting_daemon(self, name: str) -> str | None:
+        """Returns the daemon of the spec that manages a unit or container, or None."""
+        return self._adopted_names("unit").get(name) or self._adopted_names("container").get(name)
+
     def adopted_units(self) -> list[str]:
         """Returns the names of the systemd units that the spec manages."""
         return list(self._adopted_names("unit"))

@@ -78,7 +78,7 @@ def test_download_mutes_no_check():
 
 
 def test_host_that_the_job_did_not_drain_is_neither_muted_nor_unmuted_after_an_hour():
-    assert turns_of([turn(drained=False)], START_MS + 60 * MINUTE_MS) == (set(), set())
+    assert turns_of([turn(drained=False)], START_MS + 60 * MINUTE_MS) == (set(), set(), set())
 
 
 def test_long_window_mutes_for_an_hour_at_most():

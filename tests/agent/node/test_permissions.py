@@ -137,6 +137,7 @@ METHODS: dict[str, set[str]] = {
     "checks": PEOPLE,
     "job_lacks": MEMBER,
     "connect_back": MEMBER,
+    "image_plan": {"home", "admin"} | MEMBER,
     "job_output": {"home", "admin"} | MEMBER,
     **dict.fromkeys(("keep_copies", "kept_copy"), MEMBER),
     **dict.fromkeys(("snapshot", "newest_snapshot", "offer_snapshot"), MEMBER),

@@ -66,6 +66,11 @@ def plan_text(
     steps = ["drain"] if options.drain else []
     if "patch" in fields:
         steps = ["download", *steps, "install security fixes" if fields["patch"]["security"] else "upgrade"]
+    if "images" in fields:
+        steps += [
+            "restore the previous image" if fields["images"]["rollback"] else "download",
+            "recreate containers",
+        ]
     if fields.get("argv"):
         steps.append(shlex.join(fields["argv"]))
     if options.reboot != "never":
@@ -158,4 +163,6 @@ def cancel_warnings(job: ListedJob, mesh_option: str = "") -> list[str]:
         lines.append(
             "the next patch or window installs the same packages on the other hosts, unless you hold them there"
         )
+    if job.state == "failed" and not job.recovered_by and any(host.get("images") for host in job.hosts):
+        lines.append("the next window may install the same images on other hosts, unless you roll them back")
     return lines

@@ -8,11 +8,18 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from agent.core.api.jobs import JOB_OBSTACLES, JobObstaclesRequest
+from agent.core.api.jobs import (
+    IMAGE_PLAN,
+    IMAGE_PLAN_TIMEOUT_S,
+    JOB_OBSTACLES,
+    ImagePlanRequest,
+    JobObstaclesRequest,
+)
 from agent.core.lists.chains import CHAINS
 from agent.core.lists.jobs import JOBS
 from agent.core.lists.listing import Query
 from agent.core.lists.services import SERVICES
+from agent.core.ops.job_args import ImageArgs
 from agent.core.ops.message import VERBS
 from agent.core.safe_text import clean
 from agent.views.chains import Chains
@@ -94,6 +101,10 @@ class _DetailReader:
         if "patch" in job.fields:
             subject = "the result of the last patch job"
             requests.append(self._read_or_warn(partial(self._read_last_patch, targets[0]), subject))
+        if job.images is not None:
+            for host in targets:
+                read = partial(self._read_image_plan, host, job.images, job.is_shown)
+                requests.append(self._read_or_warn(read, f"the changes on {host.name}", IMAGE_PLAN_TIMEOUT_S))
         if job.options.reboot != "never":
             subject = "which services are not enabled"
             requests.append(self._read_or_warn(partial(self._read_reboot_effects, targets), subject))
@@ -105,10 +116,12 @@ class _DetailReader:
             self._read_or_warn(partial(self._read_daemons, row)) for row in with_daemons[:QUERIED_NODES_MAX]
         ]
 
-    async def _read_or_warn(self, read: Callable[[], Awaitable[None]], subject: str = "") -> None:
+    async def _read_or_warn(
+        self, read: Callable[[], Awaitable[None]], subject: str = "", timeout_s: float = TIMEOUT_S
+    ) -> None:
         """Makes one request. If the request fails, a warning says that its `subject` is unknown."""
         try:
-            async with asyncio.timeout(TIMEOUT_S):
+            async with asyncio.timeout(timeout_s):
                 await read()
         except (QuarterdeckError, TimeoutError) as error:
             logger.debug("a request for the preview failed: %r", error)
@@ -154,6 +167,21 @@ class _DetailReader:
             self.details.warnings.append(
                 f"the last patch job failed, and this one may harm more hosts: {clean(last.reason)}"
             )
+
+    async def _read_image_plan(self, host: NodeRow, args: ImageArgs, asks_registry: bool) -> None:
+        request = ImagePlanRequest(
+            node=host.id,
+            patterns=args.patterns_of(host.id),
+            rollback=args.rollback,
+            asks_registry=asks_registry,
+        )
+        try:
+            plan = await self._client_of(host.id).call(IMAGE_PLAN, request, IMAGE_PLAN_TIMEOUT_S)
+        except Refused as error:
+            if error.code == "role":
+                self.details.role_refusal = error
+            raise
+        self.details.image_plans[host.id] = plan
 
     async def _read_reboot_effects(self, hosts: Sequence[NodeRow]) -> None:
         """Warns about services that the job's health check doesn't wait for after a reboot, such as disabled units."""

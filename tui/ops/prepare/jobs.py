@@ -11,14 +11,21 @@ from agent.core.rights import ADMIN, require_max_role
 from agent.core.safe_text import clean
 from agent.views.node_row import NodeRow
 from discovery.errors import Refused
-from discovery.levels import PATCHING, SETTLING, supports, too_old
+from discovery.levels import IMAGE_UPDATES, PATCHING, SETTLING, supports, too_old
 from discovery.wording import counted, some_names
 from tui.exit_codes import UNREACHABLE, USAGE, Fail
 from tui.model.ops.blast_radius import Forecast, data_age_ms, forecast
 from tui.model.ops.job_plan import plan_text
 from tui.ops.prepare.forecasts import COMMAND_TEXTS, hosts_title
+from tui.ops.prepare.images import check_image_selection, image_effect, image_remarks
 from tui.ops.prepare.operations import Details, FleetView, JobOperation, Prepared
 
+TITLES = {
+    "patch": "Patch",
+    "reboot": "Reboot",
+    "images update": "Update images on",
+    "images rollback": "Roll back images on",
+}
 ONE_MESH = "all hosts must be in one mesh; name it with --mesh, or one of its nodes with --via"
 
 
@@ -31,13 +38,19 @@ def prepare_job(job: JobOperation, view: FleetView, details: Details) -> Prepare
     receiver = view.rows.get(view.receiver_id)
     if "patch" in job.fields:
         _require_level(job, PATCHING, "patch", hosts, receiver)
+    if job.images is not None:
+        live = [
+            row for row in view.rows.values() if row.is_host and row.present and row.mesh == hosts[0].mesh
+        ]
+        _require_level(job, IMAGE_UPDATES, "update images", live, receiver)
+        check_image_selection(job, job.images, hosts, details)
     settle_fields = _settle_fields(job, hosts, receiver, warnings)
 
     warnings += details.warnings
     for host in hosts:
         warnings += details.host_warnings.get(host.id, ())
     names = {host.id: host.name for host in hosts}
-    title = job.verb.capitalize() if job.verb in ("patch", "reboot") else COMMAND_TEXTS["run"][0]
+    title = TITLES.get(job.verb, COMMAND_TEXTS["run"][0])
     refusal = _obstacle_refusal(hosts, details)
     effects = Forecast(
         title=hosts_title(title, list(names.values())),
@@ -49,7 +62,7 @@ def prepare_job(job: JobOperation, view: FleetView, details: Details) -> Prepare
         refusal=refusal.sentence if refusal else "",
         order_text=plan_text(job.fields, job.options, batches, names),
     )
-    return Prepared(effects, batches, {**job.fields, **settle_fields}, refusal)
+    return Prepared(effects, batches, {**job.fields, **settle_fields}, details, refusal)
 
 
 def _obstacle_refusal(hosts: Sequence[NodeRow], details: Details) -> Refused | None:
@@ -169,15 +182,19 @@ def _host_lines(
     drain = forecast(view.rows.values(), host_ids, "drain", now=view.now, daemons=details.daemons)
     lines = []
     for host, (_, drain_effect) in zip(hosts, drain.lines, strict=True):
-        effect = _host_effect(job, host)
+        effect = _host_effect(job, host, details)
         stops_daemons = job.options.drain and bool(host.daemons and host.daemons[0])
         if stops_daemons:
             effect += f"; {drain_effect}"
         lines.append((host.name, effect))
+        if host.id in details.image_plans:
+            lines += [(host.name, remark) for remark in image_remarks(details.image_plans[host.id])]
     return tuple(lines)
 
 
-def _host_effect(job: JobOperation, host: NodeRow) -> str:
+def _host_effect(job: JobOperation, host: NodeRow, details: Details) -> str:
+    if job.images is not None:
+        return image_effect(job.images, details.image_plans.get(host.id))
     if job.verb == "reboot":
         return "is offline while it reboots"
     if job.verb != "patch":

@@ -6,7 +6,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from agent.core.api.jobs import JobObstacle
+import msgspec
+
+from agent.core.api.jobs import ImagePlan, JobObstacle
+from agent.core.ops.job_args import ImageArgs
 from agent.views.alerts import AlertRow
 from agent.views.chains import ChainRow
 from agent.views.jobs import JobRow
@@ -38,7 +41,7 @@ class NodeOperation:
 class JobOperation:
     """A request for a rolling job, which patches hosts, reboots them or runs a command on them, batch by batch.
 
-    `fields` has the key `patch` for patching, and `argv` for a command.
+    `fields` has the key `patch` for patching, `images` for an update or rollback of images, and `argv` for a command.
     """
 
     fields: Mapping[str, Any]
@@ -46,17 +49,25 @@ class JobOperation:
     node_ids: Sequence[str]
     is_named: bool = False
     """True if the user named each host. The job then keeps their order, and leaves none out."""
+    is_shown: bool = True
+    """False if nobody reads the preview, which then needn't use up a registry's rate limit."""
+
+    @property
+    def images(self) -> ImageArgs | None:
+        return msgspec.convert(self.fields["images"], ImageArgs) if "images" in self.fields else None
 
     @property
     def verb(self) -> str:
         """The name of the `qd` command that starts this kind of job."""
         if "patch" in self.fields:
             return "patch"
+        if self.images is not None:
+            return self.images.verb
         return "run --rolling" if self.fields.get("argv") else "reboot"
 
     @property
     def has_remote_warnings(self) -> bool:
-        return "patch" in self.fields or self.options.reboot != "never"
+        return "patch" in self.fields or "images" in self.fields or self.options.reboot != "never"
 
 
 @dataclass(frozen=True)
@@ -185,6 +196,10 @@ class Details:
     """For `drop_replicas`: a description of each chain that the node holds."""
     dependents: dict[tuple[str, str], list[str]] = field(default_factory=dict)
     """For each daemon that manages a container, the containers that depend on it, by (node id, daemon name)."""
+    image_plans: dict[str, ImagePlan] = field(default_factory=dict)
+    """What an image job would do, by node id."""
+    role_refusal: Refused | None = None
+    """The error of a request for which the operator's role is too low."""
     host_warnings: dict[str, list[str]] = field(default_factory=dict)
     """Warnings by node id."""
     job_obstacles: dict[str, JobObstacle] = field(default_factory=dict)
@@ -200,5 +215,7 @@ class Prepared:
     """For a job: the ids of the participating hosts, grouped into batches in execution order."""
     fields: Mapping[str, object] = field(default_factory=dict)
     """For a job: the arguments to send, limited to those that the hosts' versions support."""
+    details: Details = field(default_factory=Details)
+    """For a job: the data from its hosts, which a dry run prints."""
     refusal: Refused | None = None
     """Set if a host can never do the job. A dry run still shows the plan."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from agent.core.lists.images import IMAGES
+from tui.cli.commands.operate.image_updates import rollback, update
 from tui.cli.common import run_async, scoped
 from tui.cli.list_arguments import ListGroup, list_arguments
 from tui.cli.lists import print_list, read_list
@@ -36,3 +37,7 @@ def images(ctx: click.Context, scope: Scope, selection: RowSelection, refresh: b
         return None
     listing = run_async(read_list(scope, IMAGES, selection.hosts, refresh=refresh))
     return print_list(scope, IMAGES, listing, selection)
+
+
+images.add_command(update)
+images.add_command(rollback)

@@ -26,6 +26,7 @@ from tui.model.ops.job_plan import JobOptions
 from tui.ops.scope import Scope, print_notice
 
 if TYPE_CHECKING:
+    from tui.ops.prepare import Prepared
     from tui.ops.sender import Target
 
 SCAN_TIMEOUT_S = 120.0
@@ -131,7 +132,9 @@ def patch(
     return run_async(run_rolling(scope, selectors, {"patch": {"security": security}}, options, preview))
 
 
-async def _preview(scope: Scope, security: bool, reboot: str, plan: str, batches: list[list[Target]]) -> int:
+async def _preview(
+    scope: Scope, security: bool, reboot: str, prepared: Prepared, batches: list[list[Target]]
+) -> int:
     """Prints the dry run of `qd patch`: the plan, and each host's upgrades according to its current package lists."""
     from tui.cli.text_table import list_table
 
@@ -146,7 +149,7 @@ async def _preview(scope: Scope, security: bool, reboot: str, plan: str, batches
     if scope.json:
         print_json(rows)
     else:
-        lines = [plan, list_table(PATCHES.name, rows)]
+        lines = [prepared.forecast.order_text, list_table(PATCHES.name, rows)]
         hosts = PATCHES.typed_rows(rows)
         for host in hosts:
             lines += [clean(f"{host.node}: {effect}") for effect in _effects(host)]

@@ -45,10 +45,11 @@ if TYPE_CHECKING:
     from tui.client.client import Client
     from tui.keys.signers import Fields
     from tui.ops.job_client import JobFollower
+    from tui.ops.prepare import JobOperation, Prepared
     from tui.ops.sender import Target, TargetResolver
 
     Command = Callable[..., Any]
-    Preview = Callable[[str, list[list[Target]]], Awaitable[int]]
+    Preview = Callable[[Prepared, list[list[Target]]], Awaitable[int]]
 
 JSON_KEYS = (
     "node",
@@ -136,44 +137,55 @@ async def run_rolling(
     """Starts a job that processes hosts batch by batch, prints its progress, and returns the exit status.
 
     `fields` describes the work on each host: the arguments of `qd run`, a `patch` entry, or nothing for a reboot.
-    Passing `preview` makes this a dry run, which only calls `preview(description of the plan, batches of hosts)`.
+    Passing `preview` makes this a dry run, which only calls `preview(prepared job, batches of hosts)`.
     """
     from tui.ops.prepare import JobOperation
 
     if preview is None and scope.options.get("dry_run"):
         preview = partial(_print_plan, scope)
     operation = JobOperation(fields, options, ())
-    verb = operation.verb
     async with scope.resolver() as resolver:
         selection = await select_targets(
-            resolver, verb, selectors, scope.mesh, confirm_with=scope, effect=Effect.RUN_PROGRAMS
+            resolver, operation.verb, selectors, scope.mesh, confirm_with=scope, effect=Effect.RUN_PROGRAMS
         )
-        targets = await _job_targets(resolver, verb, selection)
-        client = targets[0].client
-        selected_ids = [target.id for target in selection.targets]
-        operation = replace(operation, node_ids=selected_ids, is_named=selection.host_filter is None)
-        prepared = await prepare_for(resolver, operation, targets, selection.host_filter)
-        if prepared.refusal is not None:
-            if preview is None:
-                raise prepared.refusal
-            print_notice(f"this job would be refused: {prepared.refusal}")
-        by_id = {target.id: target for target in targets}
-        batches = [[by_id[host] for host in batch] for batch in prepared.batches]
-        targets = [target for batch in batches for target in batch]
+        return await run_job(scope, resolver, operation, selection, preview)
 
-        if preview is None and needs_confirmation(scope):
-            await confirm(scope, "job", targets, prepared.forecast, verb)
-        else:
-            for warning in prepared.forecast.warnings:
-                print_notice(warning)
-        if preview is not None:
-            return await preview(prepared.forecast.order_text, batches)
 
-        nodes = await client.nodes(client.mesh)
-        wall_ms = (await client.challenge(client.id))["wall_ms"]
-        job = job_fields(prepared.fields, options, prepared.batches, nodes, wall_ms)
-        job_id = await _start_job(scope, verb, client, job, len(targets))
-        return await _follow_job(scope, resolver, client, job_id, targets)
+async def run_job(
+    scope: Scope,
+    resolver: TargetResolver,
+    operation: JobOperation,
+    selection: Selection,
+    preview: Preview | None,
+) -> int:
+    """Confirms, starts and follows a job on the selected hosts, as `run_rolling` describes."""
+    verb = operation.verb
+    targets = await _job_targets(resolver, verb, selection)
+    client = targets[0].client
+    selected_ids = [target.id for target in selection.targets]
+    operation = replace(operation, node_ids=selected_ids, is_named=selection.host_filter is None)
+    prepared = await prepare_for(resolver, operation, targets, selection.host_filter)
+    if prepared.refusal is not None:
+        if preview is None:
+            raise prepared.refusal
+        print_notice(f"this job would be refused: {prepared.refusal}")
+    by_id = {target.id: target for target in targets}
+    batches = [[by_id[host] for host in batch] for batch in prepared.batches]
+    targets = [target for batch in batches for target in batch]
+
+    if preview is None and needs_confirmation(scope):
+        await confirm(scope, "job", targets, prepared.forecast, verb)
+    else:
+        for warning in prepared.forecast.warnings:
+            print_notice(warning)
+    if preview is not None:
+        return await preview(prepared, batches)
+
+    nodes = await client.nodes(client.mesh)
+    wall_ms = (await client.challenge(client.id))["wall_ms"]
+    job = job_fields(prepared.fields, operation.options, prepared.batches, nodes, wall_ms)
+    job_id = await _start_job(scope, verb, client, job, len(targets))
+    return await _follow_job(scope, resolver, client, job_id, targets)
 
 
 async def _job_targets(resolver: TargetResolver, verb: str, selection: Selection) -> list[Target]:
@@ -204,10 +216,10 @@ async def _start_job(scope: Scope, verb: str, client: Client, job: Fields, host_
     return job_id
 
 
-async def _print_plan(scope: Scope, plan: str, batches: list[list[Target]]) -> int:
+async def _print_plan(scope: Scope, prepared: Prepared, batches: list[list[Target]]) -> int:
     """Prints the dry run of a reboot or a rolling command."""
     if not scope.json:
-        print_text(f"{plan}\nnothing was started")
+        print_text(f"{prepared.forecast.order_text}\nnothing was started")
         return OK
     rows = []
     for number, batch in enumerate(batches, 1):
@@ -312,7 +324,10 @@ class _JobPrinter:
         index = self._indexes[node_id]
         if host["status"] is not None:
             output = self.collected if self._as_json else self._printed
-            for item in await self._follower.output(node_id):
+            items = await self._follower.output(node_id)
+            if not items and host.get("output"):  # an image job has only the lines in its report
+                items = [{"out": f"{host['output']}\n".encode()}]
+            for item in items:
                 await output.add_output(index, item)
         self._printed.finish_host(index, text, True)
 

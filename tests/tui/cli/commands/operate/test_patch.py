@@ -55,6 +55,7 @@ def test_dry_run_names_what_these_options_restart_and_spare(
 
     monkeypatch.setattr(patch, "read_list", read_list)
     batches = [[SimpleNamespace(id="a1")]]
-    assert asyncio.run(patch._preview(SimpleNamespace(json=False), security, reboot, "plan", batches)) == 0
+    prepared = SimpleNamespace(forecast=SimpleNamespace(order_text="plan"))
+    assert asyncio.run(patch._preview(SimpleNamespace(json=False), security, reboot, prepared, batches)) == 0
     lines = capsys.readouterr().out.splitlines()
     assert [line.removeprefix("web-1: ") for line in lines if line.startswith("web-1: ")] == effects

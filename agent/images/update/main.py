@@ -1,0 +1,56 @@
+"""The program that changes a host's images: `python -m agent.images.update.main STEP JOB_FOLDER`.
+
+It runs outside the agent's systemd unit, so that it finishes its step even if the agent is killed. It reads its request
+from the job's folder, and writes the plan and any error there.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import msgspec
+
+from agent.images.update.plan import PLAN_FILE, REQUEST_FILE, UpdateError, UpdatePlan, UpdateRequest
+from agent.images.update.planner import Planner
+from agent.images.update.switch import confirm_images, switch_images
+from agent.process.host_text import error_text
+from agent.process.system.small_files import write_file
+from discovery.errors import Refused, Unreachable
+
+_EXPECTED_ERRORS = (UpdateError, Refused, Unreachable, OSError)
+
+
+def preview(request: UpdateRequest) -> UpdatePlan:
+    """Returns the plan for a request without changing anything. This is the function of a `Reader`."""
+    try:
+        return Planner(request, is_dry_run=True).plan()
+    except _EXPECTED_ERRORS as error:
+        return UpdatePlan(error=error_text(str(error)))
+
+
+def run_step(step: str, job_folder: Path) -> int:
+    """Runs the step `prepare`, `switch` or `confirm`, and returns the exit status."""
+    request = msgspec.json.decode((job_folder / REQUEST_FILE).read_bytes(), type=UpdateRequest)
+    plan = UpdatePlan()
+    if step != "prepare":
+        plan = msgspec.json.decode((job_folder / PLAN_FILE).read_bytes(), type=UpdatePlan)
+        plan.error = None
+    try:
+        if step == "prepare":
+            plan = Planner(request, is_dry_run=False).plan()
+        elif step == "switch":
+            switch_images(Path(request.folder), plan)
+        else:
+            confirm_images(Path(request.folder), plan)
+    except _EXPECTED_ERRORS as error:
+        plan.error = error_text(str(error))
+    write_file(job_folder / PLAN_FILE, msgspec.json.encode(plan), durable=True)
+    return 0 if plan.error is None else 1
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(run_step(sys.argv[1], Path(sys.argv[2])))
+    except (OSError, msgspec.DecodeError) as failure:  # such as a full disk
+        sys.exit(error_text(str(failure)))

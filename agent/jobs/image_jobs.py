@@ -1,0 +1,75 @@
+"""Derives from the hosts' progress reports what image jobs must know about other hosts and jobs. Does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from agent.chain.admin.admin_state import Job
+from agent.jobs.job_state import HostStep, Progress, mute_limit_ms, stopped_by, turn_ms
+
+Jobs = Mapping[str, tuple[Job, Progress]]
+"""The listed jobs by id, oldest first."""
+
+
+def passed_digests(jobs: Jobs, job_id: str) -> dict[str, str]:
+    """Returns the digest with which each tag first passed on a host of the job."""
+    if job_id not in jobs:
+        return {}
+    job, progress = jobs[job_id]
+    digests: dict[str, str] = {}
+    for host in job.args.hosts:
+        step = progress.steps.get(host)
+        if step is not None and step.stage == "done" and step.images is not None:
+            digests = step.images.digests | digests
+    return digests
+
+
+def rolled_back_digests(jobs: Jobs) -> list[str]:
+    """Returns the digests and image ids that any host has rolled back, or has skipped for that reason."""
+    steps = (step for _, progress in jobs.values() for step in progress.steps.values())
+    return sorted({digest for step in steps if step.images for digest in step.images.rolled_back})
+
+
+def recovered_by(jobs: Jobs, job_id: str) -> str | None:
+    """Returns the id of the rollback or update that has repaired a failed image job's host; None if there is none.
+
+    A job that has also installed packages, or has left its host drained, has to be resumed or cancelled instead.
+    """
+    job, progress = jobs[job_id]
+    hosts = stopped_by(job, progress)
+    if len(hosts) != 1 or any(step.packages for step in progress.steps.values()):
+        return None
+    failed = progress.steps[hosts[0]]
+    if failed.images is None or failed.drained:
+        return None
+    for other_id, (_, other) in jobs.items():
+        is_later = other.recorded_ms.get(failed.host, 0) > progress.recorded_ms.get(failed.host, 0)
+        if is_later and _has_passed_with(other.steps[failed.host], failed.images.services):
+            return other_id
+    return None
+
+
+def _has_passed_with(step: HostStep, services: list[str]) -> bool:
+    return (
+        step.stage == "done"
+        and step.images is not None
+        and not set(services).isdisjoint(step.images.services)
+    )
+
+
+def muted_services(jobs: Jobs, now_ms: int) -> Iterator[tuple[str, str]]:
+    """Yields (host id, name) for each service whose alerts an image job replaces.
+
+    An image job drains no host. The health gate watches the affected services during the turn, and `job failed`
+    stands for them after a failure.
+    """
+    for job_id, (job, progress) in jobs.items():
+        if job.args.images is None:
+            continue
+        hosts = progress.busy()
+        if job.wanted != "cancelled" and recovered_by(jobs, job_id) is None:
+            hosts.update(stopped_by(job, progress))
+        for host in hosts:
+            report = progress.steps[host].images
+            if report is not None and turn_ms(job, progress, host, now_ms) < mute_limit_ms(job):
+                yield from ((host, name) for name in report.affected)

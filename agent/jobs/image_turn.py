@@ -1,0 +1,210 @@
+"""Runs the image steps of a job on one host: download the images, switch the services, and confirm the result."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+import sys
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+
+import msgspec
+
+from agent.chain.admin.admin_state import Job
+from agent.context.node_context import NodeContext
+from agent.core.ops.job_args import SHORT_CHARS
+from agent.exec.remote_command import RemoteCommand
+from agent.images import IMAGES_FOLDER
+from agent.images.update.plan import PLAN_FILE, REQUEST_FILE, UpdatePlan, UpdateRequest
+from agent.jobs.gate_conditions import UnmetCondition, unmet_text
+from agent.jobs.health_gate import HealthGate
+from agent.jobs.image_jobs import Jobs, passed_digests, rolled_back_digests
+from agent.jobs.image_preview import require_real_engines
+from agent.jobs.job_state import IMAGES_MAX, ImageReport
+from agent.jobs.turn_state import TurnFailed, TurnState
+from agent.patches.package_state import join_messages, load
+from agent.process.system.disk_threads import write_in_order
+from agent.process.system.small_files import write_file
+from discovery.identity import id_text
+from discovery.wording import some_names
+
+logger = logging.getLogger(__name__)
+
+BROKEN_S = 30.0
+"""Time in which an updated service may recover from a crash or failed health check, as while its database starts."""
+
+
+class ImageTurn:
+    """The image steps of one attempt at a job.
+
+    `run_command(job, argv, folder)` runs a command that survives the agent, and raises TurnFailed if the command fails.
+    """
+
+    def __init__(
+        self,
+        context: NodeContext,
+        health: HealthGate,
+        folder: Path,
+        state: TurnState,
+        run_command: Callable[[Job, Sequence[str], Path], Awaitable[None]],
+    ) -> None:
+        self._context = context
+        self._health = health
+        self._folder = folder
+        self._state = state
+        self._run_command = run_command
+        self._broken_since: dict[str, float] = {}
+
+    async def prepare(self, job: Job, jobs: Jobs) -> None:
+        """Plans the changes and downloads the images. Sets `state.image_work` if any service has to change."""
+        args = job.args.images
+        assert args is not None
+        require_real_engines()
+        state = self._state
+        request = UpdateRequest(
+            folder=str(self._context.folder.path / IMAGES_FOLDER),
+            patterns=args.patterns_of(id_text(self._context.id)),
+            rollback=args.rollback,
+            is_window=job.window is not None,
+            is_retry=bool(state.attempt),
+            digests=passed_digests(jobs, state.job),
+            rolled_back=rolled_back_digests(jobs),
+        )
+        await write_in_order(
+            write_file, self._folder / REQUEST_FILE, msgspec.json.encode(request), durable=True
+        )
+        plan = await self._run(job, "prepare")
+        held = [f"{key}: {reason}" for key, reason in plan.held.items()]
+        if args.rollback and (held or plan.unmatched):
+            missing = [f"{pattern}: no such service" for pattern in plan.unmatched]
+            raise TurnFailed("refused", f"not rolled back: {'; '.join([*held, *missing])}")
+        # A window reports an unreachable registry, and tries again the next time.
+        if plan.unread and not plan.digests and job.window is None:
+            raise TurnFailed("refused", f"not updated: {'; '.join(held)}")
+
+        state.image_work = "planned" if plan.changes else None
+        state.unread = list(dict.fromkeys([*state.unread, *plan.unread]))
+        state.image_notes = [*(f"held back: {text}" for text in held), *plan.notes]
+        changed_digests = {change.digest for change in plan.changes}
+        changed_first = sorted(plan.digests.items(), key=lambda entry: entry[1] not in changed_digests)
+        state.images = msgspec.structs.replace(
+            state.images or ImageReport(),
+            digests=dict(changed_first[:IMAGES_MAX]),
+            rolled_back=plan.rolled_back[:IMAGES_MAX],
+        )
+
+    def require_services(self, job: Job) -> None:
+        """Makes the health gate require the planned services, also those that are down now. Call after the baseline."""
+        state = self._state
+        if job.args.images is None or state.images is None or state.image_work is None:
+            return
+        plan = self._plan()
+        for change in plan.changes:
+            service = change.service
+            keys = [f"container:{name}" for name in service.containers]
+            if service.unit is not None:
+                keys.insert(0, f"unit:{service.unit}")
+            for key in keys:
+                self._health.require(state, key, must_be_healthy=change.must_be_healthy)
+                if job.args.images.rollback:
+                    state.ports.pop(key, None)  # the previous image needn't have the ports of the newer one
+            state.switched = list(dict.fromkeys([*state.switched, *keys]))
+            state.switched_names = sorted({*state.switched_names, *service.names})
+        state.images = msgspec.structs.replace(
+            state.images,
+            services=_merged(state.images.services, [change.service.key for change in plan.changes]),
+            affected=_merged(state.images.affected, self._health.alert_names(plan.affected)),
+        )
+        verb = "rolled back" if job.args.images.rollback else "updated"
+        state.image_summary = f"{verb}: {some_names(map(str, plan.changes), 6)}"
+
+    async def switch(self, job: Job) -> None:
+        """Recreates the planned services with their new images."""
+        await self._run(job, "switch")
+        self._state.image_work = "switched"
+
+    async def raise_if_broken(self, unmet: Sequence[UnmetCondition]) -> None:
+        """Raises TurnFailed if an updated service stays broken. Waiting for the gate's timeout would delay the alert."""
+        if not unmet or not self._state.switched:
+            return
+        now = time.monotonic()
+        waiting = {condition.name for condition in unmet}
+        broken = [each for each in await self._health.broken(self._state.switched) if each.name in waiting]
+        since = [self._broken_since.setdefault(condition.name, now) for condition in broken]
+        if now - min(since, default=now) >= BROKEN_S:
+            logger.debug("job %s fails without waiting: an updated service is broken", self._state.job)
+            raise TurnFailed("timed_out", unmet_text(broken))
+
+    async def confirm(self, job: Job) -> None:
+        """Records that the new images have passed. An error doesn't fail the job: the next update tests them again."""
+        state = self._state
+        if state.image_work is None:
+            return
+        status = state.status
+        try:
+            await self._run(job, "confirm")
+        except TurnFailed as error:
+            state.status = status
+            state.image_notes.append(f"the result was not recorded: {error}")
+
+    async def final_output(self) -> str:
+        """Returns the job's output so far with the hold-backs and, after a failure, the log of a broken service."""
+        state = self._state
+        lines = [state.output, *state.image_notes]
+        if state.stage == "failed" and state.switched:
+            log = await self._health.log_of_broken(state.switched)
+            if log:
+                lines = [state.output, *log]
+        return "\n".join(filter(None, lines))
+
+    def failure_advice(self, job: Job, reason: str) -> str | None:
+        """Returns the command that undoes a failed update, preferring the services that `reason` names."""
+        plan = load(self._folder / PLAN_FILE, UpdatePlan)
+        if (
+            job.args.images is None
+            or job.args.images.rollback
+            or plan is None
+            or not self._state.image_summary
+        ):
+            return None
+        services = [change.service for change in plan.changes]
+        named = [each for each in services if any(name in reason for name in (each.key, *each.containers))]
+        targets = " ".join(f"{self._context.name}/{service.key}" for service in (named or services)[:3])
+        return f"to go back: `qd images rollback {targets}`"
+
+    def result_text(self) -> str | None:
+        return join_messages(self._state.image_summary, *self._state.image_notes)
+
+    async def _run(self, job: Job, step: str) -> UpdatePlan:
+        """Runs a step. A step that an earlier agent process began is repeated, because a power cut may have ended it."""
+        folder = self._folder / "images-command"
+        earlier = RemoteCommand.find(folder)
+        if earlier is not None:
+            if step == "prepare":
+                earlier.terminate()
+            await earlier.wait()
+        await write_in_order(shutil.rmtree, folder, ignore_errors=True)
+        logger.debug("job %s: running image step %s", self._state.job, step)
+        package_output = self._state.output
+        argv = [sys.executable, "-P", "-m", "agent.images.update.main", step, str(self._folder)]
+        try:
+            await self._run_command(job, argv, folder)
+        except TurnFailed as error:
+            # A step that exits with 1 and prints nothing has written its error to the plan.
+            if self._state.status == 1 and not self._state.output:
+                raise TurnFailed(error.result, self._plan().error or str(error)) from None
+            raise
+        self._state.output = package_output
+        return self._plan()
+
+    def _plan(self) -> UpdatePlan:
+        plan = load(self._folder / PLAN_FILE, UpdatePlan)
+        if plan is None:
+            raise TurnFailed("refused", f"{self._folder / PLAN_FILE} can't be read")
+        return plan.masked()
+
+
+def _merged(earlier: Sequence[str], names: Sequence[str]) -> list[str]:
+    """Adds names to those of earlier attempts, within the limits of a progress report."""
+    return list(dict.fromkeys(name[:SHORT_CHARS] for name in (*earlier, *names)))[:IMAGES_MAX]

@@ -1,0 +1,63 @@
+"""Builds the operation for an update or rollback of images, and describes its effect on each host. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from agent.core.api.jobs import ImagePlan
+from agent.core.ops.job_args import ALL_SERVICES, ImageArgs
+from agent.core.safe_text import clean
+from agent.views.node_row import NodeRow
+from tui.exit_codes import FAILED, USAGE, Fail
+from tui.ops.prepare.operations import Details, JobOperation
+
+
+def image_fields(patterns: Mapping[str, Sequence[str]], *, rollback: bool) -> dict[str, object]:
+    """Returns the `fields` of a JobOperation. `patterns` has the selected projects and services by host id."""
+    by_host = {host: list(dict.fromkeys(names)) for host, names in patterns.items()}
+    # A signed message is small, so hosts with the same selection share one list.
+    common = next(iter(by_host.values()), [])
+    others = {host: names for host, names in by_host.items() if names != common}
+    return {"images": msgspec.to_builtins(ImageArgs(common, others, rollback))}
+
+
+def check_image_selection(
+    job: JobOperation, args: ImageArgs, hosts: Sequence[NodeRow], details: Details
+) -> None:
+    """Raises Fail for a project or service that doesn't exist, and for a rollback that isn't possible."""
+    plans = details.image_plans
+    for host in hosts:
+        plan = plans.get(host.id)
+        if plan is None:
+            continue
+        for pattern in plan["unmatched"]:
+            # A filter may also select hosts that don't have the project.
+            is_elsewhere = any(
+                each.id not in plans or pattern not in plans[each.id]["unmatched"] for each in hosts
+            )
+            is_optional = pattern == ALL_SERVICES or (is_elsewhere and not job.is_named)
+            if args.rollback:
+                raise Fail(USAGE, f"{host.name}/{pattern}: no such service; name one as HOST/PROJECT/SERVICE")
+            if not is_optional:
+                advice = "; ".join(plan["notes"]) or f"see `qd images {host.name}`"
+                raise Fail(USAGE, clean(f"{host.name}/{pattern}: no such project or service; {advice}"))
+        if args.rollback and plan["held"]:
+            key, reason = next(iter(plan["held"].items()))
+            raise Fail(FAILED, clean(f"{host.name}/{key}: {reason}; nothing was rolled back"))
+
+
+def image_effect(args: ImageArgs, plan: ImagePlan | None) -> str:
+    if plan is None:
+        return "its changes are not known yet"
+    changes = ", ".join(f"{key} {versions}" for key, versions in plan["changes"].items())
+    if not changes:
+        return "nothing to update"
+    return clean(f"rolls back {changes}" if args.rollback else f"updates {changes}")
+
+
+def image_remarks(plan: ImagePlan) -> list[str]:
+    """Returns a line for each service that a host holds back, and for each engine that the host can't read."""
+    held = [f"held back: {key}: {reason}" for key, reason in plan["held"].items()]
+    return [clean(text) for text in (*held, *plan["notes"])]
