@@ -347,6 +347,9 @@ def inspected(to: str, facts: dict[str, Any], **stand: Any) -> InspectedHost:
         "others": [],
         "damaged": "",
         "libraries": "",
+        "read_only": False,
+        "drop_in": "",
+        "drained": False,
     }
     return InspectedHost(ConnectedHost(*met), nothing | stand)
 
@@ -394,7 +397,7 @@ def test_plan_names_the_nodes_that_the_host_has_already(
 ) -> None:
     plan = planned(inspected("ops1@web", facts, others=others)).plan_text()
     assert (
-        plan.removesuffix("; gets Quarterdeck 1 (0 MB)").partition(
+        plan.partition("; gets Quarterdeck 1 (0 MB)")[0].partition(
             ". It will be an additional node alongside "
         )[2]
         == beside
