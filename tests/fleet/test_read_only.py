@@ -82,6 +82,7 @@ JOB_KINDS = {
     "reboot": "always",
     "drain": True,
     "patch": {"security": False},
+    "images": {"patterns": ["shop"]},
 }
 """A value for each argument that gives a job work to do."""
 JOB_SCHEDULING = {"batches", "others", "timeout_ms", "until_ms", "settle_ms"}
@@ -146,6 +147,8 @@ def test_only_the_flag_makes_a_host_read_only_and_it_is_not_cordoned(mixed: Flee
         "stop nas/project:shop",
         "restart nas/no-such-service",
         "connect nas",
+        "images update nas",
+        "images rollback nas/shop/web",
     ],
 )
 def test_command_that_changes_the_host_is_refused(mixed: Fleet, line: str) -> None:

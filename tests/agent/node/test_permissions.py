@@ -94,6 +94,7 @@ METHODS: dict[str, set[str]] = {
     "suggestions": OPERATING,
     "own_suggestions": MEMBER,
     "own_search": MEMBER | MESHES,
+    "job_obstacles": OPERATING | MEMBER,
     "test_alert": OPERATING | MEMBER,
     **dict.fromkeys(("contacts", "secrets"), PEOPLE),
     "test_contact": OPERATING,
